@@ -47,7 +47,7 @@ class OneOfThree:
         self.seconds += seconds
         self.wall_ns += int(seconds * 1e9)
 
-    def hear(self, **ahead_ns):
+    def hear(self, established=(), **ahead_ns):
         sent_us = self.watch.status_fields()["sent_us"]
         for peer, ns in ahead_ns.items():
             time_us = (EPOCH_NS + int((self.seconds - 100) * 1e9) + ns) // 1_000
@@ -56,6 +56,7 @@ class OneOfThree:
                 "wall_us": time_us,
                 "log_us": time_us,
                 "heard": {"n1": (sent_us, 0)},
+                "established": peer in established,
             }
             self.watch.on_status(peer, told)
         self.watch.tick()
@@ -123,6 +124,35 @@ def test_the_log_time_of_the_leader_is_followed_and_that_of_others_is_not(node):
     node.hear(n2=DAY_NS, n3=3 * DAY_NS)
     log_ns = node.watch._clock.now_ns()
     assert abs(log_ns - EPOCH_NS - DAY_NS) < 10**9
+
+
+def test_a_node_that_has_just_started_takes_the_log_time_of_a_peer_that_has_known_a_leader(node):
+    node.consensus.leader = ""
+    node.hear(established=["n3"], n3=-DAY_NS, n2=DAY_NS)
+    assert abs(node.watch._clock.now_ns() - EPOCH_NS + DAY_NS) < 10**9
+    assert node.watch.status_fields()["established"]
+
+
+def test_the_log_time_of_a_peer_that_has_just_started_is_not_taken(node):
+    node.consensus.leader = ""
+    node.hear(n2=DAY_NS)
+    assert node.watch._clock.now_ns() == EPOCH_NS
+    assert not node.watch.status_fields()["established"]
+
+
+def test_a_node_that_has_followed_a_leader_takes_the_log_time_of_no_other_peer(node):
+    node.hear(n2=0)
+    node.consensus.leader = ""
+    node.hear(established=["n3"], n3=DAY_NS)
+    assert node.watch._clock.now_ns() == EPOCH_NS
+
+
+def test_a_node_that_leads_takes_the_log_time_of_no_peer(node):
+    node.lead()
+    node.consensus.leader = "n1"
+    node.hear(established=["n3"], n3=DAY_NS)
+    assert node.watch._clock.now_ns() == EPOCH_NS
+    assert node.watch.status_fields()["established"]
 
 
 def test_what_is_wrong_with_the_clocks_is_logged_once(node, caplog):

@@ -54,7 +54,7 @@ class LogClock:
         return self._wall()
 
     def follow(self, log_ns: int, uncertainty_ns: int) -> None:
-        """Adopt the leader's log time, even if it is earlier. Only followers call this.
+        """Adopt another node's log time, even if it is earlier. The leader never calls this.
 
         A difference of at most ``uncertainty_ns`` is ignored.
         """

@@ -3,6 +3,10 @@
 A node whose clock is off does not stand for election. If it leads, it transfers the leadership to a voter whose clock
 is ok. After ``LEADERLESS_S`` without a leader, a node stands for election whatever its clock shows. ``clock_offsets``
 decides which clocks are off.
+
+A node starts its log time at its own wall clock, which may be wrong. If it led with that time, leases and idempotency
+keys could expire early. So it first takes the log time of any peer whose log time is *established*: that peer has
+led, or has taken its log time from a node that has.
 """
 
 import logging
@@ -33,7 +37,7 @@ LOG_TIME_OFF_MS_MAX: Final = 10_000
 
 
 _AHEAD: Final = ("ahead of", "early")
-# Restarting all nodes helps, because a node starts its log time at the wall clock unless it follows a running leader.
+# Restarting all nodes helps, because a node starts its log time at the wall clock unless it meets a running peer.
 _BEHIND: Final = ("behind", "late; to fix that, stop all nodes and start them again")
 
 
@@ -52,6 +56,7 @@ class ClockMonitor:
         self._offsets = ClockOffsets(me, skew_ms_max)
         self.latest = ClockStates({}, {})  # the result of the last tick, for status reports
         self._is_log_time_wrong = False
+        self._is_established = False
         # When a leader was last known; initially the node's start.
         self._leader_seen_s = monotonic()
 
@@ -76,12 +81,16 @@ class ClockMonitor:
 
     def status_fields(self) -> dict[str, Any]:
         """Return the clock fields for this node's status report."""
-        return self._offsets.status_fields(self._now())
+        self._note_leader()
+        return {**self._offsets.status_fields(self._now()), "established": self._is_established}
 
     def on_status(self, peer: str, fields: object) -> bool:
         """Record the clock fields of a member's status report. Return whether to send it our report at once."""
         is_first = self._offsets.on_status(peer, fields, self._now())
-        if peer == self.engine.consensus.leader:
+        self._note_leader()
+        is_peer_established = isinstance(fields, dict) and fields.get("established") is True
+        is_leader = peer == self.engine.consensus.leader
+        if is_leader or (is_peer_established and not self._is_established):
             self._adopt_log_time(peer)
         return is_first
 
@@ -89,11 +98,12 @@ class ClockMonitor:
         """Discard the clock readings of a member that has reconnected."""
         self._offsets.forget(peer)
 
-    def _adopt_log_time(self, leader: str) -> None:
-        reading = self._offsets.log_us_of(leader, self._now())
+    def _adopt_log_time(self, peer: str) -> None:
+        reading = self._offsets.log_us_of(peer, self._now())
         if reading is not None:
             log_us, uncertainty_us = reading
             self._clock.follow(log_us * 1_000, uncertainty_us * 1_000)
+            self._is_established = True
 
     def tick(self) -> None:
         """Log changes of this node's clock state, and transfer the leadership if its clock is off."""
@@ -137,6 +147,8 @@ class ClockMonitor:
     def _note_leader(self) -> None:
         if self.engine.consensus.leader:
             self._leader_seen_s = self._monotonic()
+        if self.engine.consensus.is_leader:
+            self._is_established = True
 
     def _now(self) -> LocalClock:
         monotonic_us = int(self._monotonic() * 1_000_000)
