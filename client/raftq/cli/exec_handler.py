@@ -77,6 +77,7 @@ class Executor:
                 stderr=stderr.write_fd(),
                 env={**self._environ, **_task_variables(task)},
                 process_group=0,  # Ctrl-C must reach only the worker, which lets the command finish
+                preexec_fn=orphan_guard.announcer(),
             )
         orphan_guard.guard(process.pid)
         stderr.close_write_end()

@@ -4,12 +4,17 @@ A process cannot react to ``kill -9``. So a second process, the guard, holds the
 process groups to end. The kernel closes the pipe when the first process dies. This module contains both sides.
 
 Each line in the pipe names a group: ``+ID`` guards it, ``=ID`` guards it without SIGTERM, and ``-ID`` releases it.
+
+A worker may be killed just after it has started a command. So the new process writes its own line, before it becomes
+the command (``announcer``). Until then it has a copy of the pipe's write end, so the guard cannot miss that line.
 """
 
 import os
 import signal
 import sys
 import time
+from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 from subprocess import DEVNULL, Popen
 from typing import Any, Final, NamedTuple
@@ -64,6 +69,23 @@ def guard(group: int, *, send_sigterm: bool = True) -> None:
     _send_line(line)
 
 
+def announcer() -> Callable[[], None]:
+    """Return a ``preexec_fn`` with which the leader of a new process group has itself guarded before it runs.
+
+    Call ``guard`` afterwards all the same, so that the group is known to a guard that replaces this one.
+    """
+    _send_line(b"-0\n")  # names no group, but replaces a guard that was killed
+    write_end = open_guard(os.getpid()).write_end
+
+    def announce() -> None:  # runs between fork and exec, so it must take no lock
+        signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+        with suppress(BrokenPipeError):
+            os.write(write_end, b"+%d\n" % os.getpid())
+        signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+
+    return announce
+
+
 def release(group: int) -> None:
     """Make the guard forget a process group that has ended."""
     _guarded_groups(os.getpid()).pop(group, None)
@@ -95,6 +117,10 @@ def main() -> None:
             groups.add(group)
         if kind == b"+":
             sigterm_groups.add(group)
+        _signal_groups(
+            groups, 0
+        )  # nobody releases a process that announced itself and could not exec
+        sigterm_groups &= groups
     deadline = time.monotonic() + END_S
     _signal_groups(sigterm_groups, signal.SIGTERM)
     while groups and time.monotonic() < deadline:

@@ -339,8 +339,7 @@ def test_a_killed_worker_costs_a_lease_and_no_task(node, tmp_path):
         client.put("crash", 1)
         started = tmp_path / "started"
         command = [sys.executable, "-m", "raftq.cli", "work", "crash", "--lease", "1s", "--exec"]
-        # It ends with its worker, which may be killed before it has told its guard of the command.
-        endless = f"touch {started}; while kill -0 $PPID; do sleep 0.1; done"
+        endless = f"touch {started}; sleep 600"
         env = child_environment({"RAFTQ_URL": node.text_url})
         first = subprocess.Popen([*command, endless], env=env, cwd=tmp_path)
         try:

@@ -113,18 +113,19 @@ def test_what_a_command_leaves_running_is_ended_and_not_waited_for(tmp_path):
     assert ends_soon(int(pid.read_text()))
 
 
-def test_a_killed_worker_takes_its_command_along(tmp_path):
+def test_a_killed_worker_takes_its_command_along_from_the_moment_of_its_start(tmp_path):
     program = """
-        import asyncio, os, sys
+        import asyncio, os, signal, subprocess, sys
         from raftq import Task
         from raftq.cli import exec_handler
-        from raftq.supervisor import orphan_guard
 
-        def guard(group, known=orphan_guard.guard):
-            known(group)
-            print("guarded", flush=True)
+        class Popen(subprocess.Popen):
+            def __init__(self, command, **options):
+                super().__init__(command, **options)
+                if command == sys.argv[1]:
+                    signal.pause()  # the worker gets no further
 
-        orphan_guard.guard = guard
+        subprocess.Popen = Popen
         task = Task(id="t", version=1, queue="q", at=0)
         asyncio.run(exec_handler.Executor(sys.argv[1], os.environ)(task))
     """
@@ -132,9 +133,8 @@ def test_a_killed_worker_takes_its_command_along(tmp_path):
     os.mkfifo(pids)
     command = [sys.executable, "-c", textwrap.dedent(program)]
     command += [f"sleep 600 & echo $$ $! > {pids}; wait"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as worker:
+    with subprocess.Popen(command) as worker:
         shell, child = map(int, pids.read_text().split())
-        assert worker.stdout.readline() == "guarded\n"
         worker.kill()
         assert ends_soon(shell)
         assert ends_soon(child)
@@ -147,6 +147,11 @@ def test_commands_run_although_their_guard_was_killed():
     assert ends_soon(guard.pid)
     execute("exit 0")
     assert orphan_guard.open_guard(os.getpid()).pid != guard.pid
+
+
+def test_a_command_ends_when_it_writes_to_a_closed_pipe():
+    with pytest.raises(MoveError, match=r"^ended by SIGPIPE$"):
+        execute("kill -PIPE $$")
 
 
 def ends_soon(pid: int) -> bool:
