@@ -197,12 +197,24 @@ class Issuer:
         metadata = decode_response(self._fetch(self.entry, url.rstrip("/") + _WELL_KNOWN), Metadata)
         if metadata.issuer != url:
             raise ValueError(f"it identifies itself as {metadata.issuer}: use that as url")
+        metadata.authorization_endpoint = self._for_browsers(metadata.authorization_endpoint)
+        metadata.end_session_endpoint = self._for_browsers(metadata.end_session_endpoint)
         keys = PyJWKSet.from_dict(msgspec.json.decode(self._fetch(self.entry, metadata.jwks_uri)))
         # An unchanged key keeps its object, because verified tokens stay valid only while the issuer has that object.
         old_keys = {_key_identity(key): key for key in self.keys.values()}
         return metadata, {
             key.key_id or "": old_keys.get(_key_identity(key), key) for key in keys.keys
         }
+
+    def _for_browsers(self, url: str) -> str:
+        """Return an address that the web page may open, or "" if it has no TLS. The provider's tokens count anyway."""
+        try:
+            if url:
+                _require_tls(url.replace("\\", "/"))  # browsers read a backslash as a slash
+        except ValueError as error:
+            _log.warning("address is ignored", issuer=self.entry.url, why=str(error))
+            return ""
+        return url
 
 
 def _key_identity(key: Any) -> tuple[str, str, str]:

@@ -136,6 +136,30 @@ async def test_the_page_learns_how_to_ask_a_provider(
     assert ({"client_id": "raftq-web"} | wanted).items() <= found["parameters"].items()
 
 
+@pytest.mark.parametrize("field", ["authorization_endpoint", "end_session_endpoint"])
+@pytest.mark.parametrize(
+    ("address", "is_safe"),
+    [
+        ("https://login.example.org/x", True),
+        ("http://localhost:8080/x", True),
+        ("http://login.example.org/x", False),
+        ("http://login.example.org\\@localhost/x", False),
+        ("javascript:void(0)", False),
+        ("https://[", False),
+    ],
+)
+async def test_the_page_gets_only_addresses_with_tls_and_tokens_count_anyway(
+    tmp_path: Path, field: str, address: str, is_safe: bool
+) -> None:
+    provider = SignOn()
+    provider.about = {field: address}
+    store = await store_of(provider, tmp_path)
+    async with serving(tokens=store) as node, node.peer() as peer:
+        (found,) = (await peer.ask("GET", "/ui/providers")).document()
+        who = await peer.ask("GET", "/v1/token", ("Authorization", f"Bearer {provider.token()}"))
+    assert (found[field], who.status) == (address if is_safe else "", 200)
+
+
 async def test_without_a_client_id_or_without_tokens_nobody_signs_in_with_an_account(
     tmp_path: Path,
 ) -> None:

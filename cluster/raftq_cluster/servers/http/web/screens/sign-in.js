@@ -16,7 +16,7 @@ const goal = () => (/^[a-z-]+\.html(\?|$)/.test(given('to')) ? given('to') : './
 
 // Why an account cannot be used now.
 const hindrance = ({ issuer, authorization_endpoint: address }) => {
-  if (!address) return `${hostOf(issuer)} has not answered this node yet.`
+  if (!address) return `${hostOf(issuer)} has not answered this node yet, or its sign-in page has no https://.`
   return !globalThis.isSecureContext && `To sign in with ${hostOf(issuer)}, open this page with https://.`
 }
 
