@@ -301,8 +301,14 @@ class Job(HintsForeignNames, Generic[R_co]):
 
     async def _fetch_task(self, client: AsyncClient, **wait_options: Any) -> Task:
         """Read the job's task. If there is none, raise ``NotKept`` with the likely reason."""
-        with suppress(NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
+        try:
             task = await client.task(self.id, **wait_options)
+        except (NotFound, InvalidRequest, TooLarge) as error:  # the id is untrusted input
+            if "unknown field `while_in`" in error.detail:
+                raise InvalidRequest(
+                    f"the node is too old to wait for {self}, which has steps; upgrade the nodes"
+                ) from error
+        else:
             if task.queue in queues_for_state(self.function.queue, None):
                 return task
         if self.is_in_batch:

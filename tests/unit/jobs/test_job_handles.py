@@ -5,7 +5,18 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftq import App, AsyncClient, Client, ConnectionLost, JobFailed, NotFound, NotKept, RaftqError
+from raftq import (
+    App,
+    AsyncClient,
+    Client,
+    ConnectionLost,
+    InvalidRequest,
+    JobFailed,
+    NotFound,
+    NotKept,
+    RaftqError,
+)
+from raftq.jobs import job_state
 from raftq.testing import AppInMemory
 from raftq.wire.events import Reason
 
@@ -88,6 +99,26 @@ def test_what_became_of_a_job_is_told_by_an_error_like_all_others(
     assert isinstance(error, RaftqError)
     told = (error.detail, str(error), error.code, error.retryable)
     assert told == ("ValueError: 7", "ValueError: 7", code, False)
+
+
+def test_a_node_that_does_not_know_how_to_wait_for_steps_is_not_said_to_have_lost_the_job(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    find = AsyncClient.task
+
+    async def task(client: AsyncClient, id_: str, while_in: str = "", **options: Any) -> Any:
+        if while_in:
+            raise InvalidRequest("Object contains unknown field `while_in`")
+        return await find(client, id_, **options)
+
+    app = App("/shop")
+    with AppInMemory(app):
+        job = app.job(keep="1h")(print).options(delay="1h").enqueue()
+        header_of = job_state.header_of
+        monkeypatch.setattr(job_state, "header_of", lambda t: {**header_of(t), job_state.STEPS: []})
+        monkeypatch.setattr(AsyncClient, "task", task)
+        with pytest.raises(InvalidRequest, match="upgrade the nodes"):
+            job.result()
 
 
 def test_a_job_that_is_gone_when_the_wait_ends_is_not_called_unfinished(
