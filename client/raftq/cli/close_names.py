@@ -12,14 +12,14 @@ if TYPE_CHECKING:
 def warn_if_unknown_path(invocation: "Invocation", client: "Client", path: str) -> None:
     """Warn if no known queue begins with ``path``, and suggest a similar name of a queue or an app."""
     wanted = path.rstrip("/")
-    names = _known_queues(client)
+    names = _known_queues(client, wanted)
     if not any(name.startswith((wanted, f"/{wanted}")) for name in names):
         invocation.say(_unknown_queue_message(path, names))
 
 
 def warn_if_unknown_queue(invocation: "Invocation", client: "Client", name: str) -> None:
     """Warn if ``name`` is neither a known queue nor has settings. Point to queues under it, or to a similar name."""
-    names = _known_queues(client)
+    names = _known_queues(client, name)
     if name in names or any(known.pattern == name for known in client.settings()):
         return
     if any(known.startswith(f"{name.rstrip('/')}/") for known in names):
@@ -33,7 +33,7 @@ def warn_if_unmatched(
 ) -> None:
     """Warn if a settings pattern matches no known queue. If the setting was stored, also show how to remove it."""
     prefix = pattern.removesuffix("*")
-    names = _known_queues(client)
+    names = _known_queues(client, prefix)
     if pattern in names or (prefix != pattern and any(name.startswith(prefix) for name in names)):
         return
     below = f"{pattern.rstrip('/')}/"
@@ -63,9 +63,15 @@ def _unknown_queue_message(name: str, names: "Iterable[str]") -> str:
     return f"no queue called {name} has tasks or a worker{hint}"
 
 
-def _known_queues(client: "Client") -> set[str]:
-    """Return the known queues: those with tasks or a worker, and those of functions with failed or kept jobs."""
+def _known_queues(client: "Client", wanted: str) -> set[str]:
+    """Return the known queues: those with tasks or a worker, and those of functions with failed or kept jobs.
+
+    A policy agent grants rights only for what a request names. So ``wanted`` is asked for by name, and that request
+    comes just before the one for workers, which are listed with the rights of the token's last read.
+    """
     from raftq.jobs.counts import queue_of_function
 
-    names = {queue.name for queue in client.queues(limit=100_000)} | served_queues(client)
+    queues = client.queues(limit=100_000)
+    named = client.queues(prefix=[wanted, f"/{wanted.lstrip('/')}"], exact=[wanted])
+    names = {queue.name for queue in (*queues, *named)} | served_queues(client)
     return names | {queue_of_function(name) for name in names}

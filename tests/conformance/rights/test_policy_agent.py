@@ -5,14 +5,18 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from tests.support.policy_server import answering, decide, example_agent
+from tests.support.recording_client import RecordingClient
 from tests.support.tokens import Tokens, secret_of
 
+from raftq.cli.close_names import warn_if_unknown_path, warn_if_unknown_queue
 from raftq.wire.formats import decode, encode
 from raftq_cluster.auth.policy_agent import PolicyAgent
+from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.service import numbered_tasks, policy_authorization
@@ -82,6 +86,42 @@ async def test_the_path_of_an_app_lists_the_queues_that_are_allowed_below_it(
         request = VERBS["queues"].request(prefix=["/shared"])
         answer: Any = await call(room.enter("alice"), VERBS["queues"], request, "json")
         assert [queue.name for queue in answer[1].queues] == ["/shared/inbox"]
+
+
+@pytest.mark.parametrize(
+    ("name", "warn", "queue", "is_known"),
+    [
+        ("alice", warn_if_unknown_path, "/shared", True),
+        ("alice", warn_if_unknown_path, "shared", True),
+        ("alice", warn_if_unknown_queue, "/shared/inbox", True),
+        ("bob", warn_if_unknown_queue, "/shared/inbox", True),
+        ("alice", warn_if_unknown_queue, "/shared/idle", True),
+        ("alice", warn_if_unknown_queue, "/shared/none", False),
+    ],
+)
+async def test_the_command_does_not_call_a_queue_unknown_that_only_the_agent_allows(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    name: str,
+    warn: Any,
+    queue: str,
+    is_known: bool,
+) -> None:
+    async with example_agent() as url, room_with(tmp_path, url) as room:
+        assert await room.ask("ops", "modify", inserts=[{"queue": "/shared/inbox"}]) == "ok"
+        worker = WorkerStatus("w", 1, 2, ("/shared/idle",))
+        monkeypatch.setattr(room.service, "workers", lambda: [("n1", worker)])
+        loop = asyncio.get_running_loop()
+
+        def ask(verb: str, **fields: Any) -> Any:
+            asking = call(room.enter(name), VERBS[verb], VERBS[verb].request(**fields), "json")
+            return getattr(asyncio.run_coroutine_threadsafe(asking, loop).result()[1], verb)
+
+        verbs = {verb: partial(ask, verb) for verb in ("queues", "workers", "settings")}
+        said: list[str] = []
+        invocation = SimpleNamespace(say=said.append)
+        await asyncio.to_thread(warn, invocation, RecordingClient(**verbs), queue)
+        assert ("no queue called" not in "".join(said)) == is_known
 
 
 async def test_nobody_can_use_the_name_of_another_client(tmp_path: Path) -> None:

@@ -144,6 +144,7 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
     from raftq.cli.job_search import functions_under, served_functions
 
     known = served_functions(client) | set(functions_under(client, ""))
+    known.update(functions_under(client, job))  # a policy agent allows only what a request names
     if job not in known:
         others = f"; known are {', '.join(sorted(known)[:NAMES_SHOWN_MAX])}" if known else ""
         invocation.say(f"is the name right? {job} has no jobs and no known worker{others}")
