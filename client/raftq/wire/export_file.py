@@ -192,7 +192,8 @@ class Reader:
 
     def _decode_frame(self, kind: int, payload: bytes) -> Frame:
         """Decode a frame's payload, and check that the frame may appear at this position."""
-        if (kind == _HEADER) != (self.header is None):  # the header comes first, and only once
+        allowed_kinds = (_HEADER,) if self.header is None else (_PART, _FOOTER)
+        if kind not in allowed_kinds:
             raise self._damage_error()
         if kind == _PART:
             self._parts += 1
@@ -201,17 +202,13 @@ class Reader:
             if kind == _HEADER:
                 self.header = _decode_header(payload)
                 return self.header
-            if kind == _FOOTER:
-                footer = msgspec.msgpack.decode(payload, type=Footer)
-                if (footer.parts, footer.checksum) != (self._parts, self._hash.digest()):
-                    raise ExportFileError(
-                        "a part of the file is missing, or belongs to another file"
-                    )
-                self.footer = footer
-                return footer
+            footer = msgspec.msgpack.decode(payload, type=Footer)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
             raise self._damage_error() from error
-        raise self._damage_error()
+        if footer.parts != self._parts or footer.checksum != self._hash.digest():
+            raise ExportFileError("a part of the file is missing, or belongs to another file")
+        self.footer = footer
+        return footer
 
     def _consume(self, size: int) -> None:
         self._hash.update(self._buffer[:size])

@@ -89,14 +89,14 @@ def decode(body: bytes, type_: type[T], fmt: Format) -> T:
 
 def bad_field(reason: str, type_: type) -> MalformedError:
     """Turn msgspec's validation message into an error that names the field, and its allowed values or its limit."""
+    # For example, "Expected `int` - at `$.inserts[0].at`" is about the field "inserts[0].at", whose name is "at".
     message, _, path = reason.partition(" - at `$")
     field = path.removesuffix("`").removeprefix(".")
     name = field.rpartition(".")[2].partition("[")[0]
     error = MalformedError(message, field=field, readable=True)
     if "unknown field" in message or message.startswith("Invalid enum value"):
-        schema = _schema_at(field, type_)
-        if allowed := ", ".join(filter(None, schema.get("enum") or schema.get("properties", ()))):
-            message += f"; expected one of: {allowed}"
+        if allowed := _allowed_names(field, type_):
+            message += f"; expected one of: {', '.join(allowed)}"
     elif name in _LIMITS and message.startswith("Expected `str` of length <= "):
         error.limit, error.limit_name = int(message.split()[-1]), _LIMITS[name]
         message = f"the text is too long: the limit {error.limit_name} is {error.limit}"
@@ -110,15 +110,16 @@ def _schemas_of(type_: type) -> dict[str, Any]:
     return msgspec.json.schema(type_)["$defs"]  # type: ignore[no-any-return]
 
 
-def _schema_at(field: str, type_: type) -> dict[str, Any]:
-    """Return the JSON schema of the field with this path. For a list, return the schema of its items."""
+def _allowed_names(field: str, type_: type) -> list[str]:
+    """Return the values of the enum, or the fields of the object, at the path ``field``."""
     schemas = _schemas_of(type_)
     schema: dict[str, Any] = schemas[type_.__name__]
     for name in re.findall(r"[a-z]\w*", field):
         schema = schema["properties"][name]
+        # For a list or a dict, continue with the schema of its items. Then resolve a reference to a struct.
         schema = schema.get("items", schema.get("additionalProperties", schema))
         schema = schemas.get(schema.get("$ref", "").rpartition("/")[2], schema)
-    return schema
+    return [name for name in schema.get("enum") or schema.get("properties", ()) if name]
 
 
 def _explain_decode_error(body: bytes, reason: str) -> str:

@@ -43,9 +43,7 @@ class LogStream:
         if self._dropped_lines:
             # The warning calls this method again. Resetting the count first ends that recursion.
             dropped, self._dropped_lines = self._dropped_lines, 0
-            _log.warning(
-                "%d lines of this log are missing: their reader did not take them", dropped
-            )
+            _log.warning("%d lines of this log are missing: its reader was too slow", dropped)
         data = (b"\n" if self._is_torn else b"") + text.encode(errors="replace")
         self._is_torn = False
         for start in range(0, len(data), PIECE_BYTES):

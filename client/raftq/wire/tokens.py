@@ -76,7 +76,7 @@ def parse_rights(texts: Iterable[str]) -> dict[str, frozenset[str]]:
             rights = set(RIGHTS)
         grants[pattern] = grants.get(pattern, frozenset()) | rights
     if len(grants) > GRANTS_MAX:
-        raise ValueError(f"{len(grants)} patterns are more than {GRANTS_MAX}")
+        raise ValueError(f"a token can have no more than {GRANTS_MAX} patterns, not {len(grants)}")
     return grants
 
 

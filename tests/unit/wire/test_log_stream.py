@@ -56,7 +56,7 @@ def test_lines_that_are_not_read_are_dropped_and_counted(reader):
     first = events(reader.read())
     assert 100 < len(first) < 2_000
     log.info("read again")
-    missing = f"{2_000 - len(first)} lines of this log are missing: their reader did not take them"
+    missing = f"{2_000 - len(first)} lines of this log are missing: its reader was too slow"
     assert events(reader.read()) == [missing, "read again"]
 
 
