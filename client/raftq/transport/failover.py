@@ -91,14 +91,14 @@ class Failover:
         history = self._history_of_repeat(document, began_at) if self._unknown_calls else None
         try_s = self._timeouts.try_s + wait_s
         while True:
-            number = self._current
+            position = self._current
             try:
                 if self._clusters is not None and (
-                    history is not None or self._needs_cluster_id(number)
+                    history is not None or self._needs_cluster_id(position)
                 ):
                     first_node = None if history is None else history.first_node
-                    await self._clusters.check(number, first_node, deadline - monotonic())
-                index, answer = await self._channel(number).send(
+                    await self._clusters.check(position, first_node, deadline - monotonic())
+                log_index, answer = await self._channel(position).send(
                     verb, body, min(try_s, deadline - monotonic())
                 )
                 reply = _decode_reply(answer, reply_type)
@@ -106,19 +106,19 @@ class Failover:
                 failure = error
             else:
                 # The text protocol has the log index in the reply document, not in a header.
-                index = index or getattr(reply, "index", 0) or 0
-                return CallResult(index, reply, history is None)
+                log_index = log_index or getattr(reply, "index", 0) or 0
+                return CallResult(log_index, reply, is_first_try=history is None)
             if history is None:
                 history = _History(document, began_at)
-            history.add(failure, self._clusters.last_known(number) if self._clusters else None)
+            history.add(failure, self._clusters.last_known(position) if self._clusters else None)
             if not self._is_worth_retrying(failure, history):
                 raise self._verdict(history, failure)
             try:
                 await enter_loop()  # a first attempt may run without an event loop; a retry cannot
             except MisuseError:  # the client was closed during the call
                 raise self._verdict(history, failure) from None
-            if self._current == number:  # unless another call has already switched nodes
-                self._current = (number + 1) % len(self._channels)
+            if self._current == position:  # unless another call has already switched nodes
+                self._current = (position + 1) % len(self._channels)
             await self._pause(failure, history, deadline)
 
     async def close(self) -> None:
@@ -144,20 +144,20 @@ class Failover:
     def _verdict(self, history: "_History", error: RaftqError) -> RaftqError:
         """Return the error to raise. If the outcome is unknown, remember which cluster may have done the call."""
         verdict = history.verdict(error)
-        first_node = None if history.reached_nobody else history.first_node
+        first_node = None if history.was_never_sent else history.first_node
         if isinstance(verdict, OutcomeUnknown) and history.key and first_node is not None:
             self._unknown_calls[history.key] = first_node, monotonic() + KEY_LIFETIME_S
             if len(self._unknown_calls) > UNKNOWN_MAX:
                 self._unknown_calls.popitem(last=False)
         return verdict
 
-    def _needs_cluster_id(self, number: int) -> bool:
-        return self._channels[number].cluster_id is None
+    def _needs_cluster_id(self, position: int) -> bool:
+        return self._channels[position].cluster_id is None
 
-    def _channel(self, number: int) -> Channel:
+    def _channel(self, position: int) -> Channel:
         if self._is_closed:
             raise MisuseError("the client is closed")
-        return self._channels[number]
+        return self._channels[position]
 
     def _encode_body(self, document: Document) -> bytes:
         body = encode(document, "json")
@@ -189,7 +189,7 @@ class Failover:
             pause_s = self._timeouts.backoff.pause_s(history.tries // len(self._channels) - 1)
             if isinstance(error, TooBusy):
                 pause_s = max(pause_s, (error.retry_after_ms or 0) / 1_000)
-        if history.reached_nobody and history.tries >= len(self._channels):
+        if history.was_never_sent and history.tries >= len(self._channels):
             deadline = min(deadline, history.began_at + self._timeouts.unreachable_s)
         if monotonic() + pause_s >= deadline:
             raise self._verdict(history, error)
@@ -210,9 +210,9 @@ class _History:
         "last_node_error",
         "maybe_done",
         "node_refusals",
-        "reached_nobody",
         "skip_reason",
         "tries",
+        "was_never_sent",
     )
 
     def __init__(self, document: Document, began_at: float) -> None:
@@ -222,7 +222,7 @@ class _History:
         self.tries = 0
         self.node_refusals = 0  # errors that may concern only one node (_is_node_specific)
         self.maybe_done = False  # whether any attempt may have been done
-        self.reached_nobody = True  # whether all attempts failed before the request was sent
+        self.was_never_sent = True  # whether all attempts failed before the request was sent
         # The first node that got the call. Retries must stay within its cluster.
         self.first_node: Node | None = None
         self.last_error: RaftqError | None = None  # the last error other than OtherCluster
@@ -241,10 +241,10 @@ class _History:
             self.node_refusals += 1
         was_sent = not _is_not_sent(error)
         # A failure to connect does not replace the error of a node that was reached.
-        if not _is_timeout(error) and (self.reached_nobody or was_sent):
+        if not _is_timeout(error) and (self.was_never_sent or was_sent):
             self.best_error = error
         if was_sent:
-            self.reached_nobody = False
+            self.was_never_sent = False
             self.last_node_error = error
             self.first_node = self.first_node or node
         self.maybe_done |= isinstance(error, OutcomeUnknown) or (
@@ -278,13 +278,7 @@ class _History:
         3. The last attempt was not sent, but an earlier one reached a node: the error of that attempt.
         4. Otherwise ``error``. If it is only a timeout, a more informative earlier error replaces it.
         """
-        cause = error
-        if (
-            _is_timeout(error)
-            and self.best_error is not None
-            and (self.reached_nobody or not _is_not_sent(self.best_error))
-        ):
-            cause = self.best_error
+        cause = self._explain_timeout(error) if _is_timeout(error) else error
         # A member can be missing because an earlier attempt has removed or replaced it.
         is_refused = error.decisive and error.code != "member_not_found"
         if self.changes_state and self.maybe_done and not is_refused:
@@ -297,13 +291,18 @@ class _History:
             return unknown
         if isinstance(error, OutcomeUnknown) and not self.changes_state:
             return Unavailable(error.detail)
-        if (
-            self.last_node_error is not None
-            and isinstance(error, ConnectionLost)
-            and not error.maybe_done
-        ):
+        if _is_not_sent(error) and self.last_node_error is not None:
             return self.last_node_error  # more informative than a failure to connect
         return cause
+
+    def _explain_timeout(self, timeout: RaftqError) -> RaftqError:
+        """Return an earlier error that says more than ``timeout``, or else ``timeout`` itself."""
+        if self.best_error is None:
+            return timeout
+        # A failure to connect to one node does not explain why another node is silent.
+        if _is_not_sent(self.best_error) and not self.was_never_sent:
+            return timeout
+        return self.best_error
 
 
 def _is_timeout(error: RaftqError) -> bool:

@@ -53,7 +53,7 @@ class _Route(NamedTuple):
     method: str
     path: str
     # For requests without a body: encodes the document's fields as the rest of the path and the query string.
-    url_suffix: Callable[[dict[str, Any]], str] | None
+    url_suffix: Callable[[dict[str, Any]], str] | None = None
 
 
 def _query_suffix(fields: dict[str, Any]) -> str:
@@ -82,11 +82,11 @@ def _reason_suffix(fields: dict[str, Any]) -> str:
 
 
 _ROUTES: Final[dict[str, _Route]] = {
-    "claim": _Route("POST", "/v1/claim", None),
-    "modify": _Route("POST", "/v1/modify", None),
-    "renew": _Route("POST", "/v1/renew", None),
-    "forget": _Route("POST", "/v1/forget", None),
-    "configure": _Route("PUT", "/v1/settings", None),
+    "claim": _Route("POST", "/v1/claim"),
+    "modify": _Route("POST", "/v1/modify"),
+    "renew": _Route("POST", "/v1/renew"),
+    "forget": _Route("POST", "/v1/forget"),
+    "configure": _Route("PUT", "/v1/settings"),
     "queues": _Route("GET", "/v1/queues", _query_suffix),
     "tasks": _Route("GET", "/v1/tasks", _query_suffix),
     "task": _Route("GET", "/v1/tasks", _id_suffix),
@@ -100,19 +100,19 @@ _ROUTES: Final[dict[str, _Route]] = {
     "series": _Route("GET", "/v1/series", _query_suffix),
     "workers": _Route("GET", "/v1/workers", _query_suffix),
     "docs": _Route("GET", "/v1/docs", _query_suffix),
-    "claim_docs": _Route("POST", "/v1/docs/claim", None),
+    "claim_docs": _Route("POST", "/v1/docs/claim"),
     "namespaces": _Route("GET", "/v1/namespaces", _query_suffix),
     "settings": _Route("GET", "/v1/settings", _query_suffix),
     "time": _Route("GET", "/v1/time", _query_suffix),
     "cluster": _Route("GET", "/v1/cluster", _query_suffix),
-    "add_member": _Route("POST", "/v1/cluster/members", None),
+    "add_member": _Route("POST", "/v1/cluster/members"),
     "remove_member": _Route("DELETE", "/v1/cluster/members", _id_suffix),
-    "ban_member": _Route("POST", "/v1/cluster/ban", None),
+    "ban_member": _Route("POST", "/v1/cluster/ban"),
     "promote_member": _Route("POST", "/v1/cluster/members", _promote_suffix),
-    "replace_member": _Route("POST", "/v1/cluster/replace", None),
-    "transfer": _Route("POST", "/v1/cluster/transfer", None),
-    "upgrade_cluster": _Route("POST", "/v1/cluster/upgrade", None),
-    "verify": _Route("POST", "/v1/cluster/verify", None),
+    "replace_member": _Route("POST", "/v1/cluster/replace"),
+    "transfer": _Route("POST", "/v1/cluster/transfer"),
+    "upgrade_cluster": _Route("POST", "/v1/cluster/upgrade"),
+    "verify": _Route("POST", "/v1/cluster/verify"),
 }
 
 
@@ -290,7 +290,7 @@ class HttpChannel:
             try:
                 return error_of(decode(answer, Problem, "json"))
             except MalformedError as error:
-                reason = f"{self._base}: a problem that cannot be read: {error}"
+                reason = f"{self._base}: the error response cannot be read: {error}"
                 return ProtocolError(reason, maybe_done=True)
         summary = f"{self._base} answered {response.status} {response.content_type}"
         if response.status in _GATEWAY_STATUSES:

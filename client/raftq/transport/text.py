@@ -55,12 +55,10 @@ QUIET_S: Final = 0.5
 # node. A healthy node answers within milliseconds.
 PONG_S: Final = 1.0
 UNSENT_BYTES_MAX: Final = 1024 * 1024  # new calls wait while the write buffer is above this size
-_HTTP: Final = b"HTTP/"
-_REPLY: Final = re.compile(rb"[0-9]{1,20} ")  # the start of a reply: a request id and a space
-_FIRST_BYTES_MAX: Final = 21  # enough to match _REPLY
+_HTTP_START: Final = b"HTTP/"
+_REPLY_START: Final = re.compile(rb"[0-9]{1,20} ")  # the start of a reply: a request id and a space
+_FIRST_BYTES_MAX: Final = 21  # enough to match _REPLY_START
 _SPEAKS_HTTP: Final = "the server speaks HTTP, not the text protocol (http:// for an HTTP port)"
-
-
 UNAUTHENTICATED: Final = "unauthenticated"
 _BAD_REQUEST_PREFIX: Final = "bad_request: "
 _NO_CREDENTIALS: Final = Credentials()
@@ -121,7 +119,7 @@ class TextChannel:
         error = _reply_error(reply)
         if error.code == UNAUTHENTICATED:
             # Reconnecting reads the token again, which may have been renewed.
-            connection.abort_if_open("the token is not known any more")
+            connection.abort_if_open("the node no longer accepts the token")
         raise error
 
     async def close(self) -> None:
@@ -179,36 +177,33 @@ class TextChannel:
 
     async def _open(self) -> "_Connection":
         """Open and authenticate a new connection, and make it the current one."""
-        loop = asyncio.get_running_loop()
-        host, port = self._address.host, self._address.port
         try:
             async with asyncio.timeout(self._connect_s):
-                addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-                # Try the addresses in parallel, because one may never answer, such as that of a deleted pod. asyncio's
-                # own Happy Eyeballs leaks a socket if it is cancelled just as it connects, and uvloop has none.
-                connected = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
-                _, connection = await loop.create_connection(
-                    lambda: _Connection(
-                        str(self._address), self._quiet_s, self._pong_s, tls=self._tls
-                    ),
-                    sock=connected,
-                    ssl=None if self._tls is None else self._tls.context(),
-                    server_hostname=None if self._tls is None else host,
-                )
+                sock = await _connect_socket(self._address)
+                connection = await self._start_protocol(sock)
                 await self._authenticate(connection)
                 if self._tls is None:
                     connection.blocking = BlockingConnections(
-                        str(self._address), connected, self._credentials.secret(), self._quiet_s, self._pong_s
-                    )  # fmt: skip
+                        self.name, sock, self._credentials.secret(), self._quiet_s, self._pong_s
+                    )
         except TimeoutError as error:
             raise ConnectionLost(f"{self._address} did not accept a connection in time") from error
         except OSError as error:
-            names_node = isinstance(error, ConnectionLost)  # its message already names the node
-            reason = str(error) if names_node else f"{self._address}: {connect_error_text(error)}"
-            raise explain_tls_error(error, str(self._address)) or ConnectionLost(reason) from error
+            has_address = isinstance(error, ConnectionLost)  # in its message
+            reason = str(error) if has_address else f"{self._address}: {connect_error_text(error)}"
+            raise explain_tls_error(error, self.name) or ConnectionLost(reason) from error
         finally:
             self._connecting = None
         self._connection = connection
+        return connection
+
+    async def _start_protocol(self, sock: socket.socket) -> "_Connection":
+        _, connection = await asyncio.get_running_loop().create_connection(
+            lambda: _Connection(self.name, self._quiet_s, self._pong_s, tls=self._tls),
+            sock=sock,
+            ssl=None if self._tls is None else self._tls.context(),
+            server_hostname=None if self._tls is None else self._address.host,
+        )
         return connection
 
     async def _authenticate(self, connection: "_Connection") -> None:
@@ -225,7 +220,7 @@ class TextChannel:
         try:
             reply = await connection.authenticate(secret, self._connect_s)
         except BaseException:
-            connection.abort_if_open("the client has left")
+            connection.abort_if_open("authentication was interrupted")
             raise
         if reply.word != "authed":
             connection.abort_if_open("the token was refused")
@@ -329,8 +324,8 @@ class _Connection(asyncio.Protocol):
         try:
             replies = self._parser.feed(data)
         except FramingError as error:
-            is_http = not self._reply_count and data.startswith(_HTTP)
-            self._abort(_SPEAKS_HTTP if is_http else str(error), is_garbage=True)
+            is_http = not self._reply_count and data.startswith(_HTTP_START)
+            self._abort(_SPEAKS_HTTP if is_http else str(error), is_unreadable=True)
             return
         pending = self._pending
         for reply in replies:
@@ -343,7 +338,7 @@ class _Connection(asyncio.Protocol):
             elif reply.rid == CONNECTION_RID:
                 self._close_reason = reply.text
                 if reply.text.startswith(_BAD_REQUEST_PREFIX):  # a retry would be refused, too
-                    self._abort(reply.text, is_garbage=True)
+                    self._abort(reply.text, is_unreadable=True)
 
     def pause_writing(self) -> None:
         """Make new calls wait, because the write buffer is full."""
@@ -362,7 +357,7 @@ class _Connection(asyncio.Protocol):
             self._tls_error = explain_tls_error(exc, self._name)
         if self._tls is not None and not self._reply_count:
             self._close_reason += self._tls.hint()
-        self._fail_pending(is_garbage=False)
+        self._fail_pending(is_unreadable=False)
         if not self._ended.done():
             self._ended.set_result(None)
 
@@ -373,15 +368,15 @@ class _Connection(asyncio.Protocol):
         if outbox and not self._transport.is_closing():
             self._upload.write(b"".join(outbox))
 
-    def _abort(self, reason: str, *, is_garbage: bool = False) -> None:
+    def _abort(self, reason: str, *, is_unreadable: bool = False) -> None:
         self._close_reason = reason
-        self._fail_pending(is_garbage=is_garbage)
+        self._fail_pending(is_unreadable=is_unreadable)
         self._transport.abort()
 
-    def _fail_pending(self, *, is_garbage: bool) -> None:
+    def _fail_pending(self, *, is_unreadable: bool) -> None:
         """Fail all calls in flight. Idempotent.
 
-        ``is_garbage`` says that one side could not parse what the other sent. Before the first reply, garbage or a TLS
+        ``is_unreadable`` says that one side could not parse what the other sent. Before the first reply, that or a TLS
         error suggests a wrong port or certificate, and the calls get that error. In all other cases they get
         ConnectionLost, with ``maybe_done`` unless the request is still in the outbox.
         """
@@ -394,15 +389,15 @@ class _Connection(asyncio.Protocol):
         detail = f"{self._name}: {self._close_reason}"
         unsent_from = self._first_unsent_rid if self._outbox else self._next_rid
         pending, self._pending = self._pending, {}
-        # If the garbage began like a reply to one of these calls, a node may have done them.
-        first_rid = _REPLY.match(self._first_bytes)
+        # If the unreadable data began like a reply to one of these calls, a node may have done them.
+        first_rid = _REPLY_START.match(self._first_bytes)
         was_reply = first_rid is not None and int(first_rid[0]) in pending
         for rid, (future, _, _) in pending.items():
             if future.done():
                 continue
             if self._tls_error is not None and not self._reply_count:
                 future.set_exception(self._tls_error)
-            elif is_garbage and not self._reply_count:
+            elif is_unreadable and not self._reply_count:
                 future.set_exception(ProtocolError(detail, maybe_done=was_reply))
             else:
                 future.set_exception(ConnectionLost(detail, maybe_done=rid < unsent_from))
@@ -455,6 +450,14 @@ class _Connection(asyncio.Protocol):
             self._abort("the node has gone silent")
 
 
+async def _connect_socket(address: Address) -> socket.socket:
+    """Try the host's IP addresses in parallel, because one may never answer, such as that of a deleted pod."""
+    loop = asyncio.get_running_loop()
+    candidates = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    # asyncio's own Happy Eyeballs leaks a socket if it is cancelled just as it connects, and uvloop has none.
+    return await start_connection(candidates, happy_eyeballs_delay=NEXT_ADDRESS_S)
+
+
 def _mark_retrieved(connecting: asyncio.Task[_Connection]) -> None:
     """Read the task's exception, so that asyncio does not log it as never retrieved."""
     if not connecting.cancelled():
@@ -469,14 +472,17 @@ def _reply_error(reply: Reply) -> RaftqError:
             return TooLarge(detail)
         return ProtocolError(f"the node says: {reply.text}")
     if reply.word != "fail":
-        return ProtocolError(f"a reply {reply.word!r} to a call", maybe_done=True)
+        return ProtocolError(f"unexpected reply {reply.word!r} to a call", maybe_done=True)
     try:
         return error_of(decode(reply.body, Problem, sniff(reply.body)))
     except MalformedError:
         code = CODES.get(reply.text, CODES["internal"])
-        return error_of(
-            Problem(
-                type="", title=code.title, status=code.status, detail=code.title,
-                code=code.name, retryable=code.retryable,
-            )
-        )  # fmt: skip
+        problem = Problem(
+            type="",
+            title=code.title,
+            status=code.status,
+            detail=code.title,
+            code=code.name,
+            retryable=code.retryable,
+        )
+        return error_of(problem)
