@@ -492,7 +492,7 @@ def worker_of(
             backoff=function.rules.backoff_s,
             retry_on=function.rules.retry_on,
             failed_value=after_failure,
-            silent_ends=silent_ends,
+            expired_leases=silent_ends,
             replacement=partial(replacement, queue=function.queue, keep_ms=function.rules.keep_ms),
             timeout=function.rules.timeout_s,
         )

@@ -10,12 +10,13 @@ from msgspec import UNSET
 from raftq.client import AsyncClient
 from raftq.clock import SYSTEM_CLOCK
 from raftq.errors import MisuseError
+from raftq.event_loop import running_loop
 from raftq.sync_client import Client
 from raftq.testing.clock import ManualClock, settle
 from raftq.testing.memory import MemoryQueue
 from raftq.wire.durations import Duration, duration_ms
 from raftq.wire.queues import Queue
-from raftq.worker.worker import Worker, is_loop_running
+from raftq.worker.worker import Worker
 from raftq_cluster.core.tables.rate_tokens import WAKE_MS
 
 JOBS_TIMEOUT_S: Final = 10.0  # how long advance() waits for running jobs, in real time
@@ -90,7 +91,7 @@ class AppInMemory:
             ValueError: ``duration`` is not a duration such as ``"3d"``.
             TimeoutError: a job has not ended within 10 seconds of real time.
         """
-        if is_loop_running():
+        if running_loop() is not None:
             raise MisuseError("an event loop is running: await aadvance(…) instead of advance(…)")
         self._runner.run(self.aadvance(duration))
 
@@ -125,21 +126,22 @@ class AppInMemory:
             async with asyncio.timeout(JOBS_TIMEOUT_S):
                 pause_s = 0.0
                 while any(
-                    queue.claimed
-                    or (queue.ready and not queue.paused and not _is_rate_limited(queue, now_ms))
-                    for queue in await client.queues(exact=worker.queues)
+                    _has_work(queue, now_ms) for queue in await client.queues(exact=worker.queues)
                 ):
                     await asyncio.sleep(pause_s)
                     await settle(TURNS)
                     pause_s = PAUSE_S
         except TimeoutError:
-            running = {run.lease.task.queue for run in worker.active_runs}
+            busy_queues = ", ".join(sorted({run.lease.task.queue for run in worker.active_runs}))
             raise TimeoutError(
-                f"jobs of {', '.join(sorted(running))} have not ended within {JOBS_TIMEOUT_S:g} s of real time: the clock of the test does"
-                " not move while they run"
+                f"jobs of {busy_queues} have not ended within {JOBS_TIMEOUT_S:g} s of real time:"
+                " the clock of the test does not move while they run"
             ) from None
 
 
-def _is_rate_limited(queue: Queue, now_ms: int) -> bool:
-    """Return whether the queue's rate limit may still hold back the next claim, allowing WAKE_MS for the wake-up."""
-    return queue.next_claim_at is not UNSET and queue.next_claim_at > now_ms - WAKE_MS
+def _has_work(queue: Queue, now_ms: int) -> bool:
+    """Return whether a job of the queue is running, or can start now."""
+    # A claim that waits for the rate limit is woken up to WAKE_MS late.
+    is_rate_limited = queue.next_claim_at is not UNSET and queue.next_claim_at > now_ms - WAKE_MS
+    can_start = queue.ready > 0 and not queue.paused and not is_rate_limited
+    return queue.claimed > 0 or can_start

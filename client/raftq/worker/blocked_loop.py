@@ -75,35 +75,38 @@ class BlockedLoopRescue:
         return True
 
     async def _renew(self, leases: list[Lease]) -> list[Task]:
-        """Renew the leases that the worker still holds, and return the renewed tasks.
-
-        The current versions are read first, because the event loop may have been blocked before it read the response to
-        its own renewal.
-        """
+        """Renew the leases that the worker still holds, and return the renewed tasks."""
         _log.warning(
             "a handler blocks the event loop; a thread renews its leases meanwhile (%d). Write such a handler"
             " with def, or use asyncio.to_thread in it",
             len(leases),
         )
-        tasks = {lease.task.id: lease.task for lease in leases}
         async with asyncio.timeout(self._lease_s), self._open_client() as client:
-            held = await client.tasks(
-                id=tasks, claimant=client.claimant, limit=len(tasks), omit_values=True
-            )
-            # A task with more claims has been claimed again, so this lease of it is lost.
-            still_held = {
-                task.id: replace(tasks[task.id], version=task.version)
-                for task in held
-                if task.claims == tasks[task.id].claims
-            }
-            # Read the values of tasks that were changed meanwhile, because a new value can be a request to cancel.
-            changed = [
-                id_ for id_, task in still_held.items() if task.version != tasks[id_].version
-            ]
-            if changed:
-                for task in await client.tasks(id=changed, limit=len(changed)):
-                    if task.version == still_held[task.id].version:
-                        still_held[task.id] = task
-            if not still_held:
+            held = await _read_held_tasks(client, {lease.task.id: lease.task for lease in leases})
+            if not held:
                 return []
-            return (await client.renew(still_held.values(), lease=self._lease_s)).renewed
+            return (await client.renew(held, lease=self._lease_s)).renewed
+
+
+async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[Task]:
+    """Return the current versions of those ``known`` tasks that the worker still holds.
+
+    The known versions may be outdated, because the event loop may have been blocked before it read the response to its
+    own renewal.
+    """
+    current = await client.tasks(
+        id=known, claimant=client.claimant, limit=len(known), omit_values=True
+    )
+    # A task with more claims has been claimed again, so this lease of it is lost.
+    held = {
+        task.id: replace(known[task.id], version=task.version)
+        for task in current
+        if task.claims == known[task.id].claims
+    }
+    # Read the values of tasks that were changed meanwhile, because a new value can be a request to cancel.
+    changed_ids = [task.id for task in held.values() if task.version != known[task.id].version]
+    if changed_ids:
+        for task in await client.tasks(id=changed_ids, limit=len(changed_ids)):
+            if task.version == held[task.id].version:
+                held[task.id] = task
+    return list(held.values())

@@ -22,10 +22,10 @@ from raftq.tasks import Modification
 from raftq.transport.api import WAITS_FOR_ROOM
 from raftq.worker.stats import WorkerStats
 
-TOGETHER_MAX: Final = 200  # the most commits that are merged into one request
+MERGED_COMMITS_MAX: Final = 200  # the most commits that are merged into one request
 RETRY: Final = Backoff(0.1, 5.0)  # the pauses between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last pause can double that time.
-WAIT_FOR_ROOM: Final = 1 / 3
+FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes")
 _unmergeable_parts = attrgetter(
     *[field.name for field in fields(Modification) if field.name not in _MERGEABLE]
@@ -81,8 +81,8 @@ class Committer:
         try:
             await asyncio.sleep(0)  # let the worker prepare its next claim, to share one write
             while self._waiting:
-                batch = self._waiting[:TOGETHER_MAX]
-                del self._waiting[:TOGETHER_MAX]
+                batch = self._waiting[:MERGED_COMMITS_MAX]
+                del self._waiting[:MERGED_COMMITS_MAX]
                 await self._send(batch)
         finally:
             self._is_sending = False
@@ -103,15 +103,16 @@ class Committer:
 
         If a merged request has definitely failed, send each of its commits separately.
         """
-        key, tries = "", 0
+        key = ""  # set after an unknown outcome; all further attempts must use it
+        tries = 0
         may_repeat = len(commits) == 1
         now_s = self._clock.monotonic()
-        room_deadline_s = now_s + (commits[0].lease_ends_s - now_s) * WAIT_FOR_ROOM
+        room_deadline_s = now_s + (commits[0].lease_ends_s - now_s) * FULL_QUEUE_LEASE_FRACTION
         while isinstance(error, OutcomeUnknown) or (may_repeat and _is_retryable(error)):
             if isinstance(error, OutcomeUnknown):
                 key, may_repeat = error.idempotency_key, True
             self._counts.repeated_commits += 1
-            _log.warning("the commit of %d tasks waits: %s", len(commits), error)
+            _log.warning("the commit of %d tasks failed, trying again: %s", len(commits), error)
             await self._clock.sleep(RETRY.pause_s(tries))
             tries += 1
             failure = await self._send_once(modification, key)
@@ -119,16 +120,13 @@ class Committer:
                 _report(commits, None)
                 return
             error = failure
-            if not key and self._is_still_full(room_deadline_s, error):
+            is_full = isinstance(error, TooBusy) and error.code == "store_full"
+            if is_full and not key and self._clock.monotonic() >= room_deadline_s:
                 break
         if len(commits) == 1:
             _report(commits, error)
         else:
             await asyncio.gather(*[self._send([commit]) for commit in commits])
-
-    def _is_still_full(self, room_deadline_s: float, error: Exception) -> bool:
-        is_full = isinstance(error, TooBusy) and error.code == "store_full"
-        return is_full and self._clock.monotonic() >= room_deadline_s
 
     async def _send_once(self, parts: Modification, key: str) -> Exception | None:
         """Send one request, with a new idempotency key if ``key`` is empty. Return the error, or None on success."""

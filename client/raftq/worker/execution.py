@@ -1,6 +1,7 @@
 """Handle one task from its claim to its commit: run the handler while the lease is renewed, then commit the result.
 
-``DESIGN.md`` in this directory explains the order of the steps.
+A *settlement* is what is committed for a task; see :mod:`raftq.worker.retry_policy`. The *drain* is the time that a
+stopping worker gives its handlers to finish. ``DESIGN.md`` in this directory explains the order of the steps.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ class HandlerCancelledError(Exception):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class RunContext:
+class WorkerServices:
     """The objects that all runs of a worker share."""
 
     client: AsyncClient
@@ -71,18 +72,18 @@ class RunContext:
     rules: Callable[[str], QueueRules]
     """Returns the handler and the rules of a queue."""
     on_dependency: HandlerFunction | None
-    on_finishing: Callable[[], None]
+    on_committing: Callable[[], None]
     on_settled: Callable[["TaskRun"], None]
     on_stuck: Callable[[], None]
-    on_over: Callable[["TaskRun"], None]
+    on_ended: Callable[["TaskRun"], None]
 
 
 class TaskRun:
     """The handling of one task, from its claim to its commit. After ``begin``, callbacks drive the remaining steps.
 
     Almost everything runs in callbacks, because a coroutine for each task would take the event loop more time.
-    ``on_finishing`` is called when the task's commit is on its way to a node: the next task can be claimed.
-    ``on_settled`` is called when the task is committed or lost; ``is_settled`` is true from then on. ``on_over`` is
+    ``on_committing`` is called when the task's commit is on its way to a node: the next task can be claimed.
+    ``on_settled`` is called when the task is committed or lost; ``is_settled`` is true from then on. ``on_ended`` is
     called when the handler has ended too. A handler whose task was lost can continue in its thread, and still counts
     towards the worker's ``concurrency``.
 
@@ -90,12 +91,11 @@ class TaskRun:
     overlap. ``on_stuck`` is called if the handler does not end within ``STUCK_S``.
     """
 
-    def __init__(self, run_context: RunContext, task: Task) -> None:
-        self.lease = run_context.leases.hold(task)
-        # The context variables of this run. Not to be confused with ``lease.context``, the handler's second argument.
-        self._context = run_context.contexts.new()
-        self._log = TaskLog(task, self._context)
-        self.is_finishing = False
+    def __init__(self, services: WorkerServices, task: Task) -> None:
+        self.lease = services.leases.hold(task)
+        self._context_vars = services.contexts.new()
+        self._log = TaskLog(task, self._context_vars)
+        self.is_committing = False
         """Whether the handler has ended and the commit is on its way."""
         self.is_settled = False
         self.delays_shutdown = True
@@ -104,8 +104,8 @@ class TaskRun:
         """Whether the worker should stop after this task."""
         self.failure: Exception | None = None
         """The error that ends the worker: a FatalWorker from the handler, or a bug in raftq."""
-        self._run_context = run_context
-        self._rules = run_context.rules(task.queue)
+        self._services = services
+        self._rules = services.rules(task.queue)
         self._deadline_s = math.inf
         self._handler = self._rules.handler
         self._work: asyncio.Future[Any] | None = None  # the handler's result; None before it starts
@@ -121,15 +121,15 @@ class TaskRun:
 
     def is_overtime(self) -> bool:
         """Return whether the handler has timed out but the event loop is too blocked to notice. Thread-safe."""
-        return self._run_context.clock.monotonic() > self._deadline_s
+        return self._services.clock.monotonic() > self._deadline_s
 
     def begin(self) -> None:
         """Start the handler, unless the task has failed too often."""
         self._run_step(self._begin)
 
-    def hand_back(self) -> None:
+    def release_unstarted(self) -> None:
         """Release the task instead of starting its handler."""
-        self._run_step(self._commit, release(self.lease.task, was_begun=False))
+        self._run_step(self._commit, release(self.lease.task, was_started=False))
 
     def abandon(self) -> None:
         """Cancel the handler without committing anything. The task is ready again when its lease expires."""
@@ -138,7 +138,7 @@ class TaskRun:
                 future.cancel()
         if not self.is_settled:
             self._settle()
-        self._run_context.on_over(self)
+        self._services.on_ended(self)
 
     def _run_step(self, step: Callable[..., None], *arguments: object) -> None:
         """Call the next step of the run. An error in it stops the worker, because the run would never end otherwise."""
@@ -148,7 +148,7 @@ class TaskRun:
             step(*arguments)
         except Exception as error:  # noqa: BLE001 - FatalWorker or a bug; the worker raises it
             if isinstance(error, FatalWorker):
-                self._run_context.counts.abandoned += 1
+                self._services.counts.abandoned += 1
             self.failure = error
             self._settle()
 
@@ -168,12 +168,12 @@ class TaskRun:
         self.delays_shutdown = False
         self.lease.on_change = None  # break the reference cycle, which keeps the error alive
         self._stop_watching()
-        self._run_context.leases.drop(self.lease)
-        self._run_context.on_settled(self)
+        self._services.leases.drop(self.lease)
+        self._services.on_settled(self)
         if self._work is None or self._work.done() or self.lease.ending == "drain":
-            self._run_context.on_over(self)
+            self._services.on_ended(self)
         else:  # the handler still runs, and occupies a slot until it ends
-            self._work.add_done_callback(lambda _work: self._run_context.on_over(self))
+            self._work.add_done_callback(lambda _work: self._services.on_ended(self))
 
     # --- work ---------------------------------------------------------------------------------
 
@@ -197,22 +197,20 @@ class TaskRun:
             context.call = self._call.run
         try:
             self._work = function.start(
-                self._run_context.threads,
+                self._services.threads,
                 context.task,
                 second_argument,
                 call=context.call,
-                context=self._context,
+                context=self._context_vars,
                 name=f"{context.task.queue} {context.task.id}",
             )
         except Exception as error:  # noqa: BLE001 - a call with the wrong arguments fails before there is a coroutine
-            self._commit(self._rules.policy.after_error(self.lease.task, error))
+            self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
             return
         self._work.add_done_callback(self._on_work_done)
         if self._rules.timeout_s is not None:
-            self._deadline_s = self._run_context.clock.monotonic() + self._rules.timeout_s
-            self._timer = asyncio.ensure_future(
-                self._run_context.clock.sleep(self._rules.timeout_s)
-            )
+            self._deadline_s = self._services.clock.monotonic() + self._rules.timeout_s
+            self._timer = asyncio.ensure_future(self._services.clock.sleep(self._rules.timeout_s))
             self._timer.add_done_callback(self._on_timeout)
         self.lease.on_end = self._on_lease_end
         if self.lease.ending is not None:
@@ -228,7 +226,7 @@ class TaskRun:
     def _on_timeout(self, timer: asyncio.Future[None]) -> None:
         assert self._work is not None
         if not timer.cancelled():
-            self._stop_work(self._timeout_error())
+            self._stop_work(self._interruption_error())
 
     def _on_change(self, task: Task) -> None:
         """React to another client's change of the task. If the task was cancelled, interrupt the handler."""
@@ -248,7 +246,7 @@ class TaskRun:
         self.lease.context.lost.set()
         self._interrupt(self._work, reason)
         self._has_to_stop = True
-        self._timer = asyncio.ensure_future(self._run_context.clock.sleep(STUCK_S))
+        self._timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
         self._timer.add_done_callback(self._on_stuck)
 
     def _interrupt(self, work: asyncio.Future[Any], reason: BaseException) -> None:
@@ -269,9 +267,9 @@ class TaskRun:
             self.lease.task.id,
         )
         self.delays_shutdown = False
-        self._run_context.on_stuck()
+        self._services.on_stuck()
 
-    def _timeout_error(self) -> Exception:
+    def _interruption_error(self) -> Exception:
         """Return the error to record for a handler that was interrupted."""
         if self._rules.timeout_s is None:  # the task was cancelled, and the cancellation was undone
             return HandlerCancelledError()
@@ -291,7 +289,7 @@ class TaskRun:
             _ignore_result(work)
             self._commit(release(self.lease.task))  # its replacement is committed instead
         else:
-            self._commit(self._after_work(work))
+            self._commit(self._settlement_of_result(work))
 
     def _on_lease_end(self) -> None:
         self.delays_shutdown = True
@@ -305,10 +303,10 @@ class TaskRun:
             return  # _on_work_done has handled the result, or is about to
         self._stop_watching()
         if self._work.done():
-            self._commit_ending()
+            self._commit_after_lease_end()
             return
         self._interrupt(self._work, FunctionStopped("the task is not held any more"))
-        self._wait_for(self._wait_for_interrupted(self._work), self._commit_ending)
+        self._wait_for(self._wait_for_interrupted(self._work), self._commit_after_lease_end)
 
     async def _wait_for_interrupted(self, work: asyncio.Future[Any]) -> None:
         """Wait up to ``CANCEL_S`` for an interrupted handler to end, and log a warning if it does not."""
@@ -318,27 +316,27 @@ class TaskRun:
             text = "the handler of task %s is still running although it was cancelled"
             self._log(logging.WARNING, text, id_)
 
-    def _commit_ending(self) -> None:
+    def _commit_after_lease_end(self) -> None:
         """Commit or settle the task after its lease was lost or the drain ended."""
-        settlement = self._after_ending()
+        settlement = self._settlement_after_lease_end()
         if settlement is None:
             self._settle()
         else:
             self._commit(settlement)
 
-    def _after_ending(self) -> Settlement | None:
+    def _settlement_after_lease_end(self) -> Settlement | None:
         """Return what to commit after the lease was lost or the drain ended, or None if nothing can be committed."""
         task = self.lease.newest_task()
         if self.lease.ending == "lost":
-            self._run_context.counts.lost += 1
+            self._services.counts.lost += 1
             return None
         if self._is_cancelled():
             return release(task)
         if self._has_returned():
             assert self._work is not None
-            return self._after_work(self._work)
+            return self._settlement_of_result(self._work)
         if self._has_to_stop:
-            return self._rules.policy.after_error(task, self._timeout_error())
+            return self._rules.policy.retry_or_move(task, self._interruption_error())
         return release(task)
 
     def _is_cancelled(self) -> bool:
@@ -351,18 +349,20 @@ class TaskRun:
             return False
         return work.exception() is None and not self.lease.context.lost.was_seen
 
-    def _after_work(self, work: asyncio.Future[Any]) -> Settlement:
+    def _settlement_of_result(self, work: asyncio.Future[Any]) -> Settlement:
         """Return what to commit for the handler's result or exception. Raises a FatalWorker from the handler."""
         task = self.lease.newest_task()
         if work.cancelled():
-            reason = self._timeout_error() if self._has_to_stop else HandlerCancelledError()
-            return self._rules.policy.after_error(task, reason)
+            reason = self._interruption_error() if self._has_to_stop else HandlerCancelledError()
+            return self._rules.policy.retry_or_move(task, reason)
         error = only_error(work.exception())
         saw_stop_request = self._has_to_stop and (
             self._handler.is_async or self.lease.context.lost.was_seen
         )
         if saw_stop_request and (error is None or isinstance(error, Later)):
-            error = self._timeout_error()  # it saw the request to stop, so it may have skipped work
+            error = (
+                self._interruption_error()
+            )  # it saw the request to stop, so it may have skipped work
         if error is None:
             return self._rules.policy.after_result(task, work.result())
         if isinstance(error, FatalWorker):
@@ -372,7 +372,7 @@ class TaskRun:
         if isinstance(error, Later):
             return postpone(task, error)
         if self._has_to_stop:  # after an interruption, retry even if the error is not in retry_on
-            return self._rules.policy.after_error(task, error)
+            return self._rules.policy.retry_or_move(task, error)
         return self._rules.policy.after_raise(task, error)
 
     # --- commit -------------------------------------------------------------------------------
@@ -381,15 +381,15 @@ class TaskRun:
         """Send the commit as soon as no renewal is in progress. Give up after ``COMMITS_MAX`` attempts."""
         self._commit_attempts += 1
         if self._commit_attempts > COMMITS_MAX:
-            text = "task %s cannot be committed; its lease will end"
+            text = "task %s cannot be committed; its lease will expire"
             self._log(logging.ERROR, text, self.lease.task.id)
-            self._run_context.counts.abandoned += 1
+            self._services.counts.abandoned += 1
             self._settle()
-        elif self._run_context.leases.try_freeze(self.lease):
+        elif self._services.leases.try_freeze(self.lease):
             self._send(settlement)
         else:
             self._wait_for(
-                self._run_context.leases.freeze(self.lease), partial(self._send, settlement)
+                self._services.leases.freeze(self.lease), partial(self._send, settlement)
             )
 
     def _send(self, settlement: Settlement) -> None:
@@ -406,42 +406,33 @@ class TaskRun:
             self._on_commit_outcome(settlement, error)
             return
         on_outcome = partial(self._run_step, self._on_commit_outcome, settlement)
-        self._run_context.commits.submit(parts, on_outcome, self.lease.expires_at)
+        self._services.commits.submit(parts, on_outcome, self.lease.expires_at)
         # An interrupted handler that still runs keeps its slot, so the worker must not claim another task for it.
         if (self._work is None or self._work.done()) and not settlement.then_stop:
-            self.is_finishing = True
-            self._run_context.on_finishing()
+            self.is_committing = True
+            self._services.on_committing()
 
     def _on_commit_outcome(self, settlement: Settlement, error: Exception | None) -> None:
-        """Count a successful commit, or choose the next step after a failed one.
+        """Count a successful commit, or choose the next step after a failed one."""
+        if error is not None:
+            self._on_commit_error(settlement, error)
+            return
+        counts = self._services.counts
+        setattr(counts, settlement.kind, getattr(counts, settlement.kind) + 1)
+        if settlement.kind == "done":
+            self._services.done_log.add(self._log, self.lease.held_since)
+        else:
+            took_s = self._services.clock.monotonic() - self.lease.held_since
+            self._log.settled(settlement, took_s)
+        self.wants_stop = settlement.then_stop
+        self._settle()
 
-        - The commit failed on the run's own task: the task is lost. But if the queue has a ``replacement`` rule, the
-          worker may still hold the task, so it reads the task and sends the commit again.
-        - The commit failed on another task or doc: see ``_after_dependency``.
-        - A queue is full: release the task, so that it runs again later.
-        - Any other error: move the task to its error queue.
-        """
-        if error is None:
-            counts = self._run_context.counts
-            setattr(counts, settlement.kind, getattr(counts, settlement.kind) + 1)
-            if settlement.kind == "done":
-                self._run_context.done_log.add(self._log, self.lease.held_since)
-            else:
-                self._log.settled(
-                    settlement, self._run_context.clock.monotonic() - self.lease.held_since
-                )
-            self.wants_stop = settlement.then_stop
-            self._settle()
-        elif isinstance(error, DependencyError) and self._is_lost(error):
-            if self.lease.on_change is None or self.lease.ending == "lost":
-                text = "task %s was lost before its commit: %s"
-                self._log(logging.WARNING, text, self.lease.task.id, error)
-                self._settle_as_lost()
-                return
-            reading = self._run_context.leases.read_again([self.lease])
-            self._wait_for(reading, partial(self._send, settlement))
+    def _on_commit_error(self, settlement: Settlement, error: Exception) -> None:
+        """Choose the next step after a failed commit. If a queue is full, the task is released to run again later."""
+        if isinstance(error, DependencyError) and self._concerns_own_task(error):
+            self._on_own_task_changed(settlement, error)
         elif isinstance(error, DependencyError):
-            self._after_dependency(error)
+            self._call_on_dependency(error)
         elif isinstance(error, TooBusy):
             self._log(logging.WARNING, "task %s has to run again: %s", self.lease.task.id, error)
             self._commit(release(self.lease.task, delay_ms=FULL_QUEUE_DELAY_MS))
@@ -450,26 +441,36 @@ class TaskRun:
             self._log(logging.WARNING, text, self.lease.task.id, error)
             self._commit(self._rules.policy.give_up(self.lease.task, error))
 
+    def _on_own_task_changed(self, settlement: Settlement, error: DependencyError) -> None:
+        """Give the task up as lost, unless its queue has a ``replacement`` rule: then read it and commit again."""
+        if self.lease.on_change is None or self.lease.ending == "lost":
+            text = "task %s was lost before its commit: %s"
+            self._log(logging.WARNING, text, self.lease.task.id, error)
+            self._settle_as_lost()
+        else:
+            reading = self._services.leases.read_again([self.lease])
+            self._wait_for(reading, partial(self._send, settlement))
+
     def _settle_as_lost(self) -> None:
-        self._run_context.counts.lost += 1
+        self._services.counts.lost += 1
         self._settle()
 
-    def _is_lost(self, error: DependencyError) -> bool:
+    def _concerns_own_task(self, error: DependencyError) -> bool:
         """Return whether the commit failed on the run's own task, as opposed to a doc with the same id."""
         id_ = self.lease.task.id
         return any(part.id == id_ and not part.part.startswith("doc_") for part in error.failed)
 
-    def _after_dependency(self, error: DependencyError) -> None:
+    def _call_on_dependency(self, error: DependencyError) -> None:
         """Call the dependency handler about the failed parts of the commit. If there is none, retry the task later."""
-        on_dependency = self._run_context.on_dependency
+        on_dependency = self._services.on_dependency
         if all(part.part == "insert" for part in error.failed):  # ids of new tasks are taken
             on_dependency = self.lease.context.on_taken or on_dependency
         if on_dependency is None or self._has_called_on_dependency:
-            self._commit(self._rules.policy.after_error(self.lease.task, error))
+            self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
             return
         self._has_called_on_dependency = True
-        self.is_finishing = False
-        self._run_context.leases.thaw(self.lease)
+        self.is_committing = False
+        self._services.leases.thaw(self.lease)
         self._start(on_dependency, error)
 
 

@@ -45,6 +45,7 @@ WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
 RETRY: Final = Backoff(0.05, 1.0)
 
 Ending = Literal["lost", "drain"]
+_Request = Callable[[str], Awaitable[Renewed]]  # sends a renewal or write with an idempotency key
 
 _LOSS_REASONS: Final = {
     "missing": "deleted",
@@ -70,7 +71,7 @@ class Lease:
         "is_rescued",
         "on_change",
         "on_end",
-        "store_at",
+        "retry_store_at",
         "task",
         "written",
         "written_at",
@@ -81,7 +82,7 @@ class Lease:
         self.context = Context(task, wake_writer)
         self.written: object = UNSET  # the last value from the handler that was written or refused
         self.written_at = -math.inf
-        self.store_at = -math.inf  # when to retry a write that a full cluster has refused
+        self.retry_store_at = -math.inf  # set if a full cluster has refused a write
         self.granted_s = max(0.001, (task.at - task.modified) / 1_000)
         self.held_since = now
         self.expires_at = now + self.granted_s
@@ -115,22 +116,27 @@ class Lease:
     def write_at(self) -> float:
         """Return when to write the value that the handler has set, or infinity if there is no new value."""
         if self.context.stores:
-            return self.store_at
+            return self.retry_store_at
         if self.unwritten() is UNSET:
             return math.inf
         return self.written_at + max(WRITE_S, self.value_bytes() / WRITE_BYTES_PER_S)
 
-    def record_write(
-        self, waiting: int, value: object, now: float, error: RaftqError | None = None
-    ) -> None:
-        """Record that a value was written or refused, and call the first ``waiting`` store callbacks."""
+    def record_write(self, store_count: int, value: object, now: float) -> None:
+        """Record that a value was written, and call the first ``store_count`` store callbacks."""
         self.written, self.written_at = value, now
-        self.context.resolve_stores(waiting, error)
+        self.context.resolve_stores(store_count)
 
-    def wait_for_room(self, now: float) -> None:
-        """Postpone the write, because the cluster is full. Renewals continue."""
+    def record_refusal(
+        self, store_count: int, value: object, now: float, error: RaftqError
+    ) -> None:
+        """Postpone a refused write if the cluster is full. Otherwise drop the value, and fail its store callbacks."""
         self.written_at = now
-        self.store_at = now + WRITE_S
+        if error.code == "store_full":
+            self.retry_store_at = now + WRITE_S
+        else:
+            _log.warning("the new value of task %s was refused: %s", self.task.id, error)
+            self.written = value
+            self.context.resolve_stores(store_count, error)
 
     def value_bytes(self) -> int:
         """Return the size of the task's stored value, as an estimate for the size of the next one."""
@@ -145,7 +151,7 @@ class Lease:
         try:
             text, data = encode_value(value)
         except RaftqError as error:
-            _log.warning("the value that task %s was given is refused: %s", self.task.id, error)
+            _log.warning("the new value of task %s was refused: %s", self.task.id, error)
             self.written = value
             return self.task
         return msgspec.structs.replace(self.task, value_json=text, value_bytes=data)
@@ -285,14 +291,14 @@ class LeaseRenewer:
         """Write the values that handlers have set, or as many as fit into one request."""
         batch = []
         for lease in leases[:BATCH_MAX]:
-            waiting = len(lease.context.stores)
+            store_count = len(lease.context.stores)
             if lease.unwritten() is UNSET:  # already written, or replaced by another client
-                lease.context.resolve_stores(waiting)
+                lease.context.resolve_stores(store_count)
             else:
                 batch.append(lease)
         batch = _first_batch(batch)
         refused: list[Lease] = []  # filled by the request
-        await self._send_batch(batch, partial(self._write_request, refused))
+        await self._send_batch(batch, partial(self._write_request, refused=refused))
         for lease in refused:  # retry one by one, so that a bad value does not block others
             if lease.is_active():
                 await self._write([lease])
@@ -326,9 +332,7 @@ class LeaseRenewer:
         return [lease for lease in self._leases.values() if lease.is_active()]
 
     async def _send_batch(
-        self,
-        batch: list[Lease],
-        request: Callable[[list[Lease]], Callable[[str], Awaitable[Renewed]]],
+        self, batch: list[Lease], build_request: Callable[[list[Lease]], _Request]
     ) -> None:
         """Send one renewal or write for a batch of tasks, and record their new versions."""
         if not batch:
@@ -338,7 +342,7 @@ class LeaseRenewer:
         self._request_done.clear()
         versions = {lease.task.id: lease.task.version for lease in batch}
         try:
-            renewed, began_s = await self._retry(request(batch), len(batch))
+            renewed, began_s = await self._retry(build_request(batch), len(batch))
             if changed := self._apply_reply(batch, versions, renewed, began_s):
                 await self.read_again(changed)
         finally:
@@ -346,63 +350,45 @@ class LeaseRenewer:
                 lease.is_renewing = False
             self._request_done.set()
 
-    def _renew_request(self, batch: list[Lease]) -> Callable[[str], Awaitable[Renewed]]:
+    def _renew_request(self, batch: list[Lease]) -> _Request:
         tasks = [lease.task for lease in batch]
         return lambda key: self._client.renew(tasks, lease=self._lease_s, idempotency_key=key)
 
-    def _write_request(
-        self, refused: list[Lease], batch: list[Lease]
-    ) -> Callable[[str], Awaitable[Renewed]]:
-        """Return a function that writes the values that handlers have set.
+    def _write_request(self, batch: list[Lease], *, refused: list[Lease]) -> _Request:
+        """Return a request that writes the values that handlers have set. It reports changed tasks as lost.
 
-        Only a store extends the lease, and it also resets the task's ``attempt`` and ``err``. The function reports
-        changed tasks as lost, and raises errors that are worth a retry at once. After any other error:
-
-        - With several values, their leases are appended to ``refused``, because the bad value is not known.
-        - With one value, the write is postponed if the cluster is full. Otherwise the value is dropped.
+        Only a store extends the lease, and it also resets the task's ``attempt`` and ``err``.
         """
         # Count the callbacks before reading the value. Otherwise a handler in a thread could store a newer value in
         # between, and be told that it is written.
         writes = [(lease, len(lease.context.stores), lease.context.take_value()) for lease in batch]
         changes = [
             lease.task.change(value=value, attempt=0, err="", lease=self._lease_s)
-            if waiting
+            if store_count
             else lease.task.change(value=value)
-            for lease, waiting, value in writes
+            for lease, store_count, value in writes
         ]
 
         async def write(key: str) -> Renewed:
-            renewed = Renewed(renewed=[], lost=[])
             token = WAITS_FOR_ROOM.set(False)  # waiting for room would delay the renewals
             try:
-                renewed.renewed = (
-                    await self._client.modify(changes=changes, idempotency_key=key)
-                ).changed
+                modified = await self._client.modify(changes=changes, idempotency_key=key)
             except DependencyError as error:  # nothing is written; the other values are tried next
-                renewed.lost = [
-                    Lost(id=part.id, reason=part.reason)
-                    for part in error.failed
-                    if part.reason not in ("exists", "shard")
-                ]
-                return renewed
+                return Renewed(renewed=[], lost=_lost_tasks(error))
             except RaftqError as error:
                 if error.retryable and error.code != "store_full":
                     raise
-                if len(batch) > 1:
+                if len(batch) > 1:  # the error does not say which value is bad
                     refused.extend(batch)
-                elif error.code == "store_full":
-                    batch[0].wait_for_room(self._clock.monotonic())
                 else:
-                    id_ = batch[0].task.id
-                    _log.warning("the value that task %s was given is refused: %s", id_, error)
-                    _, store_count, bad_value = writes[0]
-                    batch[0].record_write(store_count, bad_value, self._clock.monotonic(), error)
-                return renewed
+                    lease, store_count, value = writes[0]
+                    lease.record_refusal(store_count, value, self._clock.monotonic(), error)
+                return Renewed(renewed=[], lost=[])
             finally:
                 WAITS_FOR_ROOM.reset(token)
-            for lease, waiting, value in writes:
-                lease.record_write(waiting, value, self._clock.monotonic())
-            return renewed
+            for lease, store_count, value in writes:
+                lease.record_write(store_count, value, self._clock.monotonic())
+            return Renewed(renewed=modified.changed, lost=[])
 
         return write
 
@@ -481,6 +467,14 @@ class LeaseRenewer:
             lease.task = task
             lease.expires_at = began_s + (task.at - task.modified) / 1_000
             self._counts.renewed += 1
+
+
+def _lost_tasks(error: DependencyError) -> list[Lost]:
+    return [
+        Lost(id=part.id, reason=part.reason)
+        for part in error.failed
+        if part.reason not in ("exists", "shard")
+    ]
 
 
 def _first_batch(batch: list[Lease]) -> list[Lease]:

@@ -61,35 +61,41 @@ class TaskLog:
             return
         change = next(part for part in settlement.modification.changes if part.id == self.task.id)
         if settlement.kind == "released":
-            pause_s = (change.delay_ms or 0) / 1_000
-            if change.err:
-                text = "%s cannot run here; next try in %g s: %s"
-                self(logging.WARNING, text, name, pause_s, printable(change.err))
-            elif change.after:
-                text = "%s waits for other jobs or an answer, after %.3f s"
-                self(logging.INFO, text, name, took_s, seconds=took_s)
-            else:
-                text = "%s released after %.3f s; it can run again in %g s"
-                self(logging.INFO, text, name, took_s, pause_s, seconds=took_s)
+            self._log_release(name, change, took_s)
         else:
             self._log_failure(settlement, name, change)
 
+    def _log_release(self, name: str, change: Change, took_s: float) -> None:
+        pause_s = (change.delay_ms or 0) / 1_000
+        if change.err:
+            text = "%s cannot run here; next try in %g s: %s"
+            self(logging.WARNING, text, name, pause_s, printable(change.err))
+        elif change.after:
+            text = "%s waits for other jobs or an answer, after %.3f s"
+            self(logging.INFO, text, name, took_s, seconds=took_s)
+        else:
+            text = "%s released after %.3f s; it can run again in %g s"
+            self(logging.INFO, text, name, took_s, pause_s, seconds=took_s)
+
     def _log_failure(self, settlement: Settlement, name: str, change: Change) -> None:
         """Log a failure. ``exc_info`` is passed because Sentry would otherwise group all failures by their format."""
-        error, err, exc_info = settlement.error, change.err, None
+        error = settlement.error
+        summary, exc_info = change.err, None
         if error is not None and (frames := frames_of(error)):
-            err, exc_info = headline(error), (type(error), error, frames)
-        attempt = change.attempt or self.task.attempt + (settlement.kind == "retried")
+            summary, exc_info = headline(error), (type(error), error, frames)
+        why = printable(summary or "")
         if settlement.kind == "retried":
-            if err == change.err:  # the handler gave its own message, so omit the traceback
+            if summary == change.err:  # the handler gave its own message, so omit the traceback
                 exc_info = None
-            args: tuple[object, ...] = (attempt, (change.delay_ms or 0) / 1_000)
-            level, text = logging.WARNING, "%s failed, attempt %s; next try in %g s: %s"
+            attempt = change.attempt or self.task.attempt + 1
+            pause_s = (change.delay_ms or 0) / 1_000
+            text = "%s failed, attempt %s; next try in %g s: %s"
+            values = (name, attempt, pause_s, why)
+            self(logging.WARNING, text, *values, exc_info=exc_info, attempt=attempt)
         else:
-            args = (change.queue,)
-            level, text = logging.ERROR, "%s failed for good and is in %s now: %s"
-        error_text = printable(err or "")
-        self(level, text, name, *args, error_text, exc_info=exc_info, attempt=attempt)
+            attempt = change.attempt or self.task.attempt
+            text = "%s failed for good and is in %s now: %s"
+            self(logging.ERROR, text, name, change.queue, why, exc_info=exc_info, attempt=attempt)
 
 
 class DoneLog:

@@ -1,8 +1,7 @@
 """Decide what is committed after a handler has returned or raised: delete, retry, or move the task.
 
-Pure: no I/O, no clock.
-
-``docs/worker.md`` describes the rules.
+A handler influences the decision by raising the exceptions defined here. :class:`RetryPolicy` turns a result or an
+exception into a :class:`Settlement`, with the error's text if there is one. ``docs/worker.md`` has the rules. Pure.
 """
 
 import logging
@@ -199,7 +198,7 @@ class RetryPolicy:
     """The exceptions after which a task is retried. Any other one moves it to the error queue at once."""
     failed_value: Callable[[Task], object] = _keep_value
     """Returns the value to store in a task that has failed."""
-    silent_ends: Callable[[Task], int] = _expired_leases
+    expired_leases: Callable[[Task], int] = _expired_leases
     """Returns how many leases of a task have expired in a row."""
 
     def __post_init__(self) -> None:
@@ -226,7 +225,7 @@ class RetryPolicy:
     def after_raise(self, task: Task, error: BaseException) -> Settlement:
         """Return what to commit after the handler has raised any error but Later, StopWorker or FatalWorker."""
         if isinstance(error, (RetryError, MoveError, *self.retry_on)):
-            return self.after_error(task, error)
+            return self.retry_or_move(task, error)
         return self.give_up(task, error)
 
     def give_up(self, task: Task, error: BaseException) -> Settlement:
@@ -234,20 +233,22 @@ class RetryPolicy:
         queue, err = self._error_queue(task), format_error(error)
         return self.move(task, queue, err, attempt=task.attempt + 1, error=error)
 
-    def after_error(self, task: Task, error: BaseException) -> Settlement:
+    def retry_or_move(self, task: Task, error: BaseException) -> Settlement:
         """Return what to commit after a failed run or commit: a retry, or a move to another queue."""
         err = format_error(error)
         attempt = task.attempt + 1
         if isinstance(error, MoveError):
             queue = error.queue or self._error_queue(task)
-            counted = attempt if error.is_failure else None
-            return self.move(task, queue, err, error.then_stop, attempt=counted, error=error)
+            new_attempt = attempt if error.is_failure else None
+            return self.move(
+                task, queue, err, then_stop=error.then_stop, attempt=new_attempt, error=error
+            )
         delay_ms = error.delay_ms if isinstance(error, RetryError) else None
         then_stop = isinstance(error, RetryError) and error.then_stop
         is_last_attempt = 0 < self.attempts <= attempt
         if is_last_attempt:
             queue = self._error_queue(task)
-            return self.move(task, queue, err, then_stop, attempt=attempt, error=error)
+            return self.move(task, queue, err, then_stop=then_stop, attempt=attempt, error=error)
         pause_s = self.backoff.pause_s(task.attempt) if delay_ms is None else delay_ms / 1_000
         change = task.change(delay=pause_s, attempt=attempt, err=err, value=self.failed_value(task))
         modification = Modification(changes=[change])
@@ -257,11 +258,11 @@ class RetryPolicy:
 
     def before_work(self, task: Task) -> Settlement | None:
         """Return a move to the error queue if the task seems to crash its workers, or None if it may run."""
-        silent_ends = self.silent_ends(task)
-        if not self.claims_max or silent_ends < self.claims_max:
+        expired_leases = self.expired_leases(task)
+        if not self.claims_max or expired_leases < self.claims_max:
             return None
         err = (
-            f"{silent_ends} leases in a row ran out before a worker was done with this task:"
+            f"{expired_leases} leases in a row ran out before a worker was done with this task:"
             " it may crash its workers, or block them for longer than a lease"
         )
         if task.err:
@@ -273,8 +274,8 @@ class RetryPolicy:
         task: Task,
         queue: str,
         err: str,
-        then_stop: bool = False,
         *,
+        then_stop: bool = False,
         attempt: int | None = None,
         error: BaseException | None = None,
     ) -> Settlement:
@@ -320,11 +321,11 @@ def postpone(task: Task, later: Later) -> Settlement:
 
 
 def release(
-    task: Task, *, delay_ms: int = 0, then_stop: bool = False, was_begun: bool = True
+    task: Task, *, delay_ms: int = 0, then_stop: bool = False, was_started: bool = True
 ) -> Settlement:
     """Release a task without counting a failure."""
     err = "" if task.err.endswith(OTHER_CODE) else None  # clear it: it was not a failure
-    change = task.change(delay=delay_ms / 1_000, err=err) if was_begun else task.unclaim()
+    change = task.change(delay=delay_ms / 1_000, err=err) if was_started else task.unclaim()
     modification = Modification(changes=[change])
     return Settlement(kind="released", modification=modification, then_stop=then_stop)
 

@@ -1,6 +1,6 @@
 """The worker: claims as many tasks as it can start, and stops without losing or repeating one.
 
-Decides when to claim and when to stop. :mod:`raftq.worker.execution` handles each task.
+:mod:`raftq.worker.execution` handles each task, as a *run*. A stopping worker first *drains*: it lets its runs finish.
 """
 
 import asyncio
@@ -11,13 +11,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
-from itertools import chain, repeat
 from typing import Any, Final, Literal, TypeVar
 
 from raftq.backoff import Backoff
 from raftq.client import AsyncClient
 from raftq.clock import Clock
 from raftq.errors import InvalidRequest, MisuseError, RaftqError
+from raftq.event_loop import running_loop
 from raftq.old_names import renamed
 from raftq.sync_client import Client
 from raftq.tasks import Task
@@ -26,7 +26,7 @@ from raftq.worker import loop_end
 from raftq.worker.blocked_loop import BlockedLoopRescue
 from raftq.worker.commits import Committer
 from raftq.worker.contexts import TaskContexts
-from raftq.worker.execution import RunContext, TaskRun
+from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.handlers import DependencyHandler, Handler, wrap_handler
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, logging_to_stderr
@@ -164,21 +164,21 @@ class Worker:
         retry_on: tuple[type[BaseException], ...] = (BaseException,),
         timeout: Duration | None = None,
         failed_value: Callable[[Task], object] | None = None,
-        silent_ends: Callable[[Task], int] | None = None,
+        expired_leases: Callable[[Task], int] | None = None,
         replacement: Callable[[Task], Replacement | None] | None = None,
     ) -> None:
         """Give one of the worker's queues its own handler and retry rules. Call this before the worker runs.
 
         ``attempts`` and ``backoff`` default to the worker's. An exception that is not in ``retry_on`` moves the task to
-        the error queue at once. ``failed_value`` returns the value to store in a failed task. ``silent_ends`` returns
-        how many leases of a task have expired in a row (default: ``task.expired_leases``). ``replacement`` is called if
-        another client changes a task while its handler runs, and returns what to commit for the task.
+        the error queue at once. ``failed_value`` returns the value to store in a failed task. ``expired_leases``
+        returns how many leases of a task have expired in a row (default: ``task.expired_leases``). ``replacement`` is
+        called if another client changes a task while its handler runs, and returns what to commit for the task.
         """
         overrides = {
             "attempts": attempts,
             "backoff": None if backoff is None else Backoff(duration_s(backoff), RETRY_S_MAX),
             "failed_value": failed_value,
-            "silent_ends": silent_ends,
+            "expired_leases": expired_leases,
         }
         rules: dict[str, Any] = {name: rule for name, rule in overrides.items() if rule is not None}
         policy = replace(self._policy, retry_on=retry_on, **rules)
@@ -201,7 +201,7 @@ class Worker:
                 permission.
             MisuseError: an event loop is already running, as in a notebook.
         """
-        if is_loop_running():
+        if running_loop() is not None:
             raise MisuseError("an event loop is running, as in a notebook: await worker.serve()")
         with restoring_signal_handlers():
             runner = asyncio.Runner(loop_factory=loop_factory)
@@ -248,13 +248,13 @@ class Worker:
                 client = await stack.enter_async_context(_open_client(source))
             threads = DaemonThreads()
             stack.callback(threads.stop)
-            run_context = self._create_run_context(client, threads)
+            services = self._create_services(client, threads)
             if not isinstance(source, AsyncClient):
                 open_second = partial(_open_client, source, client.claimant)
-                rescue = BlockedLoopRescue(run_context.leases, self._lease_s, open_second)
+                rescue = BlockedLoopRescue(services.leases, self._lease_s, open_second)
                 stack.callback(rescue.stop)
             try:
-                await self._serve(run_context)
+                await self._serve(services)
             finally:
                 self.state = "stopped"
                 self._not_started.clear()
@@ -263,7 +263,7 @@ class Worker:
         if self._fatal_error is not None:
             raise self._fatal_error
 
-    # --- inside -------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------
 
     def _rules_of(self, queue: str) -> QueueRules:
         rules = self._rules.get(queue)
@@ -274,9 +274,9 @@ class Worker:
             )
         return rules
 
-    def _create_run_context(self, client: AsyncClient, threads: DaemonThreads) -> RunContext:
+    def _create_services(self, client: AsyncClient, threads: DaemonThreads) -> WorkerServices:
         clock = self._clock or client.clock
-        return RunContext(
+        return WorkerServices(
             client=client,
             commits=Committer(client, clock, self.counts),
             leases=LeaseRenewer(client, self._lease_s, clock, self.counts),
@@ -287,58 +287,59 @@ class Worker:
             contexts=TaskContexts(),
             rules=self._rules_of,
             on_dependency=self._on_dependency,
-            on_finishing=self._slot_freed.set,
+            on_committing=self._slot_freed.set,
             on_settled=self._on_settled,
             on_stuck=self._something_settled.set,
-            on_over=self._on_over,
+            on_ended=self._on_ended,
         )
 
-    async def _serve(self, run_context: RunContext) -> None:
-        client, clock = run_context.client, run_context.clock
-        named, rest = self.queues[:LOGGED_QUEUES_MAX], len(self.queues) - LOGGED_QUEUES_MAX
-        more = f" and {rest} others" if rest > 0 else ""
-        _log.info("working on %s%s, %d at once", ", ".join(named), more, self._concurrency)
+    async def _serve(self, services: WorkerServices) -> None:
+        client, clock = services.client, services.clock
+        _log.info("working on %s, %d at once", _abbreviate(self.queues), self._concurrency)
         async with asyncio.TaskGroup() as group:
             presence = show_presence(client, self.queues, self._is_full, clock)
-            claims = self._claim_forever(run_context)
+            claims = self._claim_forever(services)
             claiming = [group.create_task(claims), group.create_task(presence)]
-            others = [run_context.leases.run(), log_outages(client, self._on_answer)]
+            # These loops keep running during the drain.
+            loops = [services.leases.run(), log_outages(client, self._mark_authenticated)]
             if self.background is not None:
-                others.append(self.background(client, clock))
-            running = [group.create_task(other) for other in others]
+                loops.append(self.background(client, clock))
+            loop_tasks = [group.create_task(loop) for loop in loops]
             try:
                 await self._stop_claiming.wait()
-                await self._shut_down(claiming, run_context)
+                await self._shut_down(claiming, services)
             except asyncio.CancelledError:  # how web frameworks stop background tasks
                 self.stop_now()
-                await self._shut_down(claiming, run_context)
+                await self._shut_down(claiming, services)
                 raise
-            for other in running:
-                other.cancel()
-        run_context.done_log.log_omitted()
+            for task in loop_tasks:
+                task.cancel()
+        services.done_log.log_omitted()
         _log.info("stopped: %s", self.counts)
 
-    async def _shut_down(self, claiming: list[asyncio.Task[None]], run_context: RunContext) -> None:
+    async def _shut_down(
+        self, claiming: list[asyncio.Task[None]], services: WorkerServices
+    ) -> None:
         self.state = "draining"
         for claims in claiming:
             claims.cancel()
         await asyncio.wait(claiming)
         while self._not_started:
-            self._not_started.popleft().hand_back()
+            self._not_started.popleft().release_unstarted()
         _log.info("claiming no more tasks; still running: %d", len(self._runs))
         await self._wait_for_runs(self._stop_requested.wait())
-        await self._drain(run_context)
+        await self._drain(services)
 
-    def _on_answer(self) -> None:
+    def _mark_authenticated(self) -> None:
         self._is_authenticated = True
 
-    async def _claim_forever(self, run_context: RunContext) -> None:
+    async def _claim_forever(self, services: WorkerServices) -> None:
         failures = 0
         self.state = "running"
         start_hook = self.at_start
         while True:
             self._slot_freed.clear()
-            room = self._concurrency - sum(not run.is_finishing for run in self._runs)
+            room = self._concurrency - sum(not run.is_committing for run in self._runs)
             if self._max_tasks:
                 room = min(room, self._max_tasks - self.counts.claimed)
                 if self.counts.claimed == self._max_tasks and not self._not_started:
@@ -351,9 +352,9 @@ class Worker:
                 continue
             try:
                 if start_hook is not None:
-                    await start_hook(run_context.client)
+                    await start_hook(services.client)
                     start_hook = None
-                tasks = await run_context.client.claim(
+                tasks = await services.client.claim(
                     *self.queues, lease=self._lease_s, wait=WAIT_S, limit=room
                 )
             except RaftqError as error:
@@ -361,7 +362,7 @@ class Worker:
                 if self._is_fatal(error):
                     return
                 start_hook = self.at_start  # the cluster may come back without its data
-                await run_context.clock.sleep(RECONNECT.pause_s(failures))
+                await services.clock.sleep(RECONNECT.pause_s(failures))
                 failures += 1
                 continue
             if failures:
@@ -369,14 +370,14 @@ class Worker:
             failures = 0
             self.state, self.last_error = "running", None
             self._has_claimed = True
-            self._add_runs(run_context, tasks)
+            self._add_runs(services, tasks)
             self._begin_runs()
 
-    def _add_runs(self, run_context: RunContext, tasks: list[Task]) -> None:
+    def _add_runs(self, services: WorkerServices, tasks: list[Task]) -> None:
         """Create a run for each task. Not inlined, because ``run`` would keep the last error alive while idle."""
         for task in tasks:
             self.counts.claimed += 1
-            run = TaskRun(run_context, task)
+            run = TaskRun(services, task)
             self._runs.add(run)
             self._not_started.append(run)
 
@@ -414,12 +415,12 @@ class Worker:
         if run.failure is not None or run.wants_stop:
             self.stop()
 
-    def _on_over(self, run: TaskRun) -> None:
+    def _on_ended(self, run: TaskRun) -> None:
         self._runs.discard(run)
         self._begin_runs()
         self._slot_freed.set()
 
-    async def _drain(self, run_context: RunContext) -> None:
+    async def _drain(self, services: WorkerServices) -> None:
         """Wait up to ``drain`` for running handlers, then interrupt the rest and release their tasks."""
         if self._runs and not self._drain_over.is_set():
             _log.info(
@@ -427,13 +428,13 @@ class Worker:
             )
         for run in self._runs:
             run.lease.context.is_worker_stopping = True
-        await self._wait_for_runs(run_context.clock.sleep(self._drain_s), self._drain_over.wait())
+        await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
         for run in self.active_runs:
             if run.is_settled:
                 run.abandon()
             else:
                 run.lease.end("drain")
-        await self._wait_for_runs(run_context.clock.sleep(GRACE_S))
+        await self._wait_for_runs(services.clock.sleep(GRACE_S))
         for run in self.active_runs:
             if not run.is_settled:
                 _log.warning(
@@ -460,15 +461,16 @@ class Worker:
         if threading.current_thread() is not threading.main_thread():
             await self.serve()
             return
-        # The first signal never shortens a drain, because a supervisor and a service manager may both request it.
-        stop_methods = chain([self.stop], repeat(self.stop_now))
-
-        def on_signal() -> None:
-            self.is_interrupted = True
-            next(stop_methods)()
-
-        with call_on_stop_signals(on_signal):
+        with call_on_stop_signals(self._on_stop_signal):
             await self.serve()
+
+    def _on_stop_signal(self) -> None:
+        # The first signal never shortens a drain, because a supervisor and a service manager may both request it.
+        if self.is_interrupted:
+            self.stop_now()
+        else:
+            self.is_interrupted = True
+            self.stop()
 
     def _from_any_thread(self, action: Callable[[], Any]) -> None:
         if self._loop is None:
@@ -481,16 +483,13 @@ def _check_arguments(queues: tuple[str, ...], concurrency: int) -> None:
     if not queues:
         raise InvalidRequest("a worker needs at least one queue")
     if not 1 <= concurrency <= CONCURRENCY_MAX:
-        raise InvalidRequest(f"concurrency is 1 to {CONCURRENCY_MAX}")
+        raise InvalidRequest(f"concurrency must be from 1 to {CONCURRENCY_MAX}")
 
 
-def is_loop_running() -> bool:
-    """Return whether an event loop is running in this thread."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
+def _abbreviate(queues: tuple[str, ...]) -> str:
+    names = ", ".join(queues[:LOGGED_QUEUES_MAX])
+    omitted = len(queues) - LOGGED_QUEUES_MAX
+    return f"{names} and {omitted} others" if omitted > 0 else names
 
 
 def _open_client(source: str | Client | None, claimant: str = "") -> AsyncClient:

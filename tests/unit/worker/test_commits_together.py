@@ -55,7 +55,7 @@ def commit_all(cluster: Cluster, clock: ManualClock, count: int) -> "asyncio.Fut
 async def test_what_ends_while_a_commit_is_under_way_goes_together(
     cluster: Cluster, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commits, "TOGETHER_MAX", 4)
+    monkeypatch.setattr(commits, "MERGED_COMMITS_MAX", 4)
     cluster.gate.release()
     done = commit_all(cluster, clock, 6)
     for _ in range(2):

@@ -91,7 +91,7 @@ async def test_a_write_that_is_refused_costs_nothing_but_itself(client, clock, q
         assert (await client.task(task.id)).value == 0
         await clock.advance(1_000)
         assert (await client.task(task.id)).value > 5
-    assert "is refused: too many bytes" in caplog.text
+    assert "was refused: too many bytes" in caplog.text
 
 
 @pytest.mark.asyncio
@@ -110,7 +110,7 @@ async def test_a_value_that_is_no_json_ends_neither_the_worker_nor_the_task(
         await until(lambda: worker.counts.done + worker.counts.moved)
     assert worker.counts.moved == does_fail
     assert [task.value for task in await client.tasks("q/err")] == [0] * does_fail
-    assert "is refused: the value cannot be written as JSON" in caplog.text
+    assert "was refused: the value cannot be written as JSON" in caplog.text
 
 
 @pytest.mark.asyncio

@@ -86,7 +86,7 @@ def test_any_other_result_is_an_error_that_says_so_and_the_work_is_not_done_agai
 
 
 def test_an_exception_is_a_retry_with_the_stack_kept():
-    verdict = policy().after_error(task(attempt=1), raised_by(int, "odd"))
+    verdict = policy().retry_or_move(task(attempt=1), raised_by(int, "odd"))
     change = change_in(verdict)
     assert (verdict.kind, change.attempt, change.queue) == ("retried", 2, None)
     assert change.err.startswith("ValueError: invalid literal")
@@ -95,13 +95,13 @@ def test_an_exception_is_a_retry_with_the_stack_kept():
 
 def test_pauses_double_and_have_a_bound():
     for attempt, longest_ms in ((0, 1_000), (1, 2_000), (4, 16_000), (6, 60_000), (60, 60_000)):
-        verdict = policy(attempts=0).after_error(task(attempt=attempt), ValueError())
+        verdict = policy(attempts=0).retry_or_move(task(attempt=attempt), ValueError())
         delay_ms = change_in(verdict).delay_ms
         assert longest_ms / 2 <= delay_ms <= longest_ms
 
 
 def test_a_retry_may_say_its_own_pause():
-    verdict = policy().after_error(task(), RetryError("later", delay="7ms", then_stop=True))
+    verdict = policy().retry_or_move(task(), RetryError("later", delay="7ms", then_stop=True))
     change = change_in(verdict)
     assert (change.delay_ms, change.err, change.attempt) == (7, "later", 1)
     assert verdict.then_stop
@@ -109,15 +109,15 @@ def test_a_retry_may_say_its_own_pause():
 
 @pytest.mark.parametrize("error", [ValueError("odd"), RetryError("odd", delay="9ms")])
 def test_the_last_attempt_moves_the_task_ready_at_once(error):
-    verdict = policy().after_error(task(attempt=2), error)
+    verdict = policy().retry_or_move(task(attempt=2), error)
     change = change_in(verdict)
     assert (verdict.kind, change.queue, change.delay_ms, change.attempt) == ("moved", "q/err", 0, 3)
 
 
 def test_a_move_goes_where_it_says():
-    change = change_in(policy().after_error(task(), MoveError("odd", queue="attic")))
+    change = change_in(policy().retry_or_move(task(), MoveError("odd", queue="attic")))
     assert (change.queue, change.err, change.attempt, change.delay_ms) == ("attic", "odd", None, 0)
-    assert policy().after_error(task(), MoveError(then_stop=True)).then_stop
+    assert policy().retry_or_move(task(), MoveError(then_stop=True)).then_stop
 
 
 def test_a_failure_that_is_not_tried_again_counts_as_one():
@@ -137,14 +137,14 @@ def test_error_queues_can_be_mapped():
 
 
 def test_a_function_that_names_no_error_queue_leaves_the_usual_one():
-    verdict = policy(error_queue=error_queue_of({"p": "p/trouble"}.get)).after_error(
+    verdict = policy(error_queue=error_queue_of({"p": "p/trouble"}.get)).retry_or_move(
         task(), MoveError()
     )
     assert change_in(verdict).queue == "q/err"
 
 
 def test_a_pause_may_be_computed():
-    verdict = policy().after_error(task(), RetryError("later", delay=1.5))
+    verdict = policy().retry_or_move(task(), RetryError("later", delay=1.5))
     assert change_in(verdict).delay_ms == 1_500
     assert change_in(verdict).err == "later"
 
