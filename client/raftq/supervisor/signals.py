@@ -70,7 +70,7 @@ class SignalledSupervisor:
         self.actions = actions
         self._supervisor = supervisor
         self._is_stopped = False
-        self._next_request_s = 0.0
+        self._ignore_stop_until = 0.0
 
     def on_signal(self, number: int, now: float) -> None:
         """Act on a signal."""
@@ -81,11 +81,11 @@ class SignalledSupervisor:
         if action == "restart":
             self._supervisor.restart(ending, now)
             return
-        if number in _STOP_SIGNALS:  # a repeated request to stop ends the drain
-            if now < self._next_request_s:
+        if number in _STOP_SIGNALS:
+            if now < self._ignore_stop_until:  # the same request has arrived twice
                 return
-            self._next_request_s = now + SAME_REQUEST_S
-            if self._is_stopped:
+            self._ignore_stop_until = now + SAME_REQUEST_S
+            if self._is_stopped:  # a second request to stop ends the drain
                 ending = Ending.HAND_BACK
         self._is_stopped = self._is_stopped or action == "stop"
         self.is_replaced = not self._is_stopped
