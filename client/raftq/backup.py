@@ -82,7 +82,7 @@ async def export(
             if reader.header is not None or number == len(addresses):
                 raise
         except ExportFileError as error:
-            raise ConnectionLost(f"the export broke off: {error}", maybe_done=True) from error
+            raise ConnectionLost(f"the export was interrupted: {error}", maybe_done=True) from error
         else:
             assert reader.header is not None
             return reader.header, footer

@@ -73,7 +73,6 @@ class Credentials:
         is_plain = secret.isascii() and secret.isprintable() and " " not in secret
         if secret and not (is_plain and len(secret) <= SECRET_CHARS_MAX):
             raise InvalidRequest(
-                f"a token is at most {SECRET_CHARS_MAX} printable characters without a space;"
-                " this one is not"
+                f"a token must be at most {SECRET_CHARS_MAX} printable characters without a space"
             )
         return secret

@@ -1,15 +1,17 @@
 """The names of error queues, and how :meth:`raftq.AsyncClient.requeue` moves all failed tasks back."""
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from raftq.errors import DependencyError, InvalidRequest, NotFound, TooLarge
 from raftq.page_calls import FIRST
 
 if TYPE_CHECKING:
     from raftq.client import AsyncClient
-    from raftq.tasks import Change, Task
+    from raftq.tasks import Change, Target, Task
     from raftq.wire.documents import TaskState
+
+Part = TypeVar("Part", bound="Change | Task | Target")
 
 ERROR_QUEUE_SUFFIX: Final = "/err"
 QUEUE_BYTES_MAX: Final = 256  # the longest queue name that a node accepts
@@ -95,26 +97,33 @@ def _requeue_change(task: "Task", to: str) -> "Change":
     return task.change(queue=queue, delay=0, attempt=0, err="")
 
 
-async def modify_skipping_conflicts(client: "AsyncClient", **parts: Any) -> int:
-    """Change or delete tasks, skipping those that another client has changed meanwhile. Return how many succeeded.
+async def modify_skipping_conflicts(
+    client: "AsyncClient",
+    *,
+    changes: Sequence["Change"] = (),
+    deletes: Sequence["Task | Target"] = (),
+) -> int:
+    """Change or delete tasks, skipping those that another client has changed meanwhile. Return how many succeeded."""
+    changed = await _send_skipping_conflicts(lambda parts: client.modify(changes=parts), changes)
+    deleted = await _send_skipping_conflicts(lambda parts: client.modify(deletes=parts), deletes)
+    return changed + deleted
 
-    ``parts`` is one list argument of ``modify``, such as ``changes=[…]``.
-    """
-    (keyword,) = parts  # exactly one keyword, such as "changes"
-    remaining = parts[keyword]
-    while remaining:
+
+async def _send_skipping_conflicts(
+    send: Callable[[Sequence[Part]], Awaitable[object]], parts: Sequence[Part]
+) -> int:
+    while parts:
         try:
-            arguments: dict[str, Any] = {keyword: remaining}
-            await client.modify(**arguments)
+            await send(parts)
         except DependencyError as error:
             failed = {part.id for part in error.failed}
-            remaining = [part for part in remaining if part.id not in failed]
+            parts = [part for part in parts if part.id not in failed]
         except TooLarge:  # an operator can lower operations_max
-            if len(remaining) == 1:
+            if len(parts) == 1:
                 raise
-            half = len(remaining) // 2
-            count = await modify_skipping_conflicts(client, **{keyword: remaining[:half]})
-            return count + await modify_skipping_conflicts(client, **{keyword: remaining[half:]})
+            half = len(parts) // 2
+            count = await _send_skipping_conflicts(send, parts[:half])
+            return count + await _send_skipping_conflicts(send, parts[half:])
         else:
             break
-    return len(remaining)
+    return len(parts)

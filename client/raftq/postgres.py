@@ -15,7 +15,7 @@ driver's errors reach you unchanged. See ``docs/postgres.md``.
 """
 
 from inspect import isawaitable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
 
@@ -24,14 +24,17 @@ from raftq.old_names import renamed
 from raftq.values import VALUE_BYTES_MAX, encode_value
 from raftq.wire.durations import Duration, duration_ms
 
-_ARGUMENTS: Final = (
-    "queue", "value", "id", "at", "delay_ms", "priority", "attempt", "wake", "task_group",
-)  # fmt: skip
-_TYPES: Final = {
-    "queue": "text", "id": "text", "at": "bigint", "delay_ms": "bigint", "priority": "integer",
-    "attempt": "integer", "wake": "boolean", "task_group": "text",
-}  # fmt: skip
-_VALUE_POSITION: Final = _ARGUMENTS.index("value")
+# The SQL types of the parameters of the SQL functions, other than ``value``, whose type is json or bytea.
+_PARAMETER_TYPES: Final = {
+    "queue": "text",
+    "id": "text",
+    "at": "bigint",
+    "delay_ms": "bigint",
+    "priority": "integer",
+    "attempt": "integer",
+    "wake": "boolean",
+    "task_group": "text",
+}
 _SCHEMA: Final = "raftq"
 
 
@@ -78,39 +81,61 @@ def insert(  # noqa: PLR0913 - the fields of a task
     """
     if not (schema.isidentifier() and schema.isascii()):
         raise InvalidRequest(f"{schema!r} is not a valid schema name")
-    text, data = encode_value(value, value_bytes_max)
-    function = "insert_bytes" if text is UNSET else "insert"
-    sql_value = data if text is UNSET else bytes(text).decode()
-    arguments = (queue, sql_value, id, at, duration_ms(delay), priority, attempt, wake, group)
-    if any(cls.__module__.startswith("sqlalchemy.") for cls in type(conn).__mro__):
-        return _insert_with_sqlalchemy(conn, schema, function, arguments)
-    if hasattr(conn, "fetchval"):  # asyncpg
-        placeholders = [f"{name} => ${number}" for number, name in enumerate(_ARGUMENTS, 1)]
-        if text is not UNSET:
-            # Send the value as text, because the connection may have a custom codec for JSON.
-            placeholders[_VALUE_POSITION] += "::text::json"
-        return conn.fetchval(_select_sql(schema, function, placeholders), *arguments)
-    placeholders = [f"{name} => %s" for name in _ARGUMENTS]
-    placeholders[_VALUE_POSITION] += "::bytea" if text is UNSET else "::json"
-    return _insert_with_cursor(conn, _select_sql(schema, function, placeholders), arguments)
+    value_json, value_bytes = encode_value(value, value_bytes_max)
+    arguments = {
+        "queue": queue,
+        "value": value_bytes if value_json is UNSET else bytes(value_json).decode(),
+        "id": id,
+        "at": at,
+        "delay_ms": duration_ms(delay),
+        "priority": priority,
+        "attempt": attempt,
+        "wake": wake,
+        "task_group": group,
+    }
+    if value_json is UNSET:
+        call = _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")
+    else:
+        call = _FunctionCall(f"{schema}.insert", arguments, value_type="json")
+    if _is_from_package(conn, "sqlalchemy"):
+        return _insert_with_sqlalchemy(conn, call)
+    if hasattr(conn, "fetchval"):
+        return _insert_with_asyncpg(conn, call)
+    return _insert_with_psycopg(conn, call)
 
 
-def _select_sql(schema: str, function: str, placeholders: list[str]) -> str:
-    return f"SELECT {schema}.{function}({', '.join(placeholders)})"
+class _FunctionCall(NamedTuple):
+    """A call of the SQL function that inserts a task."""
+
+    function: str
+    arguments: dict[str, Any]
+    value_type: str
+
+    def sql(self, placeholders: dict[str, str]) -> str:
+        """Return the SELECT statement, given the driver's placeholder for each argument."""
+        named = [f"{name} => {placeholder}" for name, placeholder in placeholders.items()]
+        return f"SELECT {self.function}({', '.join(named)})"
 
 
-def _insert_with_sqlalchemy(
-    conn: Any, schema: str, function: str, arguments: tuple[Any, ...]
-) -> Any:
+def _is_from_package(conn: Any, package: str) -> bool:
+    return any(cls.__module__.startswith(f"{package}.") for cls in type(conn).__mro__)
+
+
+def _insert_with_asyncpg(conn: Any, call: _FunctionCall) -> Any:
+    placeholders = {name: f"${number}" for number, name in enumerate(call.arguments, 1)}
+    if call.value_type == "json":
+        # Send the value as text, because the connection may have a custom codec for JSON.
+        placeholders["value"] += "::text::json"
+    return conn.fetchval(call.sql(placeholders), *call.arguments.values())
+
+
+def _insert_with_sqlalchemy(conn: Any, call: _FunctionCall) -> Any:
     """Insert through SQLAlchemy. Its placeholders carry no types, so each argument is cast explicitly."""
     from sqlalchemy import text  # noqa: PLC0415 - optional dependency
 
-    types = {**_TYPES, "value": "json" if function == "insert" else "bytea"}
-    placeholders = [f"{name} => CAST(:{name} AS {types[name]})" for name in _ARGUMENTS]
-    result = conn.execute(
-        text(_select_sql(schema, function, placeholders)),
-        dict(zip(_ARGUMENTS, arguments, strict=True)),
-    )
+    types = {**_PARAMETER_TYPES, "value": call.value_type}
+    placeholders = {name: f"CAST(:{name} AS {types[name]})" for name in call.arguments}
+    result = conn.execute(text(call.sql(placeholders)), call.arguments)
     return _scalar_async(result) if isawaitable(result) else result.scalar_one()
 
 
@@ -118,9 +143,11 @@ async def _scalar_async(result: Any) -> Any:
     return (await result).scalar_one()
 
 
-def _insert_with_cursor(conn: Any, sql: str, arguments: tuple[Any, ...]) -> Any:
+def _insert_with_psycopg(conn: Any, call: _FunctionCall) -> Any:
+    placeholders = dict.fromkeys(call.arguments, "%s")
+    placeholders["value"] += f"::{call.value_type}"
     cursor = _tuple_cursor(conn)
-    result = cursor.execute(sql, arguments)
+    result = cursor.execute(call.sql(placeholders), tuple(call.arguments.values()))
     if isawaitable(result):
         return _fetch_id_async(cursor, result)
     with cursor:
@@ -129,7 +156,7 @@ def _insert_with_cursor(conn: Any, sql: str, arguments: tuple[Any, ...]) -> Any:
 
 def _tuple_cursor(conn: Any) -> Any:
     """Open a cursor that returns tuples, whatever row factory the connection has."""
-    if any(cls.__module__.startswith("psycopg2.") for cls in type(conn).__mro__):
+    if _is_from_package(conn, "psycopg2"):
         from psycopg2.extensions import (  # type: ignore[import-untyped]  # noqa: PLC0415 - optional dependency
             cursor,
         )

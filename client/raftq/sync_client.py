@@ -81,8 +81,8 @@ class Client:
 
         self.open_async: Callable[[], AsyncClient] = open_async
         """Return a new async client with the same arguments, for use in your own event loop."""
-        self.place: Final[object] = transport or resolve_target(urls, credentials)
-        """The nodes and credentials of this client. Clients with an equal ``place`` can send each other's calls."""
+        self.destination: Final[object] = transport or resolve_target(urls, credentials)
+        """The nodes and credentials. Clients with an equal ``destination`` can send each other's calls."""
         self._needs_loop = transport is not None  # a custom transport may need an event loop
         self._client = open_async()
         self._lock = threading.Lock()

@@ -47,7 +47,7 @@ class Batch:
         """
         app = job.function.app
         if app.inline_runner is not self._app.inline_runner or (
-            app is not self._app and app.client.place != self._app.client.place
+            app is not self._app and app.client.destination != self._app.client.destination
         ):
             return self._outer is not None and self._outer.add(job, insert)
         with self._lock:
