@@ -48,7 +48,7 @@ LARGE_BODY_BYTES: Final = 32 * 1024
 # How often a request checks whether it can respond, while its token has too many unread responses.
 UNREAD_POLL_S: Final = 0.05
 _LOG: Final = logging.getLogger(__name__)
-_CATCH_ALL: Final = "/{rest}"  # matches every path that has no route
+_CATCH_ALL: Final = "/{rest:(?s:.*)}"  # matches every path, even one with line feeds
 _NO_ROUTE_LABEL: Final = "elsewhere"
 
 
@@ -58,7 +58,7 @@ class _Endpoint(NamedTuple):
     handler: Handler
     label: str  # the route's label in the metrics
     has_unlimited_body: bool = False  # whether it accepts bodies of any length
-    is_page: bool = False  # whether it is part of the web page, to which other sites may link
+    is_web_page: bool = False  # whether it is part of the web page, to which other sites may link
 
 
 class Application:
@@ -73,24 +73,27 @@ class Application:
         self._by_route: dict[web.AbstractRoute, _Endpoint] = {}
         # fast lookup for paths without variables
         self._by_path: dict[tuple[str, str], _Endpoint] = {}
-        methods: dict[str, list[str]] = {}  # by path, for the header ``Allow``
-        for route in ROUTES:
-            path = route.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
-            has_unlimited_body = isinstance(route, PageRoute) and bool(route.body_type)
-            handler = _handler(context, route)
-            for method in _methods(route):
-                methods.setdefault(path, []).append(method)
-                self._bind(method, path, handler, has_unlimited_body=has_unlimited_body)
-        for path, allowed in methods.items():
-            self._bind("*", path, _other_methods_handler(context, [*allowed, "OPTIONS"]))
+        self._bind_own_routes()
         for dialect in dialects:
             for method, path, handler in dialect(context):
                 self._bind(method, path, handler)
         for method, path, handler in web_page.handlers(context):
-            self._bind(method, path, handler, is_page=True)
-        # The pattern lets ``rest`` match any text, including slashes and line feeds.
-        self._bind("*", _CATCH_ALL.replace("}", ":(?s:.*)}"), _no_such_address)
+            self._bind(method, path, handler, is_web_page=True)
+        self._bind("*", _CATCH_ALL, _no_such_address)
         self._router.freeze()
+
+    def _bind_own_routes(self) -> None:
+        """Bind the table of routes. Each of its paths also gets a handler for all other methods."""
+        methods: dict[str, list[str]] = {}  # by path, for the header ``Allow``
+        for route in ROUTES:
+            path = route.path.replace("{id}", "{id:[^/]+}")  # an id can contain braces too
+            has_unlimited_body = isinstance(route, PageRoute) and bool(route.body_type)
+            handler = _handler(self._context, route)
+            for method in _methods(route):
+                methods.setdefault(path, []).append(method)
+                self._bind(method, path, handler, has_unlimited_body=has_unlimited_body)
+        for path, allowed in methods.items():
+            self._bind("*", path, _other_methods_handler(self._context, [*allowed, "OPTIONS"]))
 
     def _bind(
         self,
@@ -99,13 +102,13 @@ class Application:
         handler: Handler,
         *,
         has_unlimited_body: bool = False,
-        is_page: bool = False,
+        is_web_page: bool = False,
     ) -> None:
         route = self._router.add_route(method, path, handler)
         address = "" if route.resource is None else route.resource.canonical
         # All catch-all routes, including those of the dialects, share one label.
-        label = _NO_ROUTE_LABEL if address.endswith(_CATCH_ALL[1:]) else f"{method} {address}"
-        self._by_route[route] = _Endpoint(handler, label, has_unlimited_body, is_page)
+        label = _NO_ROUTE_LABEL if address.endswith("{rest}") else f"{method} {address}"
+        self._by_route[route] = _Endpoint(handler, label, has_unlimited_body, is_web_page)
         if "{" not in path:
             self._by_path[method, path] = self._by_route[route]
 
@@ -120,7 +123,7 @@ class Application:
             match = await self._router.resolve(cast("web.Request", request))
             endpoint = self._by_route.get(match.route, _NO_ROUTE)
         try:
-            if context.authenticator.is_open and not endpoint.is_page:
+            if context.authenticator.is_open and not endpoint.is_web_page:
                 refuse_other_sites(request)
             if "Expect" in request.headers:
                 await self._send_continue(request, endpoint)
@@ -170,8 +173,9 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
         service = authenticate(context, request)
         fmt = require_format(request)
         answer_fmt = require_answer_format(request, fmt)
-        # No query parameter is allowed, so refuse the first one.
-        for name, _ in query_parameters(request.rel_url.raw_query_string):
+        parameters = query_parameters(request.rel_url.raw_query_string)
+        if parameters:
+            name, _ = parameters[0]
             raise unknown_parameter(name, "the fields of this request belong in its body")
         body = await context.bodies.read(request)
         document = read_document(body, verb.request, fmt)
@@ -233,6 +237,7 @@ def _query_handler(context: Context, route: VerbRoute) -> Handler:
 
 
 def _page_handler(context: Context, route: PageRoute) -> Handler:
+    """Make the handler of an endpoint for operators, such as ``/metrics``."""
     page = PAGES[route.page]
     known = {name for name, _ in route.parameters}
 

@@ -271,7 +271,7 @@ def _headers() -> Json:
             "schema": {"type": "string"},
         },
         "X-Raftq-Consistency": {
-            "description": "`stale`: the answer may be of the past, as was asked for. Left out otherwise.",
+            "description": "`stale`: the answer may be out of date, as the request allowed. Absent otherwise.",
             "schema": {"type": "string", "enum": ["stale"]},
         },
     }
@@ -316,17 +316,21 @@ def _schemas_of(*types: type) -> Json:
         for field, field_schema in schema.get("properties", {}).items():
             _add_patterns(field, field_schema, is_checked=name != "TasksRequest")
         # List invalid combinations under "not", because code generators would turn alternatives into union types.
-        impossible: list[Json] = [{"required": list(pair)} for pair in _EXCLUSIVE.get(name, ())]
-        if name == "Insert":  # a task with "after" cannot have an arrival time too
-            both = {"required": ["at", "after"], "properties": {"after": {"minItems": 1}}}
-            impossible.append(both)
-        if name == "ModifyRequest":
-            impossible.append({"properties": {part: {"maxItems": 0} for part in _PARTS}})
-        if impossible:
-            schema["not"] = {"anyOf": impossible}
+        if invalid := _invalid_combinations(name):
+            schema["not"] = {"anyOf": invalid}
         if name == "DocDepend":  # either an id or a key, besides the two required fields
             schema |= {"minProperties": 3, "maxProperties": 3}
     return dict(schemas)
+
+
+def _invalid_combinations(name: str) -> list[Json]:
+    """Return a schema for each combination of fields that the document type ``name`` does not allow."""
+    invalid: list[Json] = [{"required": list(pair)} for pair in _EXCLUSIVE.get(name, ())]
+    if name == "Insert":  # a task with "after" cannot have an arrival time too
+        invalid.append({"required": ["at", "after"], "properties": {"after": {"minItems": 1}}})
+    if name == "ModifyRequest":
+        invalid.append({"properties": {part: {"maxItems": 0} for part in _PARTS}})
+    return invalid
 
 
 def _markdown(docstring: str) -> str:
@@ -342,9 +346,9 @@ def _add_patterns(field: str, schema: Json, *, is_checked: bool) -> None:
     if schema.get("contentEncoding") == "base64":
         schema["pattern"] = _BASE64_PATTERN
     # The schema of one name: that of the items if the field is a list.
-    bounded = schema.get("items", schema)
-    if is_checked and field in _NAME_FIELDS and "maxLength" in bounded:
-        bounded.setdefault("pattern", _NAME_PATTERN)
+    name_schema = schema.get("items", schema)
+    if is_checked and field in _NAME_FIELDS and "maxLength" in name_schema:
+        name_schema.setdefault("pattern", _NAME_PATTERN)
 
 
 def openapi_text() -> str:

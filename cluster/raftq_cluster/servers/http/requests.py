@@ -16,11 +16,7 @@ from raftq.wire.formats import MEDIA_TYPES, Format, MalformedError, bad_field, d
 from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.negotiation import answer_format, body_format
 from raftq_cluster.service.names import check_key
-from raftq_cluster.service.refusals import (
-    Refusal,
-    over_limit,
-    refusal_of_document,
-)
+from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
 
 T = TypeVar("T")
 

@@ -55,40 +55,39 @@ class PageFile(NamedTuple):
 @cache
 def page_files() -> dict[str, PageFile]:
     """Return the files of the page, keyed by their paths below ``/ui/``."""
-    entries = _files_in(files(__package__) / "web", "")
-    rows = [
+    by_path = _files_in(files(__package__) / "web", "")
+    settings = [
         setting._asdict() | {"title": setting.heading, "flag": setting.flag} for setting in SETTINGS
     ]
-    entries.append(
-        ("parts/queue-settings.js", _file(b"export const SETTINGS = " + encode(rows), "js"))
-    )
-    return dict(entries)
+    by_path["parts/queue-settings.js"] = _file(b"export const SETTINGS = " + encode(settings), "js")
+    return by_path
 
 
-def _files_in(folder: Traversable, path: str) -> list[tuple[str, PageFile]]:
-    entries: list[tuple[str, PageFile]] = []
+def _files_in(folder: Traversable, prefix: str) -> dict[str, PageFile]:
+    by_path: dict[str, PageFile] = {}
     for item in folder.iterdir():
-        name = path + item.name
-        kind = item.name.rpartition(".")[2]
+        path = prefix + item.name
+        extension = item.name.rpartition(".")[2]
         if item.is_dir():
-            entries += _files_in(item, f"{name}/")
-        elif kind in _TYPES:
-            entries.append((name, _file(item.read_bytes(), kind)))
-    return entries
+            by_path |= _files_in(item, f"{path}/")
+        elif extension in _TYPES:
+            by_path[path] = _file(item.read_bytes(), extension)
+    return by_path
 
 
-def _file(body: bytes, kind: str) -> PageFile:
-    return PageFile(body, _TYPES[kind], f'"{sha256(body).hexdigest()[:16]}"')
+def _file(body: bytes, extension: str) -> PageFile:
+    return PageFile(body, _TYPES[extension], etag=f'"{sha256(body).hexdigest()[:16]}"')
 
 
 def handlers(context: Context) -> list[tuple[str, str, Handler]]:
     """Return the routes of the page. A browser that requests ``/`` is redirected to the page."""
     responses, by_name = context.responses, page_files()
 
-    async def file(request: web.BaseRequest) -> web.StreamResponse:
+    async def send_file(request: web.BaseRequest) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX
         if name in _MOVED:
             return responses.empty(302, {"Location": PREFIX + _MOVED[name]})
+        # A screen such as ``queues.html`` has no file of its own: the index loads its script from ``screens/``.
         is_screen = f"screens/{name.removesuffix('.html')}.js" in by_name
         page_file = by_name.get(name) or (by_name[INDEX] if is_screen else None)
         if page_file is None:
@@ -115,7 +114,7 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
         return responses.raw(encode(await context.authenticator.sign_in(document)), _JSON)
 
     addresses = (
-        (PREFIX + "{name:(?s:.*)}", file),
+        (PREFIX + "{name:(?s:.*)}", send_file),
         (PREFIX[:-1], redirect_to_page),
         ("/", redirect_to_page),
     )

@@ -38,8 +38,8 @@ class Session:
 
     Args:
         authenticator: finds the rights of the client and gives access to the service.
-        send: takes an iterator of replies, and consumes it as fast as the client reads. It can be called before
-            ``begin`` returns. It must not raise, because it runs inside a callback of the service.
+        send: takes an iterator of lists of replies, and consumes it as fast as the client reads. It can be called
+            before ``begin`` returns. It must not raise, because it runs inside a callback of the service.
         assign_owner: assigns the connection to the owner of a token, or to None for a client without a token. Returns a
             refusal if the token has too many connections.
     """
@@ -82,11 +82,9 @@ class Session:
             The final error reply if no more requests can be read from this client, otherwise ``b""``.
         """
         # If the tokens were reloaded since the client sent its token, look up its rights again.
-        if (
-            self._admission is not None
-            and self._admission.generation != self._authenticator.generation
-        ):
-            self._switch_admission(self._authenticator.renew(self._admission))
+        admission = self._admission
+        if admission is not None and admission.generation != self._authenticator.generation:
+            self._switch_admission(self._authenticator.renew(admission))
         # ``Batch.add`` stops after an ``auth`` request. The next batch continues with the same iterator.
         pending = iter(requests)
         while True:
@@ -125,26 +123,22 @@ class Session:
             refused = self._switch_admission(self._authenticator.admit(secret))
         except Refusal as refusal:
             self._switch_admission(None)
-            self._send(iter(([replies.error(rid, refusal)],)))
+            reply = replies.error(rid, refusal)
         else:
-            reply = replies.authed(rid)
-            if refused is not None:
-                reply = replies.error(rid, refusal_of(refused))
-            self._send(iter(([reply],)))
+            reply = (
+                replies.authed(rid) if refused is None else replies.error(rid, refusal_of(refused))
+            )
+        self._send(iter(([reply],)))
 
     def _switch_admission(self, admission: Admission | None) -> Refused | None:
         """Switch to the rights of ``admission``. If its token has too many connections, grant none and return a refusal."""
-        refused = None
-        # ``is_open`` means that the node has no tokens file, so that connections have no owners.
-        if not self._authenticator.is_open:
-            refused = self._assign_owner(None if admission is None else admission.service.owner)
-        uses_no_token = self._authenticator.is_open or refused is not None
-        self._admission = None if uses_no_token else admission
-        self._service = (
-            self._authenticator.without_token
-            if self._admission is None
-            else self._admission.service
-        )
+        if self._authenticator.is_open:  # the node has no tokens, so every client has all rights
+            return None
+        refused = self._assign_owner(None if admission is None else admission.service.owner)
+        if admission is None or refused is not None:
+            self._admission, self._service = None, self._authenticator.without_token
+        else:
+            self._admission, self._service = admission, admission.service
         return refused
 
     def start_queries(self) -> None:
