@@ -19,9 +19,10 @@ from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.rights import EVERYWHERE
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.authorization import AuthorizedService, may_claim
+from raftq_cluster.service.authorization import AuthorizedService
 from raftq_cluster.service.authorized_waits import AuthorizedWaits
 from raftq_cluster.service.facade import Service
+from raftq_cluster.service.operation_rights import claim_refusal
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.shares import NO_TOKEN
 
@@ -146,7 +147,7 @@ class Authenticator:
         if principal is None:
             return Refused(UNAUTHENTICATED, _REMOVED_DETAIL)
         # PolicyService rechecks its own waiting claims, because their rights may come from the policy agent.
-        return may_claim(principal, claim) if self._restricted is AuthorizedService else None
+        return claim_refusal(principal, claim) if self._restricted is AuthorizedService else None
 
 
 class Unauthenticated(AuthorizedService):

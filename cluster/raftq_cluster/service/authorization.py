@@ -1,20 +1,13 @@
 """Restrict the service to the rights of one token: refuse what it must not do, hide what it must not read.
 
-Everything that an operation says itself is checked here. The queue of an existing task is known only in the state
-machine. So changes, deletes, depends and renewals carry the token's rights into the log, and
-:mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags behind therefore cannot be used to
-evade the check. Source: ``docs/security.md``.
-
-*Grants* are a token's rights, as pairs of a queue pattern and a bit mask. A *guard* (``op.Restricted``) is the wrapper
-that carries them into the log. The checks read operations by position (see ``core.operations``): [0] is the kind, [1]
-the idempotency key, and [2] the *mark*, a fingerprint of the request.
+*Grants* are a token's rights, as pairs of a queue pattern and a bit mask. ``operation_rights`` checks operations against
+them. Queries are checked here, and their answers are filtered. Source: ``docs/security.md``.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
-from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import Any
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq_cluster.auth.tokens import Principal
@@ -29,7 +22,6 @@ from raftq_cluster.backends.api import (
     WorkerStatus,
 )
 from raftq_cluster.backends.sinks import submitted
-from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, rights
 from raftq_cluster.core.handlers.authorization import forbidden
@@ -39,24 +31,8 @@ from raftq_cluster.core.rights import EVERYWHERE, Grants, allows, covers, overla
 from raftq_cluster.service.authorized_waits import AuthorizedWaits
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.facade import Service, cancel_nothing
+from raftq_cluster.service.operation_rights import CHECKS, Caller, has_everywhere
 from raftq_cluster.service.refusals import refusal_of
-
-_MARK_BYTES: Final = 8  # the length of a request's fingerprint (mark), as in ``requests``
-# The right that each action needs. Ack deletes the task; touch and nack only change its lease.
-TO_SETTLE: Final = {
-    dialect.ACK: rights.DELETE,
-    dialect.TOUCH: rights.CLAIM,
-    dialect.NACK: rights.CLAIM,
-}
-
-
-class Caller(NamedTuple):
-    """The name and rights of a token, as the checks of operations need them."""
-
-    name: str
-    grants: Grants
-    # The suffix for its idempotency keys (see ``core.operations``); "" before log format 2.
-    token: str = ""
 
 
 class AuthorizedService:
@@ -151,9 +127,8 @@ class AuthorizedService:
             self._require(rights.READ, query.namespace)
         if isinstance(query, queries.GroupUse):
             self._require(rights.READ, query.queue)
-        if isinstance(query, queries.Failures | queries.OneFailure) and not covers(
-            self._grants, rights.READ, EVERYWHERE
-        ):
+        reads_everywhere = covers(self._grants, rights.READ, EVERYWHERE)
+        if isinstance(query, queries.Failures | queries.OneFailure) and not reads_everywhere:
             query = query._replace(grants=self._grants)
         if isinstance(query, queries.Digest):
             self._require(rights.ADMIN, EVERYWHERE)
@@ -288,14 +263,14 @@ class AuthorizedService:
 
     def checked(self, operation: Operation) -> Operation | Refused:
         """Check the token's rights. Return the operation in its form for the log, or a refusal."""
-        check = _CHECKS.get(operation[0])
+        check = CHECKS.get(operation[0])
         if check is None:
             return Refused("forbidden", "clients cannot send this operation")
-        # ``Caller.token`` is the suffix for idempotency keys. Set it once, as soon as the log format allows it.
-        if not self._caller.token and self._service.log_format() >= 2:
-            has_all = _has_everywhere(self._grants, rights.ALL)
+        # Idempotency keys end with the token's name since log format 2.
+        if not self._caller.key_suffix and self._service.log_format() >= 2:
+            has_all = has_everywhere(self._grants, rights.ALL)
             name = f"{op.UNLIMITED if has_all else ''}{self.principal.name}"
-            self._caller = self._caller._replace(token=f" {name}")
+            self._caller = self._caller._replace(key_suffix=f" {name}")
         return check(self._caller, operation)
 
 
@@ -320,152 +295,3 @@ def _narrower(first: str, second: str) -> str:
     if covers(((first, rights.READ),), rights.READ, second):
         return second
     return first if covers(((second, rights.READ),), rights.READ, first) else ""
-
-
-def may_claim(principal: Principal | Caller, claim: Claim) -> Refused | None:
-    """Return a refusal if the principal may not claim from one of the claim's queues; otherwise None."""
-    for queue in claim.queues:
-        if not allows(principal.grants, rights.CLAIM, queue):
-            return forbidden(rights.CLAIM, queue)
-    return None
-
-
-def _check_claim(caller: Caller, claim: Any) -> Operation | Refused:
-    return may_claim(caller, claim) or _with_token_key(caller, claim)
-
-
-def _check_modify(caller: Caller, modify: Any) -> Operation | Refused:
-    """Check the inserts. Leave the other parts to a guard, unless the token has their rights in every queue."""
-    grants = caller.grants
-    for insert in modify[4]:  # inserts; insert[0] is the queue, insert[4] the value
-        if not allows(grants, right := rights.right_to_insert(insert[0]), insert[0]):
-            return forbidden(right, insert[0])
-        if rights.has_steps(insert[4]) and not allows(grants, rights.CHANGE, insert[0]):
-            return forbidden(rights.CHANGE, insert[0])
-    if not (modify[5] or modify[6] or modify[7]):  # changes, deletes, depends
-        return _with_token_key(caller, modify)  # only inserts: the common case
-    needed = (
-        (modify[5], rights.CHANGE | rights.DELETE | rights.INSERT),  # a change may be a move
-        (modify[6], rights.DELETE),
-        (modify[7], rights.READ),
-    )
-    if all(not parts or _has_everywhere(grants, right) for parts, right in needed):
-        return _with_token_key(caller, modify)
-    return _with_rights_guard(caller, modify)
-
-
-def _check_transact(caller: Caller, transact: Any) -> Operation | Refused:
-    """Check the inserts and the docs. Leave the parts that name existing tasks to a guard."""
-    grants = caller.grants
-    docs = transact[10]
-    for insert in transact[4]:  # inserts; insert[0] is the queue, insert[4] the value
-        if not allows(grants, right := rights.right_to_insert(insert[0]), insert[0]):
-            return forbidden(right, insert[0])
-        if rights.has_steps(insert[4]) and not allows(grants, rights.CHANGE, insert[0]):
-            return forbidden(rights.CHANGE, insert[0])
-    for right, namespace in doc_needs(docs):
-        if not allows(grants, right, namespace):
-            return forbidden(right, namespace)
-    changes, deletes, depends, links = transact[5], transact[6], transact[7], transact[11]
-    if not (changes or deletes or depends or links):
-        return _with_token_key(caller, transact)
-    return _with_rights_guard(caller, transact)
-
-
-def doc_needs(docs: Any) -> Iterator[tuple[int, str]]:
-    """Yield ``(right, namespace)`` for each part of a transaction that concerns docs."""
-    # One right for each field of ``docs``, in the same order. part[0] is the namespace.
-    needed = (rights.INSERT, rights.CHANGE, rights.DELETE, rights.READ, rights.CLAIM)
-    for parts, right in zip(docs, needed, strict=True):
-        for part in parts:
-            yield right, part[0]
-
-
-def _check_claim_docs(caller: Caller, claim: Any) -> Operation | Refused:
-    for item in claim[4]:  # the sets of docs; item[0] is the namespace
-        if not allows(caller.grants, rights.CLAIM, item[0]):
-            return forbidden(rights.CLAIM, item[0])
-    key, task_id = claim[1], claim[6][0]
-    # A claim that names a task needs the right to read that task, whose queue only the state machine knows.
-    needs_no_guard = not task_id or _has_everywhere(caller.grants, rights.READ)
-    checked: Any = (
-        _with_token_key(caller, claim) if needs_no_guard else _with_rights_guard(caller, claim)
-    )
-    # Add the token's name even without an idempotency key, because locks on empty sets count against the token's share.
-    named: Operation = checked if key else checked._replace(key=caller.token)
-    return named
-
-
-def _check_renew(caller: Caller, renew: Any) -> Operation | Refused:
-    if _has_everywhere(caller.grants, rights.CLAIM):
-        return _with_token_key(caller, renew)
-    return _with_rights_guard(caller, renew)
-
-
-def _check_settle(caller: Caller, settle: Any) -> Operation | Refused:
-    action, queue = settle[3], settle[4]
-    right = TO_SETTLE[action]
-    if not allows(caller.grants, right, queue):
-        return forbidden(right, queue)
-    return _with_token_key(caller, settle)
-
-
-def _check_configure(caller: Caller, configure: Any) -> Operation | Refused:
-    pattern = configure[3]
-    if not covers(caller.grants, rights.ADMIN, pattern):
-        return forbidden(rights.ADMIN, pattern)
-    return _with_token_key(caller, configure._replace(claimant=configure.claimant or caller.name))
-
-
-def _check_change_settings(caller: Caller, change: Any) -> Operation | Refused:
-    settings = _check_configure(caller, change.settings)
-    if isinstance(settings, Refused):
-        return settings
-    return _with_token_key(caller, change._replace(settings=settings))
-
-
-def _check_forget(caller: Caller, forget: Any) -> Operation | Refused:
-    return op.Forget(op.FORGET, tuple([key + caller.token for key in forget[1]]))
-
-
-_CHECKS: Final[dict[int, Callable[[Caller, Any], Operation | Refused]]] = {
-    op.CLAIM: _check_claim,
-    op.MODIFY: _check_modify,
-    op.RENEW: _check_renew,
-    dialect.SETTLE: _check_settle,
-    op.CONFIGURE: _check_configure,
-    op.CHANGE_SETTINGS: _check_change_settings,
-    op.FORGET: _check_forget,
-    op.TRANSACT: _check_transact,
-    op.CLAIM_DOCS: _check_claim_docs,
-}
-
-
-def _has_everywhere(grants: Grants, wanted: int) -> bool:
-    return all(covers(grants, right, EVERYWHERE) for right in rights.NAMES if right & wanted)
-
-
-def _with_rights_guard(caller: Caller, operation: Any) -> Operation:
-    """Wrap an operation with the token's rights, so that the state machine checks them."""
-    bare = operation._replace(key="", mark=b"")  # the wrapper carries key and mark
-    mark = _token_mark(caller, operation)
-    key = operation[1] and operation[1] + caller.token
-    return op.Restricted(op.GUARD, key, mark, tuple(caller.grants), bare)
-
-
-def _with_token_key(caller: Caller, operation: Any) -> Operation:
-    """Bind the idempotency key to the token, so that another token cannot get the stored answer by using that key."""
-    if operation[1]:  # its idempotency key
-        key = operation[1] + caller.token
-        marked: Operation = operation._replace(key=key, mark=_token_mark(caller, operation))
-        return marked
-    plain: Operation = operation
-    return plain
-
-
-def _token_mark(caller: Caller, operation: Any) -> bytes:
-    """Return the operation's fingerprint, keyed with the token's name; empty without an idempotency key."""
-    if not operation[1]:
-        return b""
-    mark: bytes = operation[2]
-    return blake2b(mark, digest_size=_MARK_BYTES, key=caller.name.encode()).digest()

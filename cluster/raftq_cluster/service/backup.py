@@ -1,6 +1,7 @@
 """Export the state as a file in the format of ``raftq.wire.export_file``, and import such a file, piece by piece.
 
-Keeps one or two parts in memory, however large the state is.
+A file has a header, *parts* with records of the state (see ``snapshot.RECORDS``), and a footer. Only one or two parts are
+in memory at a time, however large the state is. An imported file is not trusted, so each record is validated.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.codec.checks import check_records
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportParts
 from raftq_cluster.core.snapshots.snapshot import VERSION, Record
@@ -201,12 +203,15 @@ def _check_counts(record: Sequence[Any]) -> None:
     kind = record[0]
     counts: tuple[int, ...] = ()
     if kind in (snapshot.READY, snapshot.WAITING):
-        row = record[2]
-        counts = (record[1], row[1], row[7])  # insertion number, version, claims
+        _, insertion_number, fields = record
+        task = TaskRow(*fields)
+        counts = (insertion_number, task.version, task.claims)
     elif kind == snapshot.QUEUE:
-        counts = (record[2],)  # the queue's next integer id
+        _, _name, next_serial, *_ = record
+        counts = (next_serial,)
     elif kind == snapshot.DOC_SET:
-        counts = (record[3],)  # the set's version
+        _, _namespace, _key, version, *_ = record
+        counts = (version,)
     if max(counts, default=0) > COUNT_MAX:
         raise Refusal("invalid", "a counter is too large")
 
@@ -215,21 +220,24 @@ def _check_names(record: Sequence[Any]) -> None:
     """Refuse a record with a name that would be invalid in a request."""
     kind = record[0]
     if kind in (snapshot.READY, snapshot.WAITING):
-        row = record[2]
-        check_id(row[0])
-        if row[6]:  # claimant
-            check_claimant(row[6])
-        check_group(row[17])
+        _, _insertion_number, fields = record
+        task = TaskRow(*fields)
+        check_id(task.id)
+        if task.claimant:
+            check_claimant(task.claimant)
+        check_group(task.group)
     elif kind in (snapshot.QUEUE, snapshot.SPENT):
         check_queue(record[1])
     elif kind == snapshot.DOC_SET:
-        check_namespace(record[1])
-        check_doc_key(record[2])
-        if record[4]:  # claimant
-            check_claimant(record[4])
+        _, namespace, key, _version, claimant, *_ = record
+        check_namespace(namespace)
+        check_doc_key(key)
+        if claimant:
+            check_claimant(claimant)
     elif kind == snapshot.DOC:
-        check_id(record[1])
-        check_doc_key(record[2], "secondary_key")
+        _, id_, secondary_key, *_ = record
+        check_id(id_)
+        check_doc_key(secondary_key, "secondary_key")
     elif kind == snapshot.KEY:
         check_key(record[1])
 

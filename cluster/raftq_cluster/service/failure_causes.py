@@ -8,7 +8,7 @@ Only a sample of tasks and events is examined, so the answer takes as long for a
 
 import json
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from math import comb
 from typing import Final, Literal, NamedTuple, TypeAlias
@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from msgspec import MsgspecError
 from msgspec.json import decode
 
-from raftq.wire.events import Event, FailureReply, FailureRequest, PriorChange, SharedTrait
+from raftq.wire.events import Event, FailureReply, FailureRequest, Kind, PriorChange, SharedTrait
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.patterns import matches
@@ -72,15 +72,11 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
         failure = failure._replace(origin=failure.queue)
     failed = await _read_tasks(service, failure.queue, failure.examples) if failure.examples else []
     others = [row for row in await _read_tasks(service, failure.origin) if not row.err]
-    shared = [
-        *_shared_traits(
-            [list(_traits(row)) for row in failed], [list(_traits(row)) for row in others]
-        ),
-        *await _shared_workers(
-            service, failure, failed, "retried" if request.retried else "failed"
-        ),
-    ]
-    shared.sort(key=lambda trait: _fraction(trait.others, trait.others_of) - trait.tasks / trait.of)
+    failed_traits = [list(_traits(row)) for row in failed]
+    other_traits = [list(_traits(row)) for row in others]
+    shared = list(_shared_traits(failed_traits, other_traits))
+    shared += await _shared_workers(service, failure, failed, retried=request.retried)
+    shared.sort(key=_excess, reverse=True)
     reply = FailureReply(
         failure=failure_document(failure),
         looked_at=len(failed),
@@ -124,26 +120,26 @@ def _traits(row: TaskRow) -> Iterator[Trait]:
             yield Trait("value", name, text)
 
 
-def _shared_traits(failed: list[Traits], others: list[Traits]) -> Iterator[SharedTrait]:
+def _shared_traits(failed: Sequence[Traits], others: Sequence[Traits]) -> Iterator[SharedTrait]:
     """Yield the traits that at least half of the failed tasks have, and other tasks significantly less often."""
     if len(failed) < TASKS_MIN:
         return
-    counts, among_others = _count(failed), _count(others)
-    for trait, tasks in counts.items():
-        fraction, other_fraction = tasks / len(failed), _fraction(among_others[trait], len(others))
-        if fraction < SHARED_MIN:
+    among_others = _count(others)
+    for trait, tasks in _count(failed).items():
+        if tasks / len(failed) < SHARED_MIN:
             continue
+        shared = SharedTrait(
+            kind=trait.kind,
+            name=trait.name,
+            value=trait.text,
+            tasks=tasks,
+            of=len(failed),
+            others=among_others[trait],
+            others_of=len(others),
+        )
         p_value = _p_value(tasks, len(failed), among_others[trait], len(others))
-        if not others or (fraction - other_fraction > EXCESS_MIN and p_value <= P_VALUE_MAX):
-            yield SharedTrait(
-                kind=trait.kind,
-                name=trait.name,
-                value=trait.text,
-                tasks=tasks,
-                of=len(failed),
-                others=among_others[trait],
-                others_of=len(others),
-            )
+        if not others or (_excess(shared) > EXCESS_MIN and p_value <= P_VALUE_MAX):
+            yield shared
 
 
 def _p_value(failed_with: int, failed_total: int, others_with: int, others_total: int) -> float:
@@ -160,17 +156,21 @@ def _count(tasks: Iterable[Traits]) -> Counter[Trait]:
     return Counter(trait for traits in tasks for trait in traits)
 
 
-def _fraction(count: int, total: int) -> float:
-    return count / total if total else 0.0
+def _excess(trait: SharedTrait) -> float:
+    """Return the fraction of the failed tasks that have a trait, minus the fraction of the other tasks."""
+    other_fraction = trait.others / trait.others_of if trait.others_of else 0.0
+    return trait.tasks / trait.of - other_fraction
 
 
 async def _shared_workers(
-    service: ServiceApi, failure: Failure, failed: list[TaskRow], kind: Literal["failed", "retried"]
+    service: ServiceApi, failure: Failure, failed: list[TaskRow], *, retried: bool
 ) -> list[SharedTrait]:
     """Compare the workers of the failed tasks with the workers that have completed other tasks since then."""
     if not failed:
         return []
-    begin_ms, events = min(row.modified for row in failed), service.events()
+    events = service.events()
+    kind: Kind = "retried" if retried else "failed"
+    begin_ms = min(row.modified for row in failed)
     ids = [row.id for row in failed]
     failed_events = await events.of_queue(failure.origin, kind, begin_ms, len(ids), ids)
     done_events = await events.of_queue(failure.origin, "done", begin_ms, DONE_MAX)

@@ -42,13 +42,15 @@ async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
         pieces = [encode(reply, fmt)]
         unread.grow(len(pieces[0]))
         return pieces
-    items, pieces, size = len(getattr(reply, name)), [], 0
-    for piece, written_items in _encode_pieces(reply, name, fmt):
+    item_count = len(getattr(reply, name))
+    pieces = []
+    size = 0
+    for piece, encoded_count in _encode_pieces(reply, name, fmt):
         if pieces:
             await asyncio.sleep(0)
         size += len(piece)
         # Reserve the estimated total size early. Otherwise many long replies could begin, and none have room to finish.
-        expected = size * items // written_items
+        expected = size * item_count // encoded_count
         if expected > unread.amount:
             unread.grow(expected - unread.amount)
         pieces.append(piece)
@@ -77,8 +79,10 @@ def _long_list_field(reply: Reply) -> str:
 def _encode_pieces(reply: Reply, name: str, fmt: Format) -> Iterator[tuple[bytes, int]]:
     """Yield each encoded piece with the number of list items encoded so far."""
     items = getattr(reply, name)
+    # Encode the reply with an empty list, to get the bytes before and after the list.
     key = encode(name, fmt)
-    before, _, after = encode(replace(reply, **{name: []}), fmt).partition(key + _EMPTY_LIST[fmt])
+    without_items = encode(replace(reply, **{name: []}), fmt)
+    before, _, after = without_items.partition(key + _EMPTY_LIST[fmt])
     is_json = fmt == "json"
     # To get the header of a MessagePack array, encode that many Nones, and cut off their one byte each.
     list_header = b":[" if is_json else encode([None] * len(items), fmt)[: -len(items)]

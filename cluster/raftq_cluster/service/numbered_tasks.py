@@ -25,17 +25,31 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
     """
     check_queue(queue)
     check_value(body, service.limits)
-    insert = _new(
-        op.Insert,
-        (queue, service.new_id(), op.KEEP, 0, body, op.BYTES, 0, 0, "", True, True, "", ()),
+    fields = (
+        queue,
+        service.new_id(),
+        op.KEEP,  # arrival: now
+        0,  # ms
+        body,
+        op.BYTES,
+        0,  # attempt
+        0,  # priority
+        "",  # err
+        True,  # serial: the task gets an integer id
+        True,  # is_new_id
+        "",  # group
+        (),  # rare
     )
+    insert = _new(op.Insert, fields)
+    # No idempotency key or mark, and no changes, deletes or depends.
     return _new(op.Modify, (op.MODIFY, "", b"", op.ANONYMOUS, (insert,), (), (), ()))
 
 
 def deq(queue: str) -> op.Claim:
     """Build a claim of one task, with the lease from the queue's settings. Raises as :func:`enq`."""
     check_queue(queue)
-    return _new(op.Claim, (op.CLAIM, "", b"", op.ANONYMOUS, (queue,), 0, 1, True))
+    lease_ms, limit, by_serial = 0, 1, True
+    return _new(op.Claim, (op.CLAIM, "", b"", op.ANONYMOUS, (queue,), lease_ms, limit, by_serial))
 
 
 def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.Settle:

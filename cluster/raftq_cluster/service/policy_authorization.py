@@ -9,7 +9,7 @@ The agent is not asked about ``admin``, nor about requests that name no queue an
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from raftq_cluster.auth.policy_agent import Need, PolicyAgent
@@ -23,9 +23,10 @@ from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Claimed, Outcome, Refused
 from raftq_cluster.core.rights import CLAIM, READ, Grants, covers
-from raftq_cluster.service.authorization import TO_SETTLE, AuthorizedService, doc_needs
+from raftq_cluster.service.authorization import AuthorizedService
 from raftq_cluster.service.authorized_waits import AuthorizedWaits
 from raftq_cluster.service.facade import Service
+from raftq_cluster.service.operation_rights import RIGHT_TO_SETTLE, doc_needs
 from raftq_cluster.service.refusals import Refusal
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
@@ -78,12 +79,14 @@ class PolicyService(AuthorizedService):
         return cancel
 
     async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
-        return await (await self._service_for(*operations)).run(operations)
+        service = await self._service_for(*operations)
+        return await service.run(operations)
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
         while True:
             part_ms = min(wait_ms, WAIT_MS)
-            index, outcome = await (await self._service_for(claim)).wait_claim(claim, part_ms)
+            service = await self._service_for(claim)
+            index, outcome = await service.wait_claim(claim, part_ms)
             wait_ms -= part_ms
             if not wait_ms or outcome != Claimed(()):
                 return index, outcome
@@ -139,16 +142,17 @@ class PolicyService(AuthorizedService):
         If it refuses the whole set, ask about each right, so that the client's error names one that is really missing.
         """
         if await self._ask_agent(claimant, missing):
-            return [(need.pattern, need.right) for need in missing]
+            return _grants_of(missing)
         if len(missing) > SEPARATE_CHECKS_MAX:
             return ()
         # The error may give details only about queues that the client may read.
         reads = [need._replace(right=READ) for need in missing]
-        granted = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
-        if set(missing) <= set(granted):
-            return ()  # the agent refuses their combination
-        refused = {(need.pattern, need.right) for need in {*missing} - {*granted}}
-        return [grant for need in granted if (grant := (need.pattern, need.right)) not in refused]
+        allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
+        refused = _grants_of(need for need in missing if need not in allowed)
+        if not refused:
+            return ()  # the agent refuses only their combination
+        # A grant covers both a queue and a namespace of that name, so drop it if the agent has refused either.
+        return [grant for grant in _grants_of(allowed) if grant not in refused]
 
     async def _ask_agent(self, claimant: str, needs: Sequence[Need]) -> bool:
         answer = await self._agent.allows(self.principal, claimant, needs)
@@ -166,7 +170,12 @@ class PolicyService(AuthorizedService):
         return queues
 
 
+def _grants_of(needs: Iterable[Need]) -> Grants:
+    return [(need.pattern, need.right) for need in needs]
+
+
 def _unwrap(request: Any) -> Any:
+    """Return the operation inside a dry run, or the query inside a page; any other request unchanged."""
     if isinstance(request, queries.DryRun):
         return request.modify
     return request.query if isinstance(request, TaskPage) else request
@@ -190,12 +199,11 @@ def _tasks_in(request: Any) -> Sequence[str]:
 
 
 def _needs(request: Any, queues: Mapping[str, str], log_format: int) -> Iterator[Need]:
-    """Yield the rights that a request needs. ``queues`` maps its task ids to queues; ``log_format`` is the log format."""
+    """Yield the rights that a request needs. ``queues`` maps its task ids to queues."""
     match request:
         case op.Modify() | op.Transact():
-            for _, right, queue, _ in needs_of(
-                request, lambda id_: queues.get(id_, ""), log_format
-            ):
+            task_needs = needs_of(request, lambda id_: queues.get(id_, ""), log_format)
+            for _, right, queue, _ in task_needs:
                 yield Need(right, queue)
             for right, namespace in doc_needs(getattr(request, "docs", op.DocParts())):
                 yield Need(right, namespace, is_namespace=True)
@@ -207,7 +215,7 @@ def _needs(request: Any, queues: Mapping[str, str], log_format: int) -> Iterator
         case Claim():
             yield from (Need(CLAIM, queue) for queue in request.queues)
         case dialect.Settle():
-            yield Need(TO_SETTLE[request.action], request.queue)
+            yield Need(RIGHT_TO_SETTLE[request.action], request.queue)
         case _:
             yield from _needs_to_read(request, queues)
 
@@ -222,6 +230,7 @@ def _needs_to_read(query: Any, queues: Mapping[str, str]) -> Iterator[Need]:
             yield Need(READ, query.namespace, is_namespace=True)
         case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
             # A policy for "/shop/" refuses the prefix "/shop". Also ask for "/shop/*", to list at least those queues.
-            below = [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
-            for pattern in (*query.names, *(f"{prefix}*" for prefix in query.prefixes), *below):
-                yield Need(READ, pattern, isinstance(query, queries.Namespaces))
+            patterns = [f"{prefix}*" for prefix in query.prefixes]
+            patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
+            for pattern in (*query.names, *patterns):
+                yield Need(READ, pattern, is_namespace=isinstance(query, queries.Namespaces))

@@ -19,11 +19,7 @@ from raftq_cluster.backends.api import Status
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import RARE_FIELDS, Rare, RareFields
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
-from raftq_cluster.service.doc_requests import (
-    check_set,
-    count_doc_parts,
-    doc_parts_of,
-)
+from raftq_cluster.service.doc_requests import check_set, count_doc_parts, doc_parts_of
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import (
     check_claimant,
@@ -103,10 +99,10 @@ def modify_of(
         for position, change in enumerate(document.changes)
     ]
     deletes, depends = _targets(document.deletes, "deletes"), _targets(document.depends, "depends")
-    others = (changes, deletes, depends)
+    other_parts = (changes, deletes, depends)
     # The mark omits ``by``, as in earlier versions, so that a retry through an older node has the same mark.
     marked_claimant = document.claimant if key else claimant
-    modify = _new(op.Modify, (op.MODIFY, key, b"", marked_claimant, inserts, *others))
+    modify = _new(op.Modify, (op.MODIFY, key, b"", marked_claimant, inserts, *other_parts))
     resets = [change.id for change in document.changes if change.reset_claims]
     if resets or link_count or doc_part_count:
         # Only a ``Transact`` can carry these. It begins with the fields of a ``Modify``; ``()`` is its ``queues``.
@@ -119,7 +115,7 @@ def modify_of(
         return modify
     mark = mark_of(key, modify)
     inserts = _inserts_with_ids(service, inserts)
-    return _new(op.Modify, (op.MODIFY, key, mark, claimant, inserts, *others))
+    return _new(op.Modify, (op.MODIFY, key, mark, claimant, inserts, *other_parts))
 
 
 def _claimant_field_of(document: wire.ModifyRequest) -> str:
@@ -237,10 +233,22 @@ def _insert_of(
     value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
     check_err(document.err, limits, path)
     check_group(document.group, f"{path}.group")
-    return _new(op.Insert, (
-        document.queue, id_ or generated_id, arrival, ms, value or b"", kind, document.attempt, document.priority,
-        document.err, False, bool(generated_id), document.group, _rare_of(document),
-    ))  # fmt: skip
+    fields = (
+        document.queue,
+        id_ or generated_id,
+        arrival,
+        ms,
+        value or b"",
+        kind,
+        document.attempt,
+        document.priority,
+        document.err,
+        False,  # serial: the task gets no integer id
+        bool(generated_id),  # is_new_id
+        document.group,
+        _rare_of(document),
+    )
+    return _new(op.Insert, fields)
 
 
 def _rare_of(document: wire.Insert) -> Rare:

@@ -307,7 +307,7 @@ class Waiters:
     def _remove(self, waiter: _Waiter) -> None:
         waiter.timer.cancel()
         self._backend.stop_waiting(waiter.order)
-        waiter.wait.left_ms = self._backend.now_ms()
+        waiter.wait.ended_ms = self._backend.now_ms()
         self._limit.give_back(waiter.owner)
         for name in waiter.claim.queues:
             waiting = self._by_queue.get(name)

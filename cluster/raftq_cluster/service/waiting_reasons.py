@@ -1,6 +1,7 @@
 """Explain why a task is not running. The clients and the web page show these texts unchanged.
 
-Each text is the second half of a line such as "ready for 10 s: it has failed for good".
+A reason's ``text`` is the second half of a line such as "ready for 10 s: it has failed for good". Its ``do`` is the advice
+for an operator. All reads use this node's own state, without asking the leader.
 """
 
 from typing import Final
@@ -23,7 +24,7 @@ AWAITED_MAX: Final = 100  # how many of the tasks that a task waits for are exam
 async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return why a task is not running. ``now_ms`` is the log time. Errors of ``service.read`` propagate."""
     if task.after:
-        return await _dependency_reason(service, task.id, task.after.split(" "), now_ms)
+        return await _dependency_reason(service, task, now_ms)
     if gc_after_ms(task.queue) == 0:
         return Reason(code="ended", text="it has ended, and is kept for a while", until=task.at)
     if task.at > now_ms:
@@ -31,10 +32,11 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     if task.origin:
         do = f"correct the cause; then: {command_line('raftq requeue', task.id)}"
         return Reason(code="failed", text="it has failed for good", do=do)
-    query = Queues((), (task.queue,), 1)
-    (queue,) = (await service.read(query, stale=True)).value or [None]
-    if queue is None:  # the task has left the queue since it was read
+    query = Queues(prefixes=(), names=(task.queue,), limit=1)
+    queues = (await service.read(query, stale=True)).value
+    if not queues:  # the task has left the queue since it was read
         return Reason(code="busy", text="it is ready")
+    (queue,) = queues
     return (
         blocking_limit(queue, now_ms)
         or await _blocking_group_limit(service, queue, task.group, now_ms)
@@ -42,30 +44,35 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     )
 
 
-async def _dependency_reason(service: ServiceApi, id_: str, ids: list[str], now_ms: int) -> Reason:
+async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return the reason for a task that waits for other tasks. It prefers to name one that needs a person's action."""
-    first = tuple(ids[:AWAITED_MAX])
-    tasks = (
-        await service.read(Tasks("", "", first, len(first), omit_values=True), stale=True)
-    ).value
-    if questions := [task for task in tasks if QUESTION in task.queue]:
-        question = questions[0]
-        name = question.queue.partition(QUESTION)[2].partition(";")[0]
-        text = f'it waits for the answer "{name}", for {format_duration(question.at - now_ms)} more'
-        do = command_line("raftq send", id_, name, "true")
-        return Reason(code="answer", text=text, do=do, until=question.at, task=question.id)
-    failed = [task.id for task in tasks if task.origin]
-    retried = [task.id for task in tasks if _has_failed(task)]
-    named = (failed or retried or ids)[0]
+    ids = task.after.split(" ")
+    sample = tuple(ids[:AWAITED_MAX])
+    query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
+    awaited = (await service.read(query, stale=True)).value
+    for row in awaited:
+        if QUESTION in row.queue:
+            return _question_reason(task, row, now_ms)
+    failed = [row.id for row in awaited if row.origin]
+    retried = [row.id for row in awaited if _has_failed(row)]
+    shown_id = (failed or retried or ids)[0]
     state, do = "", ""
     if failed:
-        state, do = ", which has failed for good", command_line("raftq requeue", named)
+        state, do = ", which has failed for good", command_line("raftq requeue", shown_id)
     elif retried:
         state = ", which has failed, and runs again"
     more = len(ids) - 1
-    others = f", and of {more} other{'s' * (more > 1)}" if more else ""
-    text = f"it waits for the end of {named}{state}{others}"
-    return Reason(code="after", text=text, do=do, task=named)
+    others = f", and of {more} {'other' if more == 1 else 'others'}" if more else ""
+    text = f"it waits for the end of {shown_id}{state}{others}"
+    return Reason(code="after", text=text, do=do, task=shown_id)
+
+
+def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
+    """Return the reason for a job in ``job.wait_for``. The question's queue contains the name that the job waits for."""
+    name = question.queue.partition(QUESTION)[2].partition(";")[0]
+    text = f'it waits for the answer "{name}", for {format_duration(question.at - now_ms)} more'
+    do = command_line("raftq send", task.id, name, "true")
+    return Reason(code="answer", text=text, do=do, until=question.at, task=question.id)
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
@@ -82,6 +89,7 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
 
 
 def _has_failed(task: TaskRow) -> bool:
+    """Return whether a task has an error, other than the note that it did not match a worker's code."""
     return task.err != "" and not task.err.endswith(OTHER_CODE)
 
 
@@ -124,7 +132,9 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
     """Return why workers do not claim the ready tasks of a queue that no setting blocks."""
     name = queue.name
     workers = [worker for _, worker in service.workers()]
-    if last := (await unserved_queues(service, [queue], workers, now_ms)).get(queue):
+    unserved = await unserved_queues(service, [queue], workers, now_ms)
+    if queue in unserved:
+        last = unserved[queue]
         ended = f"the last one ended {format_duration(now_ms - seen_at(last))} ago: {last.name}"
         text = f"no worker takes tasks from {name}; {ended}"
         return Reason(code="no_worker", text=text, do=restart_advice(last.name))
@@ -136,20 +146,20 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
         return Reason(code="busy", text=f"the workers for {name} are busy with other tasks", do=do)
     claimed_at = service.events().claimed_at
     rows = await claimed_tasks(service, queue)
-    since, longest = min(
-        [(claimed_at(row.id) or now_ms, row.id) for row in rows], default=(now_ms, "")
-    )
+    claims = [(claimed_at(row.id) or now_ms, row.id) for row in rows]
+    since, oldest_id = min(claims, default=(now_ms, ""))
     text = _running_text(queue.claimed, name)
     if now_ms - since >= LONG_RUN_MS:
         text = f"{text}, the first for {format_duration(now_ms - since)}"
-        do = f"{do}; or see what the first is doing: {command_line('raftq get', longest)}"
+        do = f"{do}; or see what the first is doing: {command_line('raftq get', oldest_id)}"
     return Reason(code="busy", text=text, do=do)
 
 
 def restart_advice(worker: str) -> str:
     """Return the advice for an operator whose queue has lost its last worker."""
     host = host_of(worker)
-    return f"start workers{f' on {host}' if host else ''} again, and check their logs"
+    where = f" on {host}" if host else ""
+    return f"start workers{where} again, and check their logs"
 
 
 def _running_text(count: int, name: str) -> str:

@@ -28,12 +28,12 @@ NAMES_MAX: Final = 5_000
 class Wait:
     """A claim that waits for tasks, or has waited."""
 
-    __slots__ = ("is_busy", "left_ms", "queues")
+    __slots__ = ("ended_ms", "is_busy", "queues")
 
     def __init__(self, queues: tuple[str, ...], *, is_busy: bool) -> None:
         self.queues = queues
         self.is_busy = is_busy  # the claim has the limit 0
-        self.left_ms: int | None = None  # when the wait ended; None while it lasts
+        self.ended_ms: int | None = None  # when the wait ended; None while it lasts
 
 
 class _Worker:
@@ -58,10 +58,10 @@ class Workers:
         self._refreshed_ms = 0  # when that cache was refreshed
 
     def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool) -> Wait:
-        """Record that a worker begins to wait. The caller sets ``left_ms`` of the result when the wait ends."""
+        """Record that a worker begins to wait. The caller sets ``ended_ms`` of the result when the wait ends."""
         worker = self._known.pop(name, None)
         if worker is None or worker.ended_ms:
-            worker = _Worker(self._since_ms(name, worker))
+            worker = _Worker(self._first_seen_ms(name, worker))
         wait = Wait(queues, is_busy=is_busy)
         others = [old for old in worker.waits if old.queues != queues or old.is_busy != is_busy]
         worker.waits = [wait, *others[: CLAIMS_MAX - 1]]
@@ -70,17 +70,16 @@ class Workers:
             del self._known[next(iter(self._known))]
         return wait
 
-    def _since_ms(self, name: str, previous: _Worker | None) -> int:
+    def _first_seen_ms(self, name: str, previous: _Worker | None) -> int:
         """Return when a worker was first seen. A process keeps that time when it reconnects, also to another node."""
-        since_ms = now_ms = self._now_ms()
-        if is_process(name):
-            if now_ms - self._refreshed_ms >= EXCHANGE_INTERVAL_MS:  # thousands can connect at once
-                self._refreshed_ms = now_ms
-                self._since_elsewhere = {
-                    status.name: status.since for status in self._remote_workers()
-                }
-            since_ms = min(since_ms, self._since_elsewhere.get(name, since_ms))
-        return min(since_ms, previous.since_ms) if previous and is_process(name) else since_ms
+        now_ms = self._now_ms()
+        if not is_process(name):
+            return now_ms
+        if now_ms - self._refreshed_ms >= EXCHANGE_INTERVAL_MS:  # thousands can connect at once
+            self._refreshed_ms = now_ms
+            self._since_elsewhere = {status.name: status.since for status in self._remote_workers()}
+        since_here_ms = previous.since_ms if previous else now_ms
+        return min(now_ms, since_here_ms, self._since_elsewhere.get(name, now_ms))
 
     def note_withdrawal(self, name: str, wait: Wait) -> None:
         """Record that a worker has withdrawn a claim. If it has no other waiting claim, the worker has ended."""
@@ -88,18 +87,19 @@ class Workers:
         if worker is None or wait not in worker.waits:
             return
         now_ms = self._now_ms()
-        wait.left_ms = now_ms
-        if all(other.left_ms is not None for other in worker.waits):
+        wait.ended_ms = now_ms
+        if all(other.ended_ms is not None for other in worker.waits):
             worker.ended_ms = now_ms
 
     def statuses(self) -> list[WorkerStatus]:
         """Return this node's workers, most recently active first, followed by the ended workers of other nodes."""
-        names, listed = 0, []
-        since_ms = self._now_ms() - ENDED_MS
-        ended = [status for status in self._remote_workers() if status.ended_at > since_ms]
+        cutoff_ms = self._now_ms() - ENDED_MS
+        ended = [status for status in self._remote_workers() if status.ended_at > cutoff_ms]
+        listed = []
+        queue_names = 0
         for status in dict.fromkeys([*self._local_statuses(), *ended]):
-            names += len(status.queues)
-            if names > NAMES_MAX:
+            queue_names += len(status.queues)
+            if queue_names > NAMES_MAX:
                 break
             listed.append(status)
         return listed
@@ -107,10 +107,10 @@ class Workers:
     def _local_statuses(self) -> Iterator[WorkerStatus]:
         now_ms = self._now_ms()
         for name, worker in reversed(self._known.items()):
-            since_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
-            recent = [wait for wait in worker.waits if (wait.left_ms or now_ms) >= since_ms]
+            cutoff_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
+            recent = [wait for wait in worker.waits if (wait.ended_ms or now_ms) >= cutoff_ms]
             if recent:
-                asked_ms = max(wait.left_ms or now_ms for wait in recent)
+                asked_ms = max(wait.ended_ms or now_ms for wait in recent)
                 queues = tuple(dict.fromkeys(chain.from_iterable(wait.queues for wait in recent)))
                 yield WorkerStatus(
                     name or ANONYMOUS, worker.since_ms, asked_ms, queues, worker.ended_ms

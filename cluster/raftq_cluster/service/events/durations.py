@@ -25,7 +25,7 @@ LONGEST_MS: Final = 2**40 - 1
 class _Quarter(NamedTuple):
     """How many tasks fell into each bucket during one quarter of an hour."""
 
-    number: int
+    number: int  # its log time // QUARTER_MS
     waited: "array[int]"
     ran: "array[int]"
 
@@ -36,20 +36,20 @@ class Durations:
     def __init__(self) -> None:
         self._queues: dict[str, deque[_Quarter]] = {}  # least recently used first
         # Histograms of waiting times and of run times since the node started. ``OTHERS`` sums up all untracked queues.
-        self._histograms = (_by_queue(), _by_queue())
+        self._waited: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
+        self._ran: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
 
     def add(self, at: int, queue: str, tally: QueueTally) -> None:
         """Add the durations that were tallied for a queue in the second ``at``."""
         if not (tally.waited_ms or tally.ran_ms):
             return
-        quarter = (
-            _Quarter(0, _empty_buckets(), _empty_buckets())
-            if queue == OTHERS
-            else self._current_quarter(at, queue)
-        )
+        if queue == OTHERS:  # it has only histograms, so this quarter is thrown away
+            quarter = _Quarter(0, _empty_buckets(), _empty_buckets())
+        else:
+            quarter = self._current_quarter(at, queue)
         for histograms, buckets, durations in (
-            (self._histograms[0], quarter.waited, tally.waited_ms),
-            (self._histograms[1], quarter.ran, tally.ran_ms),
+            (self._waited, quarter.waited, tally.waited_ms),
+            (self._ran, quarter.ran, tally.ran_ms),
         ):
             for ms, count in Counter(durations).items():
                 buckets[bucket_of(ms)] += count
@@ -67,13 +67,13 @@ class Durations:
     def _forget(self, queue: str) -> None:
         """Stop tracking a queue separately, and add its histograms to ``OTHERS``."""
         del self._queues[queue]
-        for histograms in self._histograms:
+        for histograms in (self._waited, self._ran):
             others, removed = histograms[OTHERS], histograms.pop(queue, TimeHistogram())
             others[:] = map(sum, zip(others, removed, strict=True))
 
     def histograms(self) -> tuple[Mapping[str, TimeHistogram], Mapping[str, TimeHistogram]]:
         """Return the histograms of waiting times and of run times for each queue, since this node started."""
-        return self._histograms
+        return self._waited, self._ran
 
     def report(
         self, now_ms: int, is_wanted: Callable[[str], bool], limit: int
@@ -93,10 +93,6 @@ class Durations:
             )
             for name in sorted(recent)[:limit]
         ]
-
-
-def _by_queue() -> defaultdict[str, TimeHistogram]:
-    return defaultdict(TimeHistogram)
 
 
 def bucket_of(ms: int) -> int:
@@ -121,7 +117,7 @@ def _empty_buckets() -> "array[int]":
 
 
 def _percentiles(counts: Sequence["array[int]"]) -> Percentiles | None:
-    cumulative = list(accumulate(sum_of_rings(counts, BUCKETS)))
+    cumulative = list(accumulate(sum_of_arrays(counts, BUCKETS)))
     tasks = cumulative[-1]
     if not tasks:
         return None
@@ -131,13 +127,13 @@ def _percentiles(counts: Sequence["array[int]"]) -> Percentiles | None:
     return Percentiles(tasks=tasks, p50=p50, p95=p95, p99=p99)
 
 
-def sum_of_rings(rings: Iterable["array[int]"], length: int) -> "array[int]":
+def sum_of_arrays(arrays: Iterable["array[int]"], length: int) -> "array[int]":
     """Return the element-wise sum of arrays of counts.
 
     Each array is added as one big integer, which takes only microseconds. No carry crosses from one element to the
     next, because all counts stay far below 2**32.
     """
-    total = sum(int.from_bytes(ring, sys.byteorder) for ring in rings)
+    total = sum(int.from_bytes(addend, sys.byteorder) for addend in arrays)
     counts = array("I")
     counts.frombytes(total.to_bytes(length * counts.itemsize, sys.byteorder))
     return counts

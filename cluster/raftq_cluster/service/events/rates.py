@@ -11,13 +11,13 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
-from operator import add, sub
+from operator import add
 from typing import Final, NamedTuple
 
 from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED, Raw
-from raftq_cluster.service.events.durations import Durations, sum_of_rings
-from raftq_cluster.service.events.releases import Period, extended
+from raftq_cluster.service.events.durations import Durations, sum_of_arrays
+from raftq_cluster.service.events.releases import Period, updated_periods
 from raftq_cluster.service.events.tally import QUEUES_MAX, QueueTally, Tally
 from raftq_cluster.service.events.window import Cursor
 
@@ -133,11 +133,9 @@ class _Series:
         is_too_recent = first_step == step  # failures only in the current step may be transient
         if is_too_recent or failures < FAILED_MIN or failures < FAILED_SHARE_MIN * attempts:
             return None
-        return (
-            None
-            if self._has_recovered(step)
-            else FailingQueue(first_step * STEP_MS, name, failures, attempts)
-        )
+        if self._has_recovered(step):
+            return None
+        return FailingQueue(first_step * STEP_MS, name, failures, attempts)
 
     def _has_recovered(self, step: int) -> bool:
         done = 0
@@ -221,27 +219,17 @@ class WorkRates:
         rows: dict[str, list[int]] = {}  # queue -> its counts, in the order of ``_COUNTED``
         for queue, tally in queues.items():
             self._durations.add(at, queue, tally)
-            if any(row := [tally.counts[kind] for kind in _COUNTED]):
+            row = [tally.counts[kind] for kind in _COUNTED]
+            if any(row):
                 rows[queue] = row
                 self._add_to_queue(at, queue, row, tally.workers)
         if not rows:
             return
-        total = list(map(sum, zip(*rows.values(), strict=True)))
+        total = _sum_of_rows(rows.values())
         self._total.add(at // STEP_MS, total)
         if len(self._totals) > 2 * TOTALS_MAX:
             self._forget_smallest()
-        busiest = nlargest(
-            BUSIEST,
-            [queue for queue in rows if queue != OTHERS],
-            key=lambda queue: sum(rows[queue]),
-        )
-        counts = {queue: Counts(*rows[queue]) for queue in busiest}
-        if len(rows) > len(busiest):
-            # ``OTHERS`` gets what remains of the total without the busiest queues.
-            for queue in busiest:
-                total = list(map(sub, total, rows[queue]))
-            counts[OTHERS] = Counts(*total)
-        self.seconds.append(Second(cursor, at, counts))
+        self.seconds.append(Second(cursor, at, _counts_of_busiest(rows)))
 
     def durations(self, end: Cursor) -> Durations:
         """Return the durations, including the current second. ``end`` is the cursor after the last event."""
@@ -261,7 +249,7 @@ class WorkRates:
         others = totals.pop(OTHERS, _ZERO_COUNTS)
         largest = nlargest(TOTALS_MAX, totals, key=lambda queue: sum(totals[queue]))
         kept = {queue: totals.pop(queue) for queue in largest}
-        self._totals = {OTHERS: list(map(sum, zip(others, *totals.values(), strict=True))), **kept}
+        self._totals = {OTHERS: _sum_of_rows([others, *totals.values()]), **kept}
 
     def series(
         self, now_ms: int, queue: str, is_visible: Callable[[str], bool] | None
@@ -279,7 +267,7 @@ class WorkRates:
             chosen = [series for name, series in self._series.items() if is_visible(name)]
         for series in chosen:
             series.advance_to(last)
-        counts = sum_of_rings([series.counts for series in chosen], STEPS * len(_COUNTED))
+        counts = sum_of_arrays([series.counts for series in chosen], STEPS * len(_COUNTED))
         # Rotate the ring so that it begins with the oldest step, which follows the latest.
         oldest = (last + 1) % STEPS * len(_COUNTED)
         counts = counts[oldest:] + counts[:oldest]
@@ -315,7 +303,22 @@ class WorkRates:
         series = self._series.pop(queue, None) or _Series(step)
         self._series[queue] = series
         series.add(step, row)
-        series.periods = extended(series.periods, at, workers)
+        series.periods = updated_periods(series.periods, at, workers)
         series.note_attempts(at, done=row[_OFFSETS[DONE]], retried=row[_OFFSETS[RETRIED]])
         if len(self._series) > QUEUES_MAX:
             del self._series[next(iter(self._series))]
+
+
+def _counts_of_busiest(rows: dict[str, list[int]]) -> dict[str, Counts]:
+    """Return the counts of the ``BUSIEST`` queues, and the sum of the remaining queues under ``OTHERS``."""
+    named = [queue for queue in rows if queue != OTHERS]
+    busiest = nlargest(BUSIEST, named, key=lambda queue: sum(rows[queue]))
+    counts = {queue: Counts(*rows[queue]) for queue in busiest}
+    remaining = [row for queue, row in rows.items() if queue not in counts]
+    if remaining:
+        counts[OTHERS] = Counts(*_sum_of_rows(remaining))
+    return counts
+
+
+def _sum_of_rows(rows: Iterable[Sequence[int]]) -> list[int]:
+    return [sum(column) for column in zip(*rows, strict=True)]

@@ -23,7 +23,7 @@ class Period(NamedTuple):
     is_change: bool  # another release worked on the queue just before
 
 
-def extended(periods: list[Period], at: int, workers: Iterable[str]) -> list[Period]:
+def updated_periods(periods: list[Period], at: int, workers: Iterable[str]) -> list[Period]:
     """Return a queue's periods, updated with the workers that claimed or failed tasks in the second ``at``."""
     recent = {  # release -> position of its current period
         release_of(period.worker): position

@@ -73,9 +73,8 @@ class Tally:
         """Return the tally for a queue's first event in this second; that of ``OTHERS`` if it is not admitted."""
         if name not in self._known:
             self._new_queues += 1
-            if self._new_queues > NEW_QUEUES_MAX and self._new_queues > QUEUES_MAX - len(
-                self._known
-            ):
+            free_slots = QUEUES_MAX - len(self._known)
+            if self._new_queues > NEW_QUEUES_MAX and self._new_queues > free_slots:
                 name = OTHERS
         if name not in self.queues:
             self.queues[name] = QueueTally()

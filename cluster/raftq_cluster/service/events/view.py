@@ -2,6 +2,8 @@
 
 The *window* holds the recent events, and a *cursor* is a position in it (see ``window``). Readers search the window in
 short *turns*, one reader at a time, because a search blocks the event loop.
+
+Events of the kind ``counts`` are not in the window. They are made from ``rates``, one for each second.
 """
 
 import asyncio
@@ -38,10 +40,10 @@ EVENTS_GONE: Final = "events_gone"
 # Indexed by the core's event numbers; ``counts`` is last.
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
 COUNTS: Final = KINDS.index("counts")
-COUNTS_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
+COUNTS_POLL_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
 SCAN_BYTES: Final = 32 * 1024  # bytes of events decoded in one turn; takes 1 to 2 ms
 BEHIND_ENTRIES: Final = 100  # a reader with more unread entries is far behind; see ReaderTurns
-FOUND_MAX: Final = 1_000  # events returned by one turn of a search
+SCAN_EVENTS_MAX: Final = 1_000  # events returned by one turn of a search
 SCANS_MAX: Final = 50  # turns after which a search by time gives up
 _SETTINGS: Final = frozenset({ev.CONFIGURED, ev.PAUSED, ev.RESUMED})
 
@@ -56,6 +58,9 @@ class EventFilter(NamedTuple):
     ids: frozenset[str] = frozenset()
     # An encoded queue name or id that all wanted events contain. Entries without it are skipped without decoding.
     text: bytes = b""
+
+    def has_kind(self, kind: int) -> bool:
+        return bool(self.kinds & (1 << kind))
 
     def matches(self, event: ev.Event) -> bool:
         """Return whether an event matches the ids and prefixes. Its kind is not checked here."""
@@ -133,8 +138,7 @@ class EventView:
             raise Refusal(EVENTS_GONE, why, index=self.index)
         # "" and index 0 name no position (see ``begin``).
         has_cursor = int(request.after.partition("-")[0] or 0) > 0
-        wants_counts = event_filter.kinds >> COUNTS & 1
-        poll_s = COUNTS_S if wants_counts else math.inf
+        poll_s = COUNTS_POLL_S if event_filter.has_kind(COUNTS) else math.inf
         loop = asyncio.get_running_loop()
         deadline = loop.time() + request.wait_ms / 1_000
         while True:
@@ -166,9 +170,8 @@ class EventView:
         while not is_end:
             # The request is interactive, so it does not queue with the readers that are far behind.
             async with self._feed.turns.wait_for_turn(self._owner, is_behind=False):
-                found, cursor, is_end = self._scan(
-                    max(cursor, window.since), event_filter, FOUND_MAX
-                )
+                begin = max(cursor, window.since)
+                found, cursor, is_end = self._scan(begin, event_filter, SCAN_EVENTS_MAX)
             events += [event for _, event in found]
         return HistoryReply(events=events, since=window.since_ms)
 
@@ -179,15 +182,16 @@ class EventView:
 
         If ``ids`` is not empty, only the events of these tasks are returned.
         """
-        event_filter = EventFilter(
-            1 << KINDS.index(kind), (queue,), frozenset(ids), msgpack.encode(queue)
-        )
+        kinds = mask_of({KINDS.index(kind)})
+        event_filter = EventFilter(kinds, (queue,), frozenset(ids), text=msgpack.encode(queue))
         found = await self._between(begin_ms, None, event_filter, limit)
         return [event for event in found if event.queue == queue]
 
     async def changes_of_settings(self, begin_ms: int, end_ms: int) -> list[Event]:
         """Return the changes of settings between two log times, with the same limited effort as :meth:`of_queue`."""
-        return await self._between(begin_ms, end_ms, EventFilter(mask_of(_SETTINGS)), FOUND_MAX)
+        return await self._between(
+            begin_ms, end_ms, EventFilter(mask_of(_SETTINGS)), SCAN_EVENTS_MAX
+        )
 
     async def _between(
         self, begin_ms: int, end_ms: int | None, event_filter: EventFilter, limit: int
@@ -275,7 +279,7 @@ class EventView:
         window = self._feed.window
         if begin < window.since:
             known_from = cursor_text(window.since)
-            why = f"events up to {known_from} are not kept any more: read the tasks as they are, and go on from there"
+            why = f"events up to {known_from} are not kept any more: read the current tasks, and continue from there"
             raise Refusal(EVENTS_GONE, why, index=self.index)
         found: _EventsWithCursors = []
         entries, scanned_to = window.after(begin, event_filter.kinds, event_filter.text)
@@ -286,9 +290,8 @@ class EventView:
             if read_bytes > SCAN_BYTES or len(found) > limit:
                 break
             read_bytes += len(entry.data)
-            found += islice(
-                self._matching_events(entry, begin, event_filter), limit + 1 - len(found)
-            )
+            matching = self._matching_events(entry, begin, event_filter)
+            found += islice(matching, limit + 1 - len(found))
             cursor = (entry.log_index, entry.last)
         else:
             cursor = scanned_to  # also pass the entries that the filter has skipped
@@ -296,7 +299,7 @@ class EventView:
         if len(found) > limit:
             del found[limit:]
             cursor, is_end = found[-1][0], False
-        if event_filter.kinds >> COUNTS & 1:
+        if event_filter.has_kind(COUNTS):
             # ``counts`` events are not in the window. Merge them in by cursor; ``limit`` does not apply to them.
             found += self._count_events(begin, None if is_end else cursor)
             found.sort(key=itemgetter(0))
@@ -308,10 +311,11 @@ class EventView:
     ) -> Iterator[tuple[Cursor, Event]]:
         for number, event in entry.events():
             position = (entry.log_index, number)
-            if position > begin and event_filter.kinds >> event.kind & 1:
-                visible = event if self._grants is None else _visible_part(event, self._grants)
-                if visible is not None and event_filter.matches(visible):
-                    yield position, _document(position, entry.at, visible)
+            if position <= begin or not event_filter.kinds & (1 << event.kind):
+                continue
+            visible = event if self._grants is None else _visible_part(event, self._grants)
+            if visible is not None and event_filter.matches(visible):
+                yield position, _document(position, entry.at, visible)
 
     def _count_events(self, begin: Cursor, end: Cursor | None) -> _EventsWithCursors:
         """Return a ``counts`` event for each second between two cursors. If ``end`` is None, go up to the present."""
