@@ -287,7 +287,7 @@ class App(HintsForeignNames):
         The function is a generator with one yield. If it is an ``async def``, it runs around ``async def`` jobs only.
         """
         if not is_async_middleware(function):
-            _check_generator(function, "middleware", "a def or async def with one yield")
+            _check_generator(function, "middleware")
         self.middlewares.append(function)
         return function
 
@@ -303,7 +303,7 @@ class App(HintsForeignNames):
         """
         if isasyncgenfunction(unwrap(function)):
             return AsyncResource(function)
-        _check_generator(function, "resource", "a def or async def with one yield")
+        _check_generator(function, "resource")
         return Resource(function)
 
     def batch(self) -> Batch:
@@ -370,8 +370,8 @@ class App(HintsForeignNames):
             for function, queue in self._job_queues(None):
                 if queue == task_queue:
                     return Job(function, id_)
-        unknown = f"{self.path} has no job {id_!r}: it is over and not kept, or was never enqueued"
-        raise await not_kept(client, id_, self.functions, unknown)
+        message = f"{self.path} has no job {id_!r}: it is over and not kept, or was never enqueued"
+        raise await not_kept(client, id_, self.functions, message)
 
     def ask(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """Run ``start(client)`` and return its result. Within :meth:`inline`, it uses the in-memory cluster."""
@@ -406,9 +406,9 @@ def _exceptions_of(retry_on: object) -> tuple[type[Exception], ...]:
     return kinds
 
 
-def _check_generator(function: Callable[..., Any], kind: str, rule: str) -> None:
+def _check_generator(function: Callable[..., Any], kind: str) -> None:
     if not isgeneratorfunction(unwrap(function)):
-        raise TypeError(f"a {kind} is {rule}")
+        raise TypeError(f"a {kind} is a def or async def with one yield")
 
 
 def _schedule_of(schedule: Duration | Schedule, timezone: str | tzinfo) -> Schedule | None:
@@ -443,12 +443,13 @@ def _fetch_page(
 def _functions_of(apps: Sequence[App]) -> dict[str, JobFunction[..., Any]]:
     """Map each queue to its function. Raise ValueError if two apps with the same path define the same job."""
     functions: dict[str, JobFunction[..., Any]] = {}
-    for function in (function for app in apps for function in app.functions.values()):
-        if (other := functions.setdefault(function.queue, function)) is not function:
-            raise ValueError(
-                f"there are two jobs {function.queue}, in {other.__module__} and {function.__module__}: give one of them"
-                " another name="
-            )
+    for app in apps:
+        for function in app.functions.values():
+            if (first := functions.setdefault(function.queue, function)) is not function:
+                raise ValueError(
+                    f"there are two jobs {function.queue}, in {first.__module__} and {function.__module__}: give one"
+                    " of them another name="
+                )
     return functions
 
 
@@ -471,20 +472,20 @@ def worker_of(
             app.follow(client)
     all_functions = _functions_of(apps)
     schedules = ScheduleRunner(all_functions)
-    functions = [
+    runnable = [
         (app, function)
         for app in apps
         for function in app.functions.values()
         if not function.rules.is_external
     ]
-    queues = [function.queue for _, function in functions]
-    scheduled = dict.fromkeys(schedules_queue(app.path) for app in apps) if queues else ()
-    worker = Worker(client or apps[0].client, *queues, *scheduled, **options)
-    for queue in scheduled:
+    queues = [function.queue for _, function in runnable]
+    schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps) if queues else ()
+    worker = Worker(client or apps[0].client, *queues, *schedule_queues, **options)
+    for queue in schedule_queues:
         worker.handle(queue, schedules.run_due, attempts=0)
-    code = StoredCode(all_functions, schedules)
-    worker.at_start, worker.background = code.write, code.keep
-    for app, function in functions:
+    stored_code = StoredCode(all_functions, schedules)
+    worker.at_start, worker.background = stored_code.write, stored_code.keep_updated
+    for app, function in runnable:
         worker.handle(
             function.queue,
             handler_of(function, app.middlewares),

@@ -115,21 +115,10 @@ class Arguments(Result):
         try:
             bound = self._bind(args, kwargs)
         except TypeError as error:
-            hints = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
-            if next(iter(self._types), "") == "self":
-                hints.append("; a method cannot be a job, because workers have no object for it")
-            raise TypeError(f"{error}{max(hints, default='')}") from None
+            raise TypeError(f"{error}{self._hint_for_mismatch(kwargs)}") from None
         document = {name: encode(value, name, write) for name, value in bound.items()}
-        # Without its type hint, an object that was encoded as a string or a dict would reach the function in that form.
         for name in self._unresolved & document.keys():
-            if not isinstance(bound[name], type(document[name])) and isinstance(
-                document[name], str | dict
-            ):
-                raise TypeError(
-                    f"{name}: workers could not decode it as {type(bound[name]).__name__}, because its type hint"
-                    " cannot be found at run time. Import or define the type at the top of the module, not in a function nor"
-                    " under `if TYPE_CHECKING:`"
-                )
+            _check_needs_no_hint(name, bound[name], document[name])
         zones: Zones = {}
         for name, value in document.items():  # check that a worker decodes the same values
             original = bound[name]
@@ -144,6 +133,13 @@ class Arguments(Result):
         if zones:
             document[HEADER] = {ZONES: zones}
         return document
+
+    def _hint_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
+        """Return the likely reason why a call does not match the signature, to append to the error; or ""."""
+        hints = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
+        if next(iter(self._types), "") == "self":
+            hints.append("; a method cannot be a job, because workers have no object for it")
+        return max(hints, default="")  # any hint that is not empty, and always the same one
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""
@@ -256,6 +252,16 @@ def decode(value: object, type_: Any, name: str, read: DecodeHook = decode_custo
 def read_result(result: object, type_: Any, zones: Zones | None) -> Any:
     """Decode a result as ``type_``, and restore its time zones. Raise TypeError if it does not match."""
     return with_zones(decode(result, type_, _RESULT), _RESULT, zones or {})
+
+
+def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
+    """Refuse an object that was encoded as a string or a dict. Without its type hint, it would arrive in that form."""
+    if isinstance(encoded, str | dict) and not isinstance(original, type(encoded)):
+        raise TypeError(
+            f"{name}: workers could not decode it as {type(original).__name__}, because its type hint"
+            " cannot be found at run time. Import or define the type at the top of the module, not in a function nor"
+            " under `if TYPE_CHECKING:`"
+        )
 
 
 def _is_unchanged(original: Any, document: Any, decoded: Any) -> bool:

@@ -30,13 +30,13 @@ class Batch:
 
     def __init__(self, app: "App") -> None:
         self._app = app
-        self._pairs: list[PreparedJob] | None = None
+        self._prepared: list[PreparedJob] | None = None
         self._lock = threading.Lock()
         self._outer: Batch | None = None
         self._token: Token[Batch | None] | None = None
 
     def __enter__(self) -> None:
-        self._pairs = []
+        self._prepared = []
         self._outer = current_batch.get()
         self._token = current_batch.set(self)
 
@@ -51,40 +51,40 @@ class Batch:
         ):
             return self._outer is not None and self._outer.add(job, insert)
         with self._lock:
-            if self._pairs is None:
+            if self._prepared is None:
                 return False
-            self._pairs.append((job, insert))
+            self._prepared.append((job, insert))
             job.is_in_batch = True
             return True
 
     def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
-        pairs = self._close(exc)
+        prepared = self._close(exc)
         if self._app.inline_runner is not None:
-            self._app.inline_runner.run(pairs)
-        elif pairs:
-            _Unsent(pairs, lambda: self._app.client).send()
+            self._app.inline_runner.run(prepared)
+        elif prepared:
+            _Unsent(prepared, lambda: self._app.client).send()
 
     async def __aenter__(self) -> None:
         self.__enter__()
 
     async def __aexit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
-        pairs = self._close(exc)
+        prepared = self._close(exc)
         if self._app.inline_runner is not None:
-            await self._app.inline_runner.arun(pairs)
-        elif pairs:
-            await _Unsent(pairs, lambda: self._app.client).asend()
+            await self._app.inline_runner.arun(prepared)
+        elif prepared:
+            await _Unsent(prepared, lambda: self._app.client).asend()
 
     def _close(self, error: BaseException | None) -> list[PreparedJob]:
         """Close the batch, and return the jobs to enqueue: none if the block has raised ``error``."""
         assert self._token is not None
         current_batch.reset(self._token)
         with self._lock:
-            pairs, self._pairs = self._pairs, None
-        if not pairs or error is not None:
+            prepared, self._prepared = self._prepared, None
+        if not prepared or error is not None:
             return []
-        for job, _ in pairs:
+        for job, _ in prepared:
             job.is_in_batch = False
-        return pairs
+        return prepared
 
 
 current_batch: Final = ContextVar[Batch | None]("raftq_batch", default=None)
@@ -133,20 +133,19 @@ class PartlyEnqueued(RaftqError):  # noqa: N818 - the name describes a state
 class _Unsent:
     """The jobs of a batch that are not enqueued yet, in as few requests as they fit in. Each request is atomic."""
 
-    def __init__(self, pairs: Sequence[PreparedJob], client: Callable[[], Client]) -> None:
-        self.total = len(pairs)
+    def __init__(self, prepared: Sequence[PreparedJob], client: Callable[[], Client]) -> None:
+        self.total = len(prepared)
         self._client = client
-        self._requests = _split_into_requests(pairs)
+        self._requests = _split_into_requests(prepared)
         self._idempotency_key = ""  # for the next request; set after an unknown outcome
         self._is_partly_sent = False  # true if some jobs are enqueued, or may be
-        self._conflicting: list[
-            PreparedJob
-        ] = []  # jobs whose keys are taken; each is sent separately
+        # The jobs whose keys are taken. Each of them is sent separately.
+        self._conflicting: list[PreparedJob] = []
 
     @property
     def jobs(self) -> list[Job[Any]]:
         """The jobs, in the order in which they are sent."""
-        return [job for pairs in (self._conflicting, *self._requests) for job, _ in pairs]
+        return [job for request in (self._conflicting, *self._requests) for job, _ in request]
 
     def send(self) -> None:
         """Enqueue the remaining jobs.
@@ -177,12 +176,12 @@ class _Unsent:
                 raise
             raise PartlyEnqueued(self, error) from error
 
-    async def _send_request(self, client: AsyncClient, pairs: list[PreparedJob]) -> None:
+    async def _send_request(self, client: AsyncClient, prepared: list[PreparedJob]) -> None:
         """Send the next request. If it is too large or has taken keys, replace it with smaller requests."""
-        rest: list[list[PreparedJob]] = []
+        replacements: list[list[PreparedJob]] = []
         try:
             await client.modify(
-                inserts=[insert for _, insert in pairs], idempotency_key=self._idempotency_key
+                inserts=[insert for _, insert in prepared], idempotency_key=self._idempotency_key
             )
         except OutcomeUnknown as error:
             self._idempotency_key = error.idempotency_key
@@ -190,27 +189,28 @@ class _Unsent:
         except DependencyError as error:
             conflicting_ids = {part.id for part in error.failed}
             self._conflicting = [
-                (job, insert) for job, insert in pairs if job.id in conflicting_ids
+                (job, insert) for job, insert in prepared if job.id in conflicting_ids
             ]
-            rest = [[(job, insert) for job, insert in pairs if job.id not in conflicting_ids]]
+            others = [(job, insert) for job, insert in prepared if job.id not in conflicting_ids]
+            replacements = [others] if others else []
         except TooLarge:
-            if len(pairs) == 1:
+            if len(prepared) == 1:
                 raise
-            half = len(pairs) // 2
-            rest = [pairs[:half], pairs[half:]]
+            half = len(prepared) // 2
+            replacements = [prepared[:half], prepared[half:]]
         except TooBusy as error:
-            _check_fits_in_queue(pairs, error)
+            _check_fits_in_queue(prepared, error)
             raise
         self._idempotency_key = ""
-        self._requests[:1] = [pairs for pairs in rest if pairs]
+        self._requests[:1] = replacements
 
 
-def _split_into_requests(pairs: Sequence[PreparedJob]) -> list[list[PreparedJob]]:
+def _split_into_requests(prepared: Sequence[PreparedJob]) -> list[list[PreparedJob]]:
     """Split jobs into requests. A job that repeats a key gets its own request at the end, because it will conflict."""
     ids = set[str]()
     unique: list[PreparedJob] = []
     duplicates: list[list[PreparedJob]] = []
-    for job, insert in pairs:
+    for job, insert in prepared:
         if job.id in ids:
             duplicates.append([(job, insert)])
         else:
@@ -222,7 +222,7 @@ def _split_into_requests(pairs: Sequence[PreparedJob]) -> list[list[PreparedJob]
     ]
 
 
-def _check_fits_in_queue(pairs: Sequence[PreparedJob], error: TooBusy) -> None:
+def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: TooBusy) -> None:
     """Check that a request that a full queue has refused would fit if the queue were empty.
 
     Raises:
@@ -230,7 +230,7 @@ def _check_fits_in_queue(pairs: Sequence[PreparedJob], error: TooBusy) -> None:
     """
     if error.limit_name != "tasks_max" or error.limit is None:
         return
-    for queue, jobs in Counter([insert.queue for _, insert in pairs]).items():
+    for queue, jobs in Counter([insert.queue for _, insert in prepared]).items():
         if jobs > error.limit and error.detail.endswith(f" {queue}"):
             refusal = TooLarge(
                 f"the queue {queue} can have {error.limit:,} tasks at most (tasks_max), and {jobs:,} jobs were to be enqueued"

@@ -272,13 +272,12 @@ class CurrentJob(HintsForeignNames):
             inserts.remove(rerun)
             kept = job_state.reuse_for_new_job(self.task, rerun)
         own_changes = Modification(inserts=inserts, changes=[] if kept is None else [kept])
-        all_parts = [own_changes, *self._modifications]
-        commit = Modification(
-            **{
-                field.name: [part for parts in all_parts for part in getattr(parts, field.name)]
-                for field in fields(Modification)
-            }
-        )
+        modifications = [own_changes, *self._modifications]
+        merged_fields = {
+            field.name: [part for each in modifications for part in getattr(each, field.name)]
+            for field in fields(Modification)
+        }
+        commit = Modification(**merged_fields)
         if inserts:
             on_conflict = partial(self._enqueue_conflicting, commit)
             self._context.on_taken = HandlerFunction(on_conflict, is_async=True, arguments=2)
@@ -288,9 +287,8 @@ class CurrentJob(HintsForeignNames):
         self, commit: Modification, _task: Task, error: DependencyError
     ) -> Modification:
         """Enqueue the follow-ups whose keys are taken separately, like ``enqueue``. Return ``commit`` without them."""
-        conflicting_ids = {part.id for part in error.failed} & {
-            job.id for job, _ in self._follow_ups
-        }
+        follow_up_ids = {job.id for job, _ in self._follow_ups}
+        conflicting_ids = {part.id for part in error.failed} & follow_up_ids
         for job, insert in self._follow_ups:
             if job.id in conflicting_ids:
                 await job.function.app.client.arun(partial(send, job=job, insert=insert))

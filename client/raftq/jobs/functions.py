@@ -145,7 +145,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
                 lists the errors.
         """
         if at is not None and (delay is not None or after):
-            raise ValueError("a job has a time, or a delay and jobs to wait for, not both")
+            raise ValueError("at= cannot be combined with delay= or after=")
         if not isinstance(at, datetime | None):
             raise TypeError(f"at= is a datetime, not {at!r}")
         after = after if isinstance(after, Job) else list(after)  # a generator can be read once
@@ -172,9 +172,11 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         copy = object.__new__(type(self))
         vars(copy).update(vars(self))
         copy._options = self._options | options
-        if "at" in copy._options and not {"delay", "after"}.isdisjoint(copy._options):
-            for name in ("delay", "after") if "at" in options else ("at",):
-                copy._options.pop(name, None)
+        if "at" in options:
+            copy._options.pop("delay", None)
+            copy._options.pop("after", None)
+        elif "delay" in options or "after" in options:
+            copy._options.pop("at", None)
         return copy
 
     def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
@@ -195,13 +197,13 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         parents: dict[str, Job[Any]] = {}  # the jobs among the arguments, by id
         hinted: set[str] = set()  # ids of the parents for which a type hint says Job
 
-        def write(argument: Any) -> Any:
+        def encode_hook(argument: Any) -> Any:
             if not isinstance(argument, Job):
                 return encode_custom(argument)
             parents[argument.id] = argument
             return reference(argument)
 
-        def read(type_: Any, argument: Any) -> Any:
+        def decode_hook(type_: Any, argument: Any) -> Any:
             if not is_job(type_):
                 return decode_custom(type_, argument)
             if not (isinstance(argument, dict) and argument.get(JOB) in parents):
@@ -210,14 +212,15 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
             return parents[argument[JOB]]
 
         # encode decodes each argument again as a check, so it calls both hooks.
-        value = self.arguments.encode(args, kwargs, write, read)
+        value = self.arguments.encode(args, kwargs, encode_hook, decode_hook)
         if unhinted := parents.keys() - hinted:
             raise TypeError(
                 f"{parents[min(unhinted)]} is an argument of {self.name}, whose type hints do not mention a job: write"
                 " raftq.Job[…] there, or pass the result"
             )
         options = self._options
-        after = _check_dependency_count(list(dict.fromkeys([*parents, *options.get("after", ())])))
+        after = list(dict.fromkeys([*parents, *options.get("after", ())]))
+        _check_dependency_count(after)
         if header := self._header(parents, is_blocked=bool(after)):
             value[HEADER] = value.get(HEADER, {}) | header
         key = options.get("key")
@@ -276,9 +279,8 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         # cases, the worker checks this deadline.
         expires_ms = self._expires_ms()
         if expires_ms and not is_blocked:  # the due time of a blocked job is not known yet
-            due_ms = options.get("at") or self.app.client.clock.time_ms() + duration_ms(
-                options.get("delay", 0)
-            )
+            delay_s = options.get("delay", 0)
+            due_ms = options.get("at") or self.app.client.clock.time_ms() + duration_ms(delay_s)
             header[job_state.BEGIN_BY] = due_ms + expires_ms
         return header
 
@@ -323,7 +325,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
 
     def _insert_in_transaction(self, insert: Insert) -> Any:
         if insert.after:
-            raise ValueError("a job of your own transaction cannot wait for others")
+            raise ValueError("a job that is enqueued with connection= cannot wait for other jobs")
         return insert_in_transaction(
             self._options["connection"],
             insert.queue,
@@ -359,14 +361,13 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         return f"{name}:{hashlib.sha256(id_.encode()).hexdigest()[:_DIGEST_CHARS]}"
 
 
-def _check_dependency_count(after: list[str]) -> list[str]:
+def _check_dependency_count(after: list[str]) -> None:
     """Refuse too many dependencies now. The node would refuse them only after part of a batch is enqueued."""
     if len(after) > AFTER_MAX:
         raise ValueError(
-            f"a job can wait for {AFTER_MAX} others at most, and not for {len(after):,}: let several jobs put the results"
-            " together, and another one theirs"
+            f"a job can wait for {AFTER_MAX} others at most, not for {len(after):,}: combine the results in groups,"
+            " and let one more job combine the groups"
         )
-    return after
 
 
 class SyncFunction(JobFunction[P, R_co]):

@@ -99,8 +99,8 @@ def _awaitable(
     return call
 
 
-async def not_kept(client: AsyncClient, id_: str, queues: Container[str], unknown: str) -> NotKept:
-    """Return the error for a job that is gone: when a worker ended it, or ``unknown`` if the events do not say."""
+async def not_kept(client: AsyncClient, id_: str, queues: Container[str], default: str) -> NotKept:
+    """Return the error for a job that is gone. It says when a worker ended the job if known, otherwise ``default``."""
     with suppress(RaftqError):  # the events are only a courtesy
         events = (await client.history(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
@@ -108,7 +108,7 @@ async def not_kept(client: AsyncClient, id_: str, queues: Container[str], unknow
             error = NotKept(f"a worker ended the job {id_!r} {ago} ago; {KEEP_HINT}")
             error.ended_at = last.at
             return error
-    return NotKept(unknown)
+    return NotKept(default)
 
 
 class Job(HintsForeignNames, Generic[R_co]):
@@ -291,8 +291,9 @@ class Job(HintsForeignNames, Generic[R_co]):
         if last_seen is not None:
             try:
                 status = await self._status(client)
-                error_line = status.error.partition("\n")[0]
-                why = (status.why or "it runs") + (error_line and f"; last error: {error_line}")
+                why = status.why or "it runs"
+                if error_line := status.error.partition("\n")[0]:
+                    why += f"; last error: {error_line}"
             except NotKept:  # the job has ended meanwhile
                 raise
             except RaftqError as error:
@@ -326,6 +327,8 @@ class Job(HintsForeignNames, Generic[R_co]):
         is_cancelling = job_state.CANCELLED in header
         queue = self.function.queue
         now_ms = await client.time() if is_cancelling else 0
+        # An external job is ended at once even if it is claimed, because other programs do not read the header.
+        is_external = self.function.rules.is_external
 
         def decide(task: Task) -> Change | Task | None:
             """Return a change, the task itself to delete it, or None to leave it alone."""
@@ -340,8 +343,6 @@ class Job(HintsForeignNames, Generic[R_co]):
                 return task
             return job_state.move_to_done(task, queue, keep_ms, **header)
 
-        # An external job is ended at once even if it is claimed, because other programs do not read the header.
-        is_external = self.function.rules.is_external
         try:
             ended = await change_held(client, partial(self._fetch_task, client), decide)
         except NotKept:

@@ -82,11 +82,11 @@ class InlineRunner:
 
     def run(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> None:
         """Run some jobs in a program without an event loop, unless their keys are taken."""
-        self.run_ready([id_ for job, insert in jobs for id_ in self._enqueue(job, insert)])
+        self.run_ready(self._enqueue(jobs))
 
     async def arun(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> None:
         """Run some jobs in the running event loop, unless their keys are taken."""
-        await self.arun_ready([id_ for job, insert in jobs for id_ in self._enqueue(job, insert)])
+        await self.arun_ready(self._enqueue(jobs))
 
     def run_ready(self, ids: Sequence[str]) -> None:
         """Run those of the given jobs that are ready, and then the jobs that they enqueue or unblock."""
@@ -149,11 +149,15 @@ class InlineRunner:
     ) -> tuple[T, list[str]]:
         """Return the result of ``operation`` and, if the job has changed, its id and those of the jobs that wait for it."""
         ids = [job.id, *self.dependents(job.id)]
-        before = self.run_sync(lambda client: client.tasks(id=job.id))
+        before = self.find_task(job.id)
         result = self.run_sync(operation)
-        return result, [] if before == self.run_sync(
-            lambda client: client.tasks(id=job.id)
-        ) else ids
+        has_changed = self.find_task(job.id) != before
+        return result, ids if has_changed else []
+
+    def find_task(self, id_: str) -> Task | None:
+        """Return the task of a job, or None if it was deleted."""
+        tasks = self.run_sync(lambda client: client.tasks(id=id_))
+        return tasks[0] if tasks else None
 
     def dependents(self, id_: str) -> list[str]:
         """Return the ids of the jobs that wait for this job to end."""
@@ -163,37 +167,37 @@ class InlineRunner:
         """Change the task of a job."""
         return self.run_sync(lambda client: client.modify(changes=[change])).changed[0]
 
-    def _enqueue(self, job: Job[Any], insert: Insert) -> list[str]:
-        """Insert a job without its delay. Return a list with its id, or an empty list if its key is taken."""
-        self._enqueued_in[job.id] = current_job_or_none()
-        insert = Insert(insert.queue, insert.value, id=job.id, after=insert.after)
-        self.run_sync(partial(send, job=job, insert=insert))
-        return [job.id] if job.is_new else []
+    def _enqueue(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> list[str]:
+        """Insert jobs without their delays. Return the ids of those whose keys were not taken."""
+        new_ids = []
+        for job, insert in jobs:
+            self._enqueued_in[job.id] = current_job_or_none()
+            undelayed = Insert(insert.queue, insert.value, id=job.id, after=insert.after)
+            self.run_sync(partial(send, job=job, insert=undelayed))
+            if job.is_new:
+                new_ids.append(job.id)
+        return new_ids
 
-    def enqueue_all(self, inserts: Sequence[Insert]) -> list[str]:
+    def enqueue_follow_ups(self, inserts: Sequence[Insert]) -> list[str]:
         """Enqueue those inserts that are jobs of the runner's apps, and return the ids of the new jobs."""
-        jobs = [
-            (function, insert)
+        return self._enqueue(
+            (Job(function, str(insert.id)), insert)
             for insert in inserts
             if (function := self._function_of(insert.queue))
-        ]
-        return [
-            id_
-            for function, insert in jobs
-            for id_ in self._enqueue(Job(function, str(insert.id)), insert)
-        ]
+        )
 
     def _function_of(self, queue: str) -> JobFunction[..., Any] | None:
         return next((app.functions[queue] for app in self.apps if queue in app.functions), None)
 
     def _claim(self, id_: str) -> "_Execution | None":
         """Claim a job and return its run, or return None if a worker could not run it now."""
-        for task in self.run_sync(lambda client: client.tasks(id=id_)):
-            function = self._function_of(task.queue)
-            is_due = task.at <= self.run_sync(lambda client: client.time())
-            if function is not None and is_due and not function.rules.is_external:
-                return _Execution(self, function, self.change(task.change(lease=LEASE_S)))
-        return None
+        task = self.find_task(id_)
+        if task is None or task.at > self.run_sync(lambda client: client.time()):
+            return None
+        function = self._function_of(task.queue)
+        if function is None or function.rules.is_external:
+            return None
+        return _Execution(self, function, self.change(task.change(lease=LEASE_S)))
 
 
 @contextmanager
@@ -292,14 +296,14 @@ class _Execution:
     def _store_success(self, commit: Modification) -> None:
         """Store a successful run, and queue its follow-ups and the jobs that waited for it."""
         dependents = self._runner.dependents(self._task.id)
-        if self._store(next((part for part in commit.changes if part.id == self._task.id), None)):
-            self.next_ids += self._runner.enqueue_all(commit.inserts)
+        own_change = next((change for change in commit.changes if change.id == self._task.id), None)
+        if self._store(own_change):
+            self.next_ids += self._runner.enqueue_follow_ups(commit.inserts)
         self.next_ids += dependents
 
     def _store(self, change: Change | None) -> bool:
         """Change or delete the job's task. Return False if the job was cancelled meanwhile, which drops its result."""
-        tasks = self._runner.run_sync(lambda client: client.tasks(id=self._task.id))
-        newest = tasks[0] if tasks else self._task
+        newest = self._runner.find_task(self._task.id) or self._task
         # Set if the job was cancelled while it ran, or enqueued again with the same key. That wins over ``change``.
         override = replacement(newest, self._function.queue, self._function.rules.keep_ms)
         if override is not None:

@@ -34,11 +34,7 @@ async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[...
         row = rows.get(queue, Settings(pattern=queue))
         current = {name: value for name, value in asdict(row).items() if value is not UNSET}
         del current["pattern"]
-        if extra := {name: current[name] for name in _LIMITS if name in current.keys() - limits}:
-            _log.warning(
-                "%s has a limit that its code does not have: %s. If older code has set it, remove it: raftq queues set %s %s",
-                queue, _format_options(extra), queue, _format_options(dict.fromkeys(extra, 0)),
-            )  # fmt: skip
+        _warn_about_extra_limits(queue, current, limits)
         if current | limits != current:
             try:
                 await client.configure(queue, **limits)
@@ -46,9 +42,21 @@ async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[...
                 raise Denied(_permission_hint(queue, limits), code=error.code) from error
 
 
+def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[str, Any]) -> None:
+    extra = {name: current[name] for name in _LIMITS if name in current and name not in in_code}
+    if extra:
+        _log.warning(
+            "%s has a limit that its code does not have: %s. If older code has set it, remove it: raftq queues set %s %s",
+            queue,
+            _format_options(extra),
+            queue,
+            _format_options(dict.fromkeys(extra, 0)),
+        )
+
+
 def _permission_hint(queue: str, limits: dict[str, Any]) -> str:
     return (
-        f"the token of this worker may not set the limits of {queue}. Let somebody with the admin right set them once:"
+        f"the token of this worker may not set the limits of {queue}. Ask an administrator to set them once:"
         f" raftq queues set {queue} {_format_options(limits)}. To see them, the worker needs the read right"
     )
 

@@ -74,10 +74,8 @@ def _changed_error(original: Any, decoded: Any, path: list[str | int]) -> TypeEr
 def _compare_lists(original: Any, decoded: Any, path: list[str | int], zones: Zones) -> None:
     if not isinstance(decoded, list | tuple):
         return
-    # A named tuple may fill in its defaults.
-    if len(original) > len(decoded) or (
-        len(original) < len(decoded) and not hasattr(decoded, "_fields")
-    ):
+    may_grow = hasattr(decoded, "_fields")  # a named tuple fills in its defaults
+    if len(decoded) < len(original) or (len(decoded) > len(original) and not may_grow):
         raise _changed_error(original, decoded, path)
     for position, (item, decoded_item) in enumerate(zip(original, decoded, strict=False)):
         compare(item, decoded_item, [*path, position], zones)
@@ -95,49 +93,12 @@ def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zo
             raise TypeError(f"{_format_path(path)}: {item!r} would arrive as something else")
 
 
-def with_zones(value: Any, name: str, zones: Zones) -> Any:
-    """Return the argument or result called ``name``, with the time zones of its times restored."""
-    for zone, paths in zones.items():
-        for first, *rest in paths:
-            if first == name:
-                # The path may no longer exist, if the type hint has changed or another program wrote the value.
-                with suppress(LookupError, ValueError, AttributeError, TypeError):
-                    value = _with_zone(value, rest, ZoneInfo(zone))
-    return value
-
-
-def _with_zone(value: Any, path: list[Any], zone: ZoneInfo) -> Any:
-    """Return ``value`` with the time at ``path`` in ``zone``. Mutable containers are changed in place."""
-    if isinstance(value, datetime):
-        return value.astimezone(zone)
-    if isinstance(value, time):
-        return value.replace(tzinfo=zone)
-    if not path:
-        return value
-    step, *rest = path
-    if isinstance(value, tuple):
-        items = [*value[:step], _with_zone(value[step], rest, zone), *value[step + 1 :]]
-        return value._make(items) if hasattr(value, "_make") else tuple(items)
-    if isinstance(value, list | dict):
-        value[step] = _with_zone(value[step], rest, zone)
-        return value
-    changed = _with_zone(getattr(value, step), rest, zone)
-    if isinstance(value, msgspec.Struct):
-        msgspec.structs.force_setattr(value, step, changed)
-    else:
-        object.__setattr__(value, step, changed)  # it may be frozen
-    return value
-
-
 def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: Zones) -> None:
     """Compare a dataclass, a struct or a model."""
     fields = _fields_of(original) or {}
     if isinstance(decoded, dict):  # no type hint says what it is
         if not hasattr(original, "model_validate"):  # not a pydantic model
-            if lost := [name for name in fields if name.startswith("_") and name not in decoded]:
-                raise TypeError(
-                    f"{_format_path(path)}: {lost[0]} of {_class_of(original).__name__} would be lost"
-                )
+            _check_private_fields(original, decoded, path)
             return
         with suppress(ValueError):
             decoded = type(original).model_validate(decoded)
@@ -146,42 +107,57 @@ def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: 
         return
     if _class_of(original) is not _class_of(decoded):
         lost = [name for name in fields if name not in decoded_fields]
-        text = f", without {', '.join(lost)}" if lost else ""
+        without = f", without {', '.join(lost)}" if lost else ""
+        sent, received = _class_of(original).__name__, _class_of(decoded).__name__
         raise TypeError(
-            f"{_format_path(path)}: this {_class_of(original).__name__} would arrive as {_class_of(decoded).__name__}{text}, because the type"
-            f" hint says so; write {_class_of(original).__name__} there"
+            f"{_format_path(path)}: this {sent} would arrive as {received}{without}, because the type hint says so;"
+            f" write {sent} there"
         )
     for name, value in fields.items():
         compare(value, decoded_fields.get(name), [*path, name], zones)
+
+
+def _check_private_fields(original: Any, decoded: dict[str, Any], path: list[str | int]) -> None:
+    """Refuse a record whose private fields were left out when it was encoded."""
+    for name in _fields_of(original) or ():
+        if name.startswith("_") and name not in decoded:
+            class_name = _class_of(original).__name__
+            raise TypeError(f"{_format_path(path)}: {name} of {class_name} would be lost")
+
+
+def _compare_mapping_with_record(
+    original: Mapping[Any, Any], decoded: Any, path: list[str | int], zones: Zones
+) -> None:
+    decoded_fields = _fields_of(decoded)
+    if decoded_fields is None:
+        return
+    for key in map(str, original):
+        if key not in _names_of(decoded):
+            class_name = _class_of(decoded).__name__
+            raise TypeError(f"{_format_path(path)}: {class_name} has no field {key}")
+    for key, value in original.items():
+        if _fields_of(decoded_fields.get(key)):  # validators may change other values on purpose
+            compare(value, decoded_fields[key], [*path, key], zones)
 
 
 def _compare_mappings(
     original: Mapping[Any, Any], decoded: Any, path: list[str | int], zones: Zones
 ) -> None:
     """Compare a mapping with what it was decoded as: another mapping, or an object with fields."""
-    decoded_fields = decoded if isinstance(decoded, Mapping) else _fields_of(decoded)
-    if decoded_fields is None:
-        return
     if not isinstance(decoded, Mapping):
-        if unknown := [str(key) for key in original if str(key) not in _names_of(decoded)]:
-            raise TypeError(
-                f"{_format_path(path)}: {_class_of(decoded).__name__} has no field {unknown[0]}"
-            )
-        for key, value in original.items():
-            if _fields_of(decoded_fields.get(key)):  # validators may change other values on purpose
-                compare(value, decoded_fields[key], [*path, key], zones)
+        _compare_mapping_with_record(original, decoded, path, zones)
         return
     for key, value in original.items():
         # JSON turns keys into strings. A key that is not a string and is found in neither form is only counted below.
-        step = key if key in decoded_fields else str(key)
-        decoded_item = decoded_fields.get(step, _ABSENT)
-        if decoded_item is _ABSENT and isinstance(key, str):
+        decoded_key = key if key in decoded else str(key)
+        decoded_item = decoded.get(decoded_key, _ABSENT)
+        if decoded_item is not _ABSENT:
+            compare(value, decoded_item, [*path, decoded_key], zones)
+        elif isinstance(key, str):
             raise TypeError(
                 f"{_format_path(path)}: its type hint has no {key}, which would be lost"
             )
-        if decoded_item is not _ABSENT:
-            compare(value, decoded_item, [*path, step], zones)
-    if len(original) != len(decoded_fields):
+    if len(original) != len(decoded):
         raise _changed_error(original, decoded, path)
 
 
@@ -203,9 +179,8 @@ def _field_names(cls: Any) -> tuple[str, ...] | None:
         return tuple(cls.model_fields)
     if hasattr(cls, "__struct_fields__"):
         return tuple(cls.__struct_fields__)
-    fields = getattr(cls, "__dataclass_fields__", {}).values() or getattr(
-        cls, "__attrs_attrs__", None
-    )
+    dataclass_fields = getattr(cls, "__dataclass_fields__", {}).values()
+    fields = dataclass_fields or getattr(cls, "__attrs_attrs__", None)
     if fields is None:
         return None
     return tuple([field.name for field in fields if field.init and _is_compared(field)])
@@ -257,6 +232,39 @@ def _comparison_key(moment: datetime | time) -> object:
 
 def _format_path(path: list[str | int]) -> str:
     first, *rest = path
-    return (
-        f"{first}{''.join(f'[{step}]' if isinstance(step, int) else f'.{step}' for step in rest)}"
-    )
+    steps = [f"[{step}]" if isinstance(step, int) else f".{step}" for step in rest]
+    return f"{first}{''.join(steps)}"
+
+
+def with_zones(value: Any, name: str, zones: Zones) -> Any:
+    """Return the argument or result called ``name``, with the time zones of its times restored."""
+    for zone, paths in zones.items():
+        for first, *rest in paths:
+            if first == name:
+                # The path may no longer exist, if the type hint has changed or another program wrote the value.
+                with suppress(LookupError, ValueError, AttributeError, TypeError):
+                    value = _with_zone(value, rest, ZoneInfo(zone))
+    return value
+
+
+def _with_zone(value: Any, path: list[Any], zone: ZoneInfo) -> Any:
+    """Return ``value`` with the time at ``path`` in ``zone``. Mutable containers are changed in place."""
+    if isinstance(value, datetime):
+        return value.astimezone(zone)
+    if isinstance(value, time):
+        return value.replace(tzinfo=zone)
+    if not path:
+        return value
+    step, *rest = path
+    if isinstance(value, tuple):
+        items = [*value[:step], _with_zone(value[step], rest, zone), *value[step + 1 :]]
+        return value._make(items) if hasattr(value, "_make") else tuple(items)
+    if isinstance(value, list | dict):
+        value[step] = _with_zone(value[step], rest, zone)
+        return value
+    changed = _with_zone(getattr(value, step), rest, zone)
+    if isinstance(value, msgspec.Struct):
+        msgspec.structs.force_setattr(value, step, changed)
+    else:
+        object.__setattr__(value, step, changed)  # it may be frozen
+    return value

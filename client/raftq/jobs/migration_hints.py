@@ -133,11 +133,8 @@ class HintsForeignNames:
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> Any:
-            hint = (
-                f": in raftq it is {equivalent}"
-                if (equivalent := self._foreign_names.get(name))
-                else ""
-            )
+            equivalent = self._foreign_names.get(name)
+            hint = f": in raftq it is {equivalent}" if equivalent else ""
             raise AttributeError(f"{self._kind} has no {name}{hint}", name=name, obj=self)
 
 

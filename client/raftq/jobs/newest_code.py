@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
 ASK_AGAIN_MS: Final = 50_000  # the minimum time between questions, however many workers ask
 UNANSWERED_MAX: Final = 4  # after so many unanswered questions, the current code counts as gone
-SEEN_MAX: Final = 20
+SEEN_MAX: Final = 20  # how many digests a doc lists
 _DIGEST_BYTES: Final = 8
 _EMPTY_DIGEST: Final = ""  # the digest of a function without a schedule and without limits
 
@@ -52,7 +52,7 @@ class SeenCode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def after_check(self, digest: str, now_ms: int) -> "SeenCode":
         """Return the new value of the doc after a worker with the digest ``digest`` has checked it."""
         seen = self.seen if digest in self.seen else (*self.seen, digest)[-SEEN_MAX:]
-        is_newer = seen.index(digest) > (seen.index(self.current) if self.current in seen else -1)
+        is_newer = self.current not in seen or seen.index(digest) > seen.index(self.current)
         if is_newer or (digest != self.current and self.unanswered >= UNANSWERED_MAX):
             return SeenCode(seen=seen, current=digest)
         if digest == self.current:
@@ -131,9 +131,8 @@ async def _read_docs(
 ) -> dict[str, Doc]:
     ids_by_namespace: dict[str, list[str]] = {}
     for function in functions:
-        ids_by_namespace.setdefault(schedules_queue(function.app.path), []).append(
-            function.schedule_id()
-        )
+        namespace = schedules_queue(function.app.path)
+        ids_by_namespace.setdefault(namespace, []).append(function.schedule_id())
     return {
         doc.id: doc
         for namespace, ids in ids_by_namespace.items()

@@ -77,23 +77,23 @@ async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Inse
 
 async def read_parts(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]:
     """Return the tasks of the parts by their ids."""
-    return {
-        task.id: task
-        for chunk in (
-            ids[start : start + IDS_PER_REQUEST_MAX]
-            for start in range(0, len(ids), IDS_PER_REQUEST_MAX)
-        )
-        for task in await client.tasks(id=chunk, limit=len(chunk))
-    }
+    tasks: list[Task] = []
+    for start in range(0, len(ids), IDS_PER_REQUEST_MAX):
+        chunk = ids[start : start + IDS_PER_REQUEST_MAX]
+        tasks += await client.tasks(id=chunk, limit=len(chunk))
+    return {task.id: task for task in tasks}
 
 
 async def cancel_parts(client: AsyncClient, job: Task, first_step: int = 1) -> None:
     """Cancel the parts of a job's steps from ``first_step`` on, recursively. Their workers stop running parts."""
-    for step in job_state.header_of(job).get(job_state.STEPS, ())[max(first_step, 1) - 1 :]:
-        if not step.get("until") or not step.get("parts"):
+    steps = job_state.header_of(job).get(job_state.STEPS, ())
+    for step in steps[max(first_step, 1) - 1 :]:
+        is_unfinished_map = step.get("parts") and step.get("until")  # fields of step_rows.Step
+        if not is_unfinished_map:
             continue
+        parts = await read_parts(client, part_ids(step["parts"], step["count"]))
         deletes = []
-        for part in (await read_parts(client, part_ids(step["parts"], step["count"]))).values():
+        for part in parts.values():
             await cancel_parts(client, part)
             # With now_ms=0, a claimed part counts as held even if its lease has expired.
             if not job_state.is_held(part, part.queue, now_ms=0):

@@ -155,7 +155,7 @@ class ScheduleRunner:
         waits_for_retry = has_failed(last) and not is_held(last, last.queue, task.modified)
         if function is not None and waits_for_retry:
             # The last job will run again anyway, and a new one would run beside it.
-            return _advance(task, schedule, last=last)
+            return _advance(task, schedule, retry_job=last)
         return _advance(task, schedule, skip=not schedule.overlap)
 
     async def _last_job(self, schedule: ScheduleTask) -> Task | None:
@@ -168,11 +168,11 @@ class ScheduleRunner:
 
 
 def _advance(
-    task: Task, schedule: ScheduleTask, *, skip: bool = False, last: Task | None = None
+    task: Task, schedule: ScheduleTask, *, skip: bool = False, retry_job: Task | None = None
 ) -> Modification:
     """Return the modification that inserts the job and sets the next run, or deletes a schedule that has ended.
 
-    ``task`` was claimed just now. With ``skip``, this run gets no job. If ``last`` is given, that job is made ready
+    ``task`` was claimed just now. With ``skip``, this run gets no job. A ``retry_job`` is made ready
     instead of inserting a new one. The worker deletes ``task`` unless the modification changes it.
     """
     now_ms = task.modified  # by the cluster's clock
@@ -183,11 +183,10 @@ def _advance(
     updated = schedule.with_next_due(now_ms)
     inserts = []
     changes = []
-    if skip or schedule.paused or schedule.due is None:
-        pass
-    elif last is not None:
-        changes = [last.change(delay=0)]
-    else:
+    needs_job = not skip and not schedule.paused and schedule.due is not None
+    if needs_job and retry_job is not None:
+        changes = [retry_job.change(delay=0)]
+    elif needs_job:
         updated = replace(updated, last_job=secrets.token_hex(10))
         inserts = [schedule.job(updated.last_job)]
     at = updated.due

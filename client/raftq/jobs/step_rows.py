@@ -42,7 +42,7 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     is_alone: bool = False
     """Whether the job waits only for this pause. If it then runs early, that is deliberate, and ends the pause."""
 
-    def read(self) -> Any:
+    def copy_result(self) -> Any:
         """Return a copy of the result, because the caller may mutate it and each later step stores this row again."""
         return decode_json(msgspec.json.encode(self.result))
 
@@ -59,7 +59,7 @@ class StepRows:
         self._cancelled: list[Step] = []
         self._numbers: set[tuple[str, int]] = set()
 
-    def next(self) -> Step | None:
+    def next_sequential(self) -> Step | None:
         """Return the next sequential row that this run has not reached yet."""
         return self._unreached[0] if self._unreached else None
 
@@ -69,7 +69,7 @@ class StepRows:
         number, row = next((n, row) for n, row in enumerate(self.all, 1) if row in unreached)
         return f"step {number} was {row.call} and is now {call}"
 
-    def number(self, call: str) -> int:
+    def assign_number(self, call: str) -> int:
         """Assign to a concurrent call the lowest number that no equal call in this run has."""
         with self.lock:
             number = next(number for number in count() if (call, number) not in self._numbers)
@@ -81,20 +81,22 @@ class StepRows:
         if not (self._unreached or self._unreached_concurrent):
             return None
         with self.lock:
-            sequential = (
-                self._unreached[0] if self._unreached and self._unreached[0].call == call else None
-            )
+            sequential = None
+            if self._unreached and self._unreached[0].call == call:
+                sequential = self._unreached[0]
             candidates = [
                 step
                 for step in self._unreached_concurrent
                 if step.call == call and number in {None, step.number}
             ]
+            # Prefer a row that was not cancelled.
             concurrent = min(
                 candidates, key=lambda step: step.error == CANCELLED_ERROR, default=None
             )
             row = (concurrent or sequential) if is_concurrent else (sequential or concurrent)
             if row is not None:
-                (self._unreached_concurrent if row is concurrent else self._unreached).remove(row)
+                unreached = self._unreached_concurrent if row is concurrent else self._unreached
+                unreached.remove(row)
             return row
 
     def add(self, step: Step, *, is_concurrent: bool, overtakes: bool) -> None:
@@ -103,7 +105,8 @@ class StepRows:
         self.all += [other for other in self._cancelled if other not in self.all]
         self._cancelled.clear()
         if step not in self.all:
-            step.beside, step.overtakes = is_concurrent, overtakes and not is_concurrent
+            step.beside = is_concurrent
+            step.overtakes = overtakes and not is_concurrent
             self.all.append(step)
 
     def record_cancellation(self, step: Step, row: Step | None, *, is_concurrent: bool) -> None:

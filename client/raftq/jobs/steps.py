@@ -20,7 +20,7 @@ from inspect import isawaitable, iscoroutine
 from queue import SimpleQueue
 from secrets import token_hex
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeGuard, TypeVar
 
 import msgspec
 
@@ -125,14 +125,10 @@ class Steps:
     def _final_reason(self) -> Exception:
         """Combine the reasons to end the run. If the job only pauses, attach the value with all rows."""
         reason = _combine_reasons(self._end_reasons)
-        if (
-            isinstance(reason, Later)
-            and not isinstance(reason, OtherCodeNeeded)
-            and (rows := self._rows.all)
-        ):
+        if _is_pause(reason) and self._rows.all:
             if self._pause_row is not None:
                 self._pause_row.is_alone = len(self._end_reasons) == 1
-            reason.value = self._job.value_with(job_state.STEPS, rows)
+            reason.value = self._job.value_with(job_state.STEPS, self._rows.all)
         return reason
 
     def run_sync(self, step: Any) -> Any:
@@ -151,7 +147,7 @@ class Steps:
     ) -> Any:
         """Call a function unless an earlier run has done so. Either way, return the result as decoded from JSON."""
         call = format_call(function, args, kwargs)
-        number = self._rows.number(call) if self._is_concurrent() else None
+        number = self._rows.assign_number(call) if self._is_concurrent() else None
         row = await self._match_row(call, number)
         step = row
         codec = self._result_codec(unwrapped(function))
@@ -170,7 +166,9 @@ class Steps:
             raise TimeoutError(f"{call} took too long in an earlier run")
         if step.error:
             raise StepFailed(step)
-        return await self._decode_result(step, lambda: codec.decode_result(step.read(), step.zones))
+        return await self._decode_result(
+            step, lambda: codec.decode_result(step.copy_result(), step.zones)
+        )
 
     async def sleep(self, duration: Duration) -> None:
         """Suspend the job until the pause is over. Within ``app.inline()``, return at once."""
@@ -197,15 +195,15 @@ class Steps:
         if step is None:
             if len(items) > parts.PARTS_MAX:
                 await self._end_run(
-                    Reject(f"map takes {parts.PARTS_MAX:,} items, not {len(items):,}")
+                    Reject(f"map takes at most {parts.PARTS_MAX:,} items, not {len(items):,}")
                 )
             origin = token_hex(_ORIGIN_BYTES)
             new = Step(call=call, parts=origin, count=len(items), until=self._now_ms + KEPT_MS)
             step = await self._run_step(partial(self._store, new))
         if step.until:  # 0 once the results are stored in the row
             await self._run_step(partial(self._collect_results, step, function, items))
-        read = function.arguments.decode_result
-        results = await self._decode_result(step, lambda: [read(result) for result in step.read()])
+        decode = function.arguments.decode_result
+        results = await self._decode_result(step, lambda: list(map(decode, step.copy_result())))
         zoned_results: list[Any] = with_zones(results, "result", step.zones)
         return zoned_results
 
@@ -215,12 +213,10 @@ class Steps:
         """Enqueue missing parts. Store the results if all parts have ended; otherwise return why the run ends."""
         ids = parts.part_ids(step.parts, len(items))
         tasks = await self._request(partial(parts.read_parts, ids=ids))
-        if missing := [number for number, id_ in enumerate(ids) if id_ not in tasks]:
-            missing_ids = [ids[number] for number in missing]
+        missing = {id_: item for id_, item in zip(ids, items, strict=True) if id_ not in tasks}
+        if missing:
             try:
-                inserts = parts.inserts_of(
-                    function, [items[number] for number in missing], missing_ids
-                )
+                inserts = parts.inserts_of(function, list(missing.values()), list(missing))
             except TypeError as error:
                 return Reject(f"{step.call}: {error}")
             try:
@@ -231,9 +227,8 @@ class Steps:
                 return Reject(
                     f"{step.call}: {function.queue} is in another shard. Move the function into this app"
                 )
-        if unfinished := [
-            id_ for id_ in ids if id_ not in tasks or not parts.has_ended(tasks[id_])
-        ]:
+        unfinished = [id_ for id_ in ids if id_ in missing or not parts.has_ended(tasks[id_])]
+        if unfinished:
             return Waits(after=unfinished[: parts.IDS_PER_REQUEST_MAX])
         if cancelled := [id_ for id_ in ids if job_state.header_of(tasks[id_]).get("cancelled")]:
             return Reject(f"{step.call}: the part {cancelled[0]} was cancelled")
@@ -258,7 +253,7 @@ class Steps:
             step = await self._run_step(partial(self._add_pause, Step(call=call), wait_ms))
         if step.until:  # 0 once the answer is stored in the row
             await self._run_step(partial(self._collect_answer, step, name))
-        return step.read()
+        return step.copy_result()
 
     async def _collect_answer(self, step: Step, name: str) -> Step | Exception:
         """Store the answer to a question, or None after its timeout. While the question is open, return ``Waits``."""
@@ -311,11 +306,12 @@ class Steps:
             return row
         # An earlier run has stored a later step without making this call, so the code has changed. A concurrent call
         # may just have had no result yet in that run.
-        if self._rows.next() and (not is_concurrent or await self._is_new_in_code()):
-            await self._end_run(self._unfit_error(TypeError(self._rows.describe_mismatch(call))))
+        if self._rows.next_sequential() and (not is_concurrent or await self._is_new_in_code()):
+            mismatch = TypeError(self._rows.describe_mismatch(call))
+            await self._end_run(self._unfit_error(mismatch))
         if len(self._rows.all) >= STEPS_MAX:
             await self._end_run(
-                Reject(f"a job can have {STEPS_MAX:,} steps: enqueue others with then")
+                Reject(f"a job can have {STEPS_MAX:,} steps at most: continue with job.then(…)")
             )
         return None
 
@@ -331,7 +327,7 @@ class Steps:
         if self._is_async:  # the function may reach its next row first
             for _ in range(LOOP_ITERATIONS):
                 await asyncio.sleep(0)
-        following = self._rows.next()
+        following = self._rows.next_sequential()
         return following is not None and not following.overtakes
 
     async def _decode_result(self, step: Step, read: Callable[[], Any]) -> Any:
@@ -394,7 +390,7 @@ class Steps:
             _is_in_step.reset(token)
         if format_call(function, args, kwargs) != step.call:
             return Reject(
-                f"{step.call} has changed its arguments. Later runs would not see that: return what is new"
+                f"{step.call} has changed its arguments. Later runs would not see that: return the new values instead"
             )
         try:
             step.result, step.zones = codec.encode_result(returned)
@@ -472,13 +468,14 @@ class Steps:
         return asyncio.current_task() if self._is_async else get_ident()
 
 
+def _is_pause(reason: Exception) -> TypeGuard[Later]:
+    """Return whether a run ends only because the job has to wait."""
+    return isinstance(reason, Later) and not isinstance(reason, OtherCodeNeeded)
+
+
 def _combine_reasons(reasons: list[Exception]) -> Exception:
     """Combine several reasons to end a run: the first failure, else the shortest pause, else one wait for all."""
-    pauses = [
-        reason
-        for reason in reasons
-        if isinstance(reason, Later) and not isinstance(reason, OtherCodeNeeded)
-    ]
+    pauses = [reason for reason in reasons if _is_pause(reason)]
     if len(pauses) < len(reasons):
         return next(reason for reason in reasons if reason not in pauses)
     waits = [reason for reason in pauses if isinstance(reason, Waits)]

@@ -31,7 +31,7 @@ class StoredCode:
     async def write(self, client: AsyncClient) -> None:
         """Store all schedules and limits, before the worker claims its first task.
 
-        If the cluster is full, do not wait, because only running tasks can make room. :meth:`keep` tries again later.
+        If the cluster is full, do not wait, because only running tasks can make room. :meth:`keep_updated` retries.
         """
         self._current_queues.clear()
         token = WAITS_FOR_ROOM.set(False)
@@ -42,7 +42,7 @@ class StoredCode:
         finally:
             WAITS_FOR_ROOM.reset(token)
 
-    async def keep(self, client: AsyncClient, clock: Clock) -> None:
+    async def keep_updated(self, client: AsyncClient, clock: Clock) -> None:
         """Check every ``CHECK_INTERVAL_S`` whether this code has become current, and if so, store its settings."""
         while True:
             await clock.sleep(CHECK_INTERVAL_S)

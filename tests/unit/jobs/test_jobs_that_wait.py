@@ -171,9 +171,9 @@ def test_what_cannot_be_waited_for_is_refused_at_once() -> None:
         publish.enqueue([clean_up.enqueue()])  # type: ignore[list-item]
     with pytest.raises(TypeError, match="title"):
         publish.enqueue([], title=thumbnail.enqueue(Path("a.png")))  # type: ignore[arg-type]
-    with pytest.raises(ValueError, match="not both"):
+    with pytest.raises(ValueError, match="at= cannot be combined with delay= or after="):
         clean_up.options(at=datetime(2030, 1, 1, tzinfo=UTC), after=[thumbnail.job("x")])
-    with app.batch(), pytest.raises(ValueError, match=r"999 others at most, and not for 1,000"):
+    with app.batch(), pytest.raises(ValueError, match=r"999 others at most, not for 1,000"):
         publish.enqueue([thumbnail.job(str(number)) for number in range(1_000)])
 
 
