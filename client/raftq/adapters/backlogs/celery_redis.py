@@ -81,12 +81,15 @@ def _queue_name(name: str, message: Message) -> str:
 
 def _bound_queues(redis: Any, key_prefix: str, exchange: str, routing_key: str) -> list[str]:
     """Return the queues to which an exchange routes a message, as kombu does when it restores the message."""
+    if not exchange:  # the default exchange
+        return [routing_key]
     queues = []
-    for member in redis.smembers(f"{key_prefix}{BINDING_KEY_PREFIX}{exchange}") if exchange else ():
+    for member in redis.smembers(f"{key_prefix}{BINDING_KEY_PREFIX}{exchange}"):
         text = member.decode()
         separator = SEPARATOR if SEPARATOR in text else OTHER_SEPARATOR
         key, pattern, queue = text.split(separator, 2)
-        if re.match(pattern, routing_key) if pattern else key == routing_key:
+        is_match = re.match(pattern, routing_key) if pattern else key == routing_key
+        if is_match:
             queues.append(queue)
     return queues or [routing_key]
 

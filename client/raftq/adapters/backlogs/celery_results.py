@@ -19,7 +19,7 @@ TASK_PREFIX: Final = "celery-task-meta-"
 GROUP_PREFIX: Final = "celery-taskset-meta-"
 # The suffixes of the keys of a chord.
 SIZE_SUFFIX: Final = ".s"
-ADDED_SUFFIX: Final = ".t"
+ADDED_SUFFIX: Final = ".t"  # how many tasks were added to the chord after it was sent
 RESULTS_SUFFIX: Final = ".j"
 CLAIM_SUFFIX: Final = ".c"
 
@@ -31,13 +31,13 @@ def read_results(url: str, location: Location) -> Iterator[DocInsert]:
         for key in redis.scan_iter(match=f"{prefix}*", count=PAGE_SIZE, _type="string"):
             name = key.decode()
             value, ttl_ms = redis.pipeline().get(key).pttl(key).execute()
-            docs = ExpiringDocs(location.results, min(max(ttl_ms, 0), LEASE_MS_MAX))
             if value is None or name.endswith((ADDED_SUFFIX, CLAIM_SUFFIX)):
                 continue
+            lifetime_ms = min(max(ttl_ms, 0), LEASE_MS_MAX)  # Redis reports "never expires" as -1
+            docs = ExpiringDocs(location.results, lifetime_ms)
             if name.endswith(SIZE_SUFFIX):
-                yield from _read_chord(
-                    redis, Chords(docs), name.removesuffix(SIZE_SUFFIX), int(value)
-                )
+                chord_key = name.removesuffix(SIZE_SUFFIX)
+                yield from _read_chord(redis, Chords(docs), chord_key, size=int(value))
             else:
                 yield docs.new(doc_id(name), _decode_if_text(value))
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import import_module
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftq.adapters.expiring_docs import CLAIMANT
 from raftq.batches import batches
@@ -24,6 +24,8 @@ NAMESPACE: Final = "/imported/gc=0"
 LEASE_MS_MAX: Final = 7 * 24 * 3_600_000
 # Client libraries of the sources. Their exceptions are reported as failures to read the source.
 DRIVERS: Final = {"amqp", "kombu", "psycopg", "pymysql", "redis", "rq"}
+
+_Outcome: TypeAlias = Literal["moved", "moved_earlier", "refused"]
 
 
 class PendingTask(NamedTuple):
@@ -54,6 +56,11 @@ class MoveCounts:
     moved: int = 0
     moved_earlier: int = 0
     refused: int = 0
+
+    def add(self, outcome: _Outcome) -> None:
+        """Count one more task as found, and in the field that ``outcome`` names."""
+        self.found += 1
+        setattr(self, outcome, getattr(self, outcome) + 1)
 
 
 def import_driver(module: str, package: str) -> Any:
@@ -87,21 +94,19 @@ def move(
         RaftqError: the source cannot be read.
     """
     for batch in batches(_read_entries(items), lambda entry: (entry.task or entry.doc).value):
-        entries_by_doc: dict[tuple[str, str | None], list[_Entry]] = {}
+        # The source can list a task twice. Only its first copy is inserted.
+        copies_by_doc: dict[tuple[str, str | None], list[_Entry]] = {}
         for entry in batch:
-            entries_by_doc.setdefault((entry.doc.namespace, entry.doc.id), []).append(entry)
-        for first, outcome in _insert(
-            client, [duplicates[0] for duplicates in entries_by_doc.values()], skipped, dry_run
-        ):
-            count_field = outcome
-            for entry in entries_by_doc[first.doc.namespace, first.doc.id]:
-                if entry.settle is not None and count_field != "refused" and not dry_run:
+            copies_by_doc.setdefault((entry.doc.namespace, entry.doc.id), []).append(entry)
+        unique = [copies[0] for copies in copies_by_doc.values()]
+        for first, outcome in _insert(client, unique, skipped, dry_run):
+            for entry in copies_by_doc[first.doc.namespace, first.doc.id]:
+                if entry.settle is not None and outcome != "refused" and not dry_run:
                     with _translate_source_errors():
                         entry.settle()
+                is_repeat = outcome == "moved" and entry is not first
                 count = counts.setdefault(entry.destination, MoveCounts(entry.destination))
-                count.found += 1
-                setattr(count, count_field, getattr(count, count_field) + 1)
-                count_field = "moved_earlier" if count_field == "moved" else count_field
+                count.add("moved_earlier" if is_repeat else outcome)
 
 
 def _read_entries(items: Iterable[PendingTask | DocInsert]) -> Iterator[_Entry]:
@@ -130,8 +135,8 @@ def _translate_source_errors() -> Iterator[None]:
 
 def _insert(
     client: Client, batch: list[_Entry], skipped: Counter[str], dry_run: bool
-) -> Iterator[tuple[_Entry, str]]:
-    """Insert the new entries of a batch. Yield each entry with the name of the ``MoveCounts`` field that counts it."""
+) -> Iterator[tuple[_Entry, _Outcome]]:
+    """Insert the new entries of a batch. Yield each entry with its outcome."""
     with_task = [entry for entry in batch if entry.task is not None]
     try:
         client.modify(
@@ -141,6 +146,7 @@ def _insert(
             dry_run=dry_run,
         )
     except DependencyError as error:
+        # The index of a failed part counts among the task inserts, or among the doc inserts.
         existing = [
             (with_task if part.part == "insert" else batch)[part.index] for part in error.failed
         ]

@@ -21,7 +21,8 @@ def read_taskmaster(url: str, table: str) -> Iterator[PendingTask]:
     """Yield the jobs of all queues. Jobs that Taskmaster has rejected go to raftq's error queues."""
     columns = "id, queue_name, payload, run_count, created_at"
     with import_driver("psycopg", "psycopg[binary]").connect(url) as connection:
-        for id_, queue, payload, runs, created in _read_rows(connection, table, columns, "TRUE", 0):
+        rows = _read_rows(connection, table, columns, condition="TRUE", start_id=0)
+        for id_, queue, payload, runs, created in rows:
             insert = (
                 Insert(error_queue(queue), payload, attempt=runs, err="rejected in Taskmaster")
                 if runs
@@ -46,7 +47,9 @@ def read_perfectqueue(url: str, table: str) -> Iterator[PendingTask]:
     )
     columns = "id, timeout, data, created_at, resource"
     with database as connection:
-        rows = _read_rows(connection, table, columns, "created_at IS NOT NULL", "")
+        rows = _read_rows(
+            connection, table, columns, condition="created_at IS NOT NULL", start_id=""
+        )
         for key, due_s, data, created_s, user in rows:
             value = json.loads(gzip.decompress(data) if data.startswith(GZIP_MAGIC) else data)
             type_ = value.pop("type", None) or key.partition(".")[0]  # as PerfectQueue does

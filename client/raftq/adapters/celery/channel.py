@@ -152,19 +152,18 @@ class Channel(virtual.Channel):
         """Return the raftq queues to which a message is routed."""
         if not exchange:
             return {self._location.queue(routing_key)}
-        allow_cached = message["properties"].get("delivery_mode") == NON_PERSISTENT
-        rows = self._read_bindings(exchange, allow_cached=allow_cached)
+        may_be_lost = message["properties"].get("delivery_mode") == NON_PERSISTENT
+        rows = self._read_bindings(exchange, allow_cached=may_be_lost)
         names = self._matching_queues(rows, exchange, routing_key)
         kind = self._exchange_type(exchange, rows)
         # The cached bindings may lack a reply queue that was just created, so read them again. Skip that for events (a
         # topic exchange), because they often have no listener.
-        if not names and allow_cached and kind != "topic":
+        if not names and may_be_lost and kind != "topic":
             rows = self._read_bindings(exchange)
             names = self._matching_queues(rows, exchange, routing_key)
         if not names and self.deadletter_queue:
             return {self._location.queue(self.deadletter_queue)}
-        may_have_no_listener = allow_cached or kind == "fanout"
-        if not names and not may_have_no_listener:
+        if not names and not may_be_lost and kind != "fanout":
             _log.warning(
                 "a message to the exchange %s is lost: no queue has a binding for %s",
                 exchange,
@@ -241,9 +240,9 @@ class Channel(virtual.Channel):
         A transient queue has two, because a publisher that does not know it as transient uses the ordinary name.
         """
         names = [self._location.queue(queue)]
-        return (
-            [*names, self._location.transient_queue(queue)] if queue in self._transient else names
-        )
+        if queue in self._transient:
+            names.append(self._location.transient_queue(queue))
+        return names
 
     # --- consume --------------------------------------------------------------------------------
 

@@ -205,9 +205,9 @@ class ResultBackend(KeyValueStoreBackend):
         is_complete = self._run_with_retries(
             lambda client: self._chords.store_part_result(client, group, part, index, value)
         )
-        if is_complete and self._run_with_retries(
-            lambda client: self._chords.may_send_body(client, group)
-        ):
+        if not is_complete:
+            return
+        if self._run_with_retries(lambda client: self._chords.may_send_body(client, group)):
             self._send_body(group, maybe_signature(request.chord, app=self.app))
             self._run_with_retries(lambda client: self._chords.mark_body_sent(client, group))
 

@@ -36,7 +36,7 @@ def store_revocations(client: Client, location: Location, message: Message) -> N
         try:
             client.run(write)
         except RaftqError as error:
-            _log.warning("workers that start later will not know what is revoked: %s", error)
+            _log.warning("workers that start later will not know about this revocation: %s", error)
 
 
 def load_revocations(client: Client, location: Location) -> None:

@@ -73,6 +73,7 @@ class RaftqBroker(Connected, AsyncBroker):
         if LABEL not in labels or "_retries" in labels:  # a retry inherits the tick label
             await client.modify(inserts=[insert])
             return
+        # A scheduled run: insert the task only if no other scheduler has sent this run. See the module ticks.
         tick = Tick.from_label(labels[LABEL])
         await until_known(
             client.clock,
@@ -88,9 +89,10 @@ class RaftqBroker(Connected, AsyncBroker):
         claim = partial(client.claim, self._queue, lease=self._lease_s, wait=WAIT_S)
         description = f"a claim from {self._queue}"
         while True:
-            for task in await until_known(
+            tasks = await until_known(
                 client.clock, description, lambda key: claim(idempotency_key=key)
-            ):
+            )
+            for task in tasks:
                 tag = deliveries.hold(task)
                 if self._accept(task, tag, deliveries):
                     yield AckableMessage(

@@ -79,13 +79,11 @@ class RaftqLabelScheduleSource(LabelScheduleSource):
         explicit_ids = {
             entry.get("schedule_id") for task in tasks for entry in task.labels.get("schedule", [])
         }
-        self.schedules = {
-            schedule.schedule_id: schedule
-            for schedule in [
-                loaded if loaded.schedule_id in explicit_ids else _with_stable_id(loaded)
-                for loaded in self.schedules.values()
-            ]
-        }
+        schedules = [
+            schedule if schedule.schedule_id in explicit_ids else _with_stable_id(schedule)
+            for schedule in self.schedules.values()
+        ]
+        self.schedules = {schedule.schedule_id: schedule for schedule in schedules}
 
     def pre_send(self, task: ScheduledTask) -> None:
         """Label the task with its tick, so that the broker can drop duplicates from other schedulers."""
