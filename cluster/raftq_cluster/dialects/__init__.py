@@ -6,7 +6,7 @@ from typing import Final
 
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq import routes as entroq
-from raftq_cluster.dialects.entroq.handlers import RetryingCaller
+from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.servers.http.context import Context, Dialects
 
 

@@ -8,7 +8,7 @@ from tests.support.entroq_peer import Entroq, entroq, task_id
 from tests.support.http_node import Peer, serving
 
 from raftq_cluster.core.outcomes import Claimed, NotDone
-from raftq_cluster.dialects.entroq import handlers, protojson
+from raftq_cluster.dialects.entroq import handlers, protojson, retries
 from raftq_cluster.service.facade import STOPPING
 from raftq_cluster.service.refusals import Refusal
 
@@ -30,7 +30,7 @@ async def wait(peer: Peer, path: str) -> Any:
 async def test_no_wait_is_cut_short_and_the_connection_is_kept(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(handlers, "WAIT_MS", 1)  # a thousand waits a second, one after the other
+    monkeypatch.setattr(retries, "WAIT_MS", 1)  # a thousand waits a second, one after the other
     async with serving() as node, entroq(node) as eq, node.peer() as peer:
         for queue in ("/q", "/r"):
             waiting = asyncio.create_task(wait(peer, path))
@@ -99,13 +99,13 @@ class ScriptedService:
 
 async def claimed_by(service: ScriptedService) -> Any:
     message = protojson.CLAIM.read({"queues": ["/q"], "claimantId": "me"})
-    return await handlers.claim(handlers.Call(handlers.RetryingCaller(), service, 2, None), message)  # type: ignore[arg-type]
+    return await handlers.claim(handlers.Call(retries.RetryingCaller(), service, 2, None), message)  # type: ignore[arg-type]
 
 
 async def test_a_change_of_leader_ends_no_wait_and_a_claim_in_doubt_keeps_its_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(handlers, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_PAUSE_S", 0.0)
     async with serving() as node, entroq(node) as eq:
         await insert(eq)
         operation = handlers.claim_of(protojson.CLAIM.read({"queues": ["/q"]}), "k")
@@ -116,7 +116,7 @@ async def test_a_change_of_leader_ends_no_wait_and_a_claim_in_doubt_keeps_its_ke
     first, second = service.keys[0], service.keys[2]
     assert first != second
     assert service.keys == [first, first, second, second, second]
-    long, short = handlers.WAIT_MS, handlers.RETRY_WAIT_MS
+    long, short = retries.WAIT_MS, retries.RETRY_WAIT_MS
     assert service.waits_ms == [long, short, long, short, short]
 
 
@@ -124,7 +124,7 @@ async def test_a_wait_goes_on_though_what_its_claim_got_unnoticed_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The answer was lost, the lease ended, others did the task: the key remembers a claim of nothing."""
-    monkeypatch.setattr(handlers, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_PAUSE_S", 0.0)
     async with serving() as node, entroq(node) as eq:
         service, lost = node.service, [True]
 
@@ -150,7 +150,7 @@ async def test_a_wait_goes_on_though_what_its_claim_got_unnoticed_is_gone(
 async def test_a_cluster_without_a_leader_ends_a_wait_when_patience_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(handlers, "RETRY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_TIMEOUT_S", 0.0)
     with pytest.raises(Refusal, match="nobody leads"):
         await claimed_by(ScriptedService(NotDone("unavailable", "nobody leads")))
 

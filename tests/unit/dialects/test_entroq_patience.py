@@ -11,8 +11,9 @@ from raftq_cluster.backends.api import Answer
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
-from raftq_cluster.dialects.entroq import handlers
-from raftq_cluster.dialects.entroq.handlers import METHODS, Call, RetryingCaller
+from raftq_cluster.dialects.entroq import retries
+from raftq_cluster.dialects.entroq.handlers import METHODS, Call
+from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.service.facade import STOPPING, Service
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
@@ -58,7 +59,7 @@ class Troubled(Service):
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "RETRY_PAUSE_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_PAUSE_S", 0.0)
 
 
 async def do(service: Service, caller: RetryingCaller, method: str, **document: Any) -> Any:
@@ -161,7 +162,7 @@ async def test_a_repeated_lease_is_answered_with_the_tasks_value() -> None:
 async def test_what_is_done_is_not_told_as_failed_because_nobody_leads_afterwards(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(handlers, "RETRY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_TIMEOUT_S", 0.0)
     service = Troubled()
     caller = RetryingCaller()
     inserts = [{"queue": "/q"}]
@@ -188,7 +189,7 @@ async def test_a_claim_and_a_listing_outlive_a_change_of_leader() -> None:
 
 
 async def test_patience_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(handlers, "RETRY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(retries, "RETRY_TIMEOUT_S", 0.0)
     service = Troubled(*[NOBODY] * 50)
     caller = RetryingCaller()
     for method, document in (("Modify", {"inserts": [{"queue": "/q"}]}), ("Time", {})):
@@ -200,7 +201,7 @@ async def test_patience_ends(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_keys_whose_answers_have_arrived_are_forgotten_in_lots() -> None:
     service = Troubled()
     caller = RetryingCaller()
-    for _ in range(handlers.SPENT_KEYS_BATCH + 1):
+    for _ in range(retries.SPENT_KEYS_BATCH + 1):
         await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
     assert [asked[0][0] for asked in service.asked].count(op.FORGET) == 1
     assert service.load().keys == 1
@@ -209,6 +210,6 @@ async def test_keys_whose_answers_have_arrived_are_forgotten_in_lots() -> None:
 async def test_keys_are_forgotten_with_the_token_that_has_used_them() -> None:
     services, caller = [Troubled(), Troubled()], RetryingCaller()
     services[0].owner = "ada"
-    for service in services * (handlers.SPENT_KEYS_BATCH + 1):
+    for service in services * (retries.SPENT_KEYS_BATCH + 1):
         await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
     assert [service.load().keys for service in services] == [1, 1]

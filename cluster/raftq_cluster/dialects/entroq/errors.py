@@ -60,11 +60,20 @@ _CODES: Final = {
     "unavailable": Code(14, 503, "unavailable"),
     "unauthenticated": Code(16, 401, "unauthenticated"),
 }
-_TYPES: Final = {
-    INSERT: "INSERT", CHANGE: "CHANGE", DELETE: "DELETE", DEPEND: "DEPEND", TASK: "DEPEND",
-    DOC_INSERT: "INSERT", DOC_CHANGE: "CHANGE", DOC_DELETE: "DELETE", DOC_DEPEND: "DEPEND",
-    DOC_LEASE: "CHANGE", DOC_CLAIM: "CLAIM",
-}  # fmt: skip
+# EntroQ's name for each kind of part.
+_PART_TYPES: Final = {
+    INSERT: "INSERT",
+    CHANGE: "CHANGE",
+    DELETE: "DELETE",
+    DEPEND: "DEPEND",
+    TASK: "DEPEND",
+    DOC_INSERT: "INSERT",
+    DOC_CHANGE: "CHANGE",
+    DOC_DELETE: "DELETE",
+    DOC_DEPEND: "DEPEND",
+    DOC_LEASE: "CHANGE",
+    DOC_CLAIM: "CLAIM",
+}
 
 
 def code_of(refusal: Refusal) -> Code:
@@ -106,7 +115,7 @@ def details_of(
         if isinstance(part, FailedDoc):
             details += _doc_details(part, _requested_version(part, operation), reported_sets)
         else:
-            details += _task_details(part, operation)
+            details.append(_task_detail(part, operation))
     if protocol == 1:
         for detail in details:
             if "docId" in detail:
@@ -114,10 +123,10 @@ def details_of(
     return details
 
 
-def _task_details(part: Failed, operation: op.Transact | op.ClaimDocs) -> Iterator[Json]:
-    kind = "CLAIM" if part.reason == CLAIMED else _TYPES[part.part]
+def _task_detail(part: Failed, operation: op.Transact | op.ClaimDocs) -> Json:
+    kind = "CLAIM" if part.reason == CLAIMED else _PART_TYPES[part.part]
     version, queue = _requested_version_and_queue(part, operation)
-    yield {"type": kind, "id": {"id": part.id, "version": version, "queue": queue}}
+    return {"type": kind, "id": {"id": part.id, "version": version, "queue": queue}}
 
 
 def _requested_version_and_queue(
@@ -130,9 +139,12 @@ def _requested_version_and_queue(
     if part.part == INSERT:
         return 0, operation.inserts[part.position].queue
     lists: dict[str, Sequence[op.Change | op.Target]] = {
-        CHANGE: operation.changes, DELETE: operation.deletes, DEPEND: operation.depends,
-    }  # fmt: skip
-    return lists[part.part][part.position].version, dict(operation.queues).get(part.id, "")
+        CHANGE: operation.changes,
+        DELETE: operation.deletes,
+        DEPEND: operation.depends,
+    }
+    version = lists[part.part][part.position].version
+    return version, dict(operation.queues).get(part.id, "")
 
 
 def _requested_version(part: FailedDoc, operation: op.Transact | op.ClaimDocs) -> int:
@@ -141,9 +153,11 @@ def _requested_version(part: FailedDoc, operation: op.Transact | op.ClaimDocs) -
         return max(part.version, 0)
     docs = operation.docs
     lists: dict[str, Sequence[op.DocChange | op.DocTarget | op.SetLease]] = {
-        DOC_CHANGE: docs.changes, DOC_DELETE: docs.deletes, DOC_DEPEND: docs.depends,
+        DOC_CHANGE: docs.changes,
+        DOC_DELETE: docs.deletes,
+        DOC_DEPEND: docs.depends,
         DOC_LEASE: docs.leases,
-    }  # fmt: skip
+    }
     return lists[part.part][part.position].version
 
 
@@ -159,7 +173,7 @@ def _doc_details(
     if part.reason != CLAIMED:
         identifier: Json = {"id": part.id} if part.id else {"key": part.key}
         yield {
-            "type": _TYPES[part.part],
+            "type": _PART_TYPES[part.part],
             "docId": {"namespace": part.namespace, **identifier, "version": requested_version},
         }
         return

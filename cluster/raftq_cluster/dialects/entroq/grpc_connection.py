@@ -34,9 +34,10 @@ from raftq_cluster.dialects.entroq.grpc_methods import (
     run_method,
     status_of,
 )
-from raftq_cluster.dialects.entroq.handlers import Call, RetryingCaller
+from raftq_cluster.dialects.entroq.handlers import Call
 from raftq_cluster.dialects.entroq.protobuf import rpcs
 from raftq_cluster.dialects.entroq.requests import UnsupportedError
+from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.servers.http.authentication import HEADER, service_of_token
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.service.api import ServiceApi

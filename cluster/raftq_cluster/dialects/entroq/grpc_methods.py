@@ -29,6 +29,9 @@ THREAD_THRESHOLD_BYTES: Final = 32 * 1024
 # Limits for the message and the details of an error, because clients and proxies reject long headers.
 MESSAGE_CHARS_MAX: Final = 1_000
 DETAILS_BYTES_MAX: Final = 2_048
+# The two encoded responses to a health check.
+_SERVING: Final = b"\x08\x01"
+_NOT_SERVING: Final = b"\x08\x02"
 _PREFIX: Final = struct.Struct(">?I")  # compressed or not, length
 _SAFE_CHARS: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"  # not percent-encoded in grpc-message
 
@@ -81,10 +84,11 @@ async def run_method(call: Call, name: str, body: bytes) -> AsyncIterator[bytes]
 
 
 def health_response(body: bytes, *, is_ready: bool) -> bytes:
-    """Answer a health check: 1 is SERVING, 2 is NOT_SERVING."""
-    if _unframe(body) not in (b"", protobuf.write_sized(1, SERVICE.strip("/").encode())):
+    """Answer a health check of the whole server, or of its one service."""
+    names_this_service = protobuf.write_sized(1, SERVICE.strip("/").encode())
+    if _unframe(body) not in (b"", names_this_service):
         raise Refusal("not_found", "this server has one service, api.EntroQ")
-    return _frame(b"\x08\x01" if is_ready else b"\x08\x02")
+    return _frame(_SERVING if is_ready else _NOT_SERVING)
 
 
 def status_of(error: Exception) -> Status:
@@ -112,15 +116,15 @@ def _status_with_details(
 ) -> Status:
     """Return a status with a google.rpc.Status (1: code, 2: message, 3: details) of as many details as fit."""
     message = message[:MESSAGE_CHARS_MAX]
-    details = bytes((0x08, code.number)) + protobuf.write_sized(2, message.encode())
-    for dep in packed:
-        typed = protobuf.write_sized(
-            1, f"type.googleapis.com/{type_}".encode()
-        ) + protobuf.write_sized(2, dep)
-        if len(details) + len(typed) > DETAILS_BYTES_MAX:
+    status = bytes((0x08, code.number))  # 0x08 is the key of field 1 as a varint
+    status += protobuf.write_sized(2, message.encode())
+    type_url = protobuf.write_sized(1, f"type.googleapis.com/{type_}".encode())
+    for detail in packed:
+        typed_detail = type_url + protobuf.write_sized(2, detail)  # a google.protobuf.Any
+        if len(status) + len(typed_detail) > DETAILS_BYTES_MAX:
             break
-        details += protobuf.write_sized(3, typed)
-    return Status(code, message, details)
+        status += protobuf.write_sized(3, typed_detail)
+    return Status(code, message, details=status)
 
 
 async def _encode_response(message: str, document: Json) -> bytes:
@@ -166,4 +170,4 @@ def _unframe(body: bytes) -> bytes:
             raise UnsupportedError("compressed messages are not served")
         if len(body) == _PREFIX.size + length:
             return body[_PREFIX.size :]
-    raise Refusal("bad_request", "a call has one message")
+    raise Refusal("bad_request", "the request must be exactly one message")

@@ -1,7 +1,8 @@
 """Read protobuf-JSON messages strictly, and keep the bytes of task values.
 
-Tables describe the fields of each message and their defaults. Names may be camelCase or snake_case, a 64-bit integer
-may be text, null is the default. Source: protobuf's JSON mapping.
+The tables at the end give a *reader* and a default for each field of each message. A reader takes the field's raw JSON
+and its path for error messages, and returns its value. Names may be camelCase or snake_case, an integer may be text,
+and null means the default. Source: protobuf's JSON mapping.
 """
 
 import re
@@ -87,7 +88,8 @@ def int64(item: Any, path: str) -> int:
 def flag(item: Any, path: str) -> bool:
     """Read a bool; in a query it is text."""
     value = _scalar(item, path)
-    value = {"true": True, "false": False}.get(value, value) if isinstance(item, str) else value
+    if isinstance(item, str) and item in {"true", "false"}:
+        return item == "true"
     if not isinstance(value, bool):
         raise _invalid(path, "not a bool")
     return value
@@ -126,9 +128,9 @@ def _scalar(item: Any, path: str) -> Any:
 
 def _integer(item: Any, path: str, maximum: int) -> int:
     value = _scalar(item, path)
-    if (isinstance(value, str) and _INTEGER.fullmatch(value)) or (
-        isinstance(value, float) and value.is_integer()
-    ):
+    is_integer_text = isinstance(value, str) and _INTEGER.fullmatch(value)
+    is_whole_float = isinstance(value, float) and value.is_integer()
+    if is_integer_text or is_whole_float:
         value = int(value)
     if isinstance(value, bool) or not isinstance(value, int) or not -maximum <= value <= maximum:
         raise _invalid(path, "not an integer in the allowed range")

@@ -41,9 +41,15 @@ def claim_of(message: Message, key: str) -> op.Claim:
     for queue in queues:
         check_queue(queue, "queues")
     return op.Claim(
-        op.CLAIM, key, mark=b"", claimant=claimant_of(message["claimant_id"]), queues=queues,
-        lease_ms=lease_ms_of(message["duration_ms"]), limit=1, serial=False,
-    )  # fmt: skip
+        op.CLAIM,
+        key,
+        mark=b"",
+        claimant=claimant_of(message["claimant_id"]),
+        queues=queues,
+        lease_ms=lease_ms_of(message["duration_ms"]),
+        limit=1,
+        serial=False,
+    )
 
 
 def claimant_of(claimant: str) -> str:
@@ -93,12 +99,18 @@ class ModifyBuilder:
         )
         inserts = [self._insert(item) for item in message["inserts"]]
         transact = op.Transact(
-            op.TRANSACT, key, b"", claimant_of(message["claimant_id"]), inserts,
-            [self._change(item) for item in message["changes"]],
-            [self._target(item) for item in message["deletes"]],
-            [self._target(item) for item in message["depends"]],
-            self._queues, self._resets, docs,
-        )  # fmt: skip
+            op.TRANSACT,
+            key,
+            mark=b"",
+            claimant=claimant_of(message["claimant_id"]),
+            inserts=inserts,
+            changes=[self._change(item) for item in message["changes"]],
+            deletes=[self._target(item) for item in message["deletes"]],
+            depends=[self._target(item) for item in message["depends"]],
+            queues=self._queues,
+            resets=self._resets,
+            docs=docs,
+        )
         return with_ids(self._service, transact)
 
     # --- tasks --------------------------------------------------------------------------------
@@ -111,9 +123,14 @@ class ModifyBuilder:
         # For an insert, these work like DELAY and AT, but also record the client as the task's claimant.
         arrival = op.LEASE if self._protocol > 1 else dialect.HOLD_UNTIL
         return op.Insert(
-            data["queue"], data["id"], arrival, max(0, ms), self._value(data["value"]),
-            op.JSON, self._attempt(data), priority=0, err=self._err(data), serial=False,
-        )  # fmt: skip
+            data["queue"],
+            data["id"],
+            arrival,
+            ms=max(0, ms),
+            value=self._value(data["value"]),
+            attempt=self._attempt(data),
+            err=self._err(data),
+        )
 
     def _change(self, item: Message) -> op.Change:
         old, new, mode = self._unpack_change(item)
@@ -126,14 +143,12 @@ class ModifyBuilder:
             self._require_unset(new, ("value", "attempt", "err", "id"))
             if queue is not None and queue != old["queue"]:
                 raise Refusal("invalid", "a lease cannot move a task", field="newData.queue")
-            return op.Change(*target, None, arrival, ms)
+            return op.Change(*target, arrival=arrival, ms=ms)
         if mode == _RESET:
             self._resets.append(target.id)
         value = self._value(new["value"])
         attempt, err = self._attempt(new), self._err(new)
-        return op.Change(
-            *target, queue, arrival, ms, value, op.JSON, attempt, priority=None, err=err
-        )
+        return op.Change(*target, queue, arrival, ms, value, attempt=attempt, err=err)
 
     def _target(self, item: Message) -> op.Target:
         """Return a task's id and version. If ``item`` names the task's queue, record that as a precondition."""
@@ -150,10 +165,10 @@ class ModifyBuilder:
         if data["id"]:
             check_id(data["id"])
         arrival, ms = self._doc_arrival(data)
+        value = self._value(data["content"])
         return op.DocInsert(
-            data["namespace"], data["key"], data["secondary_key"], data["id"], arrival, ms,
-            self._value(data["content"]),
-        )  # fmt: skip
+            data["namespace"], data["key"], data["secondary_key"], data["id"], arrival, ms, value
+        )
 
     def _doc_change(self, item: Message) -> op.DocChange:
         old, new, mode = self._unpack_change(item)
@@ -192,11 +207,8 @@ class ModifyBuilder:
             raise Refusal("invalid", "a lease names a set of docs by its key", field="oldId.id")
         check_set(old["namespace"], key, "oldId")
         self._require_unset(new, ("content", "id"))
-        for field, current in (
-            ("namespace", old["namespace"]),
-            ("key", key),
-            ("secondary_key", ""),
-        ):
+        unchanged = {"namespace": old["namespace"], "key": key, "secondary_key": ""}
+        for field, current in unchanged.items():
             if new[field] not in ("", current):
                 raise Refusal("invalid", f"a lease cannot set {field}", field=f"newData.{field}")
         arrival, ms = self._doc_arrival(new)
@@ -207,7 +219,7 @@ class ModifyBuilder:
     def _unpack_change(self, item: Message) -> tuple[Message, Message, str]:
         old, new, mode = item["old_id"], item["new_data"], item["mode"]
         if old is None or new is None:
-            raise Refusal("invalid", "a change has an oldId and newData", field="changes")
+            raise Refusal("invalid", "a change needs both oldId and newData", field="changes")
         if mode not in _MODES:
             raise Refusal("invalid", f"there is no mode {mode[:40]!r}", field="mode")
         if mode in (_RESET, _LEASE):
@@ -256,7 +268,7 @@ class ModifyBuilder:
     def _attempt(self, data: Message) -> int:
         attempt: int = data["attempt"]
         if attempt < 0:
-            raise Refusal("invalid", "an attempt is 0 or more", field="attempt")
+            raise Refusal("invalid", "attempt must not be negative", field="attempt")
         return attempt
 
     def _err(self, data: Message) -> str:
@@ -289,9 +301,15 @@ def claim_docs_of(query: Message, protocol: int, key: str) -> op.ClaimDocs:
         raise Refusal("invalid", "a claim's duration must be positive", field="durationMs")
     for item in sets:
         check_set(item.namespace, item.key, "claimQuery")
-    matched = ("", 0, "") if task is None else (task["id"], task["version"], task["queue"])
-    if task is not None:
-        check_id(task["id"], "taskToMatch.id")
+    matched = _task_to_match(task)
     claimant = claimant_of(query["claimant"])
     lease_ms = lease_ms_of(lease_ms)
     return op.ClaimDocs(op.CLAIM_DOCS, key, b"", claimant, sets, lease_ms, matched)
+
+
+def _task_to_match(task: Message | None) -> tuple[str, int, str]:
+    """Return the id, version and queue of the task whose lease the claimed sets share; an empty id means none."""
+    if task is None:
+        return "", 0, ""
+    check_id(task["id"], "taskToMatch.id")
+    return task["id"], task["version"], task["queue"]

@@ -9,6 +9,7 @@ versions in the header ``entroq-protocol``.
 
 import struct
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from aiohttp import web
@@ -21,13 +22,13 @@ from raftq_cluster.dialects.entroq.handlers import (
     Call,
     DependencyRefused,
     Method,
-    RetryingCaller,
     encode_rows,
     list_task_rows,
 )
 from raftq_cluster.dialects.entroq.protojson import Message
 from raftq_cluster.dialects.entroq.requests import UnsupportedError
 from raftq_cluster.dialects.entroq.responses import Json, task_json
+from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.servers.http.authentication import authenticate
 from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.context import Context, Handler
@@ -45,6 +46,8 @@ _JSON_TYPE: Final = "application/json"
 _LINES_TYPE: Final = "application/x-ndjson"
 _PROTOCOL_HEADERS: Final = {PROTOCOL_HEADER: ",".join(map(str, PROTOCOLS))}
 _FRAME: Final = struct.Struct(">BI")  # flags, length
+_ANY_SUFFIX: Final = "{rest:(?s:.*)}"  # in aiohttp's syntax for routes
+_LIST_FIELDS: Final = frozenset(("task_id", "match_prefix", "match_exact", "ids"))
 
 ErrorFormat: TypeAlias = Callable[[errors.Code, str, list[Json]], Json]
 
@@ -74,36 +77,24 @@ ROUTES: Final = (
 def handlers(context: Context) -> list[tuple[str, str, Handler]]:
     """Return the dialect's routes, followed by a catch-all route for each of its prefixes."""
     server = _Server(context, RetryingCaller())
-    bound: list[tuple[str, str, Handler]] = [
-        (route.http_method, REST + route.path, server.rest(METHODS[route.method]))
+    as_rest = partial(server.with_error_responses, error_format=errors.status_json)
+    as_connect = partial(server.with_error_responses, error_format=errors.connect_json)
+    rest_routes = [
+        (route.http_method, REST + route.path, as_rest(server.rest(METHODS[route.method])))
         for route in ROUTES
     ]
-    bound.append(
-        (
-            "GET",
-            f"{REST}/tasks/stream",
-            server.with_error_responses(server.stream_lines, _rest_error),
-        )
-    )
-    bound += [
-        ("POST", f"{CONNECT}/{name}", server.connect(method)) for name, method in METHODS.items()
+    connect_routes = [
+        ("POST", f"{CONNECT}/{name}", as_connect(server.connect(method)))
+        for name, method in METHODS.items()
     ]
-    bound.append(
-        (
-            "POST",
-            f"{CONNECT}/StreamTasks",
-            server.with_error_responses(server.stream, _connect_error),
-        )
-    )
-    for prefix, error_format in ((REST, _rest_error), (CONNECT, _connect_error)):
-        bound.append(
-            (
-                "*",
-                prefix + "{rest:(?s:.*)}",
-                server.with_error_responses(_handle_unknown_route, error_format),
-            )
-        )
-    return bound
+    return [
+        *rest_routes,
+        ("GET", f"{REST}/tasks/stream", as_rest(server.stream_lines)),
+        *connect_routes,
+        ("POST", f"{CONNECT}/StreamTasks", as_connect(server.stream_envelopes)),
+        ("*", REST + _ANY_SUFFIX, as_rest(_handle_unknown_route)),
+        ("*", CONNECT + _ANY_SUFFIX, as_connect(_handle_unknown_route)),
+    ]
 
 
 class _Server:
@@ -124,7 +115,7 @@ class _Server:
                 message = await self._read_message(request, method)
             return self._json_response(await method.handler(call, message))
 
-        return self.with_error_responses(handle, _rest_error)
+        return handle
 
     def connect(self, method: Method) -> Handler:
         """Make the handler of a unary method of Connect."""
@@ -132,11 +123,10 @@ class _Server:
         async def handle(request: web.BaseRequest) -> web.StreamResponse:
             _require_type(request, _JSON_TYPE)
             call = self._start_call(request)
-            return self._json_response(
-                await method.handler(call, await self._read_message(request, method))
-            )
+            message = await self._read_message(request, method)
+            return self._json_response(await method.handler(call, message))
 
-        return self.with_error_responses(handle, _connect_error)
+        return handle
 
     async def stream_lines(self, request: web.BaseRequest) -> web.StreamResponse:
         """``GET /tasks/stream``: respond with one line of JSON for each task."""
@@ -145,7 +135,7 @@ class _Server:
         lines = [bytes(document) + b"\n" for document in await self._list_tasks(call, message)]
         return self._response(b"".join(lines), _LINES_TYPE)
 
-    async def stream(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def stream_envelopes(self, request: web.BaseRequest) -> web.StreamResponse:
         """``StreamTasks``: respond with one Connect envelope for each task, followed by an end-of-stream message."""
         _require_type(request, STREAM_TYPE)
         try:
@@ -154,7 +144,7 @@ class _Server:
             message = protojson.TASKS.read(_unframe(body))
             documents = await self._list_tasks(call, message)
         except Refusal as refusal:  # Connect reports it in the end-of-stream message
-            error = _connect_error(errors.code_of(refusal), refusal.detail, [])
+            error = errors.connect_json(errors.code_of(refusal), refusal.detail, [])
             return self._response(_frame_json(END_OF_STREAM, {"error": error}), STREAM_TYPE)
         frames = [_frame(0, bytes(document)) for document in documents]
         return self._response(b"".join((*frames, _frame_json(END_OF_STREAM, {}))), STREAM_TYPE)
@@ -255,9 +245,6 @@ def _parse_query(raw_query: str) -> dict[str, Any]:
     return message
 
 
-_LIST_FIELDS: Final = frozenset(("task_id", "match_prefix", "match_exact", "ids"))
-
-
 def _frame_json(flags: int, document: Json) -> bytes:
     return _frame(flags, encode(document, "json"))
 
@@ -273,7 +260,3 @@ def _unframe(body: bytes) -> bytes:
         if flags == 0 and len(body) == _FRAME.size + length:
             return body[_FRAME.size :]
     raise Refusal("bad_request", "this is not one enveloped message")
-
-
-_rest_error: Final[ErrorFormat] = errors.status_json
-_connect_error: Final[ErrorFormat] = errors.connect_json
