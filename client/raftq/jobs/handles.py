@@ -305,7 +305,8 @@ class Job(HintsForeignNames, Generic[R_co]):
         try:
             task = await client.task(self.id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge) as error:  # the id is untrusted input
-            if "unknown field `while_in`" in error.detail:
+            # ``while_in`` is given only for a job that was found before, so the id is not what the node refuses.
+            if isinstance(error, InvalidRequest) and wait_options.get("while_in"):
                 raise InvalidRequest(
                     f"the node is too old to wait for {self}, which has steps; upgrade the nodes"
                 ) from error

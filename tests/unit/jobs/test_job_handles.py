@@ -108,7 +108,7 @@ def test_a_node_that_does_not_know_how_to_wait_for_steps_is_not_said_to_have_los
 
     async def task(client: AsyncClient, id_: str, while_in: str = "", **options: Any) -> Any:
         if while_in:
-            raise InvalidRequest("Object contains unknown field `while_in`")
+            raise InvalidRequest("the words depend on the protocol")
         return await find(client, id_, **options)
 
     app = App("/shop")
