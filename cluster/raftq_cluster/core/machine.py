@@ -15,7 +15,8 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Raw
 from raftq_cluster.core.handlers import (
-    database_news,
+    database_operations,
+    doc_claims,
     expiry,
     group_rates,
     job_links,
@@ -114,12 +115,12 @@ _HANDLERS: Final[dict[int, Handler]] = {
     op.RENEW: leases.renew,
     dialect.SETTLE: numbered_tasks.settle,
     op.TRANSACT: transaction.transact,
-    op.CLAIM_DOCS: transaction.claim_docs,
+    op.CLAIM_DOCS: doc_claims.claim_docs,
     op.IMPORT: state_import.run_import,
     op.COLLECT: queue_gc.collect,
     op.COLLECT_DOCS: queue_gc.collect_docs,
-    op.INSERT_COMMITTED: database_news.insert_committed,
-    op.SKIP_SERIALS: database_news.skip_serials,
+    op.INSERT_COMMITTED: database_operations.insert_committed,
+    op.SKIP_SERIALS: database_operations.skip_serials,
     op.CONFIGURE: queue_settings.configure,
     op.CHANGE_SETTINGS: queue_settings.change,
     op.TICK: _tick,
@@ -351,7 +352,7 @@ class Machine(State):
         time that is left.
         """
         if isinstance(outcome, DocsClaimed):
-            return transaction.replay_doc_claim(self, outcome)
+            return doc_claims.replay(self, outcome)
         if not isinstance(outcome, Claimed):
             return outcome
         tasks = [self.tasks.get(row.id) for row in outcome.tasks]

@@ -456,12 +456,15 @@ def token_with_share(key: str) -> str:
 def is_new_work(operation: Operation) -> bool:
     """Return whether an operation only inserts tasks or docs. A full store refuses such new work first."""
     inner = unwrap(operation)
-    if inner[0] not in _MODIFICATIONS or inner[5] or inner[6]:
+    if inner[0] not in _MODIFICATIONS:
+        return False
+    inserts, changes, deletes = inner[4], inner[5], inner[6]
+    if changes or deletes:
         return False
     if inner[0] == MODIFY:
-        return bool(inner[4])
+        return bool(inserts)
     doc_inserts, doc_changes, doc_deletes, _, _ = inner[10]
-    return bool(inner[4] or doc_inserts) and not (doc_changes or doc_deletes)
+    return bool(inserts or doc_inserts) and not (doc_changes or doc_deletes)
 
 
 def can_grow(operation: Operation) -> bool:
@@ -469,7 +472,8 @@ def can_grow(operation: Operation) -> bool:
     inner = unwrap(operation)
     if inner[0] not in _MODIFICATIONS:
         return False
-    if inner[4] or any(change[5] is not None for change in inner[5]):
+    inserts, changes = inner[4], inner[5]
+    if inserts or any(change[5] is not None for change in changes):
         return True
     if inner[0] == MODIFY:
         return False

@@ -26,7 +26,7 @@ class SnapshotRestore:
         self.machine.rules = rules
         self.complete = False
         self._count = 0
-        self._late: list[tuple[str, int, bool]] = []
+        self._late: list[tuple[str, int, bool]] = []  # the fields of the ``LATE`` records
         self._loader = RecordLoader(self.machine)
         self._loaders: dict[int, Callable[[Record], None]] = {
             **self._loader.loaders,
@@ -47,10 +47,9 @@ class SnapshotRestore:
         try:
             for record in records:
                 kind = record[0]
-                if self.complete or (kind == snapshot.HEAD) != (self._count == 0):
-                    raise MachineError(
-                        f"record {self._count} of the snapshot stands where it cannot"
-                    )
+                is_head, is_first = kind == snapshot.HEAD, self._count == 0
+                if self.complete or is_head != is_first:
+                    raise MachineError(f"record {self._count} of the snapshot is out of order")
                 self._loaders[kind](record)
                 self._count += 1
         except MALFORMED as error:
@@ -84,7 +83,7 @@ class SnapshotRestore:
         if import_progress is not None:
             import_progress.seqs.update(task.seq for task in self.machine.tasks.values())
         if any(name not in self.machine.queues for name in self._loader.old_settings):
-            raise MachineError("the snapshot has old settings of a queue that it does not have")
+            raise MachineError("the snapshot has old settings of an unknown queue")
         # Snapshots from before ``FOLLOWING`` records existed name no pattern, so check all queues.
         if self._loader.old_settings and not self.machine.outdated:
             self.machine.outdated["*"] = ""

@@ -28,15 +28,6 @@ NAMES: Final[dict[int, str]] = {
 ALL: Final = sum(NAMES)
 EVERYWHERE: Final = "*"  # the pattern of all queues
 
-# The JSON keys on the path to a job's first step, in order. Each character may also be written as a Unicode escape.
-_STEP_KEYS: Final = [
-    re.compile(
-        b'"%b"' % b"".join([rb"(?:%c|\\u(?i:%04x))" % (letter, letter) for letter in name])
-        + rb"\s*:"
-    )
-    for name in (b"#", b"steps", b"call")
-]
-
 Grant: TypeAlias = tuple[str, int]
 Grants: TypeAlias = Sequence[Grant]
 
@@ -47,6 +38,16 @@ def right_to_insert(queue: str) -> int:
     A queue of questions needs ``CHANGE``. Otherwise a client that may only insert orders could also approve them.
     """
     return CHANGE if QUESTION in queue else INSERT
+
+
+def _json_key_pattern(name: bytes) -> re.Pattern[bytes]:
+    """Return a pattern for a key in JSON text. Each character matches itself or its Unicode escape."""
+    characters = [rb"(?:%c|\\u(?i:%04x))" % (code, code) for code in name]
+    return re.compile(rb'"%b"\s*:' % b"".join(characters))
+
+
+# The keys on the path to a job's first step, in order.
+_STEP_KEYS: Final = [_json_key_pattern(name) for name in (b"#", b"steps", b"call")]
 
 
 def has_steps(value: bytes) -> bool:
@@ -76,15 +77,14 @@ def allows(grants: Grants, right: int, queue: str) -> bool:
 
 def covers(grants: Grants, right: int, pattern: str) -> bool:
     """Return whether a single grant gives the right on every queue that a pattern matches."""
+    return any(rights & right and _includes(granted, pattern) for granted, rights in grants)
+
+
+def _includes(outer: str, inner: str) -> bool:
     # All names that match "PREFIX*" start with PREFIX, which is one of them. So it is enough to test PREFIX.
-    return any(
-        rights & right
-        and (
-            granted == pattern
-            or (granted.endswith("*") and pattern.removesuffix("*").startswith(granted[:-1]))
-        )
-        for granted, rights in grants
-    )
+    if outer.endswith("*"):
+        return inner.removesuffix("*").startswith(outer[:-1])
+    return outer == inner
 
 
 def overlaps(grants: Grants, right: int, pattern: str) -> bool:

@@ -111,7 +111,7 @@ class State:
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
             self._make_ready(task)
         if self.has_limits() and self.import_progress is None:
-            for name in self.tokens.arrived(self.now_ms):
+            for name in self.tokens.take_due_queues(self.now_ms):
                 self._ready[name] = self.queues[name].claimable_count(self.now_ms)
         self._delete_expired()
 
@@ -182,7 +182,7 @@ class State:
         if attempt or priority or err or group or rare:
             task.traits = traits_with(kind, attempt, priority, group, err, rare)
             if group:
-                self.tokens.enter(queue, group)
+                self.tokens.prepare_group(queue, group)
             if err:
                 self.value_bytes += len(err)
                 self.retried_failures.add(task)
@@ -332,7 +332,7 @@ class State:
         """Delete an empty queue, but remember its next integer id and its used rate tokens."""
         del self.queues[queue.name]
         if self.settings.has_limits:
-            self.tokens.keep(queue)
+            self.tokens.remember_queue(queue)
         if queue.next_serial > 1:
             self.numbered_queues.keep(queue.name, queue.next_serial, queue.made_by_taskq)
         if queue.collected_from is not None:
@@ -344,7 +344,7 @@ class State:
         self.save_queue(queue)
         queue.size += 1
         if task.traits.group:
-            self.tokens.enter(queue, task.traits.group)
+            self.tokens.prepare_group(queue, task.traits.group)
         task.queue = queue
         if task.work.claims:
             queue.count_claims(0, task.work.claims)
@@ -397,7 +397,7 @@ class State:
             queue.next_serial = next_serial
             self.queues[name] = queue
             if queue.rate is not None:
-                self.tokens.begin(queue)
+                self.tokens.resume_queue(queue)
             if queue.collected_from is not None:
                 self.gc_index.add(name, queue.collected_from)
         return queue

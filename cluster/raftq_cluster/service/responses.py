@@ -31,7 +31,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
     Transacted,
 )
-from raftq_cluster.core.tables.failures import mask_error
+from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.service.refusals import refusal_of
 

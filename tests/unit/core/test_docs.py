@@ -383,7 +383,7 @@ def test_notes_of_what_is_to_be_forgotten_do_not_pile_up(monkeypatch: pytest.Mon
 def test_a_claim_whose_docs_are_too_large_for_an_answer_is_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.handlers.transaction.CLAIM_BYTES_MAX", 1_000)
+    monkeypatch.setattr("raftq_cluster.core.handlers.doc_claims.CLAIM_BYTES_MAX", 1_000)
     table = DocTable()
     table.put_doc("a", value=bytes(700))
     refused = table.refusal(claim_docs(held("k")))

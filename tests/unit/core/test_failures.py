@@ -15,7 +15,7 @@ from raftq_cluster.core.queries import Failures, OneFailure
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.rights import READ
 from raftq_cluster.core.tables import failures
-from raftq_cluster.core.tables.failures import mask_error
+from raftq_cluster.core.tables.error_masks import mask_error
 
 ERRORS = "/q/err"
 

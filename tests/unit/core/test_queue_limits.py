@@ -96,6 +96,8 @@ def test_a_full_queue_takes_a_task_only_for_another_that_leaves(table: TaskTable
     assert refused.detail == "the limit tasks_max is 5 for the queue /a"
     replaced = modify(inserts=[one_more], deletes=[target(table.task("t0"))])
     assert isinstance(table.do(replaced), Modified)
+    unmoved = [change(table.task("t1"), priority=1)]
+    assert table.do(modify(inserts=[op.Insert("/a", "y")], changes=unmoved)) == refused
     moved = [change(table.task("t1"), queue="/b")]
     assert isinstance(table.do(modify(inserts=[op.Insert("/a", "y")], changes=moved)), Modified)
     assert table.stats("/a").tasks == 5

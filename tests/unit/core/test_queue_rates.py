@@ -50,7 +50,7 @@ def test_no_more_is_handed_out_than_the_rate_says(rate: str) -> None:
     made = parse_rate(rate)
     unit_us = {"s": 10**6, "m": 60 * 10**6, "h": 3_600 * 10**6}[unit]
     assert made.spacing_us * int(count) >= unit_us
-    assert made.saved == max(1, int(count) * 10**6 // unit_us)
+    assert made.capacity == max(1, int(count) * 10**6 // unit_us)
 
 
 def test_claims_of_one_task_and_of_several_queues_count_alike() -> None:

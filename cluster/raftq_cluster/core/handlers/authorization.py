@@ -30,7 +30,7 @@ class Need(NamedTuple):
     id: str
     right: int
     queue: str
-    holds: bool  # True if the task is in ``queue`` now; False if ``queue`` is its destination
+    is_source: bool  # True if the task is in ``queue`` now; False if ``queue`` is its destination
 
 
 def hidden_tasks(
@@ -46,10 +46,10 @@ def hidden_tasks(
         return "" if task is None else task.queue.name
 
     needs = needs_of(modify, queue_of, state.rules, lambda id_: tasks[id_].value)
-    for part_id, right, queue, holds in needs:
+    for part_id, right, queue, is_source in needs:
         if allows(grants, right, queue):
             continue
-        if holds and not allows(grants, READ, queue):
+        if is_source and not allows(grants, READ, queue):
             hidden.add(part_id)
         elif refused is None and part_id not in hidden:
             refused = forbidden(right, queue)
@@ -107,25 +107,26 @@ def needs_of(
     insert_right = right_to_insert if rules >= 3 else lambda _queue: MAY_INSERT
     for insert in inserts:
         queue, id_, value = insert[0], insert[1], insert[4]
-        yield Need(id_, insert_right(queue), queue, holds=False)
+        yield Need(id_, insert_right(queue), queue, is_source=False)
         if rules >= 3 and has_steps(value):
-            yield Need(id_, MAY_CHANGE, queue, holds=False)
+            yield Need(id_, MAY_CHANGE, queue, is_source=False)
     for change in changes:
         id_, target = change[0], change[2]
         queue = queue_of(id_)
         if not queue:
             continue
-        is_move = target is not None and target != queue
-        yield Need(id_, MAY_DELETE if is_move else MAY_CHANGE, queue, holds=True)
-        if target is not None and is_move:
-            yield Need(id_, insert_right(target), target, holds=False)
+        if target is None or target == queue:
+            yield Need(id_, MAY_CHANGE, queue, is_source=True)
+        else:  # a move needs the rights of a delete and of an insert
+            yield Need(id_, MAY_DELETE, queue, is_source=True)
+            yield Need(id_, insert_right(target), target, is_source=False)
             if rules >= 3 and has_steps(_moved_value(change, queue, value_of)):
-                yield Need(id_, MAY_CHANGE, target, holds=False)
+                yield Need(id_, MAY_CHANGE, target, is_source=False)
     awaited = [(id_, 0) for id_ in _awaited_ids(modify)]
     for targets, right in ((deletes, MAY_DELETE), (depends, READ), (awaited, READ)):
         for id_, _ in targets:
             if queue := queue_of(id_):
-                yield Need(id_, right, queue, holds=True)
+                yield Need(id_, right, queue, is_source=True)
 
 
 def _moved_value(change: op.Change, queue: str, value_of: Callable[[str], bytes]) -> bytes:
@@ -133,7 +134,8 @@ def _moved_value(change: op.Change, queue: str, value_of: Callable[[str], bytes]
 
     The result is empty if a task moves to or from its own error queue without a new value, because that adds no steps.
     """
-    target, value = change[2] or "", change[5]
+    id_, target, value = change[0], change[2] or "", change[5]
     if value is not None:
         return value
-    return b"" if target + ERRORS == queue or target == queue + ERRORS else value_of(change[0])
+    involves_error_queue = target + ERRORS == queue or target == queue + ERRORS
+    return b"" if involves_error_queue else value_of(id_)

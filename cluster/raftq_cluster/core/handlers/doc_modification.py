@@ -95,11 +95,11 @@ class _PartChecker:
     def insert(self, position: int, insert: op.DocInsert) -> None:
         """Check that the id is unused, and that no other claimant holds the set."""
         namespace, key, _, id_ = insert[:4]
-        docs = self._store.set_of(namespace, key)
+        doc_set = self._store.set_of(namespace, key)
         if self._store.find(namespace, id_) is not None:
             self._fail(DOC_INSERT, position, (namespace, key), id_, EXISTS)
-        elif docs is not None:
-            self._check_holder(DOC_INSERT, position, docs, id_)
+        elif doc_set is not None:
+            self._check_holder(DOC_INSERT, position, doc_set, id_)
 
     def doc(self, part: str, position: int, target: op.DocTarget) -> None:
         """Check that a doc exists, and check the lock of its set like ``lock``."""
@@ -108,33 +108,30 @@ class _PartChecker:
         if doc is None:
             self._fail(part, position, (namespace, ""), id_, MISSING)
             return
-        docs = self._store.set_of(namespace, doc.key)
-        assert docs is not None
-        self._check_version(part, position, docs, (id_, version))
+        doc_set = self._store.set_of(namespace, doc.key)
+        assert doc_set is not None
+        self._check_version(part, position, doc_set, id_, version)
 
     def lock(self, part: str, position: int, namespace: str, key: str, version: int) -> None:
         """Check that a set exists at a version and, except for a depend, that no other claimant holds it."""
-        docs = self._store.set_of(namespace, key)
-        if docs is None:
+        doc_set = self._store.set_of(namespace, key)
+        if doc_set is None:
             self._fail(part, position, (namespace, key), "", MISSING)
         else:
-            self._check_version(part, position, docs, ("", version))
+            self._check_version(part, position, doc_set, "", version)
 
     def _check_version(
-        self, part: str, position: int, docs: DocSet, target: tuple[str, int]
+        self, part: str, position: int, doc_set: DocSet, id_: str, version: int
     ) -> None:
-        id_, version = target
-        current_version = docs.lock.version
-        if current_version != version:
-            self._fail(
-                part, position, (docs.namespace.name, docs.key), id_, VERSION, current_version
-            )
+        if doc_set.lock.version != version:
+            name = (doc_set.namespace.name, doc_set.key)
+            self._fail(part, position, name, id_, VERSION, doc_set.lock.version)
         elif part != DOC_DEPEND:
-            self._check_holder(part, position, docs, id_)
+            self._check_holder(part, position, doc_set, id_)
 
-    def _check_holder(self, part: str, position: int, docs: DocSet, id_: str) -> None:
-        if docs.lock.is_held_by_other(self._claimant, self._now_ms):
-            self.failed.append(claimed_failure(part, position, docs, id_))
+    def _check_holder(self, part: str, position: int, doc_set: DocSet, id_: str) -> None:
+        if doc_set.lock.is_held_by_other(self._claimant, self._now_ms):
+            self.failed.append(claimed_failure(part, position, doc_set, id_))
 
     def _fail(
         self, part: str, position: int, name: SetName, id_: str, reason: str, version: int = -1
@@ -142,27 +139,27 @@ class _PartChecker:
         self.failed.append(FailedDoc(part, position, id_, reason, version, "", 0, *name))
 
 
-def claimed_failure(part: str, position: int, docs: DocSet, id_: str) -> FailedDoc:
+def claimed_failure(part: str, position: int, doc_set: DocSet, id_: str) -> FailedDoc:
     """Return the failure for a part whose set another claimant holds."""
-    version, claimant, at, _ = docs.lock
-    name = docs.namespace.name
-    return FailedDoc(part, position, id_, CLAIMED, version, claimant, at, name, docs.key)
+    version, claimant, at, _ = doc_set.lock
+    name = doc_set.namespace.name
+    return FailedDoc(part, position, id_, CLAIMED, version, claimant, at, name, doc_set.key)
 
 
 def plan(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) -> Plan:
     """Calculate the effect of parts that have passed ``failures``, without changing anything."""
     inserts, changes, deletes, _, leases = parts
-    until: dict[SetName, int] = {}
-    added: dict[SetName, int] = {}
+    until: dict[SetName, int] = {}  # each set that is written -> the end of its lease
+    added: dict[SetName, int] = {}  # each set that is written -> the change in its number of docs
 
-    def write(name: SetName, arrival: int, ms: int, count: int = 0) -> None:
+    def write(name: SetName, arrival: int, ms: int, docs_added: int = 0) -> None:
         until[name] = max(until.get(name, _RELEASED), _lease_end_ms(arrival, ms, now_ms))
-        added[name] = added.get(name, 0) + count
+        added[name] = added.get(name, 0) + docs_added
 
     inserted = []
     for namespace, key, secondary_key, id_, arrival, ms, value, kind in inserts:
         inserted.append((namespace, Doc(id_, key, secondary_key, value, kind, now_ms, now_ms)))
-        write((namespace, key), arrival, ms, 1)
+        write((namespace, key), arrival, ms, docs_added=1)
     changed = []
     for namespace, id_, _, arrival, ms, new_value, kind in changes:
         doc = _existing_doc(store, namespace, id_)._replace(modified=now_ms)
@@ -171,7 +168,7 @@ def plan(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) -> Pla
         changed.append((namespace, doc))
         write((namespace, doc.key), arrival, ms)
     for namespace, id_, *_ in deletes:
-        write((namespace, _existing_doc(store, namespace, id_).key), op.KEEP, 0, -1)
+        write((namespace, _existing_doc(store, namespace, id_).key), op.KEEP, 0, docs_added=-1)
     for namespace, key, _, arrival, ms in leases:
         write((namespace, key), arrival, ms)
     locks = {
@@ -180,19 +177,19 @@ def plan(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) -> Pla
     }
     leased = []
     for namespace, key, *_ in leases:
-        docs = store.set_of(namespace, key)
-        assert docs is not None
+        doc_set = store.set_of(namespace, key)
+        assert doc_set is not None
         version, holder, at, _ = locks[namespace, key]
-        count = docs.count() + added[namespace, key]
+        count = doc_set.count() + added[namespace, key]
         leased.append(SetRow(namespace, key, version, holder, at, count))
     return Plan(inserted, changed, list(deletes), locks, leased)
 
 
 def change_hash(planned: Plan) -> list[int]:
     """Return 64-bit numbers that summarize a plan's writes, for the applied hash."""
-    return [set_change_hash(*name, lock.version) for name, lock in planned.locks.items()] + [
-        crc32(doc.value, crc32(doc.id.encode())) for _, doc in planned.inserted + planned.changed
-    ]
+    set_hashes = [set_change_hash(*name, lock.version) for name, lock in planned.locks.items()]
+    written = planned.inserted + planned.changed
+    return set_hashes + [crc32(doc.value, crc32(doc.id.encode())) for _, doc in written]
 
 
 def set_change_hash(namespace: str, key: str, version: int) -> int:
@@ -203,14 +200,14 @@ def set_change_hash(namespace: str, key: str, version: int) -> int:
 def apply_plan(store: DocStore, planned: Plan) -> None:
     """Make the changes of a plan."""
     for namespace, id_, *_ in planned.deleted:
-        docs = store.set_of(namespace, _existing_doc(store, namespace, id_).key)
-        assert docs is not None
-        store.delete_doc(docs, id_)
+        doc_set = store.set_of(namespace, _existing_doc(store, namespace, id_).key)
+        assert doc_set is not None
+        store.delete_doc(doc_set, id_)
     for namespace, doc in planned.changed + planned.inserted:
-        docs = store.set_of(namespace, doc.key)
-        if docs is None:
-            docs = store.open_set(namespace, doc.key, planned.locks[namespace, doc.key])
-        store.put_doc(docs, doc)
+        doc_set = store.set_of(namespace, doc.key)
+        if doc_set is None:
+            doc_set = store.open_set(namespace, doc.key, planned.locks[namespace, doc.key])
+        store.put_doc(doc_set, doc)
     for name, lock in planned.locks.items():
         store.put_lock(*name, lock)
 
@@ -231,8 +228,8 @@ def _lock_after_write(
     store: DocStore, name: SetName, claimant: str, until: int, now_ms: int
 ) -> Lock:
     """Return a set's lock at its next version: held until ``until``, or released if that time has passed."""
-    docs = store.set_of(*name)
-    version = store.first_version if docs is None else docs.lock.version + 1
+    doc_set = store.set_of(*name)
+    version = store.first_version if doc_set is None else doc_set.lock.version + 1
     if until > now_ms:
         return Lock(version, claimant, until, now_ms)
     return Lock(version, "", now_ms, now_ms)

@@ -25,7 +25,8 @@ def expire_tasks(state: State) -> None:
         if keep_ms:
             finished_queue = companion_queue(task.queue.name, FINISHED)
             change = op.Change(id_, task.version, finished_queue, op.DELAY, keep_ms)
-            modification.commit(state, op.Modify(op.MODIFY, "", b"", "", (), (change,), (), ()))
+            modification.commit_change(state, change, claimant="")
         else:
             state.delete(task, "")
+        # Both ways have appended one event. Give it the reason, and name no client.
         state.events[-1] = Event(*state.events[-1])._replace(by="", error=REASON)

@@ -40,7 +40,7 @@ def spend(state: State, queue: Queue, group: str) -> None:
     key = group_key(queue.name, group)
     # Cap at the current time, because a group that is not settled after a rate change may have had no token to use.
     spent_us = min(rate.spend(state.tokens.spent_us(key), state.now_ms), state.now_ms * 1_000)
-    state.tokens.restore(key, spent_us, rate.next_ms(spent_us, rate.saved))
+    state.tokens.store_spent(key, spent_us, rate.full_ms(spent_us))
     settle(state, key)
 
 
@@ -86,7 +86,7 @@ def restore(state: State, late: Iterable[tuple[str, int, bool]]) -> None:
         if " " in name:
             _set_resting(state, name, due_ms)
         else:
-            state.tokens.wait(name, due_ms)
+            state.tokens.set_waiting(name, due_ms)
     groups = [name for name, _, is_unsettled in late if is_unsettled and " " in name]
     state.tokens.unsettled = dict.fromkeys(groups)
 

@@ -4,6 +4,7 @@ A full node accepts only modifications that do not. So a worker can still finish
 next step. The state machine decides, because only it knows how large the existing tasks are.
 """
 
+from itertools import starmap
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
@@ -25,31 +26,33 @@ def growth_bytes(state: State, operation: Any) -> int:
     """
     _, _, _, _, inserts, changes, deletes, _ = operation[:8]
     tasks = state.tasks
-    # Positions 4 and 8 are Insert.value and Insert.err.
-    growth = sum([TASK_BYTES + len(insert[4]) + len(insert[8]) for insert in inserts])
-    for change in changes:
-        task, value = tasks.get(change[0]), change[5]
-        if task is not None and value is not None:
-            growth += _value_growth(len(task.value), len(value))
-    for target in deletes:
-        task = tasks.get(target[0])
+    growth = 0
+    for insert in starmap(op.Insert, inserts):
+        growth += TASK_BYTES + len(insert.value) + len(insert.err)
+    for change in starmap(op.Change, changes):
+        task = tasks.get(change.id)
+        if task is not None and change.value is not None:
+            growth += _value_growth(len(task.value), len(change.value))
+    for id_, _ in deletes:
+        task = tasks.get(id_)
         if task is not None:
             growth -= TASK_BYTES + len(task.value) + len(task.traits.err)
-    if operation[0] != op.TRANSACT:
-        return growth
-    growth += sum([LINK_BYTES * len(ids) for _, ids in operation[11]])  # Transact.links
-    return growth + _docs_growth(state, operation[10])  # Transact.docs
+    if operation[0] == op.TRANSACT:
+        transact = op.Transact(*operation)
+        growth += sum([LINK_BYTES * len(ids) for _, ids in transact.links])
+        growth += _docs_growth(state, transact.docs)
+    return growth
 
 
 def _docs_growth(state: State, parts: op.DocParts) -> int:
     inserts, changes, deletes, _, _ = parts
-    growth = sum([DOC_BYTES + len(insert[6]) for insert in inserts])  # DocInsert.value
-    for change in changes:
-        doc, value = state.docs.find(change[0], change[1]), change[5]
-        if doc is not None and value is not None:
-            growth += _value_growth(len(doc.value), len(value))
-    for target in deletes:
-        doc = state.docs.find(target[0], target[1])
+    growth = sum([DOC_BYTES + len(insert.value) for insert in starmap(op.DocInsert, inserts)])
+    for change in starmap(op.DocChange, changes):
+        doc = state.docs.find(change.namespace, change.id)
+        if doc is not None and change.value is not None:
+            growth += _value_growth(len(doc.value), len(change.value))
+    for target in starmap(op.DocTarget, deletes):
+        doc = state.docs.find(target.namespace, target.id)
         if doc is not None:
             growth -= doc.size_bytes()
     return growth

@@ -18,7 +18,7 @@ from collections.abc import Container, Sequence
 from itertools import islice
 from operator import attrgetter
 from sys import maxsize
-from typing import Any, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
@@ -53,23 +53,22 @@ def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modif
     """Return the modification with the arrival time of each task that has links moved to the year 9900."""
     inserts, changes = list(modify[4]), list(modify[5])
     for position, _ in links:
-        if position >= len(inserts):
-            change_index = position - len(inserts)
-            change: Any = changes[change_index]  # positions 3 and 4 are ``arrival`` and ``ms``
-            blocked_ms = BLOCKED_FROM_MS + _delay_ms(change[3], change[4], now_ms) - now_ms
-            changes[change_index] = op.Change._make(
-                (*change[:3], op.DELAY, blocked_ms, *change[5:])
-            )
-            continue
-        insert: Any = inserts[position]  # a plain tuple, if it was decoded
-        at_ms = BLOCKED_FROM_MS + _delay_ms(insert[2], insert[3], now_ms)
-        inserts[position] = op.Insert(*insert)._replace(arrival=op.AT, ms=at_ms)
+        if position < len(inserts):
+            insert = op.Insert(*inserts[position])  # it is a plain tuple, if it was decoded
+            at_ms = _blocked_at_ms(insert.arrival, insert.ms, now_ms)
+            inserts[position] = insert._replace(arrival=op.AT, ms=at_ms)
+        else:
+            change = op.Change(*changes[position - len(inserts)])
+            at_ms = _blocked_at_ms(change.arrival, change.ms, now_ms)
+            # Not ``AT``, because that mode would keep the old links and delay of a task that is blocked already.
+            changes[position - len(inserts)] = change._replace(arrival=op.DELAY, ms=at_ms - now_ms)
     return op.Modify(*modify[:4], inserts, changes, *modify[6:])
 
 
-def _delay_ms(arrival: int, ms: int, now_ms: int) -> int:
-    """Return the delay with which a task arrives after the tasks that it waits for have ended."""
-    return max(ms - now_ms if arrival in (op.AT, dialect.HOLD_UNTIL) else ms, 0)
+def _blocked_at_ms(arrival: int, ms: int, now_ms: int) -> int:
+    """Return the arrival time of a blocked task: ``BLOCKED_FROM_MS`` plus the delay that the client asks for."""
+    delay_ms = ms - now_ms if arrival in (op.AT, dialect.HOLD_UNTIL) else ms
+    return BLOCKED_FROM_MS + max(delay_ms, 0)
 
 
 def add_links(
@@ -180,11 +179,8 @@ def without_hidden_links(
     for row in rows:
         after = " ".join([id_ for id_ in row.after.split() if id_ not in hidden])
         looks_unblocked = row.after and not after
-        visible_rows.append(
-            row._replace(
-                after=after, at=now_ms + row.at - BLOCKED_FROM_MS if looks_unblocked else row.at
-            )
-        )
+        at = now_ms + row.at - BLOCKED_FROM_MS if looks_unblocked else row.at
+        visible_rows.append(row._replace(after=after, at=at))
     return tuple(visible_rows)
 
 
@@ -194,16 +190,15 @@ def refusal(
     """Return a refusal if a modification's links are invalid, renumber too much, or wait for a ``hidden`` task."""
     positions = {position for position, _ in links}
     can_change = state.rules >= 3  # whether changed tasks can get links, not only inserted ones
-    inserts, all_changes = modify[4], modify[5]
-    count = len(inserts) + (len(all_changes) if can_change else 0)
+    inserts, changes = modify[4], modify[5]
+    count = len(inserts) + (len(changes) if can_change else 0)
     if len(positions) < len(links) or max(positions, default=-1) >= count:
         return _MISPLACED_CHANGE if can_change else _MISPLACED
-    changes = [
-        all_changes[position - len(inserts)] for position in positions if position >= len(inserts)
-    ]
-    waiting = [task for change in changes if (task := state.tasks.get(change[0])) is not None]
-    followers = [_with_followers(state, task) for task in waiting]
-    if sum(_renumbering_cost(task) for tasks in followers for task in tasks) > RENUMBERED_MAX:
+    cost = 0
+    for position, change in enumerate(changes, len(inserts)):
+        if position in positions and change[0] in state.tasks:  # Change.id
+            cost += sum(map(_renumbering_cost, _with_followers(state, state.tasks[change[0]])))
+    if cost > RENUMBERED_MAX:
         return _TOO_MANY
     return _HIDDEN if any(id_ in hidden for _, ids in links for id_ in ids) else None
 
@@ -214,10 +209,13 @@ def delete_abandoned_questions(state: State) -> None:
     A *question* is a task in a queue with ``/ask=`` in its name, on which a job waits for an answer.
     """
     ids, state.links.lost_follower = state.links.lost_follower, []
-    for id_ in ids if state.rules >= 3 else ():
+    if state.rules < 3:
+        return
+    for id_ in ids:
         task = state.tasks.get(id_)
-        is_open = task is not None and QUESTION in task.queue.name and not task.has_ended()
-        if task is not None and is_open and id_ not in state.links.followers:
+        if task is None or id_ in state.links.followers:
+            continue
+        if QUESTION in task.queue.name and not task.has_ended():
             state.delete(task, "")
 
 

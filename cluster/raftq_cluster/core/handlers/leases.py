@@ -64,17 +64,19 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
     If this was a task's first claim, its claim count is reset, because no worker has received the task.
     """
     key, token, record = state.keys.find(operation[1], b"")
-    outcome = None if record is None or record.mark[MARK_BYTES:] != token else record.outcome()
-    if type(outcome) is Claimed:
-        state.keys.forget(key)
-        for row in outcome.tasks:
-            task = state.tasks.get(row.id)
-            if task is not None and task.version == row.version:
-                change = op.Change(row.id, row.version, None, op.DELAY, 0)
-                release = op.Modify(op.MODIFY, "", b"", row.claimant, (), (change,), (), ())
-                if row.claims == 1:
-                    state.reset_claims(task)
-                modification.commit(state, release)
+    if record is None or record.mark[MARK_BYTES:] != token:
+        return Done()
+    outcome = record.outcome()
+    if type(outcome) is not Claimed:  # a repeated claim has the subclass ``ClaimReplayed``
+        return Done()
+    state.keys.forget(key)
+    for row in outcome.tasks:
+        task = state.tasks.get(row.id)
+        if task is not None and task.version == row.version:
+            if row.claims == 1:
+                state.reset_claims(task)
+            release = op.Change(row.id, row.version, arrival=op.DELAY, ms=0)
+            modification.commit_change(state, release, row.claimant)
     return Done()
 
 
@@ -123,7 +125,9 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
         return CLAIMED
     if task.is_held():
         return ""
-    return CLAIMED if min(task.queue.room(), task.queue.group_room(task.traits.group)) <= 0 else ""
+    # The lease has expired, so a renewal needs room within ``running_max`` and ``running_max_per_group``.
+    room = min(task.queue.room(), task.queue.group_room(task.traits.group))
+    return "" if room > 0 else CLAIMED
 
 
 def extend(state: State, task: Task, claimant: str, lease_ms: int) -> TaskRow:

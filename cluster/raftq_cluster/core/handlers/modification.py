@@ -51,7 +51,6 @@ from raftq_cluster.core.tables.task_lists import WAITING
 
 _new = tuple.__new__  # twice as fast as calling a named tuple's class
 _ABSOLUTE_ARRIVALS: Final = frozenset({op.AT, dialect.HOLD_UNTIL})
-_RELEASING_ARRIVALS: Final = frozenset({op.AT, op.DELAY})
 _WITH_ERROR: Final = frozenset({FAILED, RETRIED})
 _NO_ROWS: Final[tuple[TaskRow, ...]] = ()
 _WITHOUT_ROWS: Final = Modified((), ())
@@ -154,6 +153,11 @@ def commit(state: State, operation: op.Modify) -> Modified:
         by = claimant.rpartition(" ")[2]
         inserted = tuple([state.insert(insert, by).row() for insert in inserts])
     return Modified(inserted, changed)
+
+
+def commit_change(state: State, change: op.Change, claimant: str) -> None:
+    """Apply a single change that the state machine makes by itself, without checking it."""
+    commit(state, op.Modify(op.MODIFY, "", b"", claimant, (), (change,), (), ()))
 
 
 def preview(state: State, operation: op.Modify) -> Modified:
@@ -284,7 +288,12 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     was_held = bool(task.work.claimant and task.version)
     if row.queue != task.queue.name:
         to = row.queue
-        kind = FAILED if row.origin else DONE if was_held and is_by_holder else MOVED
+        if row.origin:
+            kind = FAILED
+        elif was_held and is_by_holder:
+            kind = DONE
+        else:
+            kind = MOVED
     elif row.attempt > task.traits.attempt:
         kind = RETRIED
     else:
@@ -307,8 +316,10 @@ def _changed_row(row: TaskRow, change: op.Change, claimant: str, now_ms: int) ->
     if row.after and arrival in _ABSOLUTE_ARRIVALS and ms >= BLOCKED_FROM_MS:
         # A client that is unaware of links has sent the blocked task's time back, so keep the task blocked.
         arrival = op.KEEP
-    if arrival in _RELEASING_ARRIVALS:
-        at, holder = (max(ms, now_ms) if arrival == op.AT else now_ms + ms), ""
+    if arrival == op.AT:
+        at, holder = max(ms, now_ms), ""
+    elif arrival == op.DELAY:
+        at, holder = now_ms + ms, ""
     elif arrival == op.LEASE:
         at, holder = now_ms + ms, claimant
     elif arrival == dialect.HOLD_UNTIL:

@@ -25,24 +25,19 @@ def quarantine_expired(state: State) -> None:
     # Positions 0 and 2 are Event.kind and Event.id.
     expired = [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]
     for task in expired:
-        if state.outdated:
+        if state.outdated:  # a changed ``claims_max`` may not have reached the queue yet
             state.follow_settings(task.queue)
     for task in filter(is_last_lease, expired):
-        change = op.Change(
-            task.id,
-            task.version,
-            companion_queue(task.queue.name, ERRORS),
-            op.DELAY,
-            err=_reason(task),
-        )
-        modify = op.Modify(op.MODIFY, "", b"", task.work.claimant, (), (change,), (), ())
-        modification.commit(state, modify)
+        error_queue = companion_queue(task.queue.name, ERRORS)
+        change = op.Change(task.id, task.version, error_queue, op.DELAY, err=_reason(task))
+        modification.commit_change(state, change, task.work.claimant)
 
 
 def _reason(task: Task) -> str:
     count = task.work.expired_leases + 1
+    how_often = f"{count} times in a row" if count > 1 else "once"
     reason = (
-        f"the lease expired {f'{count} times in a row' if count > 1 else 'once'} before the work was done:"
+        f"the lease expired {how_often} before the work was done:"
         " the task may crash its workers, or take longer than its lease"
     )
     return f"{reason}\nlast error: {first_line(task.traits.err)}" if task.traits.err else reason

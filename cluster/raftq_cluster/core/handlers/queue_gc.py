@@ -38,15 +38,15 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
     """Delete docs of a set, if no client holds the set and the namespace's gc time has come."""
     _, namespace, key, ids = operation
     now_ms = state.now_ms
-    docs = state.docs.set_of(namespace, key)
-    if docs is None or not _is_due(docs.namespace.collected_from, now_ms):
+    doc_set = state.docs.set_of(namespace, key)
+    if doc_set is None or not _is_due(doc_set.namespace.collected_from, now_ms):
         return _NOTHING
-    existing = [] if docs.lock.is_held(now_ms) else [id_ for id_ in ids if id_ in docs.docs]
+    existing = [] if doc_set.lock.is_held(now_ms) else [id_ for id_ in ids if id_ in doc_set.docs]
     if not existing:
         return _NOTHING
     for id_ in existing:
-        state.docs.delete_doc(docs, id_)
-    version = docs.lock.version + 1
+        state.docs.delete_doc(doc_set, id_)
+    version = doc_set.lock.version + 1
     state.docs.put_lock(namespace, key, Lock(version, "", now_ms, now_ms))
     state.touched.append(set_change_hash(namespace, key, version))
     return Collected(len(existing))
@@ -55,28 +55,46 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
 def collectable(state: State, query: Collectable, now_ms: int) -> Collectables:
     """Return what can be deleted now. If there are very many names or sets, ``query.turn`` selects a part of them."""
     now_ms = max(state.now_ms, now_ms)
-    remaining = query.limit
-    queues = []
-    names, _ = state.gc_index.due(now_ms, query.turn)
-    for name in names:
-        count = min(_deletable_count(state.queues[name]), remaining)
-        if count:
-            queues.append((name, count))
-            remaining -= count
-            if not remaining:
-                break
-    sets = []
-    names, turn = state.docs.gc_index.due(now_ms, query.turn)
-    namespaces = [state.docs.sets_of(name) for name in names]
-    for docs in rotating_slice(chain.from_iterable(namespaces), sum(map(len, namespaces)), turn):
-        if not remaining:
-            break
-        if docs.docs and not docs.lock.is_held(now_ms):
-            ids = _smallest_ids(docs.docs, remaining)
-            sets.append((docs.namespace.name, docs.key, ids))
-            remaining -= len(ids)
+    queues = _collectable_queues(state, now_ms, query.turn, query.limit)
+    remaining = query.limit - sum([count for _, count in queues])
+    sets = _collectable_sets(state, now_ms, query.turn, remaining)
     malformed = state.gc_index.malformed + state.docs.gc_index.malformed
     return Collectables(tuple(queues), tuple(sets), malformed)
+
+
+def _collectable_queues(
+    state: State, now_ms: int, query_number: int, limit: int
+) -> list[tuple[str, int]]:
+    """Return ``(queue, task count)`` pairs for up to ``limit`` tasks."""
+    queues = []
+    names, _ = state.gc_index.due(now_ms, query_number)
+    for name in names:
+        count = min(_deletable_count(state.queues[name]), limit)
+        if count:
+            queues.append((name, count))
+            limit -= count
+            if not limit:
+                break
+    return queues
+
+
+def _collectable_sets(
+    state: State, now_ms: int, query_number: int, limit: int
+) -> list[tuple[str, str, tuple[str, ...]]]:
+    """Return ``(namespace, key, doc ids)`` triples for up to ``limit`` docs."""
+    sets = []
+    names, passes = state.docs.gc_index.due(now_ms, query_number)
+    namespaces = [state.docs.sets_of(name) for name in names]
+    set_count = sum(map(len, namespaces))
+    # Each pass over the namespaces examines the next window of their sets.
+    for doc_set in rotating_slice(chain.from_iterable(namespaces), set_count, passes):
+        if not limit:
+            break
+        if doc_set.docs and not doc_set.lock.is_held(now_ms):
+            ids = _smallest_ids(doc_set.docs, limit)
+            sets.append((doc_set.namespace.name, doc_set.key, ids))
+            limit -= len(ids)
+    return sets
 
 
 def _deletable_count(queue: Queue) -> int:

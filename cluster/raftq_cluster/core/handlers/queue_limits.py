@@ -18,26 +18,36 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue, Task
 
 
+class _Budget:
+    """How many more tasks a queue or a group may hold, and how many rate tokens it has left."""
+
+    def __init__(self, room: int, tokens: int) -> None:
+        self._room = room
+        self._tokens = tokens
+
+    def charge(self, needs_token: bool) -> bool:
+        """Count one more held task, and return whether it is within the budget."""
+        self._room -= 1
+        if needs_token:
+            self._tokens -= 1
+        return self._room >= 0 and self._tokens >= 0
+
+
 def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[FailedPart]:
     """Return the changes that would exceed a limit on claimed tasks or a rate. All changed tasks must exist."""
-    # What is left for each queue and group: [tasks that may be held, rate tokens].
-    budgets: dict[str, list[int]] = {}
-    group_budgets: dict[tuple[str, str], list[int]] = {}
+    queue_budgets: dict[str, _Budget] = {}
+    group_budgets: dict[tuple[str, str], _Budget] = {}
     failed = []
     for position, task, name, needs_token in _newly_held(state, changes, claimant):
-        if name not in budgets:
+        group = task.traits.group
+        if (name, group) not in group_budgets:
             queue = _existing_or_new_queue(state, name)
-            budgets[name] = [queue.room(), queue.tokens(state.now_ms)]
-        budgets[name][0] -= 1
-        budgets[name][1] -= needs_token
-        group = name, task.traits.group
-        if group not in group_budgets:
-            queue = _existing_or_new_queue(state, name)
-            tokens = group_rates.tokens(state, queue, task.traits.group)
-            group_budgets[group] = [queue.group_room(task.traits.group), tokens]
-        group_budgets[group][0] -= 1
-        group_budgets[group][1] -= needs_token
-        if min(*budgets[name], *group_budgets[group]) < 0:
+            queue_budgets.setdefault(name, _Budget(queue.room(), queue.tokens(state.now_ms)))
+            group_tokens = group_rates.tokens(state, queue, group)
+            group_budgets[name, group] = _Budget(queue.group_room(group), group_tokens)
+        fits_queue = queue_budgets[name].charge(needs_token)
+        fits_group = group_budgets[name, group].charge(needs_token)
+        if not (fits_queue and fits_group):
             failed.append(FailedPart(CHANGE, position, task.id, CLAIMED, task.version))
     return failed
 
@@ -51,7 +61,8 @@ def tasks_max_refusal(state: State, operation: op.Modify) -> Refused | None:
     added.subtract(state.tasks[item[0]].queue.name for item in deletes)
     for id_, _, target, *_ in changes:
         name = state.tasks[id_].queue.name
-        added[name] -= target not in (None, name)
+        if target is not None and target != name:
+            added[name] -= 1
     for name, count in added.items():
         queue = _existing_or_new_queue(state, name)
         if count > 0 and not queue.has_room_for(count):

@@ -109,25 +109,9 @@ def _stuck_queues(
 
 def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, list[TaskRow]]:
     """List the tasks of a queue, or those with the given ids. Each row shows the task as of the batch that read it."""
-    queue = state.queues.get(query.queue)
-    limit = query.limit
-    if query.ids:
-        candidates: Iterator[Task | None] = map(state.tasks.get, query.ids)
-    elif queue is None:
+    candidates, limit = _candidate_tasks(state, query), query.limit
+    if candidates is None:
         return []
-    elif query.claimant or query.state in {"claimed", "delayed"}:
-        # The waiting list has both the held and the delayed tasks. Skip it if it has none of the wanted kind.
-        is_delayed = query.state == "delayed" and not query.claimant
-        if (len(queue.waiting) - queue.held if is_delayed else queue.held) == 0:
-            return []
-        candidates = iter(queue.waiting.view())
-    else:
-        # With groups, copy the first tasks, because a view for each of many groups would cost too much. ``limit`` tasks
-        # are enough, because every ready task matches the query.
-        ready = (
-            queue.ready.marked_view() if queue.groups is None else list(islice(queue.ready, limit))
-        )
-        candidates = chain(ready, [] if query.state else queue.waiting.view())
     rows: list[TaskRow] = []
     batch_size = min(max(limit, TASKS_MIN), TASKS_MAX)
     while len(rows) < limit and (batch := list(islice(candidates, batch_size))):
@@ -143,6 +127,28 @@ def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, 
         if len(rows) < limit:
             yield
     return rows
+
+
+def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None] | None:
+    """Return the tasks that may match a query, with None items to skip. Return None if no task can match."""
+    if query.ids:
+        return map(state.tasks.get, query.ids)
+    queue = state.queues.get(query.queue)
+    if queue is None:
+        return None
+    # The waiting list has both the held and the delayed tasks.
+    if query.claimant or query.state == "claimed":
+        return iter(queue.waiting.view()) if queue.held else None
+    if query.state == "delayed":
+        return iter(queue.waiting.view()) if len(queue.waiting) > queue.held else None
+    # With groups, copy the first tasks, because a view for each of many groups would cost too much. ``limit`` tasks are
+    # enough, because every ready task matches the query.
+    ready = (
+        queue.ready.marked_view()
+        if queue.groups is None
+        else list(islice(queue.ready, query.limit))
+    )
+    return chain(ready, [] if query.state else queue.waiting.view())
 
 
 def _matches(task: Task, query: queries.Tasks) -> bool:
@@ -207,15 +213,15 @@ def _namespaces(
     scanned = 0  # sets scanned in this batch
     for name in state.docs.names(query):
         total = claimed = set_count = 0
-        for docs in list(state.docs.sets_of(name)):
+        for doc_set in list(state.docs.sets_of(name)):
             if scanned == ROWS_MAX:
                 yield
                 scanned = 0
             scanned += 1
-            if count := len(docs.docs):
+            if count := len(doc_set.docs):
                 total += count
                 set_count += 1
-                if docs.lock.is_held(now_ms):
+                if doc_set.lock.is_held(now_ms):
                     claimed += count
         if total:
             rows.append(NamespaceStats(name, total, claimed, set_count))
@@ -266,16 +272,15 @@ def _may_read(grants: Grants | None, failure: Failure) -> bool:
 
 
 def _examples(state: State, failure: Failure) -> Iterator[str]:
-    return filter(lambda id_: _has_failed(state, id_, failure), dict.fromkeys(failure.examples))
-
-
-def _has_failed(state: State, id_: str, failure: Failure) -> bool:
-    """Return whether an example task is still in the failure's queue. It may have been retried, moved or deleted."""
-    task = state.tasks.get(id_)
-    return task is not None and (task.queue.name, task.traits.origin) == (
-        failure.queue,
-        failure.origin,
-    )
+    """Yield the ids of the examples that are still in the failure's queue. Others were retried, moved or deleted."""
+    for id_ in dict.fromkeys(failure.examples):
+        task = state.tasks.get(id_)
+        if (
+            task is not None
+            and task.queue.name == failure.queue
+            and task.traits.origin == failure.origin
+        ):
+            yield id_
 
 
 def _matches_prefixes(failure: Failure, prefixes: tuple[str, ...]) -> bool:

@@ -201,14 +201,23 @@ def discard(state: State) -> None:
     old: list[MutableMapping[Any, Any]] = [state.queues, state.tasks]
     old += [*state.gc_index.tables(), *state.keys.tables(), *state.docs.tables()]
     state.freeing = chain(free_in_steps(old, state.save_queue), state.timers.free())
-    state.queues, state.tasks, state.timers = ByName(), {}, Timers()
-    state.gc_index, state.numbered_queues = GcIndex(), NumberedQueues()
-    state.settings, state.links = SettingsTable(), JobLinks()
+    state.queues = ByName()
+    state.tasks = {}
+    state.timers = Timers()
+    state.gc_index = GcIndex()
+    state.numbered_queues = NumberedQueues()
+    state.settings = SettingsTable()
+    state.outdated = {}
+    state.links = JobLinks()
     state.keys = IdempotencyTable(state.copies)
-    state.tokens, state.outdated, state.expiring = RateLimits(), {}, Deadlines()
-    state.failures, state.retried_failures = FailureTable(), FailureTable()
-    first_version, state.docs = state.docs.first_version, DocStore()
-    state.docs.first_version, state.docs.copies = first_version, state.copies
+    state.tokens = RateLimits()
+    state.expiring = Deadlines()
+    state.failures = FailureTable()
+    state.retried_failures = FailureTable()
+    docs = DocStore()
+    docs.first_version = state.docs.first_version
+    docs.copies = state.copies
+    state.docs = docs
     state.value_bytes = 0
     state.take_effects()
 

@@ -2,6 +2,10 @@
 
 Records must come in the order of :mod:`raftq_cluster.core.snapshots.snapshot`: tasks after the record of their queue,
 docs after that of their set. After an exception, some records may already be in the state.
+
+The message of a failed import becomes part of the state. So the messages here must be the same in every version of raftq
+and of Python: they are never reworded, and they format names with ``!a``. In them, "stands where it cannot" means that
+a record is a duplicate or out of order.
 """
 
 from collections.abc import Callable, Iterable
@@ -57,8 +61,6 @@ class RecordLoader:
         Raises:
             MachineError: a record is malformed, duplicated or out of order.
         """
-        # The message of a failed import becomes part of the state, so it must be the same under every Python version.
-        # That is why the messages of this class format names with ``!a``.
         for number, record in enumerate(records):
             try:
                 self.loaders[record[0]](record)
@@ -73,12 +75,11 @@ class RecordLoader:
         _, name, *numbers = record
         numbered = self._state.numbered_queues
         self._queue = existing = self._state.queues.get(name)
-        known = (
-            numbered.get(name)
-            if existing is None
-            else (existing.next_serial, existing.made_by_taskq)
-        )
-        if known is not None and not (self._repeats and known == tuple(numbers)):
+        loaded_numbers = numbered.get(name)
+        if existing is not None:
+            loaded_numbers = (existing.next_serial, existing.made_by_taskq)
+        is_repetition = self._repeats and loaded_numbers == tuple(numbers)
+        if loaded_numbers is not None and not is_repetition:
             raise MachineError(f"the queue {name!a} stands where it cannot")
         if existing is None:  # remember it as an empty queue until a task record follows
             numbered.keep(name, *numbers)
@@ -135,9 +136,9 @@ class RecordLoader:
 
     def _begin_set(self, record: Record) -> None:
         _, namespace, key, *lock = record
-        docs, existing = self._state.docs, self._state.docs.set_of(namespace, key)
+        existing = self._state.docs.set_of(namespace, key)
         if existing is None:
-            self._set = docs.put_lock(namespace, key, Lock(*lock))
+            self._set = self._state.docs.put_lock(namespace, key, Lock(*lock))
         elif self._repeats and existing.lock == Lock(*lock):
             self._set = existing
         else:
@@ -151,10 +152,10 @@ class RecordLoader:
 
     def _load_doc(self, record: Record) -> None:
         _, id_, *fields = record
-        docs = self._set
-        if docs is None or id_ in docs.namespace.docs:
+        doc_set = self._set
+        if doc_set is None or id_ in doc_set.namespace.docs:
             raise MachineError(f"doc {id_!a} stands where it cannot")
-        self._state.docs.put_doc(docs, Doc(id_, docs.key, *fields))
+        self._state.docs.put_doc(doc_set, Doc(id_, doc_set.key, *fields))
 
     def _load_first_versions(self, record: Record) -> None:
         _, doc_version, task_versions, serials = record
@@ -165,7 +166,7 @@ class RecordLoader:
 
     def _load_spent(self, record: Record) -> None:
         _, name, spent_us, full_ms = record
-        self._state.tokens.restore(name, min(spent_us, self._state.now_ms * 1_000), full_ms)
+        self._state.tokens.store_spent(name, min(spent_us, self._state.now_ms * 1_000), full_ms)
 
     def _load_outdated(self, record: Record) -> None:
         _, name, *old = record

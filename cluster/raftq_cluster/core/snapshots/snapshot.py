@@ -77,7 +77,7 @@ RECORDS: Final[Mapping[int, Any]] = {
     IMPORT: tuple[str, Count, str, bool],  # file id, parts imported, failure, whether finished
     # First versions of sets of docs and of task ids; first integer ids of queues.
     FIRST_VERSIONS: tuple[Count, _ByHash, _ByHash],
-    SPENT: tuple[str, _SpentUs, Moment],  # see ``RateLimits.restore``
+    SPENT: tuple[str, _SpentUs, Moment],  # see ``RateLimits.store_spent``
     UNSORTED: _Task,
     OUTDATED: _Setting,  # with the queue's name instead of a pattern
     LATE: tuple[str, Count, bool],  # see ``RateLimits.late``
@@ -176,16 +176,16 @@ class Snapshot:
             yield (QUEUE, *numbers)
             kind = READY
             for member in ready:
-                if member is None:
-                    kind = READY + UNSORTED - kind  # toggle between READY and UNSORTED
+                if member is None:  # marks the start or the end of the unsorted tasks
+                    kind = UNSORTED if kind == READY else READY
                 else:
                     yield (kind, *take(member))
             for task in filter(None, waiting):
                 yield (WAITING, *take(task))
 
     def _doc_records(self, sets: list[DocSet]) -> Iterator[Record]:
-        for docs in sets:
-            lock, token, members = self._copies.take(docs)
+        for doc_set in sets:
+            lock, token, members = self._copies.take(doc_set)
             yield (DOC_SET, *lock)
             if token:
                 yield (LOCKED_BY, token)

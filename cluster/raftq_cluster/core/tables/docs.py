@@ -120,9 +120,18 @@ class DocSet:
 def doc_row(namespace: str, doc: Doc, lock: Lock) -> DocRow:
     """Return the row of a doc, with the version, claimant and lease of its set's lock."""
     return DocRow(
-        namespace, doc.id, lock.version, doc.key, doc.secondary_key, lock.claimant, lock.at,
-        doc.value, doc.kind, doc.created, doc.modified,
-    )  # fmt: skip
+        namespace,
+        doc.id,
+        lock.version,
+        doc.key,
+        doc.secondary_key,
+        lock.claimant,
+        lock.at,
+        doc.value,
+        doc.kind,
+        doc.created,
+        doc.modified,
+    )
 
 
 class Namespace:
@@ -139,7 +148,7 @@ class Namespace:
 
 
 class DocStore:
-    """All namespaces with their sets and docs. In the methods that change a set, ``docs`` is that ``DocSet``."""
+    """All namespaces with their sets and docs."""
 
     __slots__ = (
         "_empty",
@@ -188,7 +197,8 @@ class DocStore:
         share = EMPTY_SETS_MAX // 2
         # The token is charged for each new set, and for each empty set that is not charged to it yet.
         adds_empty_set = [
-            docs is None or (not docs.count() and docs.token != token) for docs in claimed
+            doc_set is None or (not doc_set.count() and doc_set.token != token)
+            for doc_set in claimed
         ]
         if token and self._empty_by_token.get(token, 0) + sum(adds_empty_set) > share:
             return store_full(
@@ -200,66 +210,67 @@ class DocStore:
 
     def open_set(self, namespace: str, key: str, lock: Lock) -> DocSet:
         """Set the lock of a set, creating the set if needed. The caller must add docs, or the set is never deleted."""
-        docs = self.set_of(namespace, key)
-        if docs is None:
+        doc_set = self.set_of(namespace, key)
+        if doc_set is None:
             space = self._namespaces.get(namespace)
             if space is None:
                 space = self._namespaces[namespace] = Namespace(namespace)
                 if space.collected_from is not None:
                     self.gc_index.add(namespace, space.collected_from)
-            docs = space.sets[key] = DocSet(space, key, lock)
+            doc_set = space.sets[key] = DocSet(space, key, lock)
             # The snapshot in progress began before this set existed, so the set needs no copy.
             if self.copies is not None:
-                docs.epoch = self.copies.epoch
+                doc_set.epoch = self.copies.epoch
             self.size_bytes += SET_BYTES + len(key)
-            self._count_empty(docs, 1)
-        save_before_change(self.copies, docs)
-        docs.lock = lock
-        return docs
+            self._count_empty(doc_set, 1)
+        save_before_change(self.copies, doc_set)
+        doc_set.lock = lock
+        return doc_set
 
     def put_lock(self, namespace: str, key: str, lock: Lock) -> DocSet:
         """Set the lock of a set, creating the set if needed. If the set is empty, schedule its deletion."""
-        docs = self.open_set(namespace, key, lock)
-        if not docs.count():
-            heappush(self.deletion_heap, (docs.delete_at(), namespace, key))
-        return docs
+        doc_set = self.open_set(namespace, key, lock)
+        if not doc_set.count():
+            heappush(self.deletion_heap, (doc_set.delete_at(), namespace, key))
+        return doc_set
 
-    def put_doc(self, docs: DocSet, doc: Doc) -> None:
-        save_before_change(self.copies, docs)
-        old = docs.docs.get(doc.id)
+    def put_doc(self, doc_set: DocSet, doc: Doc) -> None:
+        save_before_change(self.copies, doc_set)
+        old = doc_set.docs.get(doc.id)
         if old is not None:
             self.size_bytes -= old.size_bytes()
-        elif not docs.count():
-            self._count_empty(docs, -1)
-        docs.docs[doc.id] = docs.namespace.docs[doc.id] = doc
+        elif not doc_set.count():
+            self._count_empty(doc_set, -1)
+        doc_set.docs[doc.id] = doc_set.namespace.docs[doc.id] = doc
         self.size_bytes += doc.size_bytes()
 
-    def delete_doc(self, docs: DocSet, id_: str) -> None:
+    def delete_doc(self, doc_set: DocSet, id_: str) -> None:
         """Remove a doc from its set. Call ``put_lock`` afterwards; otherwise an emptied set is never deleted."""
-        save_before_change(self.copies, docs)
-        del docs.namespace.docs[id_]
-        self.size_bytes -= docs.docs.pop(id_).size_bytes()
-        if not docs.count():
-            self._count_empty(docs, 1)
+        save_before_change(self.copies, doc_set)
+        del doc_set.namespace.docs[id_]
+        self.size_bytes -= doc_set.docs.pop(id_).size_bytes()
+        if not doc_set.count():
+            self._count_empty(doc_set, 1)
 
-    def assign(self, docs: DocSet, token: str) -> None:
+    def assign(self, doc_set: DocSet, token: str) -> None:
         """Charge a set to a token's quota whenever the set is empty; "" means no token."""
-        if docs.token == token:
+        if doc_set.token == token:
             return
-        save_before_change(self.copies, docs)
-        # Move an empty set from the old token's count to the new token's. For a set with docs, both changes are 0.
-        is_empty = not docs.count()
-        self._count_empty(docs, -is_empty)
-        docs.token = token
-        self._count_empty(docs, is_empty)
+        save_before_change(self.copies, doc_set)
+        if doc_set.count():
+            doc_set.token = token
+        else:  # move the empty set from the old token's count to the new token's
+            self._count_empty(doc_set, -1)
+            doc_set.token = token
+            self._count_empty(doc_set, 1)
 
-    def _count_empty(self, docs: DocSet, change: int) -> None:
-        """Add ``change`` to the number of empty sets, in total and for the token of ``docs``."""
+    def _count_empty(self, doc_set: DocSet, change: int) -> None:
+        """Add ``change`` to the number of empty sets, in total and for the set's token."""
         self._empty += change
-        if docs.token:
-            count = self._empty_by_token.pop(docs.token, 0) + change
+        if doc_set.token:
+            count = self._empty_by_token.pop(doc_set.token, 0) + change
             if count:
-                self._empty_by_token[docs.token] = count
+                self._empty_by_token[doc_set.token] = count
 
     def expire(self, now_ms: int) -> None:
         """Delete up to ``DELETED_SETS_MAX`` empty sets whose locks are no longer needed."""
@@ -268,12 +279,13 @@ class DocStore:
         # Go through the items in the order of their deletion times, and drop the stale ones. Delete a set if it is due,
         # or early if there are too many empty sets and no client holds it. Stop at the first set that must stay.
         while deletion_heap and self._empty > stop_at_count:
-            docs = self._set_to_delete(deletion_heap[0])
-            if docs is not None:
-                is_over_limit = self._empty > EMPTY_SETS_KEPT_MAX and not docs.lock.is_held(now_ms)
-                if deletion_heap[0][0] > now_ms and not is_over_limit:
+            doc_set = self._set_to_delete(deletion_heap[0])
+            if doc_set is not None:
+                is_due = deletion_heap[0][0] <= now_ms
+                has_too_many = self._empty > EMPTY_SETS_KEPT_MAX
+                if not is_due and (not has_too_many or doc_set.lock.is_held(now_ms)):
                     break
-                self._remove(docs)
+                self._remove(doc_set)
             heappop(deletion_heap)
         # If most items are stale, rebuild the heap without them and without duplicates.
         if len(deletion_heap) > 2 * self._empty + STALE_DELETIONS_MAX:
@@ -284,15 +296,15 @@ class DocStore:
     def _set_to_delete(self, item: tuple[int, str, str]) -> DocSet | None:
         """Return the set of an item of ``deletion_heap``, or None if the item is stale."""
         at, namespace, key = item
-        docs = self.set_of(namespace, key)
-        return None if docs is None or docs.count() or docs.delete_at() != at else docs
+        doc_set = self.set_of(namespace, key)
+        return None if doc_set is None or doc_set.count() or doc_set.delete_at() != at else doc_set
 
-    def _remove(self, docs: DocSet) -> None:
-        space = docs.namespace
-        self.first_version = max(self.first_version, docs.lock.version + 1)
-        del space.sets[docs.key]
-        self._count_empty(docs, -1)
-        self.size_bytes -= SET_BYTES + len(docs.key)
+    def _remove(self, doc_set: DocSet) -> None:
+        space = doc_set.namespace
+        self.first_version = max(self.first_version, doc_set.lock.version + 1)
+        del space.sets[doc_set.key]
+        self._count_empty(doc_set, -1)
+        self.size_bytes -= SET_BYTES + len(doc_set.key)
         if not space.sets:
             del self._namespaces[space.name]
             if space.collected_from is not None:

@@ -57,25 +57,30 @@ class GcIndex:
             del self._buckets[number]
             del self._numbers[bisect_left(self._numbers, number)]
 
-    def due(self, now_ms: int, turn: int) -> tuple[list[str], int]:
-        """Return names whose gc time has come, and the number of complete passes over all names before this turn.
+    def due(self, now_ms: int, query_number: int) -> tuple[list[str], int]:
+        """Return names whose gc time has come, and how many complete passes over all names earlier queries have made.
 
-        Each call examines at most ``SCANNED_MAX`` names; ``turn`` selects which (see :func:`rotating_slice`).
+        Each call examines at most ``SCANNED_MAX`` names. ``query_number`` counts the caller's queries, and selects which
+        names are examined (see :func:`rotating_slice`).
         """
         numbers = self._numbers[: bisect_right(self._numbers, now_ms >> _SHIFT)]
         buckets = [self._buckets[number] for number in numbers]
         count = sum(map(len, buckets))
         items = chain.from_iterable(bucket.items() for bucket in buckets)
-        names = [name for name, from_ms in rotating_slice(items, count, turn) if from_ms <= now_ms]
-        return names, turn // max(1, -(-count // SCANNED_MAX))
+        window = rotating_slice(items, count, query_number)
+        names = [name for name, from_ms in window if from_ms <= now_ms]
+        return names, query_number // _window_count(count)
 
     def tables(self) -> list[MutableMapping[str, Any]]:
         """Return the buckets, so that the caller can free them in steps when it discards this index."""
         return [*self._buckets.values()]
 
 
-def rotating_slice(items: Iterable[_Item], count: int, turn: int) -> Iterator[_Item]:
-    """Divide ``count`` items into windows of ``SCANNED_MAX``, and return window ``turn``, wrapping around."""
-    windows = max(1, -(-count // SCANNED_MAX))
-    start = turn % windows * SCANNED_MAX
+def rotating_slice(items: Iterable[_Item], count: int, number: int) -> Iterator[_Item]:
+    """Divide ``count`` items into windows of ``SCANNED_MAX``, and return the window ``number``, wrapping around."""
+    start = (number % _window_count(count)) * SCANNED_MAX
     return islice(items, start, start + SCANNED_MAX)
+
+
+def _window_count(count: int) -> int:
+    return max(1, (count + SCANNED_MAX - 1) // SCANNED_MAX)

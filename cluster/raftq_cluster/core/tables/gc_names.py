@@ -14,7 +14,6 @@ _PARAMETER: Final = "gc="  # names without this substring need no parsing
 _TIME: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))", re.ASCII
 )
-_DAYS_OF_MONTHS: Final = (31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
 _EPOCH_DAY: Final = 719_162  # days between the first of January of the years 1 and 1970
 
 
@@ -31,25 +30,17 @@ def gc_after_ms(name: str) -> int | None:
 
 def path_parameters(name: str) -> list[tuple[str, str]]:
     """Return the ``(key, value)`` parameters of a path in order. Text before the first slash is ignored."""
-    parameters: list[tuple[str, str]] = []
-    piece = ""
-    is_inside = is_escaped = False
-
-    def end_piece() -> None:
-        key, equals, value = piece.partition("=")
-        if is_inside and equals:
-            parameters.append((key, value))
-
+    pieces: list[str] = []  # the texts between separators; empty until the first slash
+    is_escaped = False
     for char in name:
-        if not is_escaped and char in "/;":
-            end_piece()
-            is_inside = is_inside or char == "/"
-            piece = ""
-        elif is_escaped or char != "\\":
-            piece += char
+        if is_escaped or char not in "/;\\":
+            if pieces:
+                pieces[-1] += char
+        elif char == "/" or (char == ";" and pieces):
+            pieces.append("")
         is_escaped = char == "\\" and not is_escaped
-    end_piece()
-    return parameters
+    partitioned = [piece.partition("=") for piece in pieces]
+    return [(key, value) for key, equals, value in partitioned if equals]
 
 
 def parse_gc_time(value: str) -> int:
@@ -71,13 +62,21 @@ def _time_ms(match: re.Match[str]) -> int:
     offset_hours, offset_minutes = int(zone_hours or 0), int(zone_minutes or 0)
     if hour > 23 or minute > 59 or second > 59 or offset_hours > 23 or offset_minutes > 59:
         return MALFORMED
-    leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
-    if not 1 <= month <= 12 or not 1 <= day <= _DAYS_OF_MONTHS[month - 1] + (leap and month == 2):
+    days = _days_since_epoch(year, month, day)
+    if days is None:
         return MALFORMED
-    years = year - 1  # complete years since the year 1; -1 for the year 0
-    days = years * 365 + years // 4 - years // 100 + years // 400 - _EPOCH_DAY
-    days += sum(_DAYS_OF_MONTHS[: month - 1]) + (leap and month > 2) + day - 1
     offset = offset_hours * 60 + offset_minutes
-    minutes = days * 1_440 + hour * 60 + minute - (-offset if sign == "-" else offset)
-    nanoseconds = int(((fraction or "0") + "0" * 9)[:9])
-    return (minutes * 60 + second) * 1_000 + -(-nanoseconds // 1_000_000)
+    minutes = (days * 24 + hour) * 60 + minute - (-offset if sign == "-" else offset)
+    nanoseconds = int((fraction or "").ljust(9, "0")[:9])
+    return (minutes * 60 + second) * 1_000 + (nanoseconds + 999_999) // 1_000_000
+
+
+def _days_since_epoch(year: int, month: int, day: int) -> int | None:
+    """Return the days from 1 January 1970 to a date, or None if it is invalid. Unlike ``datetime``, allow the year 0."""
+    is_leap = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
+    month_lengths = [31, 29 if is_leap else 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]
+    if not (1 <= month <= 12 and 1 <= day <= month_lengths[month - 1]):
+        return None
+    years = year - 1  # complete years since the year 1; -1 for the year 0
+    leap_days = years // 4 - years // 100 + years // 400
+    return years * 365 + leap_days + sum(month_lengths[: month - 1]) + day - 1 - _EPOCH_DAY

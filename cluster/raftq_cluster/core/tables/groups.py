@@ -178,24 +178,22 @@ class GroupedReady(Generic[T]):
         The group gets the last turn if a task was just taken from it, or if none of its tasks could be claimed before.
         """
         turn = group.turn
-        ready, held = counted = len(group.ready), group.held if group.name else 0
-        if (
-            turn
-            and ready
-            and not is_taken
-            and held == group.counted[1]
-            and group.name not in self._resting
-        ):
+        ready = len(group.ready)
+        held = group.held if group.name else 0  # tasks without a group have no limit
+        counted = (ready, held)
+        needs_line = ready > 0 and group.name not in self._resting
+        keeps_place = turn > 0 and needs_line and not is_taken and held == group.counted[1]
+        if keeps_place:
             self._update_counts(group, -1)
             group.counted = counted
             self._update_counts(group, 1)
             return
-        was_free = turn and self._claimable_count(group)
+        was_claimable = turn > 0 and self._claimable_count(group) > 0
         if turn:
             self._leave_line(group)
         group.counted = counted
-        if ready and group.name not in self._resting:
-            if is_taken or not turn or (not was_free and self._claimable_count(group)):
+        if needs_line:
+            if is_taken or not turn or (not was_claimable and self._claimable_count(group)):
                 turn = self._last_turn = self._last_turn + 1
             self._enter_line(group, turn)
         elif counted == (0, 0):
@@ -225,10 +223,11 @@ class GroupedReady(Generic[T]):
     def _update_counts(self, group: Group[T], sign: int) -> None:
         self.free += sign * self._claimable_count(group)
         if group.name:
-            sizes, size = self._sizes, group.counted
-            sizes[size] = groups = sizes.get(size, 0) + sign
-            if not groups:
-                del sizes[size]
+            group_count = self._sizes.get(group.counted, 0) + sign
+            if group_count:
+                self._sizes[group.counted] = group_count
+            else:
+                del self._sizes[group.counted]
 
     def _claimable_count(self, group: Group[T]) -> int:
         """Return how many tasks of a group in a line can be claimed."""

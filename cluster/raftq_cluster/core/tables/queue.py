@@ -136,7 +136,7 @@ class SavedQueue(NamedTuple):
     """The data of a queue that a snapshot stores."""
 
     numbers: tuple[str, int, bool]  # name, next integer id, whether TaskQ's protocol made it
-    spent: tuple[str, int, int] | None  # the arguments of ``RateLimits.restore``
+    spent: tuple[str, int, int] | None  # the arguments of ``RateLimits.store_spent``
     effective: SettingsRow
     ready: Iterable[Task | None]  # can be iterated once; see ``ReadyTasks.marked_view``
     waiting: Iterable[Task | None]  # can be iterated once; never contains None
@@ -363,7 +363,7 @@ class Queue(Owner):
         # The time at which the rate's token bucket is full again; 0 if no token was spent.
         full_ms = 0
         if self.rate is not None and self.spent_us:
-            full_ms = self.rate.next_ms(self.spent_us, self.rate.saved)
+            full_ms = self.rate.full_ms(self.spent_us)
         return SavedQueue(
             (self.name, self.next_serial, self.made_by_taskq),
             (self.name, self.spent_us, full_ms) if full_ms else None,

@@ -26,7 +26,7 @@ def group_key(queue: str, group: str) -> str:
 
 def wake_ms(rate: Rate, spent_us: int) -> int:
     """Return the time of the next token, rounded up to ``WAKE_MS``, or 0 if no token has been used."""
-    return -(-rate.next_ms(spent_us) // WAKE_MS) * WAKE_MS if spent_us else 0
+    return (rate.next_ms(spent_us) + WAKE_MS - 1) // WAKE_MS * WAKE_MS if spent_us else 0
 
 
 class RateLimits:
@@ -39,7 +39,7 @@ class RateLimits:
         self.waiting = Deadlines()
         # Empty queue, or group -> (time at which all its tokens are available again, its ``spent_us``).
         self._spent = Deadlines()
-        # Group without a token -> time of its next token, stored as both time and number.
+        # Group without a token -> time of its next token. Such a group *rests*: its tasks cannot be claimed.
         self.resting = Deadlines()
         self.unsettled: dict[str, None] = {}  # groups whose changed rate is not applied yet
 
@@ -49,7 +49,7 @@ class RateLimits:
         if queue.rate is not None and queue.ready and not queue.paused:
             due_ms = wake_ms(queue.rate, queue.spent_us)
         if due_ms > now_ms:
-            self.wait(queue.name, due_ms)
+            self.set_waiting(queue.name, due_ms)
         else:
             self.waiting.remove(queue.name)
 
@@ -65,26 +65,24 @@ class RateLimits:
             now_ms, dict(self.unsettled), dict(self.resting.items()), dict(self.waiting.items())
         )
 
-    def wait(self, name: str, due_ms: int) -> None:
+    def set_waiting(self, name: str, due_ms: int) -> None:
         """Record that a queue waits for a token until ``due_ms``."""
         self.waiting.put(name, due_ms, due_ms)
 
-    def arrived(self, now_ms: int) -> Iterator[str]:
+    def take_due_queues(self, now_ms: int) -> Iterator[str]:
         """Remove and yield some waiting queues whose token is available. Also forget used tokens that have refilled."""
         for name in self._spent.due(now_ms, _STEPS_MAX, KEPT_MAX):
             if name in self.resting:  # evicted early because of ``KEPT_MAX``, so wake it now
                 self.resting.put(name, now_ms, now_ms)
         return self.waiting.due(now_ms, _STEPS_MAX, len(self.waiting))
 
-    def keep(self, queue: Queue) -> None:
+    def remember_queue(self, queue: Queue) -> None:
         """Remember the used tokens of a queue that has become empty, so that its rate limit is not reset."""
         self.waiting.remove(queue.name)
         if queue.rate is not None and queue.spent_us:
-            self.restore(
-                queue.name, queue.spent_us, queue.rate.next_ms(queue.spent_us, queue.rate.saved)
-            )
+            self.store_spent(queue.name, queue.spent_us, queue.rate.full_ms(queue.spent_us))
 
-    def restore(self, name: str, spent_us: int, full_ms: int) -> None:
+    def store_spent(self, name: str, spent_us: int, full_ms: int) -> None:
         """Store the ``spent_us`` of an empty queue or a group until ``full_ms``, when its tokens have refilled."""
         self._spent.put(name, full_ms, spent_us)
 
@@ -96,19 +94,19 @@ class RateLimits:
         """Return the keys of the groups that have spent tokens."""
         return [key for key, _ in self._spent.items() if " " in key]
 
-    def enter(self, queue: Queue, group: str) -> None:
+    def prepare_group(self, queue: Queue, group: str) -> None:
         """Prepare a queue for a task of a group: enable groups, and mark the group as resting if it has no token."""
         groups = queue.use_groups()
         if self.resting:
             groups.set_resting(group, group_key(queue.name, group) in self.resting)
 
-    def begin(self, queue: Queue) -> None:
+    def resume_queue(self, queue: Queue) -> None:
         """Move the remembered ``spent_us`` into a queue that has just been created."""
         queue.spent_us = self._spent.get(queue.name)
         self._spent.remove(queue.name)
 
     def items(self) -> Iterator[tuple[str, int, int]]:
-        """Return a copy of all remembered tokens for a snapshot, as arguments for ``restore``."""
+        """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_spent``."""
         spent = list(self._spent.items())
         return iter([(name, spent_us, full_ms) for name, (full_ms, spent_us) in spent])
 
@@ -120,7 +118,8 @@ def _late_items(
     waiting: dict[str, tuple[int, int]],
 ) -> Iterator[tuple[str, int, bool]]:
     for name in unsettled:
-        yield name, (resting.get(name) or waiting.get(name, (0, 0)))[1], True
+        _, until_ms = resting.get(name) or waiting.get(name, (0, 0))
+        yield name, until_ms, True
     for table in (resting, waiting):
         for name, (due_ms, _) in table.items():
             if due_ms <= now_ms and name not in unsettled:

@@ -12,26 +12,31 @@ _SECOND_MS: Final = 1_000
 
 
 class Rate(NamedTuple):
-    """One token every ``spacing_us``. The bucket holds up to ``saved`` tokens: one second's worth, but at least one."""
+    """One token every ``spacing_us``. The bucket holds up to ``capacity`` tokens: one second's worth, but at least one."""
 
     spacing_us: int
-    saved: int
+    capacity: int
 
     def tokens(self, spent_us: int, now_ms: int) -> int:
         """Return how many tasks may be handed out now."""
-        return min((now_ms * 1_000 - spent_us) // self.spacing_us, self.saved)
+        return min((now_ms * 1_000 - spent_us) // self.spacing_us, self.capacity)
 
     def spend(self, spent_us: int, now_ms: int) -> int:
         """Return the new ``spent_us`` after one more token is used."""
-        return max(spent_us, now_ms * 1_000 - self.saved * self.spacing_us) + self.spacing_us
+        return max(spent_us, now_ms * 1_000 - self.capacity * self.spacing_us) + self.spacing_us
 
-    def next_ms(self, spent_us: int, tokens: int = 1) -> int:
-        """Return the time from which ``tokens`` unused tokens are available."""
-        return -(-(spent_us + tokens * self.spacing_us) // 1_000)
+    def next_ms(self, spent_us: int) -> int:
+        """Return the time from which the next token is available."""
+        return (spent_us + self.spacing_us + 999) // 1_000  # rounded up
+
+    def full_ms(self, spent_us: int) -> int:
+        """Return the time from which the bucket is full again."""
+        return (spent_us + self.capacity * self.spacing_us + 999) // 1_000
 
 
 def parse_rate(text: str) -> Rate:
     """Parse ``100/s``, ``20/m`` or ``5000/h``. The interval is rounded up, so that the rate is never exceeded."""
     count, unit = text.split("/")
     number, unit_ms = int(count), _UNITS_MS[unit]
-    return Rate(-(-unit_ms * 1_000 // number), max(1, number * _SECOND_MS // unit_ms))
+    spacing_us = (unit_ms * 1_000 + number - 1) // number
+    return Rate(spacing_us, capacity=max(1, number * _SECOND_MS // unit_ms))

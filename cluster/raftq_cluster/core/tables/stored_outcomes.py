@@ -25,18 +25,18 @@ Fields: TypeAlias = tuple[Any, ...]
 class _Rows(NamedTuple):
     """Describes a field of an outcome that contains rows: the rows' class, and the positions of their large fields.
 
-    A position is -1 if the rows have no such field. Values are not stored: a repeated modification is answered without
-    them, and a repeated claim reads them from the tasks.
+    Values are not stored: a repeated modification is answered without them, and a repeated claim reads them from the
+    tasks.
     """
 
     type: Any
-    value: int = -1
-    err: int = -1
-    after: int = -1
-    end: Fields = ()  # defaults for trailing fields that are not stored
+    value: int = -1  # -1 if the rows have no value
+    texts: tuple[int, ...] = ()  # strings that can be long, so their lengths count toward the size
+    trailing_defaults: Fields = ()  # for the last fields of a row, which are not stored
 
 
-_TASKS: Final = _Rows(outcomes.TaskRow, value=4, err=10, after=16, end=((),))
+# The texts are ``err`` and ``after``; the trailing field is ``rare``.
+_TASKS: Final = _Rows(outcomes.TaskRow, value=4, texts=(10, 16), trailing_defaults=((),))
 _DOCS: Final = _Rows(outcomes.DocRow, value=7)
 _SETS: Final = _Rows(outcomes.SetRow)
 _LOST: Final = _Rows(outcomes.LostTask)
@@ -87,16 +87,17 @@ def pack_outcome(outcome: Any, is_short: bool = True) -> tuple[int, Fields, int]
         return number, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
     row_fields = (outcome,) if type(outcome) is outcomes.Settled else outcome
     size_bytes = 0
-    fields = []
+    fields: list[Fields] = []
     for shape, rows in zip(shapes, row_fields, strict=True):
-        if rows:
-            if shape is _TASKS:
-                rows = [(_without_error(row) if is_short else row)[: outcomes.RARE] for row in rows]  # noqa: PLW2901 - only the trimmed rows are needed
-            packed, more_bytes = _pack(shape, rows)
-            fields.append(packed)
-            size_bytes += more_bytes
-        else:
+        if not rows:
             fields.append(())
+            continue
+        trimmed = rows
+        if shape is _TASKS:
+            trimmed = [(_without_error(row) if is_short else row)[: outcomes.RARE] for row in rows]
+        packed, more_bytes = _pack(shape, trimmed)
+        fields.append(packed)
+        size_bytes += more_bytes
     return number, tuple(fields), size_bytes
 
 
@@ -130,21 +131,21 @@ def unpack_outcome(number: int, fields: Fields) -> Outcome:
 
 def _pack(shape: _Rows, rows: Sequence[Any]) -> tuple[Fields, int]:
     """Pack one row as it is, and several rows as columns. The first column stays a tuple, to mark that form."""
-    _, value, *texts, _ = shape
-    if len(rows) == 1:
+    _, value_position, text_positions, _ = shape
+    count = len(rows)
+    if count == 1:
         row = tuple(rows[0])
-        if value >= 0 and row[value]:
-            row = row[:value] + _NO_VALUE + row[value + 1 :]
-        return row, _ROW_BYTES + sum([len(row[text]) for text in texts if text >= 0])
-    first, *columns = zip(*rows, strict=True)
-    count = len(first)
+        if value_position >= 0 and row[value_position]:
+            row = row[:value_position] + _NO_VALUE + row[value_position + 1 :]
+        return row, _ROW_BYTES + sum([len(row[position]) for position in text_positions])
+    columns = list(zip(*rows, strict=True))
     size_bytes = _ROW_BYTES + _ITEM_BYTES * count
-    for text in texts:
-        if text >= 0 and any(columns[text - 1]):
-            size_bytes += sum(map(len, columns[text - 1]))
-    stored: list[Any] = [first]
-    for number, column in enumerate(columns, 1):
-        if number == value:
+    for position in text_positions:
+        if any(columns[position]):
+            size_bytes += sum(map(len, columns[position]))
+    stored: list[Any] = [columns[0]]
+    for position, column in enumerate(columns[1:], 1):
+        if position == value_position:
             stored.append(b"")
         elif column.count(column[0]) == count:
             stored.append(column[0])
@@ -158,10 +159,11 @@ def _unpack(shape: _Rows, packed: Fields) -> tuple[Any, ...]:
     if not packed:
         return ()
     first = packed[0]
-    if type(first) is not tuple:
-        return (shape.type._make((*packed, *shape.end)),)
+    if type(first) is not tuple:  # a single row
+        return (shape.type._make((*packed, *shape.trailing_defaults)),)
     columns = [column if type(column) is tuple else repeat(column, len(first)) for column in packed]
-    return tuple([shape.type._make((*row, *shape.end)) for row in zip(*columns, strict=True)])
+    rows = zip(*columns, strict=True)
+    return tuple([shape.type._make((*row, *shape.trailing_defaults)) for row in rows])
 
 
 def _unpack_failed_part(fields: Fields) -> outcomes.Failed:

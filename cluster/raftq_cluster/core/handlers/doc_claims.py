@@ -1,0 +1,134 @@
+"""The operation ``ClaimDocs``: hold sets of docs for a given time, or for as long as the lease of a task lasts.
+
+A *set* is all docs of a namespace with the same key; see :mod:`raftq_cluster.core.tables.docs`.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers.doc_modification import claimed_failure, set_change_hash
+from raftq_cluster.core.handlers.leases import CLAIM_BYTES_MAX
+from raftq_cluster.core.handlers.modification import dependency_refusal
+from raftq_cluster.core.outcomes import (
+    DOC_CLAIM,
+    MISSING,
+    TASK,
+    VERSION,
+    DocRow,
+    DocsClaimed,
+    Failed,
+    FailedPart,
+    Outcome,
+    Refused,
+)
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.docs import DocSet, Lock
+from raftq_cluster.core.tables.settings import SettingsRow
+
+_SAME_SET_TWICE: Final = Refused("invalid", "a set is claimed twice")
+_NO_LEASE: Final = Refused("invalid", "the lease must be 1 ms or more")
+_TOO_LARGE: Final = Refused(
+    "too_large",
+    f"the limit claim_bytes_max is {CLAIM_BYTES_MAX}: claim fewer sets, or without their docs",
+    limit_name="claim_bytes_max",
+    limit=CLAIM_BYTES_MAX,
+)
+
+
+def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False) -> Outcome:
+    """Claim all of the sets, or none. ``is_hidden`` says that the caller may not see the task that gives the lease."""
+    _, idempotency_key, _, claimant, sets, lease_ms, (task_id, task_version, queue) = operation
+    claimant = claimant or op.ANONYMOUS
+    names = [(namespace, key) for namespace, key, _ in sets]
+    omit_docs = [omit for _, _, omit in sets]
+    if len(set(names)) != len(names):
+        return _SAME_SET_TWICE
+    if not task_id and not lease_ms:
+        return _NO_LEASE
+
+    existing = [state.docs.set_of(namespace, key) for namespace, key in names]
+    failed = _task_failures(state, task_id, task_version, queue, is_hidden) if task_id else []
+    for position, doc_set in enumerate(existing):
+        if doc_set is not None and doc_set.lock.is_held_by_other(claimant, state.now_ms):
+            failed.append(claimed_failure(DOC_CLAIM, position, doc_set, ""))
+    if failed:
+        return dependency_refusal(failed, len(names) + bool(task_id))
+    token = op.token_with_share(idempotency_key) if state.rules >= 2 else ""
+    refused = state.docs.refusal(existing, token)
+    if refused is not None:
+        return refused
+    if _answer_bytes(existing, omit_docs) > CLAIM_BYTES_MAX:
+        return _TOO_LARGE
+
+    if task_id:
+        until_ms = state.tasks[task_id].at
+    else:
+        until_ms = state.now_ms + _clamp_lease_ms(state, names, lease_ms)
+    claimed = [_hold(state, namespace, key, claimant, until_ms, token) for namespace, key in names]
+    return _answer(claimed, omit_docs)
+
+
+def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
+    """Return the answer to a repeated ``ClaimDocs``: the sets that are unchanged and whose lease has not expired."""
+    with_docs = {(row.namespace, row.key) for row in outcome.docs}
+    unchanged, omit_docs = [], []
+    for row in outcome.sets:
+        doc_set = state.docs.set_of(row.namespace, row.key)
+        has_expired = state.rules >= 2 and row.at <= state.now_ms
+        if doc_set is not None and doc_set.row() == row and not has_expired:
+            unchanged.append(doc_set)
+            omit_docs.append((row.namespace, row.key) not in with_docs)
+    return _answer(unchanged, omit_docs)
+
+
+def _task_failures(
+    state: State, id_: str, version: int, queue: str, is_hidden: bool
+) -> list[Failed]:
+    """Return why the task whose lease the claim shares does not qualify, or an empty list."""
+    task = state.tasks.get(id_)
+    if task is None or is_hidden or (queue and task.queue.name != queue):
+        return [FailedPart(TASK, 0, id_, MISSING)]
+    if task.version != version or not task.is_held():
+        return [FailedPart(TASK, 0, id_, VERSION, task.version)]
+    return []
+
+
+def _clamp_lease_ms(state: State, names: Sequence[tuple[str, str]], lease_ms: int) -> int:
+    """Return the lease to grant, within the bounds that the settings of all the sets' namespaces give."""
+    namespaces = dict.fromkeys([namespace for namespace, _ in names])
+    settings = [state.settings.resolve(namespace) for namespace in namespaces]
+    floors = [row.lease_ms_min for row in settings if row.lease_ms_min is not None]
+    ceilings = [row.lease_ms_max for row in settings if row.lease_ms_max is not None]
+    bounds = SettingsRow(
+        lease_ms_min=max(floors, default=None), lease_ms_max=min(ceilings, default=None)
+    )
+    return bounds.clamp_lease_ms(lease_ms)
+
+
+def _hold(
+    state: State, namespace: str, key: str, claimant: str, until_ms: int, token: str
+) -> DocSet:
+    """Lock a set at its next version, creating the set if needed, and charge it to the access token's quota."""
+    store = state.docs
+    existing = store.set_of(namespace, key)
+    version = 1 + (store.first_version if existing is None else existing.lock.version)
+    doc_set = store.put_lock(namespace, key, Lock(version, claimant, until_ms, state.now_ms))
+    store.assign(doc_set, token)
+    state.touched.append(set_change_hash(namespace, key, version))
+    return doc_set
+
+
+def _answer(claimed: Sequence[DocSet], omit_docs: Sequence[bool]) -> DocsClaimed:
+    rows: list[DocRow] = []
+    for doc_set, omit in zip(claimed, omit_docs, strict=True):
+        if not omit:
+            rows += [doc_set.doc_row(doc) for doc in doc_set.sorted_docs()]
+    return DocsClaimed(tuple([doc_set.row() for doc_set in claimed]), tuple(rows))
+
+
+def _answer_bytes(existing: Sequence[DocSet | None], omit_docs: Sequence[bool]) -> int:
+    pairs = zip(existing, omit_docs, strict=True)
+    return sum(
+        [doc_set.answer_bytes() for doc_set, omit in pairs if doc_set is not None and not omit]
+    )

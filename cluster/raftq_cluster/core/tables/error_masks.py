@@ -1,0 +1,52 @@
+"""Mask the parts of an error that vary from task to task, so that errors with the same cause become equal.
+
+Numbers, ids and mail addresses are replaced with "…". Codes such as ``status 404`` and servers such as
+``db1.example.org:5432`` are not masked, because they identify the cause.
+"""
+
+import re
+from functools import lru_cache
+from typing import Final
+
+# Finds words to mask: those with digits (numbers, ids), "@" (mail addresses) or control characters.
+_varies = re.compile(r"[0-9@\x00-\x1f\x7f-\x9f]").search
+_is_short_number = re.compile(r"\W*[0-9]{1,5}\W*").fullmatch
+_announces_code = re.compile(
+    r"(?i)\W*(code|errno|error|exit|http|signal|sqlstate|status)\W*"
+).fullmatch
+# Matches a word such as "status_code=503".
+_names_code = re.compile(r"(?i)\W*\w*(?:code|errno|status)=[0-9]{1,5}\W*").fullmatch
+# Matches common HTTP and SMTP status codes. ``_mask_word`` still masks such a number if a lower-case word follows, as
+# in "returned 404 rows" or "after 500 ms".
+_is_status = re.compile(r"\W*(?:4(?:0\d|1\d|2\d|5[0-2])|5(?:0\d|5[0-4]))\W*").fullmatch
+# Matches the scheme and host of a URL, or a host name with a port, but not "module.py:57".
+_match_server = re.compile(
+    r"(?i)(?:\w+=)?\W*(?:[a-z+]+://[\w.-]+|(?:[\w-]+\.)+(?!py:)[\w-]+(?=:[0-9]))(?::([0-9]{1,5}))?(?![\w:])"
+).match
+CLIENT_PORTS: Final = 32_768  # ports from here on are ephemeral, so they are masked
+
+
+@lru_cache(maxsize=4_096)
+def mask_error(line: str) -> str:
+    """Mask the words of an error line that vary between tasks that failed for the same reason."""
+    words = line.split(" ")
+    triples = zip(["", *words[:-1]], words, [*words[1:], ""], strict=True)
+    return " ".join(
+        [
+            _mask_word(word, before, after) if _varies(word) else word
+            for before, word, after in triples
+        ]
+    )
+
+
+def _mask_word(word: str, before: str, after: str) -> str:
+    """Return the part of a varying word that identifies a cause (a code or a server), with "…" for the rest."""
+    if _names_code(word) or (_is_short_number(word) and _announces_code(before)):
+        return word
+    if _is_status(word) and not (word[-1].isdigit() and after[:1].islower()):
+        return word
+    server = None if "@" in word else _match_server(word)
+    if server is None or int(server[1] or 0) >= CLIENT_PORTS:
+        return "…"
+    rest = word[server.end() :]
+    return f"{server[0]}…" if _varies(rest) else word
