@@ -59,7 +59,19 @@ class MemoryBackend(LogBackend):
     def status(self) -> Status:
         """Return the status of a cluster with this node as its only member and leader."""
         index = self._machine.index
-        member = MemberStatus(self._node_id, "leader", "", "", "", index, 0, 0, VERSION, "ok", 0)
+        member = MemberStatus(
+            id=self._node_id,
+            role="leader",
+            peer="",
+            http="",
+            text="",
+            applied=index,
+            lag=0,
+            last_contact_ms=0,
+            version=VERSION,
+            clock="ok",
+            clock_offset_ms=0,
+        )
         return Status(
             cluster_id="memory",
             node=self._node_id,

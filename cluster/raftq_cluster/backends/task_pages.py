@@ -17,7 +17,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from raftq_cluster.backends.api import Question, TaskPage, TaskRows
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import TaskRow
-from raftq_cluster.core.queries import Tasks
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 
@@ -36,6 +35,10 @@ class _CachedListing(NamedTuple):
     as_of: int
     runs: Sequence[Sequence[Task]]
 
+    def is_current(self, machine: Machine, start_index: int) -> bool:
+        """Return whether this has the tasks of ``machine`` for a listing that began at ``start_index``."""
+        return self.machine is machine and self.as_of >= start_index
+
 
 class TaskPages:
     """Answers queries of a state machine, including those for pages."""
@@ -50,8 +53,8 @@ class TaskPages:
         after_seq, start_index = _parse_cursor(question.cursor)
         listing = (question.query.queue, question.after)
         cached = self._cache.get(listing)
-        is_usable = cached is not None and cached.machine is machine and cached.as_of >= start_index
-        if cached is None or not (after_seq and is_usable):
+        is_first_page = after_seq == 0
+        if is_first_page or cached is None or not cached.is_current(machine, start_index):
             cached = await _build_listing(machine, *listing)
             if sum(map(len, cached.runs)) > TASKS_PER_STEP:
                 self._add_to_cache(listing, cached)
@@ -88,9 +91,8 @@ def _parse_cursor(cursor: str) -> tuple[int, int]:
 async def _build_listing(machine: Machine, name: str, after: str) -> _CachedListing:
     """Collect the tasks of the queue ``name``, or the followers of the task ``after``, in insertion order."""
     if after:
-        return _CachedListing(
-            machine, machine.index, [[*machine.links.followers.get(after, {}).values()]]
-        )
+        followers = list(machine.links.followers.get(after, {}).values())
+        return _CachedListing(machine, machine.index, [followers])
     index, queue = machine.index, machine.queues.get(name)
     if queue is None:
         return _CachedListing(machine, index, ())
@@ -118,11 +120,11 @@ def _next_page(
     query = page.query
     rows: list[TaskRow] = []
     scanned, last_seq = 0, after_seq
-    for task in islice(
-        merge(*[_tasks_after(run, after_seq) for run in cached.runs], key=_seq), TASKS_PER_STEP
-    ):
-        scanned, last_seq = scanned + 1, task.seq
-        if _matches(task, query) and (not page.after or page.after in (task.traits.after or ())):
+    tasks = merge(*[_tasks_after(run, after_seq) for run in cached.runs], key=_seq)
+    for task in islice(tasks, TASKS_PER_STEP):
+        scanned += 1
+        last_seq = task.seq
+        if _matches(task, page):
             rows.append(task.row()._replace(value=b"") if query.omit_values else task.row())
             if len(rows) == query.limit:
                 break
@@ -134,10 +136,12 @@ def _tasks_after(run: Sequence[Task], after_seq: int) -> Iterator[Task]:
     return map(run.__getitem__, range(bisect_right(run, after_seq, key=_seq), len(run)))
 
 
-def _matches(task: Task, query: Tasks) -> bool:
+def _matches(task: Task, page: TaskPage) -> bool:
+    query = page.query
     return (
         task.pos != DELETED
         and query.queue in {"", task.queue.name}
         and query.state in {"", task.state()}
         and (not query.claimant or (task.is_held() and task.work.claimant == query.claimant))
+        and (not page.after or page.after in (task.traits.after or ()))
     )

@@ -20,7 +20,7 @@ from tests.support.postgres_pair import PostgresPair
 from tests.support.task_table import claim, modify
 
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.backends.postgres import backend
+from raftq_cluster.backends.postgres.log_rows import SERIALS_SKIPPED
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import NotDone
@@ -117,7 +117,7 @@ async def go_on(one: Subject, two: Subject, listed: set[str], lost: int) -> None
     assert sorted(again) == sorted(listed - set(found))
     # An integer id that was given is not given again; a key that is lost does its work again.
     given = await done(two, insert("n3", "q", serial=True))
-    assert given.inserted[0].serial == 2 + backend.SERIALS_SKIPPED > lost
+    assert given.inserted[0].serial == 2 + SERIALS_SKIPPED > lost
     keyed = await done(one, insert("keyed", "/k")._replace(key="k", mark=b"m"))
     assert [row.id for row in keyed.inserted] == ["keyed"]
 

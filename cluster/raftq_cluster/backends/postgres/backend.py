@@ -39,33 +39,26 @@ from raftq_cluster.backends.log_backend import LogBackend
 from raftq_cluster.backends.postgres import log_connection, schema, snapshots
 from raftq_cluster.backends.postgres.batches import NO_ANSWER, Batch, Proposal, next_batch
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
-from raftq_cluster.backends.postgres.inserted_tasks import decode_tasks
 from raftq_cluster.backends.postgres.log_connection import (
-    FORMAT,
     INBOX,
-    OPERATIONS,
     PROMOTION,
     START,
-    TASKS,
     LogConnection,
     NotInLogError,
     Position,
     Row,
     UnusableLogError,
 )
+from raftq_cluster.backends.postgres.log_rows import decode_row
 from raftq_cluster.backends.postgres.neighbours import Neighbours
 from raftq_cluster.backends.sinks import discard_outcomes
-from raftq_cluster.codec.entries import decode_segment
-from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
-from raftq_cluster.core.operations import IMPORT, SKIP_SERIALS, TICK, Operation, SkipSerials, Tick
+from raftq_cluster.core.operations import IMPORT, TICK, Operation, Tick
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.rules import NEWEST
 
 REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not answer
 YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries for this long
-# How many integer task ids each queue skips after a failover, because lost entries may have used them.
-SERIALS_SKIPPED: Final = 1_000_000
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
 _NOT_RUNNING: Final = "the node is not running"
@@ -290,38 +283,48 @@ class PostgresBackend(LogBackend):
         Only the readers that waited before the round trip are woken, because later ones could miss newer entries.
         """
         await self._log.open()  # first, so that a failure to connect leaves the batch unsent
-        batch, after, reader_count = self._current_batch(), self._position, len(self._readers)
+        batch, reader_count = self._current_batch(), len(self._readers)
         needs_entry = batch is not None and self._unlogged_outcomes(batch) is None
-        has_inbox_tasks = False
-        if batch is None or not needs_entry:
-            # Read anyway: another node may have acknowledged a task that this node has not applied yet.
-            rows: Sequence[Row] = await self._log.read(after)
-            if rows and rows[0].kind == INBOX:
-                rows = rows[1:]
-                has_inbox_tasks = not self._holds_inbox()
-        else:
-            rows = await self._append(batch)
-        held_inbox = self._holds_inbox()
+        if batch is not None and needs_entry:
+            rows, has_inbox_tasks = await self._append(batch), False
+        else:  # read anyway: another node may have acknowledged a task that this node has not applied yet
+            rows, has_inbox_tasks = await self._read_log()
+        was_inbox_held = self._holds_inbox()
         await self._apply_rows(rows)
-        if held_inbox and not self._holds_inbox():
+        if was_inbox_held and not self._holds_inbox():
             # The import has ended, but the inbox stays held until another entry is appended.
             self.submit([Tick()], discard_outcomes)
-        size = sum([len(row.entry) for row in rows])
-        if len(rows) >= log_connection.ROWS_MAX or size >= log_connection.BYTES_MAX:
-            return False  # the reply was full, so the log may have more entries
-        if has_inbox_tasks and self._is_running:  # only an append moves them into the log
-            if batch is None:
-                self.submit([Tick()], discard_outcomes)
-            else:
-                batch.must_be_logged = True
+        if log_connection.is_full_reply(rows):
             return False
-        if batch is not None and not needs_entry and (answers := self._unlogged_outcomes(batch)):
-            self._batch = None
-            for proposal, outcomes in zip(batch.proposals, answers, strict=True):
-                proposal.report(self._position.log_index, outcomes)
+        if has_inbox_tasks and self._is_running:
+            self._force_append(batch)  # only an append moves these tasks into the log
+            return False
+        if batch is not None and not needs_entry:
+            self._answer_without_entry(batch)
         self._wake_readers(reader_count, is_fresh=True)
         self._snapshots.start_if_due(self._machine, self._position, self._log.timeline)
         return True
+
+    async def _read_log(self) -> tuple[Sequence[Row], bool]:
+        """Return the entries that this node has not applied yet, and whether tasks in the inbox can be logged now."""
+        rows = await self._log.read(self._position)
+        if rows and rows[0].kind == INBOX:
+            return rows[1:], not self._holds_inbox()
+        return rows, False
+
+    def _force_append(self, batch: Batch | None) -> None:
+        if batch is None:
+            self.submit([Tick()], discard_outcomes)
+        else:
+            batch.must_be_logged = True
+
+    def _answer_without_entry(self, batch: Batch) -> None:
+        """Report the outcomes of a batch if it changes nothing. Otherwise keep it for the next round trip."""
+        answers = self._unlogged_outcomes(batch)
+        if answers:
+            self._batch = None
+            for proposal, outcomes in zip(batch.proposals, answers, strict=True):
+                proposal.report(self._position.log_index, outcomes)
 
     async def _append(self, batch: Batch) -> Sequence[Row]:
         """Send a batch to the database, and return the entries that this node has not applied yet."""
@@ -384,7 +387,7 @@ class PostgresBackend(LogBackend):
             seed, segments = batch.seed, [proposal.operations for proposal in batch.proposals]
             sinks = [] if batch.has_failed else [proposal.report for proposal in batch.proposals]
         else:
-            seed, segments = _decode_row(row)
+            seed, segments = decode_row(row)
         self._position, self._machine.rules = Position(row.log_index, row.id), row.format
         # From log format 3 on, leases get a grace period after a time in which clients may have been unable to renew.
         if row.format >= 3 and (row.entry == log_connection.AFTER_GAP or row.kind == PROMOTION):
@@ -451,15 +454,15 @@ class PostgresBackend(LogBackend):
         """Return the status, with the other nodes as of a second ago. Every node reports itself as the leader."""
         index, is_ready = self._position.log_index, self._is_running and self._is_connected
         return Status(
-            self._cluster_id,
-            self._node_id,
-            "postgres",
-            self._durability,
-            1,  # the term; there are no elections
-            self._node_id if is_ready else "",
-            index,
-            is_ready,
-            self._neighbours.members(),
+            cluster_id=self._cluster_id,
+            node=self._node_id,
+            backend="postgres",
+            durability=self._durability,
+            term=1,  # there are no elections
+            leader=self._node_id if is_ready else "",
+            index=index,
+            ready=is_ready,
+            members=self._neighbours.members(),
             log_format=self._machine.rules,
             warnings=(_NOT_IMPORTED,) if self._awaits_import() else (),
         )
@@ -479,20 +482,6 @@ class PostgresBackend(LogBackend):
             or not await self._wait_until_fresh()
         ):
             raise BackendError(UNAVAILABLE, NO_ANSWER)
-
-
-def _decode_row(row: Row) -> tuple[int, list[Sequence[Operation]]]:
-    """Return the seed and the operations of an entry that is not this node's current batch."""
-    if row.kind == OPERATIONS:
-        _, seed, segments = FORMATS[row.format].split_entry(row.entry)
-        return seed, [decode_segment(segment) for segment in segments]
-    if row.kind == TASKS:
-        return row.log_index, [[decode_tasks(row.entry)]]
-    if row.kind == FORMAT:
-        _log.info("an operator allowed a newer log format", format=row.format)
-        return row.log_index, []
-    _log.warning("the database was promoted", timeline=row.timeline)
-    return row.log_index, [[SkipSerials(SKIP_SERIALS, SERIALS_SKIPPED)]]
 
 
 def _monotonic_ms() -> int:

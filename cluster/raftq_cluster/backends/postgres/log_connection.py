@@ -1,6 +1,7 @@
 """The connection over which a node reads the log and appends to it. The SQL functions are in ``sql/``."""
 
 import time
+from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
@@ -65,6 +66,11 @@ class Row(NamedTuple):
     kind: int
     format: int
     entry: bytes  # may be empty if it is the node's own
+
+
+def is_full_reply(rows: Sequence[Row]) -> bool:
+    """Return whether one call could not have returned more rows, so that the log may have further entries."""
+    return len(rows) >= ROWS_MAX or sum([len(row.entry) for row in rows]) >= BYTES_MAX
 
 
 async def fetch(connection: asyncpg.Connection, database: Database, sql: str, *values: Any) -> Any:
@@ -186,19 +192,24 @@ class LogConnection:
             UnusableLogError: the log has a newer format than ``reads_format``.
             FAILURES, StartError, TimeoutError: the batch may have been appended; call again.
         """
+
+        async def send(
+            after: Position, id_: UUID, entry: bytes, *, hold: bool, is_first: bool
+        ) -> list[Row]:
+            arguments = (self.timeline, reads_format, hold, is_first, id_, entry, test_ms)
+            return await self._fetch(self._append_sql, *after, *arguments)
+
         earlier: list[Row] = []
         if self._is_new or self._was_slow:
             # Log AFTER_GAP first, and hold back the inbox meanwhile. An entry with inbox tasks would come before the
             # marker, and its time would expire the leases.
-            marker_arguments = (reads_format, True, self._is_new, uuid4(), AFTER_GAP, test_ms)
-            rows = await self._fetch(self._append_sql, *after, self.timeline, *marker_arguments)
+            rows = await send(after, uuid4(), AFTER_GAP, hold=True, is_first=self._is_new)
             earlier = [row._replace(entry=row.entry or AFTER_GAP) for row in rows]
             if earlier[-1].entry != AFTER_GAP or any(row.id == batch.id for row in earlier):
                 return earlier  # this node is far behind, or the log has the batch
             after = Position(earlier[-1].log_index, earlier[-1].id)
-        batch_arguments = (reads_format, hold_inbox, False, batch.id, batch.entry, test_ms)
         began_s = time.monotonic()
-        rows = await self._fetch(self._append_sql, *after, self.timeline, *batch_arguments)
+        rows = await send(after, batch.id, batch.entry, hold=hold_inbox, is_first=False)
         self._is_new, self._was_slow = False, time.monotonic() - began_s > SLOW_S
         return earlier + rows
 

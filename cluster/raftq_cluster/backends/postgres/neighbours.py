@@ -46,7 +46,7 @@ _log = structlog.get_logger(__name__)
 
 
 class Neighbour(NamedTuple):
-    """Another node that uses the same schema, as its row in the table ``member`` describes it."""
+    """A node that uses the schema, as its row in the table ``member`` describes it."""
 
     session: UUID
     name: str
@@ -58,6 +58,21 @@ class Neighbour(NamedTuple):
     workers: tuple[WorkerStatus, ...]
     silent_ms: int
     up_ms: int
+
+    def status(self) -> MemberStatus:
+        return MemberStatus(
+            id=self.name,
+            role="leader",
+            peer="",
+            http=self.http,
+            text=self.text,
+            applied=self.applied,
+            lag=0,  # not reported, because ``applied`` is up to a second old
+            last_contact_ms=self.silent_ms,
+            version=self.version,
+            workers=self.workers,
+            up_ms=self.up_ms,
+        )
 
 
 class Reader(Protocol):
@@ -101,27 +116,19 @@ class Neighbours:
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of all nodes. Each has the role "leader", because each accepts writes on its own."""
-        applied, up_ms = self._reader.applied(), int((time.monotonic() - self._started_s) * 1000)
-        own_fields = (self.name, "leader", "", self.http, self.text, applied, 0, 0, VERSION)
-        return (
-            MemberStatus(*own_fields, up_ms=up_ms),
-            *[
-                MemberStatus(
-                    other.name,
-                    "leader",
-                    "",
-                    other.http,
-                    other.text,
-                    other.applied,
-                    0,  # no lag is reported, because ``applied`` is up to a second old
-                    other.silent_ms,
-                    other.version,
-                    workers=other.workers,
-                    up_ms=other.up_ms,
-                )
-                for other in self.others
-            ],
+        this_node = Neighbour(
+            session=self.session,
+            name=self.name,
+            http=self.http,
+            text=self.text,
+            version=VERSION,
+            applied=self._reader.applied(),
+            reads_format=self._reads_format,
+            workers=(),
+            silent_ms=0,
+            up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
+        return tuple(node.status() for node in (this_node, *self.others))
 
     def note_appended(self) -> None:
         """Schedule a notification to the other nodes that there is a new entry."""

@@ -124,16 +124,7 @@ class SnapshotWriter:
             # new one is complete.
             async with connection.transaction():
                 if await self._prepare_write(connection, position):
-                    encode = FORMATS[log_format].encode_chunk
-                    sql = (
-                        f"INSERT INTO {self._database.schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
-                    )
-                    for part, records in enumerate(snapshot):
-                        await connection.execute(
-                            sql, position.log_index, part, position.id, log_format, encode(records)
-                        )
-                    cut = f"SELECT {self._database.schema}.cut($1, $2)"
-                    await connection.execute(cut, position.log_index, ENTRIES_KEPT)
+                    await self._store(connection, snapshot, log_format, position)
                     self._latest_index = position.log_index
             self._last_write_s = time.monotonic() - began_s
         except (*FAILURES, StartError, TimeoutError) as error:
@@ -161,3 +152,14 @@ class SnapshotWriter:
         await connection.execute(f"SELECT {schema}.check_node($1, $2)", *position)
         await connection.execute(f"DELETE FROM {schema}.snapshot")  # noqa: S608 - validated name
         return True
+
+    async def _store(
+        self, connection: Any, snapshot: Snapshot, log_format: int, position: Position
+    ) -> None:
+        """Insert the parts of a snapshot, and trim the log before it."""
+        schema, index = self._database.schema, position.log_index
+        encode = FORMATS[log_format].encode_chunk
+        sql = f"INSERT INTO {schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
+        for part, records in enumerate(snapshot):
+            await connection.execute(sql, index, part, position.id, log_format, encode(records))
+        await connection.execute(f"SELECT {schema}.cut($1, $2)", index, ENTRIES_KEPT)
