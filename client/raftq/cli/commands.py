@@ -29,26 +29,26 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "fail": Entry("fail", "Move tasks to the error queue, or run them again later"),
         "move": Entry("move", "Move the tasks of a queue to another one"),
         "requeue": Entry("requeue", "Run failed tasks again"),
-        "send": Entry("send", "Answer a question for which a job waits"),
+        "send": Entry("send", "Answer a question that a job is waiting for"),
         "release": Entry("release", "Make claimed tasks ready again"),
         "modify": Entry("modify", "Make several changes in one atomic step"),
     },
-    "Look": {
+    "Inspect": {
         "peek": Entry("peek", "Show some tasks of a queue, without claiming them"),
         "get": Entry("get", "Show everything about a task"),
         "tasks": Entry("tasks", "List tasks"),
-        "jobs": Entry("jobs", "Show how many jobs wait, run and have failed"),
+        "jobs": Entry("jobs", "Count waiting, running and failed jobs"),
         "schedules": Entry("schedules", "List, add and pause the schedules of jobs"),
         "queues": Entry("queues", "List, pause and configure queues"),
         "doc": Entry("doc", "List and change docs"),
         "failures": Entry("failures", "Count failed tasks by error, and explain an error"),
         "workers": Entry("workers", "List the workers and their queues"),
-        "top": Entry("top", "Show the queues, and update them"),
-        "tail": Entry("tail", "Print events when they happen"),
+        "top": Entry("top", "Show a live view of the queues"),
+        "tail": Entry("tail", "Print events as they happen"),
     },
     "Work and repair": {
         "work": Entry("work", "Run jobs, or a command for each task of a queue"),
-        "cancel": Entry("cancel", "Delete tasks, also while a worker runs them"),
+        "cancel": Entry("cancel", "Delete tasks, even while a worker runs them"),
         "rm": Entry("rm", "Delete tasks by id, or all tasks of a queue"),
     },
     "Operate": {
@@ -59,7 +59,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "export": Entry("export", "Write a backup"),
         "import": Entry("import_", "Load a backup into an empty store"),
         "check": Entry("check", "Check the cluster, for your monitoring"),
-        "bench": Entry("bench", "Measure how many tasks a second are possible"),
+        "bench": Entry("bench", "Measure throughput and latency"),
     },
     "This command": {
         "version": Entry("version", "Show the versions of this command and of the nodes"),
@@ -96,7 +96,7 @@ _SYNONYMS: Final = {
 _RAW_ARGS_KEY: Final = "raftq.words"
 
 
-def given_options(ctx: click.Context, *excluded: str) -> list[str]:
+def options_as_typed(ctx: click.Context, *excluded: str) -> list[str]:
     """Return the options of the current command line as they were typed, for use in a suggested command."""
     options: list[str] = []
     for context in (ctx.find_root(), ctx):  # options before the verb, then after it
@@ -104,9 +104,8 @@ def given_options(ctx: click.Context, *excluded: str) -> list[str]:
         values, _, params = context.command.make_parser(context).parse_args([*raw_args])
         for param in dict.fromkeys(params):
             if isinstance(param, click.Option) and param.name not in excluded:
-                options += (
-                    [param.opts[-1]] if param.is_flag else [param.opts[-1], values[param.name]]
-                )
+                long_name = param.opts[-1]
+                options += [long_name] if param.is_flag else [long_name, values[param.name]]
     return options
 
 

@@ -15,24 +15,17 @@ import click
 from click.core import ParameterSource
 
 from raftq.cli.error_messages import ERROR
-from raftq.cli.times import parse_moment_ms
-from raftq.wire.durations import duration_s
+from raftq.cli.option_types import DURATION
 
 if TYPE_CHECKING:
     from raftq import Client
     from raftq.cli.output import Printer
-
-    NumberType = click.ParamType[int]
-    SecondsType = click.ParamType[float]
-else:
-    NumberType = SecondsType = click.ParamType
 
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 TIMEOUT_S: Final = 10.0  # longer than a leader election, but short enough for interactive use
 # How long a command tries if no node accepts a connection. A restarting node is usually back within a second.
 UNREACHABLE_S: Final = 2.0
 OUTPUTS: Final = ("table", "wide", "json", "jsonl", "csv", "id")
-_UNITS: Final = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 # In effect no client-side limit, because nodes may be configured for larger values.
 _BYTES_MAX: Final = 2**40
 _CLAIMANT_CHARS_MAX: Final = 64  # the protocol's limit
@@ -168,61 +161,6 @@ def _login_name() -> str:
         return getpwuid(os.getuid()).pw_name
     except KeyError:  # a container may have a user without a name
         return f"uid{os.getuid()}"
-
-
-class Duration(SecondsType):
-    """An option such as ``250ms``, ``10s``, ``1h30m`` or ``2d``. Its value is in seconds."""
-
-    name = "duration"
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        """Parse the value, or fail with an example of the format."""
-        try:
-            return duration_s(value)
-        except ValueError:
-            self.fail(f"{value!r} is not a duration such as 250ms, 10s or 1h30m", param, ctx)
-
-
-class Moment(NumberType):
-    """An option with a time: RFC 3339, or milliseconds since the epoch.
-
-    Its value is in milliseconds since the epoch.
-    """
-
-    name = "time"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Parse the value, or fail with an example of the format."""
-        try:
-            return parse_moment_ms(value)
-        except (ValueError, OverflowError):
-            self.fail(
-                f"{value!r} is not a time such as 2026-11-22T18:00:00Z, nor milliseconds",
-                param,
-                ctx,
-            )
-
-
-class Size(NumberType):
-    """An option such as ``500MiB`` or ``2GiB``. Its value is in bytes."""
-
-    name = "size"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Parse the value, or fail with an example of the format."""
-        if isinstance(value, int):
-            return value
-        number, unit = value[:-3], value[-3:]
-        if unit not in _UNITS or not number.isdecimal():
-            self.fail(f"{value!r} is not a size such as 500MiB or 2GiB", param, ctx)
-        return int(number) * _UNITS[unit]
-
-
-DURATION: Final = Duration()
-MOMENT: Final = Moment()
-SIZE: Final = Size()
 
 
 def _store_in_invocation(ctx: click.Context, param: click.Parameter, value: Any) -> None:

@@ -18,9 +18,9 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 # Suffix of the queue that holds an app's schedules, which are not jobs.
 SCHEDULES: Final = "/schedules"
 ACTIVE_STATES: Final[dict["DisplayState", str]] = {
-    "blocked": "waiting for others",
+    "blocked": "waiting for other jobs",
     "scheduled": "due later",
-    "retrying": "waiting for their next try",
+    "retrying": "waiting for their next attempt",
     "waiting": "ready to run",
     "running": "being run by a worker",
 }
@@ -68,34 +68,30 @@ def functions_under(client: "Client", path: str) -> list[str]:
 
     paths = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []
     names = [counts.name for counts in count_jobs(client.queues(prefix=paths, limit=100_000))]
-    return [
-        name
-        for name in names
-        if not name.endswith(SCHEDULES)
-        and (
-            any(f"{name}/".startswith(f"{prefix}/") for prefix in paths)
-            if paths
-            else may_be_function(name)
-        )
-    ]
+    names = [name for name in names if not name.endswith(SCHEDULES)]
+    if not path:
+        return [name for name in names if may_be_function(name)]
+    # Compare whole path segments: /shop contains /shop/report, but not /shopping/report.
+    folders = tuple(f"{prefix}/" for prefix in paths)
+    return [name for name in names if f"{name}/".startswith(folders)]
 
 
 def find_jobs(
     client: "Client",
     path: str,
-    column: "DisplayState | None",
+    display_state: "DisplayState | None",
     err: str = "",
     text: str = "",
     *,
     omit_values: bool = True,
 ) -> Iterator[list["Task"]]:
-    """Yield pages of the jobs under ``path`` that are in the state ``column``, or in any state if it is None.
+    """Yield pages of the jobs under ``path`` that are in ``display_state``, or in any state if it is None.
 
     Only jobs whose last error contains ``err`` and whose arguments contain ``text`` are included.
     """
     from raftq.jobs.listing import queues_for_state
 
-    state: State | None = "scheduled" if column == "retrying" else column
+    state: State | None = "scheduled" if display_state == "retrying" else display_state
     for queue in functions_under(client, path):
         for task_queue in queues_for_state(queue, state):
             for tasks in pages_of(client, task_queue, state, omit_values=omit_values and not text):
@@ -103,16 +99,20 @@ def find_jobs(
                     task
                     for task in tasks
                     if err in task.err
-                    and _is_in_column(task, column)
+                    and _has_display_state(task, display_state)
                     and _arguments_contain(task, text)
                 ]
                 if matching:
                     yield matching
 
 
-def _is_in_column(task: "Task", column: "DisplayState | None") -> bool:
-    """Return whether a job belongs in ``column``. This only separates "retrying" from "scheduled"."""
-    return column not in {"scheduled", "retrying"} or bool(task.err) == (column == "retrying")
+def _has_display_state(task: "Task", display_state: "DisplayState | None") -> bool:
+    """Tell "retrying" jobs from "scheduled" ones. ``pages_of`` has already filtered by all other states."""
+    if display_state == "retrying":
+        return bool(task.err)
+    if display_state == "scheduled":
+        return not task.err
+    return True
 
 
 def _arguments_contain(task: "Task", text: str) -> bool:

@@ -98,11 +98,11 @@ class Printer:
             return [by_name[name] for name in self.columns]
         if self.fmt == "wide":
             return list(kind.columns)
+        default_columns = [column for column in kind.columns if not column.wide]
         return [
             column
-            for column in kind.columns
-            if not column.wide
-            and not (column.only_if_any and not any(column.show(row, now_ms) for row in rows))
+            for column in default_columns
+            if not column.only_if_any or any(column.show(row, now_ms) for row in rows)
         ]
 
     def documents(self, kind: Kind, rows: Sequence[Any]) -> list[Document]:
@@ -122,11 +122,8 @@ def _write_table(printer: Printer, kind: Kind, rows: Sequence[Any], now_ms: int)
         for column in printer.visible_columns(kind, rows, now_ms)
     }
     width_max = _available_width()
-    omitted = (
-        drop_spare_columns(texts, width_max)
-        if printer.fmt == "table" and not printer.columns
-        else []
-    )
+    has_default_columns = printer.fmt == "table" and not printer.columns
+    omitted = drop_spare_columns(texts, width_max) if has_default_columns else []
     # If the table is still too wide, let the terminal wrap its lines, so that rich does not cut them off.
     open_console(_PIPE_WIDTH).print(make_table(texts, width_max))
     printer.report_omitted(omitted)
@@ -195,7 +192,8 @@ def _width_range(column: Column, texts: Sequence[str]) -> tuple[int, int]:
     from rich.cells import cell_len
 
     widest = max(map(cell_len, (column.header, *texts)))
-    return max(min(widest, column.chars_min or widest), len(column.header)), widest
+    truncated = min(widest, column.chars_min) if column.chars_min else widest
+    return max(truncated, len(column.header)), widest
 
 
 def _write_json(printer: Printer, kind: Kind, rows: Sequence[Any], _now_ms: int) -> None:

@@ -50,7 +50,7 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
         yield "state", "cancelled, and its function has not ended yet"
     else:
         yield from _state_fields(task, reason, now_ms)
-    if task.claimant and task.version:
+    if task.claimant and task.version:  # at version 0, the claimant has only inserted the task
         yield "claimant", printable(task.claimant)
     if task.origin:
         yield "failed in", printable(task.origin)
@@ -80,28 +80,32 @@ def _progress_fields(
 def _step_lines(steps: list[dict[str, Any]], now_ms: int) -> Iterator[str]:
     """Yield a line for each step of a job, with its number and its result or error."""
     for number, step in enumerate(steps, 1):
-        suffix = f": {json.dumps(step['result'], ensure_ascii=False)}" if "result" in step else ""
-        if error := step.get("error", ""):
-            suffix = f" has failed: {error.partition(chr(10))[0]}"
-        if step.get("until", 0) > now_ms:
-            until = f", until {local_clock(step['until'])}"
-            suffix = f", waits for its {step.get('count')} parts" if "parts" in step else until
-        line = printable(f"{number} {step['call']}{suffix}")
+        line = printable(f"{number} {step['call']}{_step_outcome(step, now_ms)}")
         indent = " " * _LABEL_CHARS if number > 1 else ""
         yield indent + (line if len(line) <= _LINE_CHARS else line[: _LINE_CHARS - 1] + "…")
 
 
+def _step_outcome(step: dict[str, Any], now_ms: int) -> str:
+    """Return the text that follows a step's name: what the step waits for, its error, or its result."""
+    if step.get("until", 0) > now_ms:
+        if "parts" in step:
+            return f", waits for its {step.get('count')} parts"
+        return f", until {local_clock(step['until'])}"
+    if step.get("error"):
+        first_line, _, _ = step["error"].partition("\n")
+        return f" has failed: {first_line}"
+    return f": {json.dumps(step['result'], ensure_ascii=False)}" if "result" in step else ""
+
+
 def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
-    shows_reason = task.after or task.at <= now_ms
-    yield (
-        "state",
-        task_state(task, now_ms) + (f": {printable(reason.text)}" if shows_reason else ""),
-    )
+    state = task_state(task, now_ms)
+    is_blocked_or_ready = task.after or task.at <= now_ms
+    yield "state", f"{state}: {printable(reason.text)}" if is_blocked_or_ready else state
     if reason.do:
         yield "next", printable(reason.do)
     if task.expires_ms and not (task.claims or task.after):
         yield "expires", local_clock(task.at + task.expires_ms)
-    if not shows_reason:
+    if not is_blocked_or_ready:
         yield "until" if task.claimant and task.version else "due", local_clock(task.at)
 
 

@@ -47,7 +47,7 @@ def test_errors_are_listed_with_their_counts():
 def test_an_error_is_explained_to_people():
     client = RecordingClient(failure=TOLD)
     ran = invoke(client, "failures", "mail", "--why", "--err", "order", "-o", "table")
-    assert client.calls[0] == ("failure", ("mail", "order"), {})
+    assert client.calls[0] == ("failure", ("mail", "order"), {"retried": False})
     assert ran.out.splitlines()[0] == r"error     Refused: order … \u001b[0m"
     assert ran.out.splitlines()[5:] == [
         "before    w1 connected, 5s before the first",
@@ -83,7 +83,7 @@ def test_the_most_frequent_error_below_a_path_is_explained():
 def test_why_without_a_queue_explains_the_most_frequent_error_of_all():
     client = RecordingClient(failures=[OTHERS, REFUSED], failure=TOLD)
     assert invoke(client, "failures", "--why").code == 0
-    assert client.calls[1] == ("failure", ("mail", REFUSED.error), {})
+    assert client.calls[1] == ("failure", ("mail", REFUSED.error), {"retried": False})
     assert invoke(RecordingClient(), "failures", "--why").code == 4
 
 

@@ -78,7 +78,7 @@ def test_the_help_of_certificates_keeps_its_table():
 
 def test_the_help_of_cancel_says_when_a_def_function_stops():
     text = " ".join(invoke(RecordingClient(), "cancel", "--help").out.split())
-    assert "stops a def function when Python code runs again" in text
+    assert "A synchronous function can only be stopped while it runs Python code" in text
 
 
 def test_every_verb_is_listed_with_what_it_does():

@@ -18,7 +18,7 @@ import raftq
 from raftq.cli.exec_handler import ERR_BYTES_MAX, Executor, stdin_of
 from raftq.cli.invocation import open_client
 from raftq.cli.sample_mail_handler import send
-from raftq.cli.verbs.work import load_apps, load_function
+from raftq.cli.user_code import load_apps, load_function
 from raftq.supervisor import orphan_guard
 from raftq.testing import MemoryQueue
 from raftq.worker import MoveError, RetryError

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import click
 
 from raftq.cli.commands import Verb
-from raftq.cli.invocation import DURATION, Invocation, connection_options, output_option
+from raftq.cli.invocation import Invocation, connection_options, output_option
+from raftq.cli.option_types import DURATION
 
 if TYPE_CHECKING:
     from raftq import AsyncClient
@@ -39,9 +40,12 @@ class Result(NamedTuple):
     examples=("raftq bench", "raftq bench --in-flight 1", "raftq bench --in-flight 1024 --for 10s"),
 )
 @click.option(
-    "--in-flight", type=click.IntRange(1, _IN_FLIGHT_MAX), default=64, show_default=True,
+    "--in-flight",
+    type=click.IntRange(1, _IN_FLIGHT_MAX),
+    default=64,
+    show_default=True,
     help="Cycles that run at the same time.",
-)  # fmt: skip
+)
 @click.option("--for", "length_s", type=DURATION, default="5s", show_default=True)
 @click.option("--size", type=click.IntRange(0, 1 << 20), default=64, show_default=True)
 @click.option(

@@ -42,11 +42,11 @@ def command(
     *,
     everything: bool,
 ) -> int:
-    """Delete tasks by their ids, or the jobs of an app or function, also while a worker runs them.
+    """Delete tasks by their ids, or the jobs of an app or function, even while a worker runs them.
 
-    The worker notices when it next renews the lease, and stops the work. It stops a def function
-    when Python code runs again, so a call that waits in a library returns first. What the work has
-    done until then is not undone.
+    The worker notices when it next renews the lease, and stops the work. A synchronous function can
+    only be stopped while it runs Python code, so a blocking call in a library finishes first. Work
+    that is already done is not undone.
     """
     from raftq.cli.reports import report_count
 

@@ -54,17 +54,26 @@ def command(ctx: click.Context) -> None:
     "--out", default="raftq-certs", show_default=True, metavar="DIR", help="Folder for the files."
 )
 @click.option(
-    "--node", "node_options", multiple=True, metavar="NODE[=HOST,…]",
+    "--node",
+    "node_options",
+    multiple=True,
+    metavar="NODE[=HOST,…]",
     help="The same as an argument; repeatable.",
-)  # fmt: skip
+)
 @click.option(
-    "--client", "clients", multiple=True, metavar="NAME",
+    "--client",
+    "clients",
+    multiple=True,
+    metavar="NAME",
     help="A client's certificate; repeatable.  [client]",
-)  # fmt: skip
+)
 @click.option(
-    "--days", type=click.IntRange(1, 3_650), default=365, show_default=True,
-    help="How long certificates are good; that of the authority is for ten years.",
-)  # fmt: skip
+    "--days",
+    type=click.IntRange(1, 3_650),
+    default=365,
+    show_default=True,
+    help="How long the certificates are valid. The authority's is valid for ten years.",
+)
 @quiet_option
 @click.pass_obj
 def dev(
@@ -92,14 +101,12 @@ def dev(
     load the new files by themselves. The paths of all files are printed on stdout, one on each line.
     """  # noqa: D301 - click reads the backspace
     nodes = _parse_nodes((*node_args, *node_options) or ("n1",))
-    names = list(clients) or ["client"]
-    _check_names([node.name for node in nodes] + names)
-    for path in _create_certificates(Path(out), nodes, names, days):
+    client_names = list(clients) or ["client"]
+    _check_names([node.name for node in nodes] + client_names)
+    for path in _create_certificates(Path(out), nodes, client_names, days):
         click.echo(path)
-    subjects = ", ".join(
-        [*(f"node {node.name}" for node in nodes), *(f"client {n}" for n in names)]
-    )
-    invocation.say(f"certificates of {subjects}, good for {days} days")
+    subjects = [f"node {node.name}" for node in nodes] + [f"client {name}" for name in client_names]
+    invocation.say(f"certificates of {', '.join(subjects)}, good for {days} days")
 
 
 class _MissingPackage(click.ClickException):

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, Unpack
 import click
 
 from raftq.cli.commands import Verb
-from raftq.cli.invocation import DURATION, Invocation, connection_options
+from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.option_types import DURATION
 from raftq.errors import RaftqError, Untrusted
 from raftq.wire.durations import format_duration
 
@@ -94,10 +95,13 @@ class CheckVerb(Verb):
     "--warn-ready-age", type=DURATION, help="Warning if a task has been ready for longer than this."
 )
 @click.option(
-    "--against", "modules", multiple=True, metavar="MODULE",
+    "--against",
+    "modules",
+    multiple=True,
+    metavar="MODULE",
     help="Before a deploy: only check that this new code can continue the waiting jobs. It runs the code between"
     " their finished steps. Repeatable.",
-)  # fmt: skip
+)
 @connection_options
 @click.pass_obj
 def command(
@@ -181,9 +185,8 @@ def _check_cluster(
     findings += _check_time(cluster_ms)
     # Failed tasks stay until a person handles them, so error queues count only if --queue names them.
     checked = [queue for queue in stats if queues or not queue.name.endswith(ERROR_QUEUE_SUFFIX)]
-    findings += [
-        finding for queue in checked for finding in _check_queue(queue, cluster_ms, thresholds)
-    ]
+    for queue in checked:
+        findings += _check_queue(queue, cluster_ms, thresholds)
     ready = sum(queue.ready for queue in checked)
     summary = [f"{cluster.leader} leads", f"queues: {len(stats)}, ready tasks: {ready}"]
     return findings, "; ".join(summary + cluster.notes)
@@ -192,7 +195,7 @@ def _check_cluster(
 def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> tuple[list[Finding], str]:
     """Replay the finished steps of all unfinished jobs with new code, and report the jobs that could not continue."""
     from raftq.cli.job_search import functions_under, pages_of
-    from raftq.cli.verbs.work import load_apps, use_nodes_of
+    from raftq.cli.user_code import load_apps, use_nodes_of
     from raftq.jobs.replay import why_cannot_continue
 
     findings = []
@@ -204,16 +207,13 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> tuple[list[
             app.follow(client)
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
         for queue in sorted({name for app in apps for name in functions_under(client, app.path)}):
+            function = functions.get(queue)
             stopped: dict[str, str] = {}  # job id -> why the job could not continue
             for task in chain.from_iterable(pages_of(client, queue, None, omit_values=False)):
-                function = functions.get(queue)
                 jobs_checked += 1
-                why = (
-                    why_cannot_continue(function, task)
-                    if function
-                    else "the code has no such function"
-                )
-                if why:
+                if function is None:
+                    stopped[task.id] = "the code has no such function"
+                elif why := why_cannot_continue(function, task):
                     stopped[task.id] = why
             if stopped:
                 id_, why = next(iter(stopped.items()))
@@ -227,8 +227,8 @@ def _finding(need: "Need", now_ms: int) -> Finding:
     age = f", for {format_duration(max(0, now_ms - need.since))}" if need.since else ""
     reasons = [text.rstrip(".") for text in (need.why, need.before) if text]
     why = f" ({'. '.join(reasons)})" if reasons else ""
-    do = "" if need.do == "raftq check" else need.do
-    return Finding(_SEVERITIES[need.severity], f"{need.what}{age}{why}", do)
+    next_step = "" if need.do == "raftq check" else need.do  # the user has just run that command
+    return Finding(_SEVERITIES[need.severity], f"{need.what}{age}{why}", next_step)
 
 
 def _nodes_in_url(invocation: Invocation) -> dict[str, Invocation]:

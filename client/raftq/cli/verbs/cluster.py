@@ -16,11 +16,11 @@ _VERBS: Final = {
         "wait": Entry("wait", "Wait until all nodes have caught up", "wait"),
         "add": Entry("members", "Add a node that is waiting to join", "add"),
         "remove": Entry("members", "Remove a member", "remove"),
-        "ban": Entry("members", "Remove a node for good: no node of its name can join", "ban"),
+        "ban": Entry("members", "Remove a node, and bar its name from joining again", "ban"),
         "promote": Entry("members", "Let a learner vote", "promote"),
         "replace": Entry("members", "Let another node take a member's place", "replace"),
-        "transfer": Entry("members", "Move the leadership", "transfer"),
-        "upgrade": Entry("members", "Allow what is new in this version", "upgrade"),
+        "transfer": Entry("members", "Make another node the leader", "transfer"),
+        "upgrade": Entry("members", "Enable the new features of this version", "upgrade"),
     }
 }
 

@@ -47,7 +47,7 @@ def command() -> None:
     examples=("raftq doc list /mail/state", "raftq doc list /mail/state --of ada -o json"),
 )
 @click.argument("namespace")
-@click.option("--of", "of", metavar="KEY", help="Only docs of this key.")
+@click.option("--of", "doc_key", metavar="KEY", help="Only docs with this key.")
 @click.option(
     "--from", "key_start", default="", metavar="KEY", help="Only docs with this key or a later one."
 )
@@ -62,7 +62,7 @@ def command() -> None:
 def list_docs(
     invocation: Invocation,
     namespace: str,
-    of: str | None,
+    doc_key: str | None,
     key_start: str,
     key_end: str,
     ids: tuple[str, ...],
@@ -74,7 +74,7 @@ def list_docs(
     printer = invocation.printer
     with invocation.client() as client:
         docs = client.docs(
-            namespace, key=of, key_start=key_start, key_end=key_end, id=ids, limit=limit
+            namespace, key=doc_key, key_start=key_start, key_end=key_end, id=ids, limit=limit
         )
         now_ms = client.time() if printer.is_table else 0
         printer.rows(DOCS, docs, now_ms=now_ms)
@@ -124,13 +124,9 @@ def put(
     new_value = parse_value(file.read() if file is not None else (value or "").encode())
     with invocation.client() as client:
         existing: list[Doc] = client.docs(namespace, id=id_, omit_values=True) if id_ else []
-        if existing and (existing[0].key, existing[0].secondary_key or "") != (
-            doc_key,
-            secondary_key,
-        ):
-            raise click.UsageError(
-                f"The doc {id_} has the key {existing[0].key}; keys never change."
-            )
+        for doc in existing:  # at most one
+            if doc.key != doc_key or (doc.secondary_key or "") != secondary_key:
+                raise click.UsageError(f"The doc {id_} has the key {doc.key}; keys never change.")
         insert = DocInsert(namespace, doc_key, new_value, secondary_key=secondary_key, id=id_)
         result = client.modify(
             doc_inserts=() if existing else (insert,),
@@ -178,8 +174,8 @@ def namespaces(invocation: Invocation, prefix: tuple[str, ...]) -> None:
     from raftq.cli.columns import NAMESPACES
 
     with invocation.client() as client:
-        docs = client.namespaces(prefix=prefix)
-        invocation.printer.rows(NAMESPACES, docs)
+        counts = client.namespaces(prefix=prefix)
+        invocation.printer.rows(NAMESPACES, counts)
 
 
 def _report_count(invocation: Invocation, count: int, action: str) -> None:

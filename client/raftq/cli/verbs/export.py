@@ -20,7 +20,7 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 @click.option(
     "--stale",
     is_flag=True,
-    help="Take what the node has, if no majority is left. Newer tasks may be missing, and finished ones be there.",
+    help="Export this node's own copy if no majority is left. It may lack new tasks and contain finished ones.",
 )
 @output_option
 @connection_options
@@ -28,7 +28,7 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> None:
     """Write all tasks, docs and settings into FILE, or to stdout (-).
 
-    The nodes go on working. FILE exists only when the export is complete. It contains the
+    The nodes keep working. FILE exists only when the export is complete. It contains the
     values of all tasks, so keep it as safe as the nodes. With tokens, this needs admin on *.
     """
     import asyncio

@@ -6,13 +6,13 @@ import click
 
 from raftq.cli.commands import Verb
 from raftq.cli.invocation import (
-    DURATION,
     Invocation,
     claimant_option,
     connection_options,
     mutation_options,
     table_options,
 )
+from raftq.cli.option_types import DURATION
 from raftq.cli.targets import TARGET_HELP
 
 if TYPE_CHECKING:

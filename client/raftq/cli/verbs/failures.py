@@ -32,7 +32,7 @@ ERRORS_MAX: Final = 1_000  # the most errors that a node lists
 @click.option(
     "--why",
     is_flag=True,
-    help="Show what the tasks with the most frequent error of QUEUE share, and what changed before it began.",
+    help="Explain the most frequent error of QUEUE: what its tasks have in common, and what changed before it.",
 )
 @click.option(
     "--retrying", is_flag=True, help="Count the tasks that have an error and will be tried again."
@@ -81,9 +81,9 @@ def _report_retrying(invocation: Invocation, client: "Client", queue: str) -> No
     """Report how many more tasks have an error but will be retried, and their most frequent error."""
     failures = client.failures(queue or (), ERRORS_MAX, retried=True)
     if tasks := sum(failure.tasks for failure in failures):
-        more, most_frequent = "raftq failures --retrying", failures[0]
+        most_frequent = failures[0]
         subject = "1 more task has" if tasks == 1 else f"{tasks} more tasks have"
-        invocation.say(f"{subject} an error and will be tried again: {more}")
+        invocation.say(f"{subject} an error and will be tried again: raftq failures --retrying")
         error = most_frequent.error or "different errors"
         invocation.say(printable(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}"))
 
@@ -96,13 +96,11 @@ def _explain(client: "Client", name: str, err: str, *, retrying: bool) -> "Failu
     """
     from raftq.errors import NotFound
 
-    searches = [{"retried": True}] if retrying else [{}, {"retried": True}]
-    for filters in searches:
-        if name:
-            with suppress(NotFound):
-                return client.failure(name, err, **filters)
-        for failure in client.failures(name or (), ERRORS_MAX, **filters):  # most frequent first
-            queue = failure.queue if filters else failure.origin
-            if queue and err in failure.error:
-                return client.failure(queue, failure.error, **filters)
-    return None
+    if name:
+        with suppress(NotFound):
+            return client.failure(name, err, retried=retrying)
+    for failure in client.failures(name or (), ERRORS_MAX, retried=retrying):  # most frequent first
+        queue = failure.queue if retrying else failure.origin
+        if queue and err in failure.error:
+            return client.failure(queue, failure.error, retried=retrying)
+    return None if retrying else _explain(client, name, err, retrying=True)

@@ -13,7 +13,7 @@ from raftq.cli.output import json_text
 
 if TYPE_CHECKING:
     from raftq import Client, Task
-    from raftq.wire.events import Reason
+    from raftq.wire.events import Event, Reason
 
 FOLLOWERS_SHOWN: Final = 5  # tasks to list that wait for the shown task
 DEPENDENCIES_SHOWN: Final = 5  # children to list under each task in the "waits for" tree
@@ -27,7 +27,7 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
 )
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 @click.option("--value", "value_only", is_flag=True, help="Write the value and nothing else.")
-@click.option("--history", is_flag=True, help="Show what happened to them, also if they are gone.")
+@click.option("--history", is_flag=True, help="Show the events of the tasks, even of deleted ones.")
 @table_options
 @connection_options
 @click.pass_obj
@@ -37,7 +37,6 @@ def command(
     """Show everything about tasks. The exit code is 4 if one of them does not exist."""
     from raftq.cli.columns import TASKS
     from raftq.cli.targets import read_tasks
-    from raftq.cli.task_card import task_card
 
     printer = invocation.printer
     with invocation.client() as client:
@@ -50,20 +49,23 @@ def command(
         if value_only:
             for task in tasks:
                 _write_value(task.value)
-            return
-        if printer.fmt == "table" and not printer.columns:
+        elif printer.fmt == "table" and not printer.columns:
             now_ms = client.time()
-            cards = [
-                task_card(task, _reason(client, task.id), now_ms)
-                + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
-                + _followers(client, task.id)
-                + _history(client, task.id)
-                for task in tasks
-            ]
-            click.echo("\n\n".join(cards))
-            return
-        now_ms = client.time() if printer.is_table else 0
-        printer.rows(TASKS, tasks, now_ms=now_ms)
+            click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
+        else:
+            printer.rows(TASKS, tasks, now_ms=client.time() if printer.is_table else 0)
+
+
+def _describe(client: "Client", task: "Task", now_ms: int) -> str:
+    """Return a task's fields, the tasks that it waits for, the tasks that wait for it, and its latest events."""
+    from raftq.cli.task_card import task_card
+
+    return (
+        task_card(task, _reason(client, task.id), now_ms)
+        + _labelled("waits for", list(_dependency_lines(client, task, now_ms)))
+        + _followers(client, task.id)
+        + _history(client, task.id)
+    )
 
 
 def _reason(client: "Client", id_: str) -> "Reason":
@@ -100,25 +102,24 @@ def _followers(client: "Client", id_: str) -> str:
     page = client.page(after=id_, limit=FOLLOWERS_SHOWN, omit_values=True)
     ids = ", ".join(task.id for task in page.tasks)
     more = f" and others: raftq tasks --after {id_}" if page.next else ""
-    return f"\n{'followers':<10}{ids}{more}" if ids else ""
+    return _labelled("followers", [ids + more]) if ids else ""
 
 
 def _history(client: "Client", id_: str) -> str:
     """Return the lines with the latest events of a task."""
-    all_events = client.history(id_).events
+    events: list[Event] = []
     # Keep only the last of consecutive "changed" and "renewed" events, because a running job emits many of them when it
     # reports progress and renews its lease.
-    kinds = [event.kind for event in all_events]
-    events = [
-        event
-        for event, following in zip(all_events, [*kinds[1:], ""], strict=False)
-        if not {event.kind, following} <= _PROGRESS_EVENTS
-    ]
+    for event in client.history(id_).events:
+        if events and events[-1].kind in _PROGRESS_EVENTS and event.kind in _PROGRESS_EVENTS:
+            events.pop()
+        events.append(event)
     lines = [event_text(event, for_people=True, with_id=False) for event in events[-EVENTS_SHOWN:]]
     return _labelled("history", lines)
 
 
 def _labelled(name: str, lines: list[str]) -> str:
+    """Return ``lines``, each preceded by a newline and indented, with ``name`` as the label of the first."""
     return "".join(f"\n{'' if number else name:<10}{line}" for number, line in enumerate(lines))
 
 

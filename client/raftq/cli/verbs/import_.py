@@ -34,9 +34,12 @@ _BACKLOGS: Final = {
 @click.argument("path", metavar="[FILE]", required=False)
 @click.option("--dry-run", "is_check", is_flag=True, help="Only check the file, without a node.")
 @click.option(
-    "--paused", "is_paused", is_flag=True, help="Let nothing run until 'raftq queues set * --open'."
+    "--paused",
+    "is_paused",
+    is_flag=True,
+    help="Pause all queues until 'raftq queues set * --open'.",
 )
-@click.option("--replace", "replaces", is_flag=True, help="Delete all that the store has first.")
+@click.option("--replace", "replaces", is_flag=True, help="First delete everything in the store.")
 @click.option("--abandon", is_flag=True, help="Empty a store in which an import was not finished.")
 @yes_option
 @output_option
@@ -97,7 +100,7 @@ def _import(
         reply = asyncio.run(importing)
     report(invocation, "imported", reply.id, reply)
     if is_paused:
-        invocation.say("all queues are paused; to let them go on: raftq queues set '*' --open")
+        invocation.say("all queues are paused; to resume them: raftq queues set '*' --open")
 
 
 def _abandon(invocation: Invocation) -> None:
@@ -106,7 +109,7 @@ def _abandon(invocation: Invocation) -> None:
     from raftq import backup
     from raftq.cli.backup import resolve_nodes
 
-    invocation.confirm("Drop all that the unfinished import has left in this store?")
+    invocation.confirm("Drop everything that the unfinished import has left in this store?")
     credentials, addresses = resolve_nodes(invocation)
     asyncio.run(backup.abandon_import(addresses, credentials))
     invocation.say("the unfinished import is dropped; the store is empty")

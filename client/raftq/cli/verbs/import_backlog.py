@@ -54,7 +54,7 @@ def celery(
 
     --url is the new broker_url of your application. You can repeat the command: it moves only what
     it has not moved before. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon
-    as raftq has it, and stderr names what stays.
+    as raftq has it, and stderr lists what was not moved.
     """
     from collections import Counter
     from itertools import chain
@@ -64,11 +64,12 @@ def celery(
     from raftq.adapters.celery.layout import parse_location
 
     not_moved = Counter[str]()
+    # --url is Celery's broker_url here, so it also says where in raftq the tasks go. The client needs only the nodes.
     place = parse_location(invocation.resolved_url)
     invocation.url = place.nodes or ""
     if source.startswith(("amqp://", "amqps://", "pyamqp://")):
-        stored = read_results(results, place) if results else ()
-        return _move_from_rabbitmq(invocation, source, management, place, stored)
+        result_docs = read_results(results, place) if results else ()
+        return _move_from_rabbitmq(invocation, source, management, place, result_docs)
     # Import results first, because workers that are already running need the progress of chords.
     items: Iterable[PendingTask | DocInsert] = chain(
         read_results(results or source, place), read_tasks(source, place, not_moved, key_prefix)
@@ -120,22 +121,21 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
 
     Nothing is deleted in Redis. You can repeat the command: it moves only what it has not moved
     before. The exit code is 1 if jobs stay in RQ, because no MODULE has their function, or
-    because they wait for other jobs. stderr tells how many stay, and what others lose, such as
-    callbacks.
+    because they wait for other jobs. stderr shows how many were not moved, and which features the
+    moved jobs have lost, such as callbacks.
     """
     from collections import Counter
 
     from raftq.adapters.backlogs.rq_redis import read_tasks
-    from raftq.cli.verbs.work import load_apps, use_nodes_of
+    from raftq.cli.user_code import load_apps, use_nodes_of
 
     not_moved, lost_features = Counter[str](), Counter[str]()
     apps = load_apps(modules)
     client = use_nodes_of(apps, invocation)
-    status = _move(
-        invocation, read_tasks(source, apps, not_moved, lost_features), not_moved, client
-    )
-    for part, count in lost_features.most_common():
-        click.echo(f"{count} moved without {part}", err=True)
+    tasks = read_tasks(source, apps, not_moved, lost_features)
+    status = _move(invocation, tasks, not_moved, client)
+    for feature, count in lost_features.most_common():
+        click.echo(f"{count} moved without {feature}", err=True)
     return status
 
 

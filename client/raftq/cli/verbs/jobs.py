@@ -29,9 +29,7 @@ _PERFECTQUEUE: Final = {
     "list": Entry("perfectqueue", "List all jobs, with the columns of PerfectQueue", "list_"),
     "submit": Entry("perfectqueue", "Enqueue a job, unless its key is taken", "submit"),
     "cancel-request": Entry("perfectqueue", "Cancel a job", "cancel_request"),
-    "force-finish": Entry(
-        "perfectqueue", "Finish a job that has not run to its end", "force_finish"
-    ),
+    "force-finish": Entry("perfectqueue", "Mark an unfinished job as finished", "force_finish"),
     "run": Entry("perfectqueue", "Run the jobs of a Python module", "run"),
     "init": Entry("perfectqueue", "Do nothing, because raftq needs no tables", "init"),
 }
@@ -57,7 +55,7 @@ _PERFECTQUEUE: Final = {
     "--err",
     default="",
     metavar="TEXT",
-    help="Only jobs with this text in their last error; of the failed ones, unless you name a state.",
+    help="Only jobs with this text in their last error. Searches the failed jobs, unless you name a state.",
 )
 @click.option(
     "--text",
@@ -80,9 +78,10 @@ def command(
     function without jobs is shown while a worker runs it.
     """
     with invocation.client() as client:
-        if state or err or text:
-            column = state or (None if text else "failed")
-            _list_jobs(invocation, client, path, column, err, text, limit)
+        if state or text:
+            _list_jobs(invocation, client, path, state, err, text, limit)
+        elif err:
+            _list_jobs(invocation, client, path, "failed", err, text, limit)
         else:
             _print_counts(invocation, client, path)
 
@@ -111,9 +110,16 @@ def _list_jobs(
         warn_if_unknown_path(invocation, client, path)
     if len(jobs) > limit:
         invocation.say("there are more; --limit N shows them")
-    elif state == "failed" and (
-        retrying := sum(map(len, find_jobs(client, path, "retrying", err, text)))
-    ):
+    elif state == "failed":
+        _report_retrying(invocation, client, path, err, text)
+
+
+def _report_retrying(
+    invocation: Invocation, client: "Client", path: str, err: str, text: str
+) -> None:
+    """Report how many matching jobs will be retried, because the list of failed jobs does not include them."""
+    retrying = sum(len(page) for page in find_jobs(client, path, "retrying", err, text))
+    if retrying:
         subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
         hint = f"raftq jobs {path} --retrying" if path else "raftq jobs --retrying"
         invocation.say(f"{subject} failed and will be tried again: {hint}")
@@ -127,7 +133,9 @@ def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     if path and not path.startswith("/"):
         prefixes.append(f"/{path}")  # app paths begin with a slash, which users often omit
     queues = client.queues(prefix=prefixes, limit=QUEUES_MAX)
-    served = [name for name in served_functions(client) if name.startswith(tuple(prefixes or [""]))]
+    served = [
+        name for name in served_functions(client) if not path or name.startswith(tuple(prefixes))
+    ]
     counts = [
         row
         for row in count_jobs(queues, served)

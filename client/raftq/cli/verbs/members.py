@@ -49,12 +49,12 @@ def remove(invocation: Invocation, node: str) -> None:
 @connection_options
 @click.pass_obj
 def ban(invocation: Invocation, node: str, undo: bool) -> None:
-    """Remove a node, and let no node of this name join again.
+    """Remove a node, and bar its name from joining again.
 
     Use it if somebody else has the node's key. NODE need not be a member any more.
     """
     if not undo:
-        invocation.confirm(f"Remove node {node}, and let it never join again?")
+        invocation.confirm(f"Remove node {node}, and bar it from joining again?")
     message = f"{node} can join again" if undo else f"{node} is not a member and cannot join"
     with invocation.client() as client:
         _report(invocation, client.ban_member(node, undo=undo), message)
@@ -66,7 +66,7 @@ def ban(invocation: Invocation, node: str, undo: bool) -> None:
 @connection_options
 @click.pass_obj
 def promote(invocation: Invocation, node: str) -> None:
-    """Let a learner vote. A node that joined with --join is promoted by itself."""
+    """Let a learner vote. A node that joined with --join is promoted automatically."""
     with invocation.client() as client:
         _report(invocation, client.promote_member(node), f"{node} votes")
 
@@ -83,7 +83,7 @@ def promote(invocation: Invocation, node: str) -> None:
 @connection_options
 @click.pass_obj
 def replace(invocation: Invocation, node: str, by: str) -> None:
-    """Replace a node by another one.
+    """Replace a node with another one.
 
     NEW is a node of the cluster, or the --peer address of a node that was started with --join wait.
 
@@ -115,12 +115,12 @@ def transfer(invocation: Invocation, node: str) -> None:
 @connection_options
 @click.pass_obj
 def upgrade(invocation: Invocation) -> None:
-    """Allow what is new in this version of raftq, when all nodes run it.
+    """Enable the new features of this version of raftq, once all nodes run it.
 
-    Until then you can go back to the old version, and afterwards you cannot. 'raftq cluster' shows what is
-    off. New clusters begin with everything.
+    You can go back to the old version only until you run this command. 'raftq cluster' shows which features are
+    still disabled. A new cluster starts with all features enabled.
     """
-    invocation.confirm("Allow it? You cannot go back to the old version afterwards.")
+    invocation.confirm("Enable the new features? You cannot go back to the old version afterwards.")
     with invocation.client() as client:
         cluster = client.upgrade_cluster()
         _report(invocation, cluster, f"log format {cluster.log_format} is in use")

@@ -38,7 +38,7 @@ def _config_options(function: Function) -> Function:
         expose_value=False,
         is_eager=True,
         callback=lambda ctx, _, value: ctx.meta.update(environment=value),
-        help="Part of the configuration file.  [RAILS_ENV; development]",
+        help="Section of the configuration file.  [RAILS_ENV; development]",
     )
     config = click.option(
         "-c",
@@ -140,7 +140,7 @@ def submit(
 @_config_options
 @click.pass_obj
 def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
-    """Cancel a job, also while it runs."""
+    """Cancel a job, even while it runs."""
     del config
     _cancel_or_finish(invocation, id_, is_cancelled=True)
 
@@ -150,7 +150,7 @@ def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> 
 @_config_options
 @click.pass_obj
 def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
-    """Finish a job, although its function has not run or still runs."""
+    """Mark a job as finished, even if its function has not run yet or is still running."""
     del config
     _cancel_or_finish(invocation, id_, is_cancelled=False)
 
@@ -160,7 +160,7 @@ def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> No
 @_config_options
 @click.pass_obj
 def run(invocation: Invocation, config: dict[str, Any], module: str) -> None:
-    """Run the jobs of a Python module, with the number of processes that the configuration file says."""
+    """Run the jobs of a Python module, with as many processes as the configuration file specifies."""
     command = [sys.executable, "-m", "raftq.cli", *worker_args(config, module)]
     invocation.export_to_environment()
     os.execv(sys.executable, command)  # noqa: S606 - no shell, so the module name is passed unchanged
@@ -169,7 +169,7 @@ def run(invocation: Invocation, config: dict[str, Any], module: str) -> None:
 @click.command("init", cls=Verb, examples=("raftq jobs init",))
 @_config_options
 def init(config: dict[str, Any]) -> None:
-    """Do nothing, because raftq needs no tables. Scripts that create those of PerfectQueue go on."""
+    """Do nothing, because raftq needs no tables. It exists so that PerfectQueue's setup scripts keep working."""
     del config
 
 
@@ -213,7 +213,9 @@ def _all_jobs(client: "Client", app: str) -> "Iterator[Task]":
 
     for queue in client.queues(prefix=app, limit=QUEUES_MAX):
         holds_jobs = may_be_function(queue_of_function(queue.name))
-        cursor = FIRST if holds_jobs and not queue.name.endswith(SCHEDULES) else ""
+        if not holds_jobs or queue.name.endswith(SCHEDULES):
+            continue
+        cursor = FIRST
         while cursor:
             page = client.page(queue.name, cursor)
             yield from page.tasks

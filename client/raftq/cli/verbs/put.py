@@ -3,20 +3,19 @@
 import json
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, BinaryIO, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TypedDict, Unpack
 
 import click
 
-from raftq.cli.commands import Verb, given_options
+from raftq.cli.commands import Verb, options_as_typed
 from raftq.cli.invocation import (
-    DURATION,
-    MOMENT,
     Invocation,
     claimant_option,
     connection_options,
     mutation_options,
     table_options,
 )
+from raftq.cli.option_types import DURATION, MOMENT
 
 if TYPE_CHECKING:
     from raftq.tasks import Insert
@@ -34,6 +33,11 @@ class TaskOptions(TypedDict):
     expires: float | None
     priority: int
     group: str
+
+
+class _Line(NamedTuple):
+    number: int
+    insert: "Insert"
 
 
 @click.command(
@@ -54,9 +58,11 @@ class TaskOptions(TypedDict):
 @click.option("--id", "id_", metavar="ID", help="The task's id; refused if a task has it already.")
 @click.option("--at", type=MOMENT, help="The task can be claimed from this time on.")
 @click.option("--delay", type=DURATION, help="The task can be claimed after this time.")
-@click.option("--expires", type=DURATION, help="It is deleted if no worker begins it in this time.")
 @click.option(
-    "--group", default="", help="A customer or the like; the groups of a queue take turns."
+    "--expires", type=DURATION, help="Delete the task if no worker starts it in this time."
+)
+@click.option(
+    "--group", default="", help="The task's group, such as a customer. A queue's groups take turns."
 )
 @click.option(
     "--priority",
@@ -82,7 +88,7 @@ def command(
     stream = _input_stream(value, options)
     if options["lines"]:
         assert stream is not None
-        _put_lines(invocation, queue, _inserts_from_lines(queue, stream, options))
+        _put_lines(invocation, queue, _parse_lines(queue, stream, options))
         return
     body = stream.read() if stream is not None else (value or "").encode()
     insert = _make_insert(queue, body, options)
@@ -95,8 +101,8 @@ def command(
         report_rows(invocation, client, result.inserted, "put")
 
 
-def _put_lines(invocation: Invocation, queue: str, inserts: "Iterator[tuple[int, Insert]]") -> None:
-    """Insert tasks, given with their line numbers, in batches. If a batch fails, print how to insert the rest."""
+def _put_lines(invocation: Invocation, queue: str, lines: Iterator[_Line]) -> None:
+    """Insert the tasks of the lines in batches. If a batch fails, print how to insert the rest."""
     from raftq.batches import batches
     from raftq.cli.reports import report_rows
 
@@ -104,22 +110,21 @@ def _put_lines(invocation: Invocation, queue: str, inserts: "Iterator[tuple[int,
     count = last_line = 0
     with invocation.client() as client:
         try:
-            for number, batch in enumerate(batches(inserts, lambda item: item[1].value), 1):
+            for number, batch in enumerate(batches(lines, lambda line: line.insert.value), 1):
                 result = client.modify(
-                    inserts=[insert for _, insert in batch],
+                    inserts=[line.insert for line in batch],
                     dry_run=invocation.dry_run,
                     idempotency_key=key,
                 )
                 count += len(batch)
-                last_line, _ = batch[-1]
+                last_line = batch[-1].number
                 # Each batch is a separate request, so it needs its own idempotency key.
                 key = f"{invocation.idempotency_key}.{number}" if key else ""
                 report_rows(invocation, client, result.inserted, "put")
         except Exception as error:
             if count and not invocation.dry_run:
-                _print_resume_hint(
-                    queue, count, last_line, getattr(error, "idempotency_key", "") or key
-                )
+                failed_key = getattr(error, "idempotency_key", "") or key
+                _print_resume_hint(queue, count, last_line, failed_key)
             raise
 
 
@@ -127,7 +132,7 @@ def _print_resume_hint(queue: str, count: int, last_line: int, key: str) -> None
     """Print which lines were stored, and a command for the rest. ``key`` prevents storing the failed batch twice."""
     from shlex import join
 
-    args = given_options(click.get_current_context(), "file", "lines", "idempotency_key")
+    args = options_as_typed(click.get_current_context(), "file", "lines", "idempotency_key")
     if key:
         args += ["--idempotency-key", key]
     click.echo(
@@ -168,9 +173,7 @@ class BadLine(click.UsageError):
     advice = "correct the line, then run the command again"
 
 
-def _inserts_from_lines(
-    queue: str, stream: BinaryIO, options: TaskOptions
-) -> "Iterator[tuple[int, Insert]]":
+def _parse_lines(queue: str, stream: BinaryIO, options: TaskOptions) -> Iterator[_Line]:
     """Yield the line number and the task for each non-empty line."""
     for number, line in enumerate(stream, 1):
         body = line.rstrip(b"\r\n")
@@ -179,7 +182,7 @@ def _inserts_from_lines(
                 insert = _make_insert(queue, body, options)
             except click.UsageError as error:
                 raise BadLine(f"line {number} of the input: {error.message}") from None
-            yield number, insert
+            yield _Line(number, insert)
 
 
 def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":

@@ -17,13 +17,13 @@ from raftq.cli.columns import Column, Kind
 from raftq.cli.commands import Verb
 from raftq.cli.documents import settings_document
 from raftq.cli.invocation import (
-    DURATION,
     Function,
     Invocation,
     connection_options,
     mutation_options,
     table_options,
 )
+from raftq.cli.option_types import DURATION
 from raftq.wire.durations import format_duration
 from raftq.wire.queue_settings import SETTINGS, Changes, Setting, Settings, fields_of
 
@@ -57,11 +57,10 @@ def _setting_options(function: Function) -> Function:
     types = {"count": click.IntRange(0), "duration": DURATION, "rate": str, "switch": bool}
     for setting in reversed(SETTINGS):
         flag = f"{setting.flag}/--open" if setting.name == "paused" else setting.flag
-        kind = types.get(setting.kind) or click.Choice(setting.choices)
-        effect = f"{setting.effect[0].upper()}{setting.effect[1:]}."
-        function = click.option(flag, setting.keyword, type=kind, default=None, help=effect)(
-            function
-        )
+        type_ = types.get(setting.kind) or click.Choice(setting.choices)
+        help_text = f"{setting.effect[0].upper()}{setting.effect[1:]}."
+        add_option = click.option(flag, setting.keyword, type=type_, default=None, help=help_text)
+        function = add_option(function)
     return function
 
 
@@ -101,7 +100,8 @@ def show(invocation: Invocation) -> None:
 @connection_options
 @click.pass_obj
 def change(invocation: Invocation, /, pattern: str, *, clear: bool, **options: Any) -> None:
-    """Change the settings of all queues whose names match PATTERN. 0 removes a single one."""
+    """Change the settings of all queues whose names match PATTERN. The value 0 removes a setting."""
+    # Compare the text, because False (--open) equals 0 but is a value to store, and because a rate is a string.
     changes: Any = {
         name: None if str(value) in {"0", "0.0"} else value
         for name, value in options.items()
@@ -151,22 +151,34 @@ def _set_paused(invocation: Invocation, pattern: str, verb: str, *, paused: bool
         before = _settings_of(rows, pattern)
         # Store paused=False only to override a shorter pattern that is paused. Otherwise unset the field, because an
         # explicit False would also override a later pause of a shorter pattern.
-        unpaused = False if _is_paused_by_broader(rows, pattern) else None
-        after = _configure(invocation, client, before, {"paused": paused or unpaused})
-        # When pausing, keep the pauses of longer patterns. Removing them would emit misleading "resumed" events.
-        outdated = {False} if paused else {False, True}
-        removed = [
-            row for row in rows if row.paused in outdated and _is_within(row.pattern, pattern)
-        ]
-        for row in removed:
-            key = _derive_key(invocation.idempotency_key, row.pattern)
-            _store(invocation, client, row.pattern, {"paused": None}, key)
-        if removed:
-            was = "would be" if invocation.dry_run else "was"
-            names = ", ".join(row.pattern for row in removed)
-            invocation.say(f"the setting of {names} {was} removed, so that {pattern} decides")
+        must_store = paused or _is_paused_by_broader(rows, pattern)
+        after = _configure(invocation, client, before, {"paused": paused if must_store else None})
+        _remove_overrides(invocation, client, rows, pattern, paused=paused)
         if before == Settings(pattern=pattern):
             warn_if_unmatched(invocation, client, pattern, verb, is_stored=after != before)
+
+
+def _remove_overrides(
+    invocation: Invocation,
+    client: "Client",
+    rows: "Sequence[Settings]",
+    pattern: str,
+    *,
+    paused: bool,
+) -> None:
+    """Unset ``paused`` in the longer patterns within ``pattern``, because they would override it."""
+    # When pausing, keep the pauses of longer patterns. Removing them would emit misleading "resumed" events.
+    outdated = {False} if paused else {False, True}
+    overrides = [
+        row.pattern for row in rows if row.paused in outdated and _is_within(row.pattern, pattern)
+    ]
+    for override in overrides:
+        key = _derive_key(invocation.idempotency_key, override)
+        _store(invocation, client, override, {"paused": None}, key)
+    if overrides:
+        was = "would be" if invocation.dry_run else "was"
+        names = ", ".join(overrides)
+        invocation.say(f"the setting of {names} {was} removed, so that {pattern} decides")
 
 
 def _is_paused_by_broader(rows: "Sequence[Settings]", pattern: str) -> bool:

@@ -10,10 +10,10 @@ from raftq.cli.invocation import Invocation, connection_options, table_options
 QUEUES_MAX: Final = 100_000  # the most queues that one request can list
 _VERBS: Final = {
     "Settings": {
-        "settings": Entry("queue_settings", "List what was set", "show"),
-        "set": Entry("queue_settings", "Set the order, the lease, or pause", "change"),
-        "pause": Entry("queue_settings", "Let nothing be claimed", "pause"),
-        "resume": Entry("queue_settings", "Let tasks be claimed again", "resume"),
+        "settings": Entry("queue_settings", "List the settings", "show"),
+        "set": Entry("queue_settings", "Change settings, such as the order or the lease", "change"),
+        "pause": Entry("queue_settings", "Stop claims from queues", "pause"),
+        "resume": Entry("queue_settings", "Allow claims again", "resume"),
     }
 }
 
@@ -38,7 +38,7 @@ _VERBS: Final = {
     type=click.Choice(("name", "tasks")),
     default="name",
     show_default=True,
-    help="With tasks, those with the most tasks come first.",
+    help="Sort by name, or by the number of tasks with the largest queue first.",
 )
 @click.option("--limit", type=click.IntRange(1, QUEUES_MAX), default=1_000, show_default=True)
 @table_options

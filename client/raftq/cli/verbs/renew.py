@@ -5,13 +5,13 @@ import click
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import CONFLICT, OK
 from raftq.cli.invocation import (
-    DURATION,
     Invocation,
     claimant_option,
     connection_options,
     mutation_options,
     table_options,
 )
+from raftq.cli.option_types import DURATION
 from raftq.cli.targets import TARGET_HELP
 
 

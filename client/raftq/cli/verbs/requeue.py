@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 @error_filter_options
 @click.option("--to", default="", metavar="QUEUE", help="Move them to this queue instead.")
 @click.option(
-    "--step", type=click.IntRange(1), help="Do the steps of a job again from this number on."
+    "--step", type=click.IntRange(1), help="Repeat a job's steps, starting with this one."
 )
 @dry_run_option
 @claimant_option
@@ -54,8 +54,8 @@ def command(
 ) -> int:
     """Move failed tasks back to the queues in which they failed, and run them again.
 
-    Their failures are set to 0. Tasks that are claimed stay where they are. QUEUE is an error queue,
-    or the path of an app or function. Its jobs that wait for their next try then run at once, too.
+    Their failure counts are reset to 0. Claimed tasks stay where they are. QUEUE is an error queue, or
+    the path of an app or function. With a path, jobs that are waiting for a retry also run at once.
     """
     from raftq.cli.reports import report_count
 
@@ -70,15 +70,20 @@ def command(
             if not count:
                 warn_if_unknown_path(invocation, client, args[0])
         else:
-            _reject_queue_name(client, args[0])
-            if invocation.dry_run:
-                count = len(client.tasks(id=args, limit=len(args), omit_values=True))
-            elif step:
-                count = sum(_requeue_from_step(client, id_, step) for id_ in args)
-            else:
-                count = client.requeue(id=args, to=to)
+            count = _requeue_ids(invocation, client, args, to, step)
         report_count(invocation, count, "requeued")
         return OK if count else NOTHING
+
+
+def _requeue_ids(
+    invocation: Invocation, client: "Client", ids: tuple[str, ...], to: str, step: int | None
+) -> int:
+    _reject_queue_name(client, ids[0])
+    if invocation.dry_run:
+        return len(client.tasks(id=ids, limit=len(ids), omit_values=True))
+    if step:
+        return sum(_requeue_from_step(client, id_, step) for id_ in ids)
+    return client.requeue(id=ids, to=to)
 
 
 def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
@@ -113,15 +118,15 @@ def _requeue_all(
     is_error_queue = name.endswith(ERROR_QUEUE_SUFFIX) or (first and first[0].origin)
     functions = [] if is_error_queue else functions_under(client, name)
     if not functions:
-        return _requeue(invocation, client, name, errors, to)
+        return _requeue_failed(invocation, client, name, errors, to)
     return sum(
-        _requeue(invocation, client, error_queue(queue), errors, to)
+        _requeue_failed(invocation, client, error_queue(queue), errors, to)
         + _retry_now(invocation, client, queue, errors, to)
         for queue in functions
     )
 
 
-def _requeue(
+def _requeue_failed(
     invocation: Invocation, client: "Client", queue: str, errors: "ErrorFilter", to: str
 ) -> int:
     from raftq.queue_purge import unclaimed

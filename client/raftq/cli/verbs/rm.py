@@ -77,11 +77,9 @@ def _purge_queue(
     def count_deletable() -> int:
         stats = client.queues(exact=[queue], limit=1)
         unclaimed_count = stats[0].tasks - stats[0].claimed if stats else 0
-        return (
-            sum(map(len, unclaimed(client, queue, errors)))
-            if any(errors) and unclaimed_count
-            else unclaimed_count
-        )
+        if unclaimed_count and any(errors):  # only a scan can count the tasks that match a filter
+            return sum(len(page) for page in unclaimed(client, queue, errors))
+        return unclaimed_count
 
     count = count_deletable()
     if not count:
@@ -91,7 +89,9 @@ def _purge_queue(
         report_count(invocation, count, f"deleted from {queue}")
         return OK
     invocation.confirm(f"Delete {count} tasks of {queue}?")
-    if not invocation.yes and (new_count := count_deletable()) != count:
+    # The queue may have changed while the user was thinking.
+    new_count = count if invocation.yes else count_deletable()
+    if new_count != count:
         invocation.say(
             f"nothing was deleted, because there are {new_count} such tasks now: run it again"
         )

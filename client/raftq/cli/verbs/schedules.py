@@ -7,14 +7,13 @@ import click
 
 from raftq.cli.commands import Entry, LazyGroup, Verb
 from raftq.cli.invocation import (
-    DURATION,
-    MOMENT,
     Invocation,
     connection_options,
     dry_run_option,
     mutation_options,
     table_options,
 )
+from raftq.cli.option_types import DURATION, MOMENT
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -46,7 +45,9 @@ _VERBS: Final = {
     ),
     invoke_without_command=True,
 )
-@click.option("--prefix", default="", metavar="TEXT", help="Only those of apps with this prefix.")
+@click.option(
+    "--prefix", default="", metavar="TEXT", help="Only apps whose paths have this prefix."
+)
 @table_options
 @connection_options
 @click.pass_context
@@ -75,7 +76,7 @@ def command(ctx: click.Context, prefix: str) -> None:
 @click.option("--jitter", type=DURATION, default=0, help="Delay each run by up to this.")
 @click.option("--start", type=MOMENT, help="No run before this time.")
 @click.option("--end", type=MOMENT, help="No run after this time.")
-@click.option("--no-overlap", is_flag=True, help="Skip a run while the last one is not over.")
+@click.option("--no-overlap", is_flag=True, help="Skip a run if the previous one is unfinished.")
 @click.option(
     "--expires",
     type=DURATION,
@@ -92,7 +93,9 @@ def add(
     arguments: str,
     *,
     no_overlap: bool,
-    **options: Any,
+    jitter: float,
+    expires: float | None,
+    **timing: Any,
 ) -> None:
     """Run JOB regularly. Print the next five runs, then save the schedule.
 
@@ -113,9 +116,9 @@ def add(
         queue=job,
         arguments=values,
         overlap=not no_overlap,
-        **{name: options[name] for name in ("schedule", "timezone", "start", "end")},
-        jitter_ms=duration_ms(options["jitter"]),
-        expires_ms=duration_ms(options["expires"]) if options["expires"] else None,
+        jitter_ms=duration_ms(jitter),
+        expires_ms=duration_ms(expires) if expires else None,
+        **timing,  # schedule, timezone, start and end
     )
     try:
         times = schedule.parse()
@@ -252,13 +255,15 @@ def _read_schedules(invocation: Invocation, client: "Client", prefix: str) -> "l
 
     tasks = []
     for queue in client.queues(prefix=prefix, limit=QUEUES_MAX):
-        if queue.name.endswith(SCHEDULES):
-            for task in _tasks_of(client, queue.name):
-                try:
-                    read_schedule(task)
-                    tasks.append(task)
-                except InvalidRequest as error:
-                    invocation.say(str(error))
+        if not queue.name.endswith(SCHEDULES):
+            continue
+        for task in _tasks_of(client, queue.name):
+            try:
+                read_schedule(task)
+            except InvalidRequest as error:
+                invocation.say(str(error))
+            else:
+                tasks.append(task)
     return sorted(tasks, key=lambda task: task.at)
 
 

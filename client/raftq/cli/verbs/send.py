@@ -1,4 +1,4 @@
-"""``raftq send``: answer a question for which a job waits."""
+"""``raftq send``: answer a *question*, which a job asks by calling ``job.wait_for(NAME)``."""
 
 import click
 
@@ -21,7 +21,7 @@ from raftq.cli.invocation import Invocation, connection_options
 @connection_options
 @click.pass_obj
 def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
-    """Answer the question NAME of a job, also before it is asked. Each question has one answer.
+    """Answer the question NAME of a job, even before the job asks it. Each question has one answer.
 
     VALUE is JSON or a single word, by default true. The exit code is 4 if there is an answer already, or
     the job is over.
@@ -37,10 +37,13 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
         )
     with invocation.client() as client:
         job = client.task(id_)
-        queue, is_asked = queue_of_function(job.queue), step_of(job, name)
+        queue = queue_of_function(job.queue)
+        is_asked = step_of(job, name)
         is_sent = client.run(
             lambda client: send(client, lambda: client.task(id_), queue, name, answer)
         )
-    message = "sent" if is_asked else f"sent; the job has not asked {name!r} yet"
-    click.echo(message if is_sent else "there is an answer already, or the job is over", err=True)
-    return OK if is_sent else NOTHING
+    if not is_sent:
+        click.echo("there is an answer already, or the job is over", err=True)
+        return NOTHING
+    click.echo("sent" if is_asked else f"sent; the job has not asked {name!r} yet", err=True)
+    return OK

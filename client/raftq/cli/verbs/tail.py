@@ -16,8 +16,8 @@ _WAIT_S: Final = 10  # how long one request waits for events
 _BATCH_EVENTS_MAX: Final = 1_000  # the most events to fetch in one request
 # All event kinds except ``counts``. They are repeated here, because ``raftq.wire.events`` is slow to import.
 KINDS: Final = (
-    *("inserted", "arrived", "claimed", "renewed", "expired", "retried", "failed", "done", "moved", "released"),
-    *("changed", "deleted", "collected", "configured", "paused", "resumed"),
+    "inserted", "arrived", "claimed", "renewed", "expired", "retried", "failed", "done",
+    "moved", "released", "changed", "deleted", "collected", "configured", "paused", "resumed",
 )  # fmt: skip
 
 
@@ -58,19 +58,13 @@ def command(
     cursor, printed = since, 0
     with suppress(KeyboardInterrupt), invocation.client(long_running=True) as client:
         while count is None or printed < count:
+            limit = _BATCH_EVENTS_MAX if count is None else min(_BATCH_EVENTS_MAX, count - printed)
             try:
                 reply = client.events(
-                    after=cursor,
-                    prefix=prefix,
-                    id=ids,
-                    kind=kinds,
-                    wait=_WAIT_S,
-                    limit=_BATCH_EVENTS_MAX
-                    if count is None
-                    else min(_BATCH_EVENTS_MAX, count - printed),
+                    after=cursor, prefix=prefix, id=ids, kind=kinds, wait=_WAIT_S, limit=limit
                 )
             except EventsGone as gone:
-                if since and not printed:
+                if since and not printed:  # the cursor in --since is too old
                     raise
                 invocation.say(f"raftq: events were missed: {gone.detail}")
                 cursor = "0"  # the oldest event that the node still has

@@ -36,10 +36,13 @@ def command(ctx: click.Context) -> None:
 )
 @click.argument("name")
 @click.option(
-    "--grant", "grants", multiple=True, metavar="RIGHT[,…]:PATTERN",
+    "--grant",
+    "grants",
+    multiple=True,
+    metavar="RIGHT[,…]:PATTERN",
     help="Rights, and the queues for which they hold; repeatable. Without any, the token can do only what"
     " the node's policy agent allows.",
-)  # fmt: skip
+)
 @click.option(
     "--file",
     "path",

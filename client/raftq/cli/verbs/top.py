@@ -7,12 +7,14 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
 from raftq.cli.commands import Verb
-from raftq.cli.invocation import DURATION, Invocation, connection_options
+from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.option_types import DURATION
 from raftq.wire.durations import format_duration
 
 if TYPE_CHECKING:
@@ -34,9 +36,9 @@ _QUIT_KEYS: Final = frozenset((b"q", b"Q", b"\x04"))
 def command(
     invocation: Invocation, prefix: tuple[str, ...], interval: float, count: int | None
 ) -> None:
-    """Show the queues, those with the most tasks first, and update them. q or Ctrl-C ends it.
+    """Show a live view of the queues, the largest first. Press q or Ctrl-C to quit.
 
-    WAIT and RUN are percentiles of the last hour: P95 is the time that 95 % of the tasks waited or ran at most. PER S
+    WAIT and RUN are percentiles over the last hour: 95 % of the tasks waited or ran no longer than P95. PER S
     is how fast the number of tasks grows (+) or shrinks (-).
     """
     previous: Sample | None = None
@@ -103,20 +105,16 @@ def draw(current: Sample, previous: Sample | None) -> "Table":
         old = queue.tasks if previous is None else previous.tasks.get(queue.name, 0)
         return f"{(queue.tasks - old) / seconds:+.1f}" if seconds > 0 else ""
 
-    def percentile(field: str, name: str) -> Callable[[Any, int], str]:
-        def show(queue: Any, _now_ms: int) -> str:
-            measured = getattr(current.durations.get(queue.name), field, None)
-            return "-" if measured is None else _format_ms(getattr(measured, name))
-
-        return show
+    def percentile(field: str, name: str, queue: Any, _now_ms: int) -> str:
+        percentiles = getattr(current.durations.get(queue.name), field, None)
+        return "-" if percentiles is None else _format_ms(getattr(percentiles, name))
 
     columns = [column for column in QUEUES.columns if not column.wide]
     for field, label in (("waited_ms", "WAIT"), ("ran_ms", "RUN")):
         for name in ("p50", "p95", "p99"):
             header = f"{label} {name.upper()}"
-            columns.append(
-                Column(f"{field}.{name}", header, percentile(field, name), right=True, spare=True)
-            )
+            show = partial(percentile, field, name)
+            columns.append(Column(f"{field}.{name}", header, show, right=True, spare=True))
     columns.append(Column("per_s", "PER S", per_s, right=True))
     texts = {
         column: [column.show(queue, current.now_ms) for queue in current.queues]

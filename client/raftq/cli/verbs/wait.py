@@ -10,7 +10,8 @@ import click
 
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import OK, UNAVAILABLE
-from raftq.cli.invocation import DURATION, Invocation, connection_options
+from raftq.cli.invocation import Invocation, connection_options
+from raftq.cli.option_types import DURATION
 
 if TYPE_CHECKING:
     from raftq.wire.membership import ClusterReply
@@ -30,9 +31,12 @@ POLL_S: Final = 0.2
     help="Give up after this time.",
 )
 @click.option(
-    "--without", "leaving", default="", metavar="NODE",
+    "--without",
+    "leaving",
+    default="",
+    metavar="NODE",
     help="Only wait until the other nodes can go on without NODE.",
-)  # fmt: skip
+)
 @connection_options
 @click.pass_obj
 def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
@@ -60,15 +64,14 @@ def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
                 missing = [str(error)]
             else:
                 target_index = target_index or max(member.applied for member in cluster.members)
-                missing = _unmet_conditions(
-                    cluster, target_index, time.monotonic() - began_s, leaving
-                )
-                if leaving and _can_stop(cluster, leaving, len(missing)):
-                    missing = []
-            if not missing:
-                message = f"the other nodes can go on without {leaving}" if leaving else ""
-                invocation.say(message or "all nodes have caught up")
-                return OK
+                waited_s = time.monotonic() - began_s
+                missing = _unmet_conditions(cluster, target_index, waited_s, leaving)
+                if leaving and _can_stop(cluster, leaving, behind=len(missing)):
+                    invocation.say(f"the other nodes can go on without {leaving}")
+                    return OK
+                if not missing:
+                    invocation.say("all nodes have caught up")
+                    return OK
             if time.monotonic() >= deadline_s:
                 invocation.say("; ".join(missing))
                 return UNAVAILABLE

@@ -1,37 +1,25 @@
 """``raftq work``: run the jobs of a Python module, or run a command or a function for each task of a queue."""
 
-import os
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 
 import click
-from click.core import ParameterSource
 
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import ERROR, OK
-from raftq.cli.invocation import (
-    DURATION,
-    SIZE,
-    Invocation,
-    claimant_option,
-    connection_options,
-    release_option,
-)
+from raftq.cli.invocation import Invocation, claimant_option, connection_options, release_option
+from raftq.cli.option_types import DURATION, SIZE
+from raftq.cli.user_code import load_apps, load_function, use_nodes_of
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
-    from types import ModuleType
 
-    from raftq import App, Client, Worker
+    from raftq import Client, Worker
     from raftq.supervisor.child import SupervisedWorker
     from raftq.supervisor.signals import SignalledWorker
 
-# Submodules with these prefixes are not imported in the search for apps.
-SKIPPED_PREFIXES: Final = ("__main__", "test_", "tests", "conftest")
 # Options that need a supervisor.
 SUPERVISOR_OPTIONS: Final = ("processes", "max_jobs", "max_memory_bytes", "reload")
 
@@ -49,17 +37,6 @@ class WorkerOptions(TypedDict):
     max_memory_bytes: int | None
     reload: bool
     uvloop: bool
-
-
-class BrokenModule(click.UsageError):
-    """A module of the user cannot be imported, or has nothing that a worker could run."""
-
-    advice = "change the module, then start the worker again"
-
-    def __init__(self, where: str, error: Exception) -> None:
-        super().__init__(f"{where}: {_describe_import_error(error)}")
-        if isinstance(error, ModuleNotFoundError):
-            self.advice = f"install {error.name}, or change the module"
 
 
 def _refuse_app(_ctx: click.Context, _option: click.Parameter, module: str | None) -> None:
@@ -95,39 +72,54 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
 @click.option("--handler", metavar="MODULE:FUNCTION", help="Call this Python function.")
 @click.option("-c", "--concurrency", type=click.IntRange(1, 1000), default=1, show_default=True)
 @click.option(
-    "--lease", type=DURATION, default="30s", show_default=True,
+    "--lease",
+    type=DURATION,
+    default="30s",
+    show_default=True,
     help="How long others wait for the tasks of a worker that died.",
-)  # fmt: skip
+)
 @click.option(
-    "--attempts", type=click.IntRange(0), default=20, show_default=True,
+    "--attempts",
+    type=click.IntRange(0),
+    default=20,
+    show_default=True,
     help="Failures until a task moves to the error queue; 0: no limit.",
-)  # fmt: skip
+)
 @click.option(
     "--work-timeout",
     type=DURATION,
     help="Stop the work on a task after this time, and count a failure.",
 )
 @click.option(
-    "--drain", type=DURATION, default="20s", show_default=True,
+    "--drain",
+    type=DURATION,
+    default="20s",
+    show_default=True,
     help="How long running tasks can go on after Ctrl-C.",
-)  # fmt: skip
+)
 @click.option(
-    "--processes", type=click.IntRange(1, 1000),
+    "--processes",
+    type=click.IntRange(1, 1000),
     help="Number of worker processes, each with its own --concurrency.",
-)  # fmt: skip
+)
 @click.option(
-    "--max-jobs", type=click.IntRange(1), metavar="N",
+    "--max-jobs",
+    type=click.IntRange(1),
+    metavar="N",
     help="Replace a worker process after N jobs.",
-)  # fmt: skip
+)
 @click.option(
-    "--max-memory", "max_memory_bytes", type=SIZE,
+    "--max-memory",
+    "max_memory_bytes",
+    type=SIZE,
     help="Replace a worker process that uses more memory, such as 500MiB.",
-)  # fmt: skip
+)
 @click.option("--reload", is_flag=True, help="Restart when a source file changes.")
 @click.option(
-    "--uvloop", is_flag=True,
+    "--uvloop",
+    is_flag=True,
     help="Use the event loop of uvloop, for many short jobs that are async def.",
-)  # fmt: skip
+)
 @release_option
 @claimant_option
 @connection_options
@@ -297,126 +289,6 @@ def _make_worker(
     )
 
 
-def use_nodes_of(apps: "Sequence[App]", invocation: Invocation) -> "Client | None":
-    """Use the nodes that the apps' code names, unless ``--url`` was given.
-
-    If the apps have their own client, return it. Otherwise set ``invocation.url`` and return None. Apps that have only
-    external functions are ignored.
-
-    Raises:
-        click.UsageError: the apps name different nodes.
-    """
-    from raftq import Client
-
-    ctx = click.get_current_context()
-    if any(  # --url may come before or after the verb
-        context.get_parameter_source("url") is ParameterSource.COMMANDLINE
-        for context in (ctx, ctx.find_root())
-    ):
-        return None
-    app_by_nodes: dict[str | Client, str] = {}
-    for app in apps:
-        if any(not function.rules.is_external for function in app.functions.values()):
-            nodes = app.nodes or invocation.resolved_url
-            app_by_nodes[nodes if isinstance(nodes, str | Client) else ",".join(nodes)] = app.path
-    if len(app_by_nodes) > 1:
-        raise click.UsageError(
-            f"The apps {' and '.join(app_by_nodes.values())} enqueue at different nodes. Start a worker for each, or name the nodes"
-            " with --url."
-        )
-    for target in app_by_nodes:  # at most one
-        if isinstance(target, Client):
-            return target
-        invocation.url = target
-    return None
-
-
-def load_apps(names: tuple[str, ...]) -> "list[App]":
-    """Import modules and whole packages, also from the working directory, and return the apps in them.
-
-    Raises:
-        click.UsageError: there is no such module, it cannot be imported, or has no app.
-    """
-    from raftq import App
-
-    _add_cwd_to_path()
-    apps: dict[int, App] = {}
-    for name in names:
-        module_apps = [
-            value
-            for module in _import_recursively(name)
-            for value in vars(module).values()
-            if issubclass(type(value), App)  # isinstance would load Django's settings
-        ]
-        if not module_apps:
-            raise click.UsageError(f"{name} has no raftq.App.")
-        apps |= {id(app): app for app in module_apps}
-    return list(apps.values())
-
-
-def _import_recursively(name: str) -> Iterator["ModuleType"]:
-    """Import and yield a module and all its submodules, except ``__main__`` and tests."""
-    from importlib import import_module
-    from pkgutil import iter_modules
-
-    from raftq.jobs.functions import is_worker_loading
-
-    if name.endswith(".py") and Path(name).is_file():
-        file, cwd = Path(name).resolve(), Path.cwd()
-        folder = cwd if file.is_relative_to(cwd) else file.parent
-        module_name = ".".join(file.relative_to(folder).with_suffix("").parts)
-        first_step = "" if folder == cwd else f"change to the folder {folder}, and "
-        raise click.UsageError(
-            f"{name} is a file. Name its module: {first_step}write {module_name}"
-        )
-    if ":" in name:
-        raise click.UsageError(f"Name only the module: raftq work {name.partition(':')[0]}")
-    loading = is_worker_loading.set(True)
-    try:
-        module = import_module(name)
-    except Exception as error:
-        # The named module or one of its packages is missing, as opposed to a module that it imports.
-        if isinstance(error, ModuleNotFoundError) and f"{name}.".startswith(f"{error.name}."):
-            hint = "For a queue, say what to run: --exec or --handler."
-            raise click.UsageError(
-                f"There is no module {error.name} in {Path.cwd()}. {hint}"
-            ) from error
-        raise BrokenModule(name, error) from error
-    finally:
-        is_worker_loading.reset(loading)
-    yield module
-    for submodule in iter_modules(getattr(module, "__path__", ())):
-        if not submodule.name.startswith(SKIPPED_PREFIXES):
-            yield from _import_recursively(f"{name}.{submodule.name}")
-
-
-def _describe_import_error(error: Exception) -> str:
-    """Describe an exception from an import, with the last line of the user's own code in its traceback."""
-    from sysconfig import get_paths
-    from traceback import extract_tb
-
-    paths = get_paths()
-    libraries = (
-        *(paths[kind] for kind in ("stdlib", "purelib", "platlib")),
-        f"{Path(__file__).parents[2]}/",
-        "<frozen ",
-    )
-    user_frames = [
-        frame
-        for frame in extract_tb(error.__traceback__)
-        if not frame.filename.startswith(libraries)
-    ]
-    text = f"{type(error).__name__}: {error}"
-    if not user_frames or isinstance(error, SyntaxError):  # a SyntaxError names its own line
-        return text
-    return f"{text}\n  at {user_frames[-1].filename}, line {user_frames[-1].lineno}: {user_frames[-1].line}"
-
-
-def _add_cwd_to_path() -> None:
-    if os.getcwd() not in sys.path:  # noqa: PTH109 - sys.path has strings
-        sys.path.insert(0, os.getcwd())  # noqa: PTH109
-
-
 def _make_handler(
     invocation: Invocation, shell_command: str | None, handler: str | None
 ) -> Callable[..., Any]:
@@ -426,27 +298,3 @@ def _make_handler(
         return Executor(shell_command, environment(invocation.resolved_url))
     assert handler is not None
     return load_function(handler)
-
-
-def load_function(name: str) -> Callable[..., Any]:
-    """Import ``MODULE:FUNCTION``, from the working directory too.
-
-    Raises:
-        click.UsageError: there is no such function, or its module cannot be imported.
-    """
-    from importlib import import_module
-
-    module_name, colon, path = name.partition(":")
-    if not (module_name and colon and path):
-        raise click.UsageError(f"--handler: {name!r} is not MODULE:FUNCTION.")
-    _add_cwd_to_path()
-    try:
-        attribute: Any = import_module(module_name)
-        for part in path.split("."):
-            attribute = getattr(attribute, part)
-    except Exception as error:
-        raise BrokenModule(f"--handler: {name}", error) from error
-    if not callable(attribute):
-        raise click.UsageError(f"--handler: {name} is not a function.")
-    function: Callable[..., Any] = attribute
-    return function

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftq.cli.columns import Kind
     from raftq.wire.events import Worker
 
-    TasksByClaimant: TypeAlias = Mapping[str, Sequence[Task]]  # by claimant
+    TasksByClaimant: TypeAlias = Mapping[str, Sequence[Task]]
 
 # The most claimed tasks that the command reads to find out which workers are busy.
 TASKS_MAX: Final = 10_000
@@ -38,6 +38,7 @@ def command(invocation: Invocation) -> None:
         workers = client.workers()
         now_ms = client.time()
         claimed = _claimed_tasks(client, workers)
+        # Hide a worker that is silent, holds no task and has not reported its end, because it is probably gone.
         listed = [
             worker
             for worker in workers
@@ -52,11 +53,10 @@ def command(invocation: Invocation) -> None:
 def _claimed_tasks(client: "Client", workers: "Sequence[Worker]") -> "TasksByClaimant | None":
     """Return the claimed tasks by claimant, or None if there are more than ``TASKS_MAX``."""
     served = {name for worker in workers if not worker.ended_at for name in worker.queues}
-    queues = [
-        queue
-        for queue in (client.queues(limit=QUEUES_MAX) if served else ())
-        if queue.claimed and queue.name in served
-    ]
+    if not served:
+        return {}
+    all_queues = client.queues(limit=QUEUES_MAX)
+    queues = [queue for queue in all_queues if queue.claimed and queue.name in served]
     if sum(queue.claimed for queue in queues) > TASKS_MAX:
         return None
     claimed = defaultdict[str, list["Task"]](list)
@@ -76,10 +76,9 @@ def _table_with_running(claimed: "TasksByClaimant | None") -> "Kind":
             return "?"
         tasks = claimed.get(worker.name, ())
         claim_times = [task.claimed_at for task in tasks if task.claimed_at]
-        longest = (
-            f", the first for {format_duration(now_ms - min(claim_times))}" if claim_times else ""
-        )
-        return f"{len(tasks)}{longest}"
+        if not claim_times:
+            return str(len(tasks))
+        return f"{len(tasks)}, the first for {format_duration(now_ms - min(claim_times))}"
 
     def document(worker: "Worker") -> dict[str, object]:
         count = None if claimed is None else len(claimed.get(worker.name, ()))

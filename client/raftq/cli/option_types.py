@@ -1,0 +1,71 @@
+"""The click types of options that take a duration, a time or a size."""
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from raftq.cli.times import parse_moment_ms
+from raftq.wire.durations import duration_s
+
+if TYPE_CHECKING:
+    NumberType = click.ParamType[int]
+    SecondsType = click.ParamType[float]
+else:
+    NumberType = SecondsType = click.ParamType
+
+_UNITS: Final = {"KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
+
+
+class Duration(SecondsType):
+    """An option such as ``250ms``, ``10s``, ``1h30m`` or ``2d``. Its value is in seconds."""
+
+    name = "duration"
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Parse the value, or fail with an example of the format."""
+        try:
+            return duration_s(value)
+        except ValueError:
+            self.fail(f"{value!r} is not a duration such as 250ms, 10s or 1h30m", param, ctx)
+
+
+class Moment(NumberType):
+    """An option with a time: RFC 3339, or milliseconds since the epoch.
+
+    Its value is in milliseconds since the epoch.
+    """
+
+    name = "time"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Parse the value, or fail with an example of the format."""
+        try:
+            return parse_moment_ms(value)
+        except (ValueError, OverflowError):
+            self.fail(
+                f"{value!r} is not a time such as 2026-11-22T18:00:00Z, nor milliseconds",
+                param,
+                ctx,
+            )
+
+
+class Size(NumberType):
+    """An option such as ``500MiB`` or ``2GiB``. Its value is in bytes."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Parse the value, or fail with an example of the format."""
+        if isinstance(value, int):
+            return value
+        number, unit = value[:-3], value[-3:]
+        if unit not in _UNITS or not number.isdecimal():
+            self.fail(f"{value!r} is not a size such as 500MiB or 2GiB", param, ctx)
+        return int(number) * _UNITS[unit]
+
+
+DURATION: Final = Duration()
+MOMENT: Final = Moment()
+SIZE: Final = Size()
