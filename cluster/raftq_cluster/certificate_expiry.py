@@ -21,16 +21,14 @@ import structlog
 from raftq_cluster.config.files import signature_of
 
 SOON_S: Final = 30 * 86_400
-SOON_DIVISOR: Final = 5  # warn when less than 1/SOON_PART of a certificate's lifetime is left
+SOON_DIVISOR: Final = 5  # warn when less than 1/SOON_DIVISOR of a certificate's lifetime is left
 _DAY_S: Final = 86_400
-_certificates_in = re.compile(
-    "-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL
-).findall
+_PEM: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
 _log = structlog.get_logger(__name__)
 
 
 class _Validity(NamedTuple):
-    """The validity period of a certificate, in seconds since the epoch."""
+    """The validity period of a certificate, in seconds since the epoch. Periods are ordered by their ends."""
 
     end_s: float
     begin_s: float
@@ -56,9 +54,8 @@ class CertificateExpiry:
         now_s: Callable[[], float] = time.time,
     ) -> None:
         # For each file, the function that picks the certificate whose expiry counts.
-        self._selectors: dict[Path, Callable[[list[_Validity]], _Validity]] = dict.fromkeys(
-            authorities, max
-        )
+        self._selectors: dict[Path, Callable[[list[_Validity]], _Validity]] = {}
+        self._selectors |= dict.fromkeys(authorities, max)
         self._selectors |= dict.fromkeys(chains, min)
         self._now_s = now_s
         self._signatures: dict[Path, object] = {}
@@ -68,7 +65,7 @@ class CertificateExpiry:
         self.refresh()
 
     def refresh(self, *, always: bool = False) -> None:
-        """Reload changed files. Log each certificate once when it expires soon, and again when it has expired."""
+        """Reload the files that have changed, or all with ``always``, and log the certificates that expire soon."""
         for path, select in self._selectors.items():
             signature = signature_of(path)
             if always or signature != self._signatures.get(path):
@@ -76,6 +73,10 @@ class CertificateExpiry:
                 self._validities.pop(path, None)
                 if validities := _read_validities(path):
                     self._validities[path] = select(validities)
+        self._log_expiries()
+
+    def _log_expiries(self) -> None:
+        """Log each certificate once when it expires soon, and again when it has expired."""
         now_s = self._now_s()
         for path, validity in self._validities.items():
             end_s, has_expired = validity.end_s, validity.end_s < now_s
@@ -110,7 +111,7 @@ class CertificateExpiry:
 def _read_validities(path: Path) -> list[_Validity]:
     """Return the validity periods of a file's certificates; [] on errors, which the code that uses the file reports."""
     try:
-        return [_parse_validity(text) for text in _certificates_in(path.read_text())]
+        return [_parse_validity(text) for text in _PEM.findall(path.read_text())]
     except (OSError, ValueError, KeyError):
         return []
 

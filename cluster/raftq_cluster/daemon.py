@@ -1,14 +1,9 @@
-"""The command ``raftqd``, which runs one node as a process: flags, signals, exit codes.
+"""The command line of ``raftqd``: flags, subcommands and exit codes. ``node_process`` runs the node.
 
-It prints one line on stdout when the node is ready, and logs to stderr. The first SIGTERM or SIGINT lets requests
-finish, the second one ends the process at once. A mistake of the operator is reported as one sentence on stderr, with
-an exit code other than 0.
+A mistake of the operator is reported as one sentence on stderr, with an exit code other than 0.
 """
 
-import asyncio
-import gc
 import os
-import shlex
 import signal
 import sys
 from collections.abc import Callable, Mapping
@@ -16,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
-import msgspec
 
 from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.loader import CONFIG_FLAG, Loaded, load
@@ -26,23 +20,7 @@ from raftq_cluster.config.settings import (
     Settings,
     without_password,
 )
-from raftq_cluster.file_descriptors import connections_that_fit
-from raftq_cluster.memory_size import MEMORY_FACTOR, memory_bytes
-from raftq_cluster.signals import SIGNAL_EXIT_BASE, StopSignals, reload_on_hangup
-
-# With these thresholds, the garbage collector scans at most 40,000 young objects at a time, which takes 10 to 20 ms.
-# With a million tasks, the defaults cause pauses of 200 ms, and a large second threshold causes pauses of 350 ms
-# (scripts/bench.d/million.py).
-_GC_THRESHOLDS: Final = (10_000, 3, 100_000)
-# A tenth of Python's default, so that the thread that syncs the log gets the GIL quickly from a busy event loop.
-_SWITCH_INTERVAL_S: Final = 0.000_5
-_TERMINAL_HINTS: Final = """
-This node serves until Ctrl-C. Its web page is {scheme}://{http}/ui/
-
-  raftq put emails 1    inserts a task, from another terminal
-  raftqd dev            starts a node with a worker and some tasks instead, to look around
-  raftqd --help         lists the settings
-"""
+from raftq_cluster.signals import SIGNAL_EXIT_BASE
 
 _BUILD: Final = " (compiled)" if any(Path(__file__).parent.glob("core/machine.*.so")) else ""
 
@@ -86,20 +64,19 @@ def settings_flags(function: Function) -> Function:
     """Add a flag for every setting, and ``--config``."""
     # In reverse, because --help lists first the option that was added last.
     for option in reversed(OPTIONS_BY_PUBLIC_NAME.values()):
-        default = (
-            "" if option.default in ("", False) else f"  [{option.format_value(option.default)}]"
-        )
+        help_text = option.help
+        if option.default:
+            help_text += f"  [{option.format_value(option.default)}]"
+        metavar = option.metavar or "|".join(option.choices) or "TEXT"
         attributes: dict[str, Any] = (
-            {"is_flag": True}
-            if option.takes_no_value
-            else {"metavar": option.metavar or "|".join(option.choices) or "TEXT"}
+            {"is_flag": True} if option.takes_no_value else {"metavar": metavar}
         )
         add = click.option(
             option.flag,
             option.public_name,
             default=None,
             hidden=option.is_deprecated,
-            help=option.help + default,
+            help=help_text,
             **attributes,
         )
         function = add(function)
@@ -132,7 +109,10 @@ def raftqd(ctx: click.Context, /, **options: Any) -> int:
     flag overrides a variable, and a variable overrides the file.
     """
     if ctx.invoked_subcommand is None:
-        return run_node(load_settings(options))
+        loaded = load_settings(options)
+        from raftq_cluster.node_process import run_node  # noqa: PLC0415 - imports all servers, which is slow
+
+        return run_node(loaded, _report_error)
     ctx.obj = options  # the flags before the subcommand; see ``_merge_flags``
     return 0
 
@@ -203,9 +183,9 @@ def health(ctx: click.Context, /, *, live: bool, **options: Any) -> int:
 @settings_flags
 @click.pass_context
 def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **options: Any) -> None:
-    """Make a cluster of one from a node whose cluster has lost its majority for good.
+    """Make a single-node cluster from a node whose cluster has lost its majority for good.
 
-    Stop the node first. Its tasks are copied from its --data-dir to NEW_DIR, on which you start it then.
+    Stop the node first. Its tasks are copied from its --data-dir to NEW_DIR. Then start it on NEW_DIR.
     The old directory stays as it is.
     """
     from raftq_cluster.commands.force_new_cluster import force  # noqa: PLC0415 - only for this command
@@ -267,19 +247,15 @@ def _add_pg_command(name: str, help_text: str) -> None:
         click.echo(postgres.run(settings, name))
 
 
-for _name, _help_text in (
-    ("init", "Create the schema and its tables, unless they exist."),
-    (
-        "upgrade",
-        "Upgrade the schema to this version of raftq. Make a backup first: you cannot go back.",
-    ),
-    ("move", "Begin to move the tasks of an earlier version, which kept them in tables."),
-    (
-        "status",
-        "Show versions, the size of log and snapshot, the nodes and the oldest transaction.",
-    ),
-):
-    _add_pg_command(_name, _help_text)
+_add_pg_command("init", "Create the schema and its tables, unless they exist.")
+_add_pg_command(
+    "upgrade",
+    "Upgrade the schema to this version of raftq. Make a backup first: you cannot go back.",
+)
+_add_pg_command("move", "Begin to move the tasks of an earlier version, which kept them in tables.")
+_add_pg_command(
+    "status", "Show versions, the size of log and snapshot, the nodes and the oldest transaction."
+)
 
 
 @pg.command("print")
@@ -290,116 +266,3 @@ def pg_print(ctx: click.Context, /, **options: Any) -> None:
     from raftq_cluster.commands import postgres  # noqa: PLC0415 - optional dependency
 
     click.echo(postgres.script(_merge_flags(ctx, options)["postgres_schema"] or "raftq"), nl=False)
-
-
-def run_node(loaded: Loaded) -> int:
-    """Run a node with these settings until it is told to stop, and return the exit code.
-
-    Raises:
-        StartError: the node cannot start; the message tells the operator why.
-    """
-    import structlog  # noqa: PLC0415 - --help and config show log nothing
-
-    from raftq_cluster.observability import logs  # noqa: PLC0415
-
-    logs.configure(loaded.settings.log_level, loaded.settings.log_format)
-    log = structlog.get_logger(__name__)
-    for warning in loaded.warnings:
-        log.warning(warning)
-    settings = fit_to_machine(loaded, log)
-    sys.setswitchinterval(_SWITCH_INTERVAL_S)
-    try:
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            return runner.run(_serve(settings))
-    except ImportError:
-        raise  # ``_run`` tells the operator what to install
-    except Exception:
-        log.exception("node broke")
-        return _report_error("the node has an internal error; its log has the details", EXIT_ERROR)
-
-
-def fit_to_machine(loaded: Loaded, log: Any) -> Settings:
-    """Return the settings, with limits lowered to fit this machine's memory and its limit on open files."""
-    settings = loaded.settings
-    connections = connections_that_fit(settings.connections_max)
-    if connections < settings.connections_max:
-        log.warning(
-            "the limit on open files (ulimit -Hn) is low: fewer connections are served",
-            connections_max=connections,
-        )
-        settings = msgspec.structs.replace(settings, connections_max=connections)
-    bytes_max = memory_bytes() // MEMORY_FACTOR
-    is_default = loaded.origins["bytes_held_max"] == "default"
-    if is_default and bytes_max < settings.bytes_held_max:
-        log.info("tasks may take a quarter of the memory", bytes_held_max=bytes_max)
-        settings = msgspec.structs.replace(settings, bytes_held_max=bytes_max)
-    return settings
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
-    try:
-        import uvloop  # noqa: PLC0415 - optional
-    except ImportError:
-        return asyncio.new_event_loop
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
-
-
-async def _serve(settings: Settings) -> int:
-    """Run the node, with signal handlers and systemd notifications, and return the exit code."""
-    import structlog  # noqa: PLC0415
-
-    from raftq_cluster.node import Facts, Node, NodeFailedError  # noqa: PLC0415 - imports servers
-    from raftq_cluster.systemd import READY, STOPPING, ServiceManager  # noqa: PLC0415
-
-    log = structlog.get_logger(__name__)
-    stopping = asyncio.Event()
-    StopSignals(stopping).listen()
-    manager = ServiceManager(os.environ)
-
-    def ready(facts: Facts) -> None:
-        settle_memory()
-        log.info("node ready", **{name: str(value) for name, value in facts._asdict().items()})
-        print_ready(facts, "https" if settings.tls_cert else "http")
-        manager.notify(READY)
-
-    async def announce_stop() -> None:
-        await stopping.wait()
-        manager.notify(STOPPING)
-
-    exit_code = 0
-    async with asyncio.TaskGroup() as group:
-        watchdog_pings = group.create_task(manager.keep_alive())
-        group.create_task(announce_stop())
-        try:
-            node = Node(settings, stopping)
-            reload_on_hangup(node.reload, has_files=settings.has_files)
-            await node.run(ready)
-        except StartError as error:
-            exit_code = _report_error(error.sentence, error.exit_code)
-        except NodeFailedError as error:
-            exit_code = _report_error(str(error), EXIT_ERROR)
-        finally:
-            # Make both background tasks finish, because the task group waits for them.
-            stopping.set()
-            watchdog_pings.cancel()
-    return exit_code
-
-
-def settle_memory() -> None:
-    """Freeze the loaded objects and tune the garbage collector, to avoid long pauses. Call it after the start."""
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(*_GC_THRESHOLDS)
-
-
-def print_ready(facts: Any, scheme: str) -> None:
-    """Print the line "raftq ready ..." for programs. At a terminal, also print what a person can do next."""
-    pairs = [f"{name}={shlex.quote(str(value))}" for name, value in facts._asdict().items()]
-    try:
-        click.echo(" ".join(("raftq ready", *pairs)))
-        if sys.stdout.isatty():
-            click.echo(_TERMINAL_HINTS.format(scheme=scheme, http=facts.http))
-    except OSError:  # for example, the reader has closed the pipe
-        # Redirect stdout to /dev/null, because the flush at exit would otherwise fail again.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import structlog
 
@@ -57,6 +57,8 @@ from raftq_cluster.version import VERSION
 
 if TYPE_CHECKING:
     from raftq_cluster.shards.router import Router
+
+    _Reloading: TypeAlias = TokenStore | ServerTls | ClusterSecret | PeerNetwork | Router
 
 _BACKEND_STOP_S: Final = 30.0  # timeout for stopping the backend, in case its disk hangs
 # The interval between checks for changed files, such as tokens and certificates.
@@ -138,7 +140,9 @@ class Node:
         self, service: Service, stack: AsyncExitStack, on_ready: Callable[[Facts], None]
     ) -> None:
         """Open the ports, report that the node is ready, and serve until it must stop."""
-        servers = await self._listen(service, stack)
+        metrics = Metrics(VERSION)
+        self._start_monitoring(service, metrics, stack)
+        servers = await self._start_servers(service, metrics, stack)
         facts = self._facts(service, servers)
         service.advertise(
             http=str(facts.http.advertised(facts.peer)), text=str(facts.text.advertised(facts.peer))
@@ -165,24 +169,23 @@ class Node:
 
     def _refresh(self, *, always: bool = False) -> None:
         """Read the files again that have changed, or all files if ``always`` is true."""
-        for files in (*self._watched_files(), self._certificates):
-            if files is not None:
-                try:
-                    files.refresh(always=always)
-                except Exception:  # noqa: BLE001 - an error must not end the reloading of all files
-                    _log.exception("a file could not be read again")
+        parts: list[_Reloading | CertificateExpiry] = [*self._reloading_parts(), self._certificates]
+        for part in parts:
+            try:
+                part.refresh(always=always)
+            except Exception:  # noqa: BLE001 - an error must not end the reloading of all files
+                _log.exception("a file could not be read again")
 
     def _reload_warnings(self, node_id: str) -> Iterator[str]:
         """Yield a warning for each file that failed to reload. The node uses the old contents, but cannot restart."""
-        for files in self._watched_files():
-            if files is not None and files.failure:
-                yield f"node {node_id} could not start again: {files.failure}"
+        for part in self._reloading_parts():
+            if part.failure:
+                yield f"node {node_id} could not start again: {part.failure}"
 
-    def _watched_files(
-        self,
-    ) -> tuple["TokenStore | ServerTls | ClusterSecret | PeerNetwork | Router | None", ...]:
-        """Return the parts of the node that reload their own files; None for a part that is not in use."""
-        return self._tokens, self._tls, self._secret, self._network, self._router
+    def _reloading_parts(self) -> list["_Reloading"]:
+        """Return the parts of the node that are in use and reload their own files."""
+        parts = (self._tokens, self._tls, self._secret, self._network, self._router)
+        return [part for part in parts if part is not None]
 
     async def _watch_files(self) -> None:
         while True:
@@ -251,15 +254,13 @@ class Node:
             ) from None
         settings = self._settings
         database = Database(
-            settings.postgres_dsn, settings.postgres_schema, not settings.postgres_poll
+            settings.postgres_dsn, settings.postgres_schema, listens=not settings.postgres_poll
         )
         return PostgresBackend(database, node_id=settings.node_id, on_fatal=self.fail)
 
-    async def _listen(self, service: Service, stack: AsyncExitStack) -> dict[str, Server]:
-        """Start the background monitors and the servers, and return the servers by name. ``stack`` stops them."""
-        settings = self._settings
+    def _start_monitoring(self, service: Service, metrics: Metrics, stack: AsyncExitStack) -> None:
+        """Register the sources of the node's warnings, and start the background monitors. ``stack`` stops them."""
         node_id = service.status().node
-        metrics = Metrics(VERSION)
         metrics.watch_certificates(self._certificates.seconds_left)
         service.warning_sources += (
             self._certificates.warnings,
@@ -273,6 +274,12 @@ class Node:
         for watcher in (LoopDelay(metrics.loop_delay), DiskWait(), trimmer):
             watcher.start()
             stack.callback(watcher.stop)
+
+    async def _start_servers(
+        self, service: Service, metrics: Metrics, stack: AsyncExitStack
+    ) -> dict[str, Server]:
+        """Start the text server and the HTTP server, and return them by name. ``stack`` stops them."""
+        settings = self._settings
         restricted = self._restricted_service_factory(service, stack)
         service = self._add_sharding(service, restricted, stack)
         authenticator = Authenticator(

@@ -32,6 +32,7 @@ MODULES: Final = (
     "raftq_cluster.backends.postgres.backend",
     "raftq_cluster.backends.raft.backend",
     "raftq_cluster.daemon",
+    "raftq_cluster.node_process",
     "raftq_cluster.observability.logs",
     "raftq_cluster.servers.http.server",
     "raftq_cluster.servers.text.server",

@@ -40,7 +40,10 @@ _log = structlog.get_logger(__name__)
 
 
 class NoAnswerError(Exception):
-    """A provider has to answer first. The message is one sentence without a full stop."""
+    """The node needs an answer from a provider and has none yet, so the client should retry.
+
+    The message is one sentence without a full stop.
+    """
 
 
 class GrantEntry(msgspec.Struct, forbid_unknown_fields=True):

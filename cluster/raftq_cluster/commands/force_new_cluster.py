@@ -32,7 +32,7 @@ The new cluster can differ from what clients were told:
 - Tasks that this node had not received yet are lost.
 - Tasks run again if this node had not heard that they are done.
 If other members can still start, stop here and start them: a majority loses nothing.
-Of several nodes that are left, take the one with the highest term, and among these the highest entry.
+If several nodes are left, use the one with the highest term; if terms are equal, the one with the highest entry.
 """
 
 _DONE: Final = """\

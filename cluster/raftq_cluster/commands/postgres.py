@@ -52,18 +52,17 @@ async def _with_connection(
 
 
 async def _init(connection: Any, database: Database) -> str:
-    return _describe_migration(
-        database, *await schema.migrate(connection, database.schema, init=True)
-    )
+    before, after = await schema.migrate(connection, database.schema, init=True)
+    return _describe_migration(database, before, after)
 
 
 async def _upgrade(connection: Any, database: Database) -> str:
-    return _describe_migration(
-        database, *await schema.migrate(connection, database.schema, init=False)
-    )
+    before, after = await schema.migrate(connection, database.schema, init=False)
+    return _describe_migration(database, before, after)
 
 
 async def _move(connection: Any, database: Database) -> str:
+    """Take the first step in migrating from an earlier version of raftq, which kept its tasks in tables."""
     await schema.move(connection, database.schema)
     return (
         f"what programs insert in schema {database.schema} waits for the nodes of this version now;"
@@ -74,9 +73,8 @@ async def _move(connection: Any, database: Database) -> str:
 def _describe_migration(database: Database, before: int, after: int) -> str:
     if before == after:
         return f"schema {database.schema} has version {after} already"
-    return f"schema {database.schema} has version {after} now" + (
-        f"; it had {before}" if before else ""
-    )
+    previous = f"; it had {before}" if before else ""
+    return f"schema {database.schema} has version {after} now{previous}"
 
 
 async def _status(connection: Any, database: Database) -> str:

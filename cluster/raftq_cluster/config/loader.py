@@ -7,7 +7,7 @@ module opens neither ports nor the data directory.
 from collections.abc import Iterable, Iterator, Mapping
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -78,8 +78,8 @@ def load(
     values: dict[str, Any] = {}
     warnings: list[str] = []
     origins = dict.fromkeys(OPTIONS, "default")
-    for option, raw, origin, strict in _raw_values(flags, environ, config, directory):
-        values[option.name] = _parse_value(option, raw, origin, strict=strict)
+    for option, raw, origin, is_typed in _raw_values(flags, environ, config, directory):
+        values[option.name] = _parse_value(option, raw, origin, strict=is_typed)
         origins[option.name] = origin
         if option.is_deprecated:
             warnings.append(f"{origin} is now {OPTIONS[option.name].key}, a duration such as 10s")
@@ -88,8 +88,11 @@ def load(
     return Loaded(settings, origins, (*warnings, *_typo_warnings(environ)))
 
 
-# Each item is (option, raw value, origin, strict). Values from TOML are strict: they must already have the right type.
-_RawValues: TypeAlias = Iterator[tuple[Option, Any, str, bool]]
+class _RawValue(NamedTuple):
+    option: Option
+    value: Any
+    origin: str  # the flag, the variable, or the file and its key
+    is_typed: bool = False  # from TOML, so it must already have the right type
 
 
 def _raw_values(
@@ -97,7 +100,7 @@ def _raw_values(
     environ: Mapping[str, str],
     config: str | None,
     directory: Path,
-) -> _RawValues:
+) -> Iterator[_RawValue]:
     """Yield the values from the file, then from the environment, then from the flags."""
     file = config or environ.get(CONFIG_VARIABLE)
     origin = CONFIG_FLAG if config else CONFIG_VARIABLE
@@ -106,13 +109,14 @@ def _raw_values(
         yield from _from_file(path, origin)
     for option in OPTIONS_BY_PUBLIC_NAME.values():
         if raw := environ.get(option.variable):
-            yield option, raw, option.variable, False
+            yield _RawValue(option, raw, option.variable)
     for name, value in flags.items():
         if value is not None:
-            yield OPTIONS_BY_PUBLIC_NAME[name], value, OPTIONS_BY_PUBLIC_NAME[name].flag, False
+            option = OPTIONS_BY_PUBLIC_NAME[name]
+            yield _RawValue(option, value, option.flag)
 
 
-def _from_file(path: Path, origin: str) -> _RawValues:
+def _from_file(path: Path, origin: str) -> Iterator[_RawValue]:
     """Yield the values of a settings file. ``origin`` is the flag or variable to name if it cannot be read."""
     try:
         with path.open("rb") as file:
@@ -130,7 +134,7 @@ def _from_file(path: Path, origin: str) -> _RawValues:
     for key, value in document.items():
         if key not in by_key:
             raise _usage_error(f"{path} has the unknown key {key}{_suggestion(key, by_key)}")
-        yield by_key[key], value, f"{path}, {key}", True
+        yield _RawValue(by_key[key], value, f"{path}, {key}", is_typed=True)
 
 
 def _parse_value(option: Option, raw: Any, origin: str, *, strict: bool) -> Any:
@@ -190,6 +194,7 @@ def _check_combinations(settings: Settings, origins: Mapping[str, str]) -> None:
             )
         listening[address] = name
     _check_peers(settings, origins)
+    _check_backend(settings, origins)
     if bool(settings.shards) != bool(settings.shard):
         raise _usage_error("--shards and --shard belong together: give the file, and a name in it")
 
@@ -204,14 +209,8 @@ def _check_clients(settings: Settings, origins: Mapping[str, str]) -> None:
     if settings.authorize and not settings.tokens:
         raise _usage_error("--authorize needs --tokens: that file says who a client is")
     # A port that other machines can reach needs both TLS and tokens, unless ``--insecure`` is given.
-    missing = [
-        flags
-        for flags, value in (
-            ("--tls-cert and --tls-key", settings.tls_cert),
-            ("--tokens", settings.tokens),
-        )
-        if not value
-    ]
+    required = {"--tls-cert and --tls-key": settings.tls_cert, "--tokens": settings.tokens}
+    missing = [flags for flags, value in required.items() if not value]
     for name, address in (("http", settings.http), ("text", settings.text)):
         if missing and not (address.is_loopback or settings.insecure):
             raise _usage_error(
@@ -233,18 +232,21 @@ def _check_peers(settings: Settings, origins: Mapping[str, str]) -> None:
         raise _usage_error(
             "--join wait does not go with --initial-cluster: name nodes of the cluster"
         )
-    for name, read in (
+    for name, parse in (
         ("peer_advertise", peer_addresses),
         ("join", join_addresses),
         ("initial_cluster", initial_members),
     ):
+        text = getattr(settings, name)
         try:
-            read(getattr(settings, name))
+            parse(text)
         except ValueError:
-            text = getattr(settings, name)
             raise _usage_error(
                 f"{_origin_or_flag(name, origins)}: {text!r} is not {_EXPECTED_FORMATS[name]}"
             ) from None
+
+
+def _check_backend(settings: Settings, origins: Mapping[str, str]) -> None:
     if settings.backend == "postgres" and not settings.postgres_dsn:
         raise _usage_error("--backend postgres needs --postgres-dsn: the database's address")
     if settings.postgres_dsn and settings.backend != "postgres":

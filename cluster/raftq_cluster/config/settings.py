@@ -151,8 +151,8 @@ class Settings(Struct, frozen=True, kw_only=True):
     join: Annotated[
         str,
         Meta(
-            description="--peer addresses of a cluster to join, or the word wait, until raftq cluster add"
-            " names this node; ignored after it has joined. With --initial-cluster: for nodes that it does not name",
+            description="--peer addresses of a cluster to join, or the word wait to wait for raftq cluster add;"
+            " ignored after the node has joined, and on nodes that --initial-cluster names",
             extra={"metavar": "HOST:PORT,..."},
         ),
     ] = ""
@@ -168,7 +168,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     cluster_secret_file: Annotated[
         _File,
         Meta(
-            description="secret that all nodes of the cluster share; without this file, one of the user that runs them."
+            description="secret that all nodes of the cluster share; by default, a file in the user's home directory."
             " Not needed with --peer-cert"
         ),
     ] = ""
@@ -191,7 +191,7 @@ class Settings(Struct, frozen=True, kw_only=True):
         str,
         Meta(
             pattern="^(opa:https?://[^/]+)?$",
-            description="Open Policy Agent that decides about what the tokens file does not allow",
+            description="Open Policy Agent to ask about requests that the tokens file does not allow",
             extra={"metavar": "opa:URL"},
         ),
     ] = ""
@@ -211,9 +211,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     ] = "raft"
     shards: Annotated[
         _File,
-        Meta(
-            description="all shards, if raftq runs as several clusters that look like one: see the page Shards"
-        ),
+        Meta(description="list of all shards, if several clusters act as one: see the page Shards"),
     ] = ""
     shard: Annotated[
         _Name,
@@ -252,7 +250,7 @@ class Settings(Struct, frozen=True, kw_only=True):
         Meta(
             ge=0,
             le=600_000,
-            description="how long a node that stops waits for its clients",
+            description="how long a stopping node waits for its clients",
             extra={"metavar": "DURATION"},
         ),
     ] = 10_000
@@ -261,7 +259,7 @@ class Settings(Struct, frozen=True, kw_only=True):
         Meta(
             ge=10,
             le=60_000,
-            description="a node does not lead if its clock differs by more than this from those of the others",
+            description="a node cannot be the leader if its clock differs from the others' by more than this",
             extra={"metavar": "DURATION"},
         ),
     ] = 500

@@ -7,7 +7,7 @@ added up under ``OTHER_QUEUES``. Source: OpenMetrics 1.0 (base units, ``_total``
 import re
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from heapq import nlargest
 from itertools import accumulate, zip_longest
 from types import MappingProxyType
@@ -40,13 +40,6 @@ _REQUEST_BUCKETS_S: Final = (
 # Buckets for event loop delays in seconds. Below 1 ms a delay is harmless; above 100 ms the loop was stalled.
 _DELAY_BUCKETS_S: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2)
 
-_DURATION_METRICS: Final = (
-    ("raftq_queue_wait_seconds", "How long tasks had been ready when they were claimed."),
-    (
-        "raftq_queue_run_seconds",
-        "How long attempts took, from the claim until the task was done, retried or failed.",
-    ),
-)
 _Family: TypeAlias = CounterMetricFamily | GaugeMetricFamily | InfoMetricFamily
 _EOF_LINE: Final = b"# EOF\n"  # the last line of the OpenMetrics format
 # Matches the start of a sample line: the metric's name, and the opening brace if it has labels.
@@ -102,26 +95,31 @@ class Metrics:
         ).observe
         self._state = _StateCollector(version)
         self._registry.register(self._state)
-        self._durations = _Counters(), _Counters()  # in the order of ``_DURATION_METRICS``
+        self._wait_times = _QueueCounters()
+        self._run_times = _QueueCounters()
 
     def watch_certificates(self, seconds_left: Callable[[], Mapping[str, float]]) -> None:
         """Set the function that each scrape calls to get, for each certificate file, the seconds until it expires."""
         self._state.certificates = seconds_left
 
-    def write_durations(self, *durations: Mapping[str, Sequence[int]]) -> bytes:
+    def write_durations(
+        self, waits: Mapping[str, Sequence[int]], runs: Mapping[str, Sequence[int]]
+    ) -> bytes:
         """Render the histograms of wait time and run time by queue.
 
         With many queues, this takes as long as rendering all other metrics.
         """
-        return "".join(
-            [
-                line
-                for counters, queues, name_and_help in zip(
-                    self._durations, durations, _DURATION_METRICS, strict=True
-                )
-                for line in exposition(*name_and_help, counters.rows_to_export(queues))
-            ]
-        ).encode()
+        wait_lines = exposition(
+            "raftq_queue_wait_seconds",
+            "How long tasks had been ready when they were claimed.",
+            self._wait_times.rows_to_export(waits),
+        )
+        run_lines = exposition(
+            "raftq_queue_run_seconds",
+            "How long attempts took, from the claim until the task was done, retried or failed.",
+            self._run_times.rows_to_export(runs),
+        )
+        return "".join([*wait_lines, *run_lines]).encode()
 
     def render(self, reading: Reading, accept: str) -> tuple[bytes, str]:
         """Return all metrics and their content type: OpenMetrics if ``accept`` names it, else Prometheus text."""
@@ -177,7 +175,7 @@ class _RequestCollector(Collector):
         yield times
 
 
-class _Counters:
+class _QueueCounters:
     """Selects the counters of the largest queues, and keeps one combined row of counters for all other queues.
 
     The combined row accumulates the increase since the previous scrape. A plain sum over the other queues would drop
@@ -194,16 +192,17 @@ class _Counters:
         # ``OTHERS`` is a row in which the source has already combined queues, so it never gets its own label.
         names = nlargest(QUEUES_SHOWN_MAX, queues.keys() - {OTHERS}, lambda name: queues[name][0])
         largest = {name: queues[name] for name in names}
-        # Sum each column over the queues that are not among the largest now: once with the current rows, and once with
-        # the rows of the previous scrape. The difference is the increase.
-        sums_now, sums_before = [
-            map(sum, zip(*[row for name, row in rows.items() if name not in largest], strict=True))
-            for rows in (queues, self._before)
-        ]
+        sums_now = _column_sums(queues, excluded=largest)
+        sums_before = _column_sums(self._before, excluded=largest)
         columns = zip_longest(self._others, sums_now, sums_before, fillvalue=0)
         self._others = [others + new - old for others, new, old in columns]
         self._before = {name: tuple(row) for name, row in queues.items()}
         return {**largest, OTHER_QUEUES: self._others} if self._others else largest
+
+
+def _column_sums(rows: Mapping[str, Sequence[int]], excluded: Container[str]) -> list[int]:
+    included = [row for name, row in rows.items() if name not in excluded]
+    return [sum(column) for column in zip(*included, strict=True)]
 
 
 class _StateCollector(Collector):
@@ -213,7 +212,7 @@ class _StateCollector(Collector):
         self._version = version
         self.reading: Reading | None = None
         self.certificates: Callable[[], Mapping[str, float]] = dict
-        self._work = _Counters()
+        self._work = _QueueCounters()
 
     def collect(self) -> Iterator[_Family]:
         """Yield the metric families of the current scrape, or nothing outside a scrape."""
@@ -251,7 +250,7 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
         ("raftq_ready", "1 when this node can serve.", int(status.ready)),
         (
             "raftq_full",
-            "1 while this node refuses new tasks, having no room.",
+            "1 while this node refuses new tasks because it is full.",
             int(reading.is_full),
         ),
         ("raftq_waiting_claims", "Claims that wait for a task at this node.", reading.waiting),
@@ -267,7 +266,7 @@ def _node_metrics(reading: Reading, version: str) -> Iterator[_Family]:
     if member is not None:
         yield GaugeMetricFamily(
             "raftq_verified_index",
-            "Log index up to which this node's state was last seen to be another member's.",
+            "Log index up to which this node's state is known to match another member's.",
             member.verified,
         )
         yield from _clock_metrics(member)
@@ -287,7 +286,7 @@ def _clock_metrics(member: MemberStatus) -> Iterator[GaugeMetricFamily]:
 
 
 def _certificate_metric(seconds_left: Mapping[str, float]) -> GaugeMetricFamily:
-    help_text = "Time until a certificate of this node ends."
+    help_text = "Time until a certificate of this node expires."
     family = GaugeMetricFamily("raftq_certificate_expires_seconds", help_text, labels=("file",))
     for file, seconds in seconds_left.items():
         family.add_metric([file], seconds)
@@ -296,7 +295,7 @@ def _certificate_metric(seconds_left: Mapping[str, float]) -> GaugeMetricFamily:
 
 def _unauthenticated_metric(reading: Reading) -> CounterMetricFamily:
     """Return the counter of requests that failed authentication."""
-    help_text = "Requests without a token, and with one that is not known."
+    help_text = "Requests with a missing or unknown token."
     return CounterMetricFamily("raftq_unauthenticated", help_text, reading.refused)
 
 
@@ -318,7 +317,7 @@ def _sweep_metrics(sweeps: Sweeps) -> Iterator[_Family]:
 
 def _needs_metric(reading: Reading) -> GaugeMetricFamily:
     """Return a gauge with a series for each problem, and a zero series for each kind so that alerts can resolve."""
-    help_text = "What needs attention: the tasks that it concerns, or 1."
+    help_text = "Problems that need attention: the number of affected tasks, or 1."
     labels = ("kind", "queue", "node")
     family = GaugeMetricFamily("raftq_needs", help_text, labels=labels)
     counts = dict.fromkeys([(kind, "", "") for kind in get_args(NeedKind)], 0)
@@ -353,7 +352,7 @@ def _queue_metrics(reading: Reading) -> Iterator[GaugeMetricFamily]:
 
 
 def _work_metric(queues: Mapping[str, Sequence[int]]) -> CounterMetricFamily:
-    help_text = "What became of tasks since this node began, as far as it has applied the log."
+    help_text = "Task events that this node has applied since it started."
     work = CounterMetricFamily("raftq_queue_work", help_text, labels=("queue", "event"))
     for name, counts in queues.items():
         for event, count in zip(Counts.__struct_fields__, counts, strict=True):

@@ -8,7 +8,7 @@ from tests.support.node_process import child_environment
 
 GROWTH: Final = """
 import gc
-from raftq_cluster.daemon import settle_memory
+from raftq_cluster.node_process import settle_memory
 
 settle_memory()
 first, second, _ = gc.get_threshold()

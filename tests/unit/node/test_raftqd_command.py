@@ -8,8 +8,9 @@ from click.testing import CliRunner
 
 from raftq_cluster.__main__ import main
 from raftq_cluster.config.settings import OPTIONS
-from raftq_cluster.daemon import print_ready, raftqd
+from raftq_cluster.daemon import raftqd
 from raftq_cluster.node import Facts
+from raftq_cluster.node_process import print_ready
 
 
 @pytest.fixture

@@ -17,6 +17,11 @@ def shard_of(node: NodeLayout, layouts: Sequence[NodeLayout]) -> str:
     return SHARDS[2 * layouts.index(node) // len(layouts)]
 
 
+def nodes_of(shard: str, layouts: Sequence[NodeLayout]) -> list[NodeLayout]:
+    """Return the nodes of one of the two shards."""
+    return [node for node in layouts if shard_of(node, layouts) == shard]
+
+
 def url(layouts: Sequence[NodeLayout]) -> str:
     """Return the URL that lists all nodes."""
     return "raftq://" + ",".join(str(node.text) for node in layouts)
@@ -26,17 +31,14 @@ def welcome_message(
     options: DevOptions, layouts: Sequence[NodeLayout], pids: Sequence[int], leader: str
 ) -> str:
     """Return the start-up message: what runs, and which commands to try. ``leader`` is the current leader's id."""
-    size = "one node" if len(layouts) == 1 else f"{len(layouts)} nodes"
-    addresses = (
-        _single_node_addresses(layouts[0])
-        if len(layouts) == 1
-        else _table(layouts, pids) + _shards(options, layouts)
-    )
-    try_next = (
-        _first_steps(layouts)
-        if len(layouts) == 1
-        else _cluster_steps(options, layouts, pids, leader)
-    )
+    if len(layouts) == 1:
+        size = "one node"
+        addresses = _single_node_addresses(layouts[0])
+        try_next = _single_node_steps(layouts)
+    else:
+        size = f"{len(layouts)} nodes"
+        addresses = _table(layouts, pids) + _shards(options, layouts)
+        try_next = _cluster_steps(options, layouts, pids, leader)
     return f"""
 raftq runs on this machine: {size}, one sample worker, three tasks (one fails on purpose)
 
@@ -72,12 +74,11 @@ def _table(layouts: Sequence[NodeLayout], pids: Sequence[int]) -> str:
 def _shards(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:
     if options.shards == 1:
         return ""
-    nodes = [
-        ", ".join(node.node_id for node in layouts if shard_of(node, layouts) == name)
-        for name in SHARDS
-    ]
+    main, mail = SHARDS
+    main_ids = ", ".join(node.node_id for node in nodes_of(main, layouts))
+    mail_ids = ", ".join(node.node_id for node in nodes_of(mail, layouts))
     return (
-        f"\n  shards      {SHARDS[1]} ({nodes[1]}) keeps the queue {QUEUE}, and {SHARDS[0]} ({nodes[0]}) all others."
+        f"\n  shards      {mail} ({mail_ids}) keeps the queue {QUEUE}, and {main} ({main_ids}) all others."
         " Ask any node for any queue"
     )
 
@@ -97,7 +98,7 @@ def _durability(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:
     return f"fdatasync{majority} before every answer"
 
 
-def _first_steps(layouts: Sequence[NodeLayout]) -> str:
+def _single_node_steps(layouts: Sequence[NodeLayout]) -> str:
     flag = "" if str(layouts[0].text) == _DEFAULT_TEXT else f" --url {url(layouts)}"
     return "\n".join(f"  {step}{flag}" for step in _steps())
 

@@ -11,6 +11,7 @@ import signal
 import sys
 import tempfile
 import time
+from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.client import HTTPConnection, HTTPException
@@ -199,13 +200,13 @@ def _node_process(options: DevOptions, layout: NodeLayout, layouts: list[NodeLay
         flags += ["--backend", "memory"]
     else:
         flags += ["--data-dir", str(layout.data_dir)]
+    peers = layouts
     if options.shards > 1:
         shard = messages.shard_of(layout, layouts)
         flags += ["--shards", str(layout.data_dir.parent / _SHARDS_FILE), "--shard", shard]
-        # Each shard is a cluster of its own, so from here on only the nodes of this shard count.
-        layouts = [member for member in layouts if messages.shard_of(member, layouts) == shard]
+        peers = messages.nodes_of(shard, layouts)  # each shard is a cluster of its own
     if options.processes > 1:
-        members = ",".join(f"{member.node_id}={member.peer}" for member in layouts)
+        members = ",".join(f"{member.node_id}={member.peer}" for member in peers)
         secret = ClusterSecret("", layout.data_dir.parent, os.environ)
         secret.value()  # creates the file if it is missing
         flags += ["--initial-cluster", members, "--cluster-secret-file", str(secret.path)]
@@ -216,13 +217,13 @@ def _node_process(options: DevOptions, layout: NodeLayout, layouts: list[NodeLay
 def _write_shards(layouts: list[NodeLayout]) -> None:
     """Write the shards file. The second shard owns the sample queue."""
     path = layouts[0].data_dir.parent / _SHARDS_FILE
-    nodes = {name: [str(layout.peer) for layout in layouts if messages.shard_of(layout, layouts) == name]
-             for name in messages.SHARDS}  # fmt: skip
     main, mail = messages.SHARDS  # the names of the two shards
+    main_peers = [str(node.peer) for node in messages.nodes_of(main, layouts)]
+    mail_peers = [str(node.peer) for node in messages.nodes_of(mail, layouts)]
     path.touch(0o600)
     path.write_text(
-        f'secret = "{token_hex()}"\n[{main}]\nnodes = {nodes[main]}\n'
-        f'[{mail}]\nnodes = {nodes[mail]}\nwords = ["{messages.QUEUE}"]\n'
+        f'secret = "{token_hex()}"\n[{main}]\nnodes = {main_peers}\n'
+        f'[{mail}]\nnodes = {mail_peers}\nwords = ["{messages.QUEUE}"]\n'
     )
 
 
@@ -244,9 +245,8 @@ def _find_leader(node: Address) -> str:
 async def _put_samples(url: str) -> None:
     command = ["raftq.cli", "put", messages.QUEUE, "--lines", "--quiet", "-o", "id", "--url", url]
     child = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", *command,
-        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.DEVNULL,
-    )  # fmt: skip
+        sys.executable, "-m", *command, stdin=PIPE, stdout=DEVNULL
+    )
     await child.communicate("\n".join(_SAMPLES).encode())
     if child.returncode:
         raise StartError("the sample tasks could not be put", exit_code=EXIT_ERROR)

@@ -1,0 +1,144 @@
+"""Run one node as a process: set up logging, the interpreter and signals, and tell others when the node is ready.
+
+The process prints one line on stdout when the node is ready, and logs to stderr. The first SIGTERM or SIGINT lets
+requests finish, the second one ends the process at once.
+"""
+
+import asyncio
+import gc
+import os
+import shlex
+import sys
+from collections.abc import Callable
+from typing import Final
+
+import click
+import msgspec
+import structlog
+
+from raftq_cluster.config import EXIT_ERROR, StartError
+from raftq_cluster.config.loader import Loaded
+from raftq_cluster.config.settings import Settings
+from raftq_cluster.file_descriptors import connections_that_fit
+from raftq_cluster.memory_size import MEMORY_FACTOR, memory_bytes
+from raftq_cluster.node import Facts, Node, NodeFailedError
+from raftq_cluster.observability import logs
+from raftq_cluster.signals import StopSignals, reload_on_hangup
+from raftq_cluster.systemd import READY, STOPPING, ServiceManager
+
+# With these thresholds, the garbage collector scans at most 40,000 young objects at a time, which takes 10 to 20 ms.
+# With a million tasks, the defaults cause pauses of 200 ms, and a large second threshold causes pauses of 350 ms
+# (scripts/bench.d/million.py).
+_GC_THRESHOLDS: Final = (10_000, 3, 100_000)
+# A tenth of Python's default, so that the thread that syncs the log gets the GIL quickly from a busy event loop.
+_SWITCH_INTERVAL_S: Final = 0.000_5
+_TERMINAL_HINTS: Final = """
+This node serves until Ctrl-C. Its web page is {scheme}://{http}/ui/
+
+  raftq put emails 1    inserts a task, from another terminal
+  raftqd dev            starts a node with a worker and some tasks instead, to look around
+  raftqd --help         lists the settings
+"""
+
+_log = structlog.get_logger(__name__)
+
+
+def run_node(loaded: Loaded, report_error: Callable[[str, int], int]) -> int:
+    """Run a node with these settings until it is told to stop, and return the exit code.
+
+    If the node fails, ``report_error`` gets a message for the operator and an exit code, and returns that code.
+    """
+    logs.configure(loaded.settings.log_level, loaded.settings.log_format)
+    for warning in loaded.warnings:
+        _log.warning(warning)
+    settings = fit_to_machine(loaded)
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    try:
+        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+            return runner.run(_serve(settings, report_error))
+    except ImportError:
+        raise  # ``daemon`` tells the operator what to install
+    except Exception:  # noqa: BLE001 - the traceback goes to the log
+        _log.exception("node broke")
+        return report_error("the node has an internal error; its log has the details", EXIT_ERROR)
+
+
+def fit_to_machine(loaded: Loaded) -> Settings:
+    """Return the settings, with limits lowered to fit this machine's memory and its limit on open files."""
+    settings = loaded.settings
+    connections = connections_that_fit(settings.connections_max)
+    if connections < settings.connections_max:
+        _log.warning(
+            "the limit on open files (ulimit -Hn) is low: fewer connections are served",
+            connections_max=connections,
+        )
+        settings = msgspec.structs.replace(settings, connections_max=connections)
+    bytes_max = memory_bytes() // MEMORY_FACTOR
+    is_default = loaded.origins["bytes_held_max"] == "default"
+    if is_default and bytes_max < settings.bytes_held_max:
+        _log.info("tasks may take a quarter of the memory", bytes_held_max=bytes_max)
+        settings = msgspec.structs.replace(settings, bytes_held_max=bytes_max)
+    return settings
+
+
+def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
+    try:
+        import uvloop  # noqa: PLC0415 - optional
+    except ImportError:
+        return asyncio.new_event_loop
+    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
+    return factory
+
+
+async def _serve(settings: Settings, report_error: Callable[[str, int], int]) -> int:
+    """Run the node, with signal handlers and systemd notifications, and return the exit code."""
+    stopping = asyncio.Event()
+    StopSignals(stopping).listen()
+    manager = ServiceManager(os.environ)
+
+    def ready(facts: Facts) -> None:
+        settle_memory()
+        _log.info("node ready", **{name: str(value) for name, value in facts._asdict().items()})
+        print_ready(facts, "https" if settings.tls_cert else "http")
+        manager.notify(READY)
+
+    async def announce_stop() -> None:
+        await stopping.wait()
+        manager.notify(STOPPING)
+
+    exit_code = 0
+    async with asyncio.TaskGroup() as group:
+        watchdog_pings = group.create_task(manager.keep_alive())
+        group.create_task(announce_stop())
+        try:
+            node = Node(settings, stopping)
+            reload_on_hangup(node.reload, has_files=settings.has_files)
+            await node.run(ready)
+        except StartError as error:
+            exit_code = report_error(error.sentence, error.exit_code)
+        except NodeFailedError as error:
+            exit_code = report_error(str(error), EXIT_ERROR)
+        finally:
+            # Make both background tasks finish, because the task group waits for them.
+            stopping.set()
+            watchdog_pings.cancel()
+    return exit_code
+
+
+def settle_memory() -> None:
+    """Freeze the loaded objects and tune the garbage collector, to avoid long pauses. Call it after the start."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*_GC_THRESHOLDS)
+
+
+def print_ready(facts: Facts, scheme: str) -> None:
+    """Print the line "raftq ready ..." for programs. At a terminal, also print what a person can do next."""
+    pairs = [f"{name}={shlex.quote(str(value))}" for name, value in facts._asdict().items()]
+    try:
+        click.echo(" ".join(("raftq ready", *pairs)))
+        if sys.stdout.isatty():
+            click.echo(_TERMINAL_HINTS.format(scheme=scheme, http=facts.http))
+    except OSError:  # for example, the reader has closed the pipe
+        # Redirect stdout to /dev/null, because the flush at exit would otherwise fail again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
