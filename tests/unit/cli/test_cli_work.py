@@ -337,12 +337,12 @@ def test_clients_that_the_code_of_jobs_opens_use_the_nodes_that_the_command_name
     tmp_path, monkeypatch
 ):
     (tmp_path / "open_shop.py").write_text(
-        "import raftq\nplace = raftq.Client().place\napp = raftq.App('/open')\n@app.job\ndef send(): ..."
+        "import raftq\nnodes = raftq.Client().destination\napp = raftq.App('/open')\n@app.job\ndef send(): ..."
     )
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     invoke(Nowhere(), "work", "open_shop", "--url", "raftq://n3:1")
-    assert sys.modules["open_shop"].place == raftq.Client("raftq://n3:1").place
+    assert sys.modules["open_shop"].nodes == raftq.Client("raftq://n3:1").destination
 
 
 class Connecting:
