@@ -56,7 +56,7 @@ class DivergedError(StorageError):
         super().__init__(
             path,
             "this node stopped because its state differed from that of the others, and does not"
-            " start again while this report is here, which says what to do",
+            " start again while this report exists; the report says what to do",
         )
 
 
@@ -67,7 +67,7 @@ class RolledBackDirError(StorageError):
         super().__init__(
             path,
             "other members have found that this data directory is an older copy of itself, and the node"
-            " does not start again while this report is here, which says what to do",
+            " does not start again while this report exists; the report says what to do",
         )
 
 

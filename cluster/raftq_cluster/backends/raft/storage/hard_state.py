@@ -79,7 +79,7 @@ class HardStateFile:
         """
         file = files.open(directory / FILE_NAME)
         slots = [_read_slot(file, slot, identity) for slot in range(_SLOTS)]
-        state = max((states[0] for states in slots), key=lambda state: state.sequence)
+        state = _newest(slots)
         _write_slot(file, state, identity)
         file.sync_data()
         return cls(file, identity, state, take_number)
@@ -146,8 +146,8 @@ def _parse_block(block: bytes, identity: bytes) -> _State | None:
         return None
 
 
-def _read_slot(file: File, slot: int, identity: bytes) -> list[_State]:
-    """Return the intact copies of a slot, newest first."""
+def _read_slot(file: File, slot: int, identity: bytes) -> _State:
+    """Return the newest intact copy in a slot."""
     states = []
     for copy in range(_COPIES):
         offset = slot * _SLOT_BYTES + copy * _BLOCK_BYTES
@@ -155,4 +155,8 @@ def _read_slot(file: File, slot: int, identity: bytes) -> list[_State]:
             states.append(state)
     if not states:
         raise CorruptError(file.path, slot * _SLOT_BYTES, "the term and vote written here are lost")
-    return sorted(states, key=lambda state: -state.sequence)
+    return _newest(states)
+
+
+def _newest(states: list[_State]) -> _State:
+    return max(states, key=lambda state: state.sequence)

@@ -76,9 +76,8 @@ def recover(directory: LogDirectory) -> RecoveredLog:
         CorruptError: bytes that were on disk are damaged or gone.
         UnsupportedFormatError: the log was written by a newer version.
     """
-    scans = [
-        _scan(directory, n) for n in segment_numbers(directory.files.names(directory.directory))
-    ]
+    names = directory.files.names(directory.directory)
+    scans = [_scan(directory, number) for number in segment_numbers(names)]
     marks = [mark for scan in scans for mark in (*_marks_of(scan), *scan.stray)]
     # In a MARK, the fields ``index`` and ``term`` hold a segment number and a byte offset.
     synced = max((Position(mark.index, mark.term) for mark in marks), default=Position(0, 0))
@@ -94,8 +93,8 @@ def recover(directory: LogDirectory) -> RecoveredLog:
     contents = SegmentedLog()
     for scan in kept:
         _replay(scan, contents)
-    numbers = {scan.number for scan in kept}
-    garbage = [scan.number for scan in scans if scan.number not in numbers]
+    kept_numbers = {scan.number for scan in kept}
+    garbage = [scan.number for scan in scans if scan.number not in kept_numbers]
     unproven = list(_ranges_after(synced, kept))
     return RecoveredLog(contents, end, _content_end(kept), synced, unproven, floor, garbage)
 
@@ -109,18 +108,18 @@ def _scan(directory: LogDirectory, number: int) -> SegmentScan:
     finally:
         file.close()
     header = _read_header(data, seed, path)
-    # ``damaged`` is the first range that does not parse. In an intact segment, it is the unused space at the end.
-    records, damaged = (
-        _read_records(data, seed) if header else ([], DamagedRange(0, SEGMENT_HEADER_BYTES))
-    )
-    end = _end_offset(records) if header else 0
+    records: list[Record] = []
+    if header is None:
+        end, unreadable = 0, DamagedRange(0, SEGMENT_HEADER_BYTES)
+    else:
+        records, unreadable = _read_records(data, seed)
+        end = records[-1].end if records else SEGMENT_HEADER_BYTES
     damage: Damage = ""
     # Unused space is all zeros; anything else after the last record is damage.
     if header is None or data[end:] != bytes(len(data) - end):
-        damage = "torn" if is_torn(data, damaged) else "corrupt"
-    return SegmentScan(
-        number, path, header, records, end, damage, list(marks_after(data, end, seed))
-    )
+        damage = "torn" if is_torn(data, unreadable) else "corrupt"
+    stray = list(marks_after(data, end, seed))
+    return SegmentScan(number, path, header, records, end, damage, stray)
 
 
 def _marks_of(scan: SegmentScan) -> Iterator[Record]:
@@ -153,10 +152,6 @@ def _read_records(data: bytes, seed: int) -> tuple[list[Record], DamagedRange]:
         records.append(record)
         offset = record.end
     return records, record
-
-
-def _end_offset(records: list[Record]) -> int:
-    return records[-1].end if records else SEGMENT_HEADER_BYTES
 
 
 def _newest_log(scans: list[SegmentScan], floors: set[int]) -> tuple[int, list[SegmentScan]]:
