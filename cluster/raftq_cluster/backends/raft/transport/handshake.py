@@ -78,12 +78,6 @@ class HelloRefused(msgspec.Struct, frozen=True, kw_only=True, tag="raftq refusal
     has_lost_past: bool = False  # it has lost data, and must never restart on its data directory
 
 
-# (is_final, has_lost_past) of a refusal -> the exception that it raises.
-_ERROR_TYPES: Final[dict[tuple[bool, bool], type[PeerError]]] = {
-    (False, False): PeerError,
-    (True, False): NodeRejectedError,
-    (True, True): RolledBackError,
-}
 _Answer: TypeAlias = HelloAccepted | HelloRefused
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _hello_decoder: Final = msgspec.msgpack.Decoder(Hello)
@@ -130,10 +124,12 @@ def read_answer(frame: bytes) -> HelloAccepted:
         answer = _answer_decoder.decode(frame)
     except _DECODE_ERRORS:
         raise PeerError("the other side is not a raftq node") from None
-    if isinstance(answer, HelloRefused):
-        error_type = _ERROR_TYPES[answer.is_final, answer.is_final and answer.has_lost_past]
-        raise error_type(answer.why[:_REASON_CHARACTERS_MAX])
-    return answer
+    if isinstance(answer, HelloAccepted):
+        return answer
+    reason = answer.why[:_REASON_CHARACTERS_MAX]
+    if not answer.is_final:
+        raise PeerError(reason)
+    raise RolledBackError(reason) if answer.has_lost_past else NodeRejectedError(reason)
 
 
 def common_protocol(hello: Hello) -> int:

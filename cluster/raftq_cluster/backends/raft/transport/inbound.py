@@ -169,9 +169,20 @@ class InboundConnection(asyncio.Protocol):
             raise
         self._stop_timer()
         self._hello = hello
-        self._send(pack(HelloAccepted(protocol=protocol, cluster_id=identity.cluster_id,
-                                 node_id=identity.node_id, data_dir_id=identity.data_dir_id, end=identity.end, reads=identity.reads,
-                                 address=self._network.address)))  # fmt: skip
+        accepted = HelloAccepted(
+            protocol=protocol,
+            cluster_id=identity.cluster_id,
+            node_id=identity.node_id,
+            data_dir_id=identity.data_dir_id,
+            address=self._network.address,
+            end=identity.end,
+            reads=identity.reads,
+        )
+        self._send(pack(accepted))
+        self._begin_serving(hello)
+
+    def _begin_serving(self, hello: Hello) -> None:
+        """Prepare for the frames that follow the handshake, which depend on the connection's purpose."""
         if hello.purpose == PEER:
             self._reader.limit = FRAME_BYTES_MAX
             self.peer = hello.node_id

@@ -10,6 +10,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, cast
 
 from aiohappyeyeballs import start_connection
@@ -224,26 +225,20 @@ class Connector:
         """Make one attempt to connect. With an empty ``secret``, the hello has no nonce and nothing is sealed."""
         identity = self._identity()
         context = self._context()
-        hello = Hello(protocol_min=PROTOCOL_MIN, protocol_max=PROTOCOL_MAX, purpose=purpose, address=self._advertised(),
-                      cluster_id=identity.cluster_id, node_id=identity.node_id, data_dir_id=identity.data_dir_id, to=to,
-                      end=identity.end, reads=identity.reads, nonce=new_nonce() if secret else b"")  # fmt: skip
-
-        def check(
-            accepted: HelloAccepted | None, certificate: dict[str, Any], is_sealed: bool
-        ) -> str:
-            if accepted is None:
-                return self._trust.check(to, certificate, None, is_sealed=is_sealed)
-            missing_proof = self._trust.check(
-                accepted.node_id, certificate, accepted.identity, is_sealed=is_sealed
-            )
-            if is_relayed(address, accepted.address):
-                raise PeerError(f"another program passes connections on to {accepted.address}")
-            if to and (accepted.node_id, accepted.cluster_id) != (to, identity.cluster_id):
-                raise PeerError(f"{address} is node {accepted.node_id}, not {to} of our cluster")
-            reason = self._check_peer(accepted.identity) if to else ""
-            if reason:
-                raise PeerError(reason)
-            return missing_proof
+        hello = Hello(
+            protocol_min=PROTOCOL_MIN,
+            protocol_max=PROTOCOL_MAX,
+            purpose=purpose,
+            cluster_id=identity.cluster_id,
+            node_id=identity.node_id,
+            data_dir_id=identity.data_dir_id,
+            address=self._advertised(),
+            to=to,
+            end=identity.end,
+            reads=identity.reads,
+            nonce=new_nonce() if secret else b"",
+        )
+        check = partial(self._check_answer, address, hello)
 
         host, port = Address.parse(address)
         loop = asyncio.get_running_loop()
@@ -254,9 +249,11 @@ class Connector:
                 # Try the addresses concurrently, because one may never answer and uvloop would keep waiting for it.
                 connected = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
                 transport, connection = await loop.create_connection(
-                    lambda: OutboundConnection(hello, check, secret), sock=connected, ssl=context,
+                    lambda: OutboundConnection(hello, check, secret),
+                    sock=connected,
+                    ssl=context,
                     server_hostname="raftq" if context else None,
-                )  # fmt: skip
+                )
                 _set_socket_options(transport.get_extra_info("socket"))
                 await connection.ready
         except BaseException:
@@ -264,6 +261,31 @@ class Connector:
                 connection.abort()
             raise
         return connection
+
+    def _check_answer(
+        self,
+        address: str,
+        hello: Hello,
+        accepted: HelloAccepted | None,
+        certificate: dict[str, Any],
+        is_sealed: bool,
+    ) -> str:
+        """Check how the node at ``address`` has answered ``hello``. See ``Check`` for the rest."""
+        if accepted is None:
+            return self._trust.check(hello.to, certificate, None, is_sealed=is_sealed)
+        missing_proof = self._trust.check(
+            accepted.node_id, certificate, accepted.identity, is_sealed=is_sealed
+        )
+        if is_relayed(address, accepted.address):
+            raise PeerError(f"another program passes connections on to {accepted.address}")
+        if not hello.to:  # any node will do
+            return missing_proof
+        if (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
+            raise PeerError(f"{address} is node {accepted.node_id}, not {hello.to} of our cluster")
+        reason = self._check_peer(accepted.identity)
+        if reason:
+            raise PeerError(reason)
+        return missing_proof
 
     async def hand_over(self, address: str, protocol: asyncio.Protocol) -> None:
         """Connect to a node of another shard and hand the connection to ``protocol``. Raises ``PeerRequestError``."""

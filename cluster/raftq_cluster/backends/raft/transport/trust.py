@@ -38,7 +38,7 @@ class Trust(NamedTuple):
     secret: Secret | None
     uses_tls: bool
     requires_proof: Callable[[], bool]
-    check_admission: Callable[[PeerIdentity], str]
+    check_admission: Callable[[PeerIdentity], str]  # returns why a peer is not a member, or ""
 
     def check(
         self,
@@ -56,9 +56,11 @@ class Trust(NamedTuple):
             PeerError: a required proof is missing, so the peer must not be trusted.
         """
         missing_proof = self._missing_proof(node_id, certificate, is_sealed=is_sealed)
-        if missing_proof and (
-            self.requires_proof() or (identity is not None and self.check_admission(identity))
-        ):
+        if not missing_proof:
+            return ""
+        if self.requires_proof():
+            raise PeerError(missing_proof)
+        if identity is not None and self.check_admission(identity):  # the peer is not a member
             raise PeerError(missing_proof)
         return missing_proof
 
@@ -69,7 +71,8 @@ class Trust(NamedTuple):
             if common_name_of(certificate) != node_id:
                 raise PeerError(f"the certificate is not that of node {node_id}")
             return f"the certificate of node {node_id} lacks the name URI:raftq:node:{node_id}"
-        if not is_sealed and not (self.uses_tls and self.secret is None):
+        is_certificate_enough = self.uses_tls and self.secret is None
+        if not (is_sealed or is_certificate_enough):
             return (
                 f"node {node_id or 'there'} does not prove that it knows the cluster secret: give all nodes the same"
                 " --cluster-secret-file, and run the same version of raftq on all of them"
