@@ -261,9 +261,10 @@ class Compactor:
             self._record_snapshot(index, writer.size, value_bytes)
             if estimated_bytes >= SLICE_BYTES:  # a small snapshot does not predict large ones
                 self._estimate_factor = writer.size / estimated_bytes
-            _log.info("snapshot of entry %d: %d bytes in %.1f s", index, writer.size,
-                      _now_s() - started_s)  # fmt: skip
-            await self._trim_and_prune(index)
+            seconds = _now_s() - started_s
+            _log.info("snapshot of entry %d: %d bytes in %.1f s", index, writer.size, seconds)
+            self._trim_log(index)
+            await self._in_thread(self._store.snapshots.prune)
 
     async def _write(
         self, records: Snapshot, writer: SnapshotWriter, encode_chunk: EncodeChunk
@@ -292,10 +293,6 @@ class Compactor:
         self._last_index = index
         self._last_bytes = size
         self._last_value_bytes = value_bytes
-
-    async def _trim_and_prune(self, index: int) -> None:
-        self._trim_log(index)
-        await self._in_thread(self._store.snapshots.prune)
 
     def _trim_log(self, index: int) -> None:
         """Delete the log entries up to ``index``, except the newest ones and those that lagging followers need."""

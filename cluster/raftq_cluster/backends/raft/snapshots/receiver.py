@@ -176,8 +176,9 @@ class SnapshotReceiver:
 
     def _postpone(self, error: StorageFullError) -> None:
         self._not_before_s = self._monotonic() + PAUSE_S
-        _log.warning("no space for the leader's snapshot; the next attempt is in %d s: %s",
-                     PAUSE_S, error)  # fmt: skip
+        _log.warning(
+            "no space for the leader's snapshot; the next attempt is in %d s: %s", PAUSE_S, error
+        )
 
     def _advance(self) -> None:
         """Take the next step for the bytes received so far: acknowledge, sync or install them."""

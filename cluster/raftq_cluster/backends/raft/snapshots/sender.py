@@ -71,9 +71,8 @@ class SnapshotSender:
         The log must keep the entries after that index, because the follower needs them next.
         """
         since_s = self._monotonic() - STALLED_S
-        indexes = [stream.reader.info.index for stream in self._streams.values()
-                   if stream.last_progress_s >= since_s]  # fmt: skip
-        return min(indexes, default=None)
+        moving = [stream for stream in self._streams.values() if stream.last_progress_s >= since_s]
+        return min((stream.reader.info.index for stream in moving), default=None)
 
     def begin_or_continue(self, peer: str, term: int) -> None:
         """Start a transfer to a peer, or probe the peer if its transfer is idle. Cheap enough for every round."""
@@ -95,15 +94,14 @@ class SnapshotSender:
             stream = None
         if stream is None:
             stream = self._streams[peer] = _Stream(self._open_newest(), now_s)
-            self._fill_window(peer, stream, term, WINDOW_BYTES)
+            self._fill_window(peer, stream, term)
         elif now_s - stream.last_activity_s >= RESEND_S:
             if now_s - stream.last_progress_s >= STALLED_S:
                 stream = self._switch_to_newest(peer, stream)
             # Either the peer is not accepting chunks, or they are still in transit on a slow connection. Probe with a
-            # single byte, because resending whole chunks would congest a slow connection and the peer would never catch
-            # up.
+            # single byte, because resending whole chunks would congest such a connection for good.
             stream.probe_end = stream.acked_offset + 1
-            self._send_bytes(peer, stream, term, stream.acked_offset, 1)
+            self._send_bytes(peer, stream, term, stream.acked_offset, size=1)
 
     def _switch_to_newest(self, peer: str, stream: _Stream) -> _Stream:
         """Return a new stream if a newer snapshot exists, otherwise ``stream``."""
@@ -140,7 +138,7 @@ class SnapshotSender:
         stream.acked_offset = ack.offset
         stream.sent_offset = max(stream.sent_offset, ack.offset)
         stream.last_activity_s = stream.last_progress_s = self._monotonic()
-        self._fill_window(peer, stream, term, WINDOW_BYTES)
+        self._fill_window(peer, stream, term)
 
     def _finish(self, peer: str, stream: _Stream) -> None:
         info, seconds = stream.reader.info, self._monotonic() - stream.began_s
@@ -149,11 +147,11 @@ class SnapshotSender:
         _log.info("%s has the snapshot of entry %d after %.1f s", peer, info.index, seconds)
         self._on_delivered(peer, info.index)
 
-    def _fill_window(self, peer: str, stream: _Stream, term: int, window_bytes: int) -> None:
+    def _fill_window(self, peer: str, stream: _Stream, term: int) -> None:
         reader = stream.reader
         while (
             stream.sent_offset < reader.size
-            and stream.sent_offset - stream.acked_offset < window_bytes
+            and stream.sent_offset - stream.acked_offset < WINDOW_BYTES
         ):
             size = min(CHUNK_BYTES, reader.size - stream.sent_offset)
             if not self._send_bytes(peer, stream, term, stream.sent_offset, size):
