@@ -16,7 +16,7 @@ THREE = ("n1", "n2", "n3")
 
 
 @pytest.mark.parametrize(
-    ("said", "leader", "is_over", "verdict"),
+    ("said", "leader", "is_final", "verdict"),
     [
         ({"n1": 1, "n2": 1}, "n2", False, (AGREES, True)),
         ({"n1": 1, "n2": 2, "n3": 2}, "n1", False, (DIVERGED, True)),  # it may be the leader
@@ -30,26 +30,26 @@ THREE = ("n1", "n2", "n3")
     ],
 )
 def test_a_majority_is_right_and_else_the_leader_if_nothing_more_can_be_heard(
-    said, leader, is_over, verdict
+    said, leader, is_final, verdict
 ):
-    assert find_diverged("n1", said, THREE, leader, is_over=is_over) == verdict
+    assert find_diverged("n1", said, THREE, leader, is_final=is_final) == verdict
 
 
 def test_a_learner_is_judged_and_does_not_judge():
     said = {"n4": 9, "n1": 1, "n2": 1}
-    assert find_diverged("n4", said, THREE, "n1", is_over=False) == (DIVERGED, True)
+    assert find_diverged("n4", said, THREE, "n1", is_final=False) == (DIVERGED, True)
     said = {"n1": 1, "n4": 9, "n5": 9, "n6": 9}
-    assert find_diverged("n1", said, THREE, "n1", is_over=True) == (AGREES, False)
+    assert find_diverged("n1", said, THREE, "n1", is_final=True) == (AGREES, False)
 
 
 @pytest.mark.parametrize("voters", [(), ("n9",)])
 def test_a_node_without_voters_knows_nothing(voters):
-    assert find_diverged("n1", {"n1": 1}, voters, "", is_over=True) == (UNDECIDED, False)
+    assert find_diverged("n1", {"n1": 1}, voters, "", is_final=True) == (UNDECIDED, False)
 
 
 def test_two_of_four_are_no_majority():
     said = {"n1": 1, "n2": 1, "n3": 2, "n4": 2}
-    assert find_diverged("n3", said, ("n1", "n2", "n3", "n4"), "n1", is_over=False) == (
+    assert find_diverged("n3", said, ("n1", "n2", "n3", "n4"), "n1", is_final=False) == (
         DIVERGED,
         False,
     )
@@ -64,7 +64,7 @@ def test_the_report_names_everyone_and_what_to_do():
     assert "entry    = 42" in text
     assert "n1  aa  voter\n" in text
     assert "n2  bb  voter   <- this node\n" in text
-    assert "n3  said nothing" in text
+    assert "n3  did not answer" in text
     assert "n4  aa  learner" in text
     assert "No majority" in text
     assert "raftq cluster replace n2" in text

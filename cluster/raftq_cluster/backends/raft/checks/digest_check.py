@@ -50,7 +50,7 @@ DECIDE_S: Final = 30.0
 REPORT_S: Final = 1.0
 
 
-class _Entry:
+class _Comparison:
     """The digests that are known for one log entry."""
 
     def __init__(self, now_s: float) -> None:
@@ -80,31 +80,31 @@ class DigestCheck:
         self._applier = applier
         self._monotonic = monotonic
         self._on_diverged = on_diverged
-        self._entries: dict[int, _Entry] = {}
+        self._comparisons: dict[int, _Comparison] = {}  # by log index
         self._running: dict[int, asyncio.Task[None]] = {}
         self._digest_arrived = asyncio.Event()
         applier.on_digest(self.begin)
         engine.on(StateDigest, self._on_digest)
         engine.on(StateDigestRequest, self._on_request)
 
-    def begin(self, entry: int) -> None:
-        """Start to calculate the digest of the current state. Called right after ``entry`` was applied."""
+    def begin(self, index: int) -> None:
+        """Start to calculate the digest of the current state. Called right after entry ``index`` was applied."""
         machine = self._applier.machine
         is_stale = self._engine.now_ms() - machine.now_ms > STALE_MS
         if is_stale or len(self._running) >= RUNNING_MAX:
-            self._record_digest(entry, "")
+            self._record_digest(self._me, index, "")
             return
         digest = machine.start_digest()
         task = asyncio.create_task(
-            self._calculate(entry, machine, digest), name="raft state digest"
+            self._calculate(index, machine, digest), name="raft state digest"
         )
-        self._running[entry] = task
+        self._running[index] = task
 
     def tick(self) -> None:
         """Decide the comparisons that have waited ``DECIDE_S`` for missing digests. Called once a second."""
-        for number, entry in list(self._entries.items()):
-            if self._monotonic() - entry.since_s > DECIDE_S:
-                self._decide(number, entry, is_over=True)
+        for index, comparison in list(self._comparisons.items()):
+            if self._monotonic() - comparison.since_s > DECIDE_S:
+                self._decide(index, comparison, is_final=True)
 
     async def close(self) -> None:
         """Cancel the running calculations. Idempotent."""
@@ -113,43 +113,43 @@ class DigestCheck:
         if self._running:
             await asyncio.wait(self._running.values())
 
-    async def report(self, number: int) -> Verification:
-        """Return the members' digests for entry ``number``, after waiting up to ``REPORT_S`` for pending ones."""
+    async def report(self, index: int) -> Verification:
+        """Return the members' digests for entry ``index``, after waiting up to ``REPORT_S`` for pending ones."""
         reachable = {
-            peer for peer in self._engine.consensus.peers() if self._request_digest(peer, number)
+            peer for peer in self._engine.consensus.peers() if self._request_digest(peer, index)
         }
         try:
             async with asyncio.timeout(REPORT_S):
-                while PENDING in self._states(number, reachable).values():
+                while PENDING in self._states(index, reachable).values():
                     self._digest_arrived.clear()
                     await self._digest_arrived.wait()
         except TimeoutError:
             pass
-        reported = self._entry_at(number).reported
-        states = self._states(number, reachable)
+        reported = self._comparison_at(index).reported
+        states = self._states(index, reachable)
         return Verification(
-            number,
+            index,
             tuple(MemberDigest(node, states[node], reported.get(node, "")) for node in states),
         )
 
-    def _request_digest(self, peer: str, number: int) -> bool:
+    def _request_digest(self, peer: str, index: int) -> bool:
         """Request a member's digest unless it is already known. Return False if the request cannot be sent."""
-        return bool(self._entry_at(number).reported.get(peer)) or self._engine.send(
-            peer, StateDigestRequest(number)
-        )
+        is_known = peer in self._comparison_at(index).digests
+        return is_known or self._engine.send(peer, StateDigestRequest(index))
 
-    def _states(self, number: int, reachable: set[str]) -> dict[str, str]:
-        """Return the state of each member's digest for entry ``number``, by member id."""
-        reported, digests = self._entry_at(number).reported, self._entry_at(number).digests
+    def _states(self, index: int, reachable: set[str]) -> dict[str, str]:
+        """Return the state of each member's digest for entry ``index``, by member id."""
+        comparison = self._comparison_at(index)
+        digests = comparison.digests
         states = {}
         for member in self._engine.members:
             node = member.id
             if node in digests:
                 states[node] = self._verdict(node, digests)
-            elif node in reported:
+            elif node in comparison.reported:
                 states[node] = NONE
             elif node == self._me:
-                is_expected = number in self._running or number > self._applier.index
+                is_expected = index in self._running or index > self._applier.index
                 states[node] = PENDING if is_expected else NONE
             else:
                 states[node] = PENDING if node in reachable else SILENT
@@ -157,14 +157,14 @@ class DigestCheck:
 
     def _verdict(self, node: str, digests: dict[str, str]) -> str:
         consensus = self._engine.consensus
-        verdict, _ = find_diverged(node, digests, consensus.voters, consensus.leader, is_over=True)
+        verdict, _ = find_diverged(node, digests, consensus.voters, consensus.leader, is_final=True)
         if verdict == UNDECIDED:
             return SAME if len(set(digests.values())) == 1 else DIFFERENT
         return SAME if verdict == AGREES else DIFFERENT
 
     # --- calculating ----------------------------------------------------------------------------
 
-    async def _calculate(self, entry: int, machine: Machine, digest: IncrementalDigest) -> None:
+    async def _calculate(self, index: int, machine: Machine, digest: IncrementalDigest) -> None:
         try:
             for _ in digest:
                 await asyncio.sleep(0)
@@ -172,57 +172,59 @@ class DigestCheck:
                     break  # an installed snapshot has replaced the state
         finally:
             digest.close()
-            del self._running[entry]
-        self._entry_at(entry).machine = machine
+            del self._running[index]
+        self._comparison_at(index).machine = machine
         # Send the digest first, because the comparison below may stop this node.
-        self._engine.consensus.broadcast(StateDigest(entry, digest.result))
-        self._record_digest(entry, digest.result)
+        self._engine.consensus.broadcast(StateDigest(index, digest.result))
+        self._record_digest(self._me, index, digest.result)
 
-    def _entry_at(self, number: int) -> _Entry:
-        entry = self._entries.get(number)
-        if entry is None:
-            entry = self._entries[number] = _Entry(self._monotonic())
-            if len(self._entries) > REMEMBERED_MAX:
-                del self._entries[next(iter(self._entries))]
-        return entry
+    def _comparison_at(self, index: int) -> _Comparison:
+        comparison = self._comparisons.get(index)
+        if comparison is None:
+            comparison = self._comparisons[index] = _Comparison(self._monotonic())
+            if len(self._comparisons) > REMEMBERED_MAX:
+                del self._comparisons[next(iter(self._comparisons))]
+        return comparison
 
     # --- comparing ------------------------------------------------------------------------------
 
-    def _record_digest(self, number: int, digest: str, node: str = "") -> None:
-        entry = self._entry_at(number)
-        entry.reported[node or self._me] = digest
+    def _record_digest(self, node: str, index: int, digest: str) -> None:
+        comparison = self._comparison_at(index)
+        comparison.reported[node] = digest
         self._digest_arrived.set()
-        self._decide(number, entry, is_over=False)
+        self._decide(index, comparison, is_final=False)
 
     def _on_digest(self, peer: str, message: StateDigest) -> None:
-        self._record_digest(message.entry, message.digest, peer)
+        self._record_digest(peer, message.entry, message.digest)
 
     def _on_request(self, peer: str, request: StateDigestRequest) -> None:
-        number = request.entry
-        known = self._entries.get(number)
+        index = request.entry
+        known = self._comparisons.get(index)
         if known is not None and self._me in known.reported:
-            self._engine.send(peer, StateDigest(number, known.reported[self._me]))
-        elif number not in self._running and number <= self._applier.index:
-            self._engine.send(peer, StateDigest(number, ""))
+            self._engine.send(peer, StateDigest(index, known.reported[self._me]))
+        elif index not in self._running and index <= self._applier.index:
+            self._engine.send(peer, StateDigest(index, ""))
 
-    def _decide(self, number: int, entry: _Entry, *, is_over: bool) -> None:
-        """Compare differing digests, and stop this node if it has diverged. With ``is_over``, wait for no more."""
-        digests = entry.digests
-        if entry.is_decided or self._me not in digests or len(set(digests.values())) == 1:
+    def _decide(self, index: int, comparison: _Comparison, *, is_final: bool) -> None:
+        """Compare differing digests, and stop this node if it has diverged. With ``is_final``, wait for no more."""
+        digests = comparison.digests
+        if comparison.is_decided or self._me not in digests or len(set(digests.values())) == 1:
             return
-        if entry.machine is not self._applier.machine:
+        if comparison.machine is not self._applier.machine:
             return  # an installed snapshot has replaced the state that was digested
         consensus = self._engine.consensus
         voters, leader = consensus.voters, consensus.leader
-        is_over = is_over or all(voter in entry.reported for voter in voters)
-        verdict, is_by_majority = find_diverged(self._me, digests, voters, leader, is_over=is_over)
+        is_final = is_final or all(voter in comparison.reported for voter in voters)
+        verdict, is_by_majority = find_diverged(
+            self._me, digests, voters, leader, is_final=is_final
+        )
         if verdict == UNDECIDED:
             return
-        entry.is_decided = True
+        comparison.is_decided = True
         if verdict == DIVERGED:
             what = "digest of the whole state"
             self._on_diverged(
-                Divergence(what, number, digests, tuple(voters), leader, is_by_majority)
+                Divergence(what, index, digests, tuple(voters), leader, is_by_majority)
             )
             return
         diverged = sorted(node for node, digest in digests.items() if digest != digests[self._me])

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 from raftq_cluster.backends.raft.consensus.configuration import majority_of
 
 AGREES: Final = "agrees"
-DIVERGED: Final = "odd"
-UNDECIDED: Final = "open"
+DIVERGED: Final = "diverged"
+UNDECIDED: Final = "undecided"
 
 
 class Divergence(NamedTuple):
@@ -27,7 +27,7 @@ class Divergence(NamedTuple):
 
 
 def find_diverged(
-    me: str, reported: Mapping[str, object], voters: Collection[str], leader: str, *, is_over: bool
+    me: str, reported: Mapping[str, object], voters: Collection[str], leader: str, *, is_final: bool
 ) -> tuple[str, bool]:
     """Return the verdict on ``me`` (``AGREES``, ``DIVERGED`` or ``UNDECIDED``), and whether a majority decided it.
 
@@ -36,13 +36,13 @@ def find_diverged(
         reported: the value that each node has reported so far.
         voters: the nodes that count towards a majority.
         leader: the leader's id; "" if none is known.
-        is_over: whether to decide now, without waiting for the voters that have not reported.
+        is_final: whether to decide now, without waiting for the voters that have not reported.
     """
     counts = Counter(reported[voter] for voter in voters if voter in reported)
     value, count = counts.most_common(1)[0] if counts else (None, 0)
     if count >= majority_of(len(voters)):
         return (AGREES if reported[me] == value else DIVERGED), True
-    if not is_over and any(voter not in reported for voter in voters):
+    if not is_final and any(voter not in reported for voter in voters):
         return UNDECIDED, False
     if leader not in reported:
         return UNDECIDED, False
@@ -54,30 +54,30 @@ def divergence_message(me: str, divergence: Divergence, report: str) -> str:
     others = "a majority" if divergence.is_by_majority else f"the leader {divergence.leader}"
     return (
         f"the state of node {me} differs from that of {others} at entry {divergence.entry}:"
-        f" it stops and must not serve with it; {report} says what to do"
+        f" the node stops, so that it serves no wrong data; {report} says what to do"
     )
 
 
 _ADVICE: Final = """
 What to do
-  1. Let another node take this one's place, or remove it and let a new one join under a new name:
+  1. Replace this node, or remove it and let a new node join under a new name:
        raftq cluster replace {me} HOST:PORT      (a node that was started with --join wait)
        raftq cluster remove {me}
-  2. Keep this directory if you want to find out why, and report it; else delete it.
-  This node does not start on this directory while this file is here. Whoever removes the file starts it
-  again: it replays its last snapshot and log, and stops again if its state still differs.
+  2. Keep this directory if you want to find the cause and report it. Otherwise delete it.
+  The node does not start on this directory while this file exists. If you remove the file, the node
+  replays its last snapshot and its log, and stops again if its state still differs.
 """
 _NO_MAJORITY_NOTE: Final = """
-No majority said the same, so nobody can know which state is right. What the leader has was kept, because one
-of them must be. Compare before you delete this directory.
+No majority of the voters agrees, so it is unknown which state is right. The cluster continues with the leader's
+state. Compare the two states before you delete this directory.
 """
 
 
 def divergence_report(me: str, cluster: str, divergence: Divergence) -> str:
     """Return the text of the report that a diverged node leaves in its data directory for the operator."""
     lines = [
-        f"raftq: node {me} of cluster {cluster} has stopped itself, because its state is not that of",
-        "the others although all applied the same log.",
+        f"raftq: node {me} of cluster {cluster} has stopped itself, because its state differs from",
+        "that of the other nodes, although all have applied the same log.",
         "",
         f"compared = {divergence.what}",
         f"entry    = {divergence.entry}",
@@ -89,7 +89,7 @@ def divergence_report(me: str, cluster: str, divergence: Divergence) -> str:
         marker = "   <- this node" if node == me else ""
         lines.append(f"  {node}  {divergence.reported[node]}  {kind}{marker}")
     silent = [voter for voter in divergence.voters if voter not in divergence.reported]
-    lines += [f"  {node}  said nothing" for node in sorted(silent)]
+    lines += [f"  {node}  did not answer" for node in sorted(silent)]
     text = "\n".join(lines) + "\n"
     if not divergence.is_by_majority:
         text += _NO_MAJORITY_NOTE

@@ -12,7 +12,7 @@ an error.
 
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq_cluster.backends.raft.checks.divergence import (
     AGREES,
@@ -23,6 +23,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import AppliedHash, AppliedHashRequest
 from raftq_cluster.backends.raft.proposals.applier import Applier
+from raftq_cluster.core.machine import Machine
 
 _log: Final = logging.getLogger(__name__)
 
@@ -32,6 +33,14 @@ SEND_IDLE_S: Final = 1.0  # the interval while no entries are applied
 INQUIRY_S: Final = 1.0
 # The same while a missing voter is connected. Without its answer, a healthy node could stop for a diverged leader.
 SLOW_VOTER_S: Final = 5.0
+
+
+class _Inquiry(NamedTuple):
+    """The hashes that the members have reported for one log index."""
+
+    entry: int
+    machine: Machine  # this node's state machine when the inquiry began
+    reported: dict[str, int]  # by member id
 
 
 class HashCheck:
@@ -54,15 +63,10 @@ class HashCheck:
         self.verified: dict[str, int] = {}  # member id -> last index at which its hash matched
         self._sent_index = 0
         self._sent_s = -float("inf")
-        self._pending_hashes: dict[
-            str, AppliedHash
-        ] = {}  # received hashes of entries not applied yet
-        self._pending_requests: dict[
-            str, int
-        ] = {}  # member id -> requested index that is not applied yet
-        self._inquiry: int | None = None  # the log index of the open inquiry, if there is one
-        self._inquiry_machine = applier.machine  # the state machine that the inquiry is about
-        self._reported: dict[str, int] = {}
+        # By member id: received hashes and requested log indexes that wait until their entry is applied here.
+        self._pending_hashes: dict[str, AppliedHash] = {}
+        self._pending_requests: dict[str, int] = {}
+        self._inquiry: _Inquiry | None = None
         self._inquiry_started_s = -float("inf")
         engine.on(AppliedHash, self._on_hash)
         engine.on(AppliedHashRequest, self._on_request)
@@ -86,19 +90,17 @@ class HashCheck:
     def tick(self) -> None:
         """Send our hash if it is due, and end an inquiry that has timed out. Call this at least once a second."""
         now_s = self._monotonic()
-        if now_s - self._sent_s >= (
-            SEND_IDLE_S if self._sent_index == self._applier.index else SEND_S
-        ):
+        interval_s = SEND_IDLE_S if self._sent_index == self._applier.index else SEND_S
+        if now_s - self._sent_s >= interval_s:
             self._broadcast_hash()
-        if (
-            self._inquiry is not None
-            and now_s - self._inquiry_started_s >= self._inquiry_timeout_s()
-        ):
-            self._decide(is_over=True)
+        inquiry = self._inquiry
+        if inquiry is not None and now_s - self._inquiry_started_s >= self._timeout_s(inquiry):
+            self._decide(inquiry, is_final=True)
             self._inquiry = None
 
-    def _inquiry_timeout_s(self) -> float:
-        missing = [voter for voter in self._engine.consensus.voters if voter not in self._reported]
+    def _timeout_s(self, inquiry: _Inquiry) -> float:
+        voters = self._engine.consensus.voters
+        missing = [voter for voter in voters if voter not in inquiry.reported]
         return SLOW_VOTER_S if any(map(self._engine.is_connected, missing)) else INQUIRY_S
 
     def _broadcast_hash(self) -> None:
@@ -120,9 +122,9 @@ class HashCheck:
     # --- comparing --------------------------------------------------------------------------------
 
     def _on_hash(self, peer: str, message: AppliedHash) -> None:
-        if message.entry == self._inquiry:
-            self._reported[peer] = message.chain
-            self._decide(is_over=False)
+        if self._inquiry is not None and message.entry == self._inquiry.entry:
+            self._inquiry.reported[peer] = message.chain
+            self._decide(self._inquiry, is_final=False)
         if message.entry <= self._applier.index:
             self._compare(peer, message)
         else:
@@ -144,10 +146,10 @@ class HashCheck:
 
     def _start_inquiry(self) -> None:
         """Ask all members for their hash at our applied index. Any earlier difference still shows at that index."""
-        self._inquiry, self._inquiry_started_s = self._applier.index, self._monotonic()
-        self._inquiry_machine = self._applier.machine
-        self._reported = {self._me: self._inquiry_machine.chain}
-        self._engine.consensus.broadcast(AppliedHashRequest(self._inquiry))
+        index, machine = self._applier.index, self._applier.machine
+        self._inquiry = _Inquiry(index, machine, reported={self._me: machine.chain})
+        self._inquiry_started_s = self._monotonic()
+        self._engine.consensus.broadcast(AppliedHashRequest(index))
 
     def _on_request(self, peer: str, request: AppliedHashRequest) -> None:
         if request.entry <= self._applier.index:
@@ -160,32 +162,28 @@ class HashCheck:
         if chain is not None:
             self._engine.send(peer, AppliedHash(index, chain))
 
-    def _decide(self, *, is_over: bool) -> None:
-        """Judge the open inquiry, and stop this node if it has diverged. With ``is_over``, wait for no more answers."""
-        assert self._inquiry is not None
-        if self._applier.machine is not self._inquiry_machine:
+    def _decide(self, inquiry: _Inquiry, *, is_final: bool) -> None:
+        """Judge the inquiry, and stop this node if it has diverged. With ``is_final``, wait for no more answers."""
+        if self._applier.machine is not inquiry.machine:
             self._inquiry = None  # an installed snapshot has replaced the state in question
             return
         consensus = self._engine.consensus
         voters, leader = consensus.voters, consensus.leader
         verdict, is_by_majority = find_diverged(
-            self._me, self._reported, voters, leader, is_over=is_over
+            self._me, inquiry.reported, voters, leader, is_final=is_final
         )
-        if verdict == AGREES:
-            diverged = [
-                node for node, chain in self._reported.items() if chain != self._reported[self._me]
-            ]
-            if diverged:
-                names = " and ".join(sorted(diverged))
-                _log.error("node %s has a different state from this one, and should stop", names)
-                self._inquiry = None
+        local_chain = inquiry.reported[self._me]
+        differing = sorted(node for node, chain in inquiry.reported.items() if chain != local_chain)
+        if verdict == AGREES and differing:
+            self._inquiry = None
+            names = " and ".join(differing)
+            _log.error("node %s has a different state from this one, and should stop", names)
         elif verdict == DIVERGED:
-            reported = {node: f"{chain:016x}" for node, chain in self._reported.items()}
-            entry, self._inquiry = self._inquiry, None
+            self._inquiry = None
             # Send our hash once more, so that the other members can log why this node stops.
-            consensus.broadcast(AppliedHash(entry, self._reported[self._me]))
-            self._on_diverged(
-                Divergence(
-                    "chain of effects", entry, reported, tuple(voters), leader, is_by_majority
-                )
+            consensus.broadcast(AppliedHash(inquiry.entry, local_chain))
+            hashes = {node: f"{chain:016x}" for node, chain in inquiry.reported.items()}
+            divergence = Divergence(
+                "applied hash", inquiry.entry, hashes, tuple(voters), leader, is_by_majority
             )
+            self._on_diverged(divergence)

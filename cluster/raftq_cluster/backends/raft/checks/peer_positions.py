@@ -17,12 +17,12 @@ from typing import Final, NamedTuple
 _REPORT: Final = """\
 raftq: {why}.
 
-Entries or votes that this copy lacks were counted by others, so it must not take part again, even when nobody remembers
-any more. Leave this file here, remove the node from the cluster (or let a new one take its place):
+Other members have counted log entries or votes that this copy lacks, so the copy must never take part in the cluster
+again. Do not delete this file. Remove the node from the cluster, or replace it with a new one:
 
     raftq cluster replace NODE HOST:PORT
 
-If all nodes were put back to copies of different moments, on purpose: docs/cluster.md, "Copies of data directories".
+If you have restored all nodes from backups of different times, see docs/cluster.md, "Copies of data directories".
 """
 
 
@@ -60,9 +60,7 @@ class PeerPositions:
         ``end`` is the node's current term and last log index, or None if the node did not send them.
         """
         reported = self.known.get(data_dir_id)
-        if reported is None or end is None:
-            return ""
-        if end.term > reported.term or (end.term == reported.term and end.last >= reported.last):
+        if reported is None or end is None or end >= reported:
             return ""
         return (
             f"the data directory of node {node_id} is an older copy of itself: it held entry {reported.last} in"
