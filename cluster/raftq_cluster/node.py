@@ -21,13 +21,13 @@ from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.backends.api import Backend
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.raft.backend import RaftBackend
-from raftq_cluster.backends.raft.membership.bootstrap import (
+from raftq_cluster.backends.raft.membership.plans import (
     InitialCluster,
     JoinCluster,
     Plan,
     Standalone,
 )
-from raftq_cluster.backends.raft.node import NodeEnvironment
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.raft.transport.tls import PeerTls

@@ -19,7 +19,7 @@ from raftq_cluster.backends.api import (
     TransferLeadership,
 )
 from raftq_cluster.backends.raft.log_entries import Member
-from raftq_cluster.backends.raft.membership.bootstrap import InitialCluster, JoinCluster
+from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.service.limits import Limits

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.backends.raft.log_clock import LogClock
-from raftq_cluster.backends.raft.membership.bootstrap import InitialCluster, Plan
-from raftq_cluster.backends.raft.node import NodeEnvironment
+from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
 from raftq_cluster.core.rules import FIRST, NEWEST

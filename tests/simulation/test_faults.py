@@ -1,6 +1,6 @@
 """Faults find somebody to hit, whatever has become of the cluster."""
 
-from raftq_cluster.backends.raft.membership.bootstrap import JoinCluster
+from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults.scene import Scene
 from tests.simulation.node import SimNode

@@ -11,14 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from raftq_cluster.backends.raft.log_entries import encode_members
-from raftq_cluster.backends.raft.membership.bootstrap import (
-    Bootstrap,
-    BootstrapResult,
-    InitialCluster,
-    NewNode,
-    Plan,
-)
+from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, BootstrapResult, NewNode
 from raftq_cluster.backends.raft.membership.join_messages import FormedNode, decode_question, encode
+from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
 from raftq_cluster.backends.raft.transport.api import PeerIdentity, PeerRequestError
 
 TURNS_MAX = 10_000  # of the loop, before a world counts as stuck

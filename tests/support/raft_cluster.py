@@ -14,13 +14,13 @@ from typing import Any
 from free_ports import free_address
 from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.backends.raft.log_clock import LogClock
-from raftq_cluster.backends.raft.membership.bootstrap import (
+from raftq_cluster.backends.raft.membership.plans import (
     InitialCluster,
     JoinCluster,
     Plan,
     Standalone,
 )
-from raftq_cluster.backends.raft.node import NodeEnvironment
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.storage.runners import Job
 from raftq_cluster.backends.raft.transport.network import PeerNetwork

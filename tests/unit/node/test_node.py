@@ -11,7 +11,7 @@ from free_ports import free_ports
 from raftq.wire.tokens import digest_of, entry_text
 from raftq_cluster import node as node_module
 from raftq_cluster.backends.memory import MemoryBackend
-from raftq_cluster.backends.raft import node as raft_node
+from raftq_cluster.backends.raft import node_files
 from raftq_cluster.backends.raft.storage.errors import LockedError
 from raftq_cluster.backends.raft.storage.files import DiskFiles
 from raftq_cluster.config import StartError
@@ -133,7 +133,7 @@ async def test_a_node_that_stops_while_it_loads_keeps_its_data_directory_until_t
         except LockedError:
             held.append(True)
 
-    monkeypatch.setattr(raft_node, "_load", load)
+    monkeypatch.setattr(node_files, "_load", load)
     running = Running(backend="raft", data_dir=str(tmp_path), peer=ANY)
     await running.end()
     assert held

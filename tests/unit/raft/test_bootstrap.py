@@ -7,16 +7,7 @@ import pytest
 from tests.support.forming_nodes import FormingWorld
 
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
-from raftq_cluster.backends.raft.membership.bootstrap import (
-    Bootstrap,
-    BootstrapResult,
-    InitialCluster,
-    JoinCluster,
-    NewNode,
-    Standalone,
-    check_plan,
-    choose_node_id,
-)
+from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, BootstrapResult, NewNode
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitAccepted,
     AdmitNotice,
@@ -33,6 +24,13 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     decode_answer,
     decode_question,
     encode,
+)
+from raftq_cluster.backends.raft.membership.plans import (
+    InitialCluster,
+    JoinCluster,
+    Standalone,
+    check_plan,
+    choose_node_id,
 )
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity, PeerRequestError
 from raftq_cluster.config import StartError

@@ -17,7 +17,7 @@ NOOP = b"\x01"
 
 
 def watch(disk, reads=3):
-    return ConfigLog(disk, ME, lambda: None, reads=reads)
+    return ConfigLog(disk, ME, lambda: None, max_format=reads)
 
 
 @pytest.fixture

@@ -21,9 +21,14 @@ from raftq_cluster.backends.raft.consensus.configuration import (
     Remove,
     Unban,
     UpdateAddress,
-    known_peers,
 )
 from raftq_cluster.backends.raft.log_entries import BANNED, MEMBERS_MAX, Member
+from raftq_cluster.backends.raft.membership.admission import (
+    check_peer,
+    known_peers,
+    replaced_data_message,
+)
+from raftq_cluster.backends.raft.transport.api import PeerIdentity
 
 
 def voter(node_id: str) -> Member:
@@ -162,8 +167,8 @@ def test_a_dead_member_can_be_removed_and_the_living_one_then_cannot() -> None:
     n3_is_dead = view("n2")
     assert guard(THREE, Remove("n3"), n3_is_dead) == ""
     assert guard(THREE, Remove("n2"), n3_is_dead) == (
-        "only 1 of the 2 voters that there would be can be reached, and 2 are needed:"
-        " bring back or remove another one first"
+        "after this change only 1 of the 2 voters would be reachable, but 2 are needed:"
+        " first bring back or remove an unreachable voter"
     )
 
 
@@ -235,14 +240,14 @@ def test_majorities_of_consecutive_lists_always_meet(changes: list[Change], live
         (("c", "n9", "data_dir_id of n9"), "node n9 is not a member of cluster c"),
         (
             ("c", "n2", "another"),
-            configuration.replaced_data_message("n2", "c"),
+            replaced_data_message("n2", "c"),
         ),
     ],
 )
 def test_a_peer_is_of_this_cluster_and_of_the_data_dir_id_that_its_member_has(
     peer: tuple[str, str, str], why: str
 ) -> None:
-    assert configuration.check_peer("c", THREE, peer) == why
+    assert check_peer("c", THREE, PeerIdentity(*peer)) == why
 
 
 def test_a_newcomer_does_not_forget_the_leader_while_it_reads_old_lists() -> None:

@@ -3,9 +3,9 @@
 import pytest
 
 from raftq_cluster.backends.raft.log_entries import Member, Members, encode_members
-from raftq_cluster.backends.raft.membership.bootstrap import Standalone
 from raftq_cluster.backends.raft.membership.discovery import LEADERLESS_S, PeerDiscovery
 from raftq_cluster.backends.raft.membership.join_messages import FormedNode, encode
+from raftq_cluster.backends.raft.membership.plans import Standalone
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 

@@ -19,8 +19,8 @@ from raftq_cluster.backends.api import (
     TransferLeadership,
 )
 from raftq_cluster.backends.raft.membership.admin import REPLACE_S
-from raftq_cluster.backends.raft.membership.bootstrap import JoinCluster
 from raftq_cluster.backends.raft.membership.changes import CHANGE_S
+from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Modified
 

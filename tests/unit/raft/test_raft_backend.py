@@ -115,7 +115,7 @@ async def test_before_the_start_nothing_is_answered():
     told = Told()
     backend.submit([put("a")], told)
     assert told.outcomes[0].code == "unavailable"
-    with pytest.raises(BackendError, match="does not run"):
+    with pytest.raises(BackendError, match="is not running"):
         await backend.read(Digest())
     assert (backend.next_due_ms(), backend.load().tasks, backend.status().ready) == (None, 0, False)
     assert backend.now_ms() == EPOCH_MS

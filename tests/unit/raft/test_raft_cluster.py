@@ -13,7 +13,7 @@ from raftq_cluster.backends.api import BackendError, WorkerStatus
 from raftq_cluster.backends.raft import disk_watch
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.log_entries import Member, config_command
-from raftq_cluster.backends.raft.membership.bootstrap import InitialCluster, JoinCluster
+from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster
 from raftq_cluster.backends.raft.messages import SnapshotChunk
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError

@@ -46,7 +46,7 @@ async def upgrade(cluster, *ids):
 async def allow(cluster, through):
     """Allow the later format; every member has said by now what it reads."""
     statuses = cluster.running(through).statuses
-    await cluster.until(lambda: 0 not in statuses.reads().values())
+    await cluster.until(lambda: 0 not in statuses.max_formats().values())
     await cluster.backends[through].change_members(RaiseFormat())
 
 
@@ -144,7 +144,7 @@ async def test_the_later_format_is_refused_while_a_node_is_lost_until_it_is_remo
     await upgrade(three, "n1", "n2")
     await three.end("n3")
     statuses = three.running("n1").statuses
-    await three.until(lambda: not statuses.reads()["n3"])
+    await three.until(lambda: not statuses.max_formats()["n3"])
     with pytest.raises(BackendError, match="node n3 is lost"):
         await three.backends["n1"].change_members(RaiseFormat())
     await three.running("n1").membership.request_change("remove", "n3")

@@ -3,7 +3,7 @@
 import pytest
 
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
-from raftq_cluster.backends.raft.membership.bootstrap import is_removed
+from raftq_cluster.backends.raft.membership.admission import is_removed
 from raftq_cluster.backends.raft.membership.join_messages import FormedNode
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 

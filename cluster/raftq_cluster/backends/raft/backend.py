@@ -33,7 +33,8 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.backends.export_check import checked_records
 from raftq_cluster.backends.raft.engine_api import StoppedError
-from raftq_cluster.backends.raft.node import NodeEnvironment, RaftNode
+from raftq_cluster.backends.raft.node import RaftNode
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.sinks import call_sink, submitted
@@ -52,7 +53,10 @@ CONFIRM_S: Final = 1.0
 LAST_ENTRY_S: Final = 1.0  # how long a stopping node waits for its last entry to be applied
 DURABILITY: Final = "majority"  # done means: on disk (fdatasync) on a majority of the voters
 _MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW, GUARD})
-_NOT_RUNNING: Final = "the node does not run"
+_NOT_RUNNING: Final = "the node is not running"
+_NOT_STARTED: Final = Status(
+    "", "", "raft", DURABILITY, term=0, leader="", index=0, ready=False, members=()
+)
 
 
 class RaftBackend:
@@ -226,9 +230,9 @@ class RaftBackend:
         return None if self._node is None else self._node.applier.machine.next_due_ms()
 
     def now_ms(self) -> int:
-        return (
-            self._environment.clock.now_ms() if self._node is None else self._node.engine.now_ms()
-        )
+        if self._node is None:
+            return self._environment.clock.now_ms()
+        return self._node.engine.now_ms()
 
     def on_ready(self, listener: Callable[[Ready], None]) -> None:
         self._ready_listener = listener
@@ -240,11 +244,9 @@ class RaftBackend:
         self._environment = replace(self._environment, events=listener)
 
     def load(self) -> Load:
-        return (
-            Load(0, 0, 0, 0)
-            if self._node is None
-            else Load(*self._node.applier.machine.usage(), self._node.disk_left_bytes)
-        )
+        if self._node is None:
+            return Load(tasks=0, value_bytes=0, keys=0, key_bytes=0)
+        return Load(*self._node.applier.machine.usage(), self._node.disk_left_bytes)
 
     def advertise(self, http: str, text: str, workers: WorkersOf = list) -> None:
         if self._node is not None:
@@ -253,45 +255,39 @@ class RaftBackend:
     def status(self) -> Status:
         node = self._node
         if node is None:
-            return Status("", self._node_id, "raft", DURABILITY, 0, "", 0, False, ())
-        engine, index = node.engine, node.applier.index
-        consensus = engine.consensus
-        cluster_id, node_id = node.identity.cluster_id, node.identity.node_id
-        leader, hash_check = consensus.leader, node.hash_check
-        members = node.statuses.members()
+            return replace(_NOT_STARTED, node=self._node_id)
+        consensus = node.engine.consensus
+        members = [
+            member._replace(verified=node.hash_check.verified_of(member.id))
+            for member in node.statuses.members()
+        ]
         return Status(
-            cluster_id,
-            node_id,
-            "raft",
-            DURABILITY,
-            consensus.term,
-            leader,
-            index,
-            engine.is_serving,
-            tuple([item._replace(verified=hash_check.verified_of(item.id)) for item in members]),
-            engine.applied_format,
-            hash_check.comparisons,
-            banned=tuple([item.id for item in consensus.member_lists[-1].banned]),
+            cluster_id=node.identity.cluster_id,
+            node=node.identity.node_id,
+            backend="raft",
+            durability=DURABILITY,
+            term=consensus.term,
+            leader=consensus.leader,
+            index=node.applier.index,
+            ready=node.engine.is_serving,
+            members=tuple(members),
+            log_format=node.engine.applied_format,
+            comparisons=node.hash_check.comparisons,
+            banned=tuple(member.id for member in consensus.member_lists[-1].banned),
         )
 
     async def change_members(self, change: MemberChange) -> None:
-        if self._node is None:
-            raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         try:
-            await self._node.administration().change(change)
+            await self._started_node().administration().change(change)
         except RpcError as error:
             raise BackendError(error.code, error.detail) from error
 
     async def verify(self, entry: int) -> Verification:
-        if self._node is None:
-            raise BackendError(UNAVAILABLE, _NOT_RUNNING)
-        return await self._node.digests.report(entry or await self._log_verify())
+        return await self._started_node().digests.report(entry or await self._log_verify())
 
     async def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # brings the state up to date, unless stale
-        node = self._node
-        assert node is not None
-        with closing(checked_records(node.applier.machine)) as portions:
+        with closing(checked_records(self._machine())) as portions:
             for records in portions:
                 yield records
 
@@ -302,9 +298,12 @@ class RaftBackend:
         await abandon(self.submit)
 
     def _machine(self) -> Machine:
+        return self._started_node().applier.machine
+
+    def _started_node(self) -> RaftNode:
         if self._node is None:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
-        return self._node.applier.machine
+        return self._node
 
     async def _log_verify(self) -> int:
         index, (outcome,) = await submitted(self.submit, [Verify()])

@@ -39,13 +39,16 @@ class DiskWatch:
     def tick(self, *, is_full: bool, has_clients: bool) -> None:
         """Check the disk and act on its state. ``has_clients`` is false while the node is starting."""
         hangs = self._disk.sync_s() > SYNC_HANG_S
-        if hangs != self._statuses.disk_hangs:
-            state = "does not finish writing" if hangs else "writes again"
-            _log.log(logging.ERROR if hangs else logging.WARNING, "the disk of this node %s", state)
+        hung_before = self._statuses.disk_hangs
+        if hangs and not hung_before:
+            _log.error("the disk of this node does not finish writing")
+        elif hung_before and not hangs:
+            _log.warning("the disk of this node writes again")
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
-        still_hangs = self._statuses.disk_hangs and self._disk.sync_s() > 3 * SYNC_HANG_S
+        still_hangs = hung_before and self._disk.sync_s() > 3 * SYNC_HANG_S
         consensus = self._engine.consensus
-        if has_clients and still_hangs and consensus.leader not in {"", consensus.me}:
+        is_follower = consensus.leader not in {"", consensus.me}
+        if has_clients and still_hangs and is_follower:
             self._engine.reject_clients("the disk of this node does not finish writing")
         self._statuses.is_full, self._statuses.disk_hangs = is_full, hangs
         if not (is_full or hangs):

@@ -9,11 +9,12 @@ timer. The engine knows nothing about files or the meaning of operations. ``DESI
 import asyncio
 import logging
 from collections.abc import Callable
+from math import inf
 from typing import Any, Final
 
 from raftq_cluster.backends.raft import pacing
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
-from raftq_cluster.backends.raft.consensus.environment import Environment
+from raftq_cluster.backends.raft.consensus.environment import Environment, always_fit
 from raftq_cluster.backends.raft.consensus.leader_transfer import LeaderTransfer
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.consensus.replication import NEVER_S, SnapshotTransfer
@@ -65,8 +66,7 @@ class Engine:
         self._monotonic = monotonic = environment.monotonic
         self._network = network
         self._drained: asyncio.Future[None] | None = None  # what ``drain`` waits for
-        self._is_draining = False
-        self._is_syncing = False
+        self._is_draining = self._is_syncing = False
         self._is_round_due = False  # a round is scheduled, or is running and has not flushed yet
         self._needs_round = False  # received messages require a round
         self._needs_flush = False  # buffered messages must be flushed at the end of the round
@@ -77,8 +77,13 @@ class Engine:
         self._round_timer = pacing.RoundTimer(self._loop, lambda: self._guard(self._round))
         self._formats = environment.formats
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
-        self._config_log = ConfigLog(disk, applier.members, self._on_members_changed,
-                                     log_format=applier.machine.rules, reads=self.max_log_format)  # fmt: skip
+        self._config_log = ConfigLog(
+            disk,
+            applier.members,
+            self._on_members_changed,
+            log_format=applier.machine.rules,
+            max_format=self.max_log_format,
+        )
         self.consensus = Consensus(node_id, self._config_log, self.send, snapshots, environment)
         self.process = self._random.getrandbits(63)  # tells this process from earlier ones
         self.consensus.reads.number_from(self.process)
@@ -92,10 +97,7 @@ class Engine:
         self._apply_delay = pacing.ApplyDelay(self.core, self._forwarding.has_waiters, monotonic)
         self.core.restore_to(applier.index)
         self._applied_term = self._config_log.memory.term_at(applier.index)
-        self._handlers: dict[type[Any], Callable[[str, Any], None]] = {
-            **self.consensus.handlers,
-            **self._forwarding.handlers,
-        }
+        self._handlers = self.consensus.handlers | self._forwarding.handlers
 
     # --- for the backend ----------------------------------------------------------------------
 
@@ -132,15 +134,11 @@ class Engine:
     @property
     def is_settled(self) -> bool:
         """Whether the node is serving, has no proposal of its own in progress, and has no entries left to apply."""
-        return self.is_serving and self._forwarding.is_idle and self._is_fully_applied
-
-    @property
-    def _is_fully_applied(self) -> bool:
-        """Whether all committed entries are applied; on the leader, whether the whole log is applied."""
-        core = self.core
-        if self.consensus.is_leader:
-            return core.last_applied == self._config_log.memory.last_index
-        return core.last_applied == core.commit_index
+        if not (self.is_serving and self._forwarding.is_idle):
+            return False
+        if self.consensus.is_leader:  # its uncommitted entries count too
+            return self.core.last_applied == self._config_log.memory.last_index
+        return self.core.last_applied == self.core.commit_index
 
     @property
     def can_read_locally(self) -> bool:
@@ -261,7 +259,7 @@ class Engine:
         self._transfer.begin(transferee)
         self._wake()
 
-    def hand_over(self, fits: Callable[[str], bool] = bool, lag_max: float = float("inf")) -> str:
+    def hand_over(self, fits: Callable[[str], bool] = always_fit, lag_max: float = inf) -> str:
         """Transfer the leadership to the best voter if it ``fits``. Return its id, or "" if no transfer begins."""
         transferee = self._transfer.candidate(fits, lag_max)
         if transferee:
@@ -288,7 +286,7 @@ class Engine:
             return False
         if not self._config_log.memory.holds(index, term):
             self._disk.reset_to(index, term)
-        self._forwarding.abandon_sent("the log went on while this node was away")
+        self._forwarding.abandon_sent("this node fell behind and was reset to a snapshot")
         self._applier.replace(machine, index, members)
         self._config_log.reset(index, members, machine.rules)
         core.restore_to(index)
@@ -458,7 +456,7 @@ class Engine:
         deadline = self._monotonic() + APPLY_S
         while applied < commit and not self._stop_reason:
             try:
-                ((term, command),) = self._disk.memory.entries(applied + 1, applied + 2)
+                term, command = self._disk.memory.entry(applied + 1)
                 self._applier.apply(applied + 1, command)
             except (ApplyError, LookupError, ValueError) as error:
                 self.fail(f"entry {applied + 1} of the log cannot be applied: {error}")

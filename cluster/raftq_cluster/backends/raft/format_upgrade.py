@@ -31,21 +31,22 @@ class FormatUpgrade:
             RpcError: ``change_refused``: an upgrade is needed, but a member is unreachable, cannot read the newest
                 format, or has not proved that it belongs to the cluster.
         """
-        max_formats = self._statuses.reads()
+        max_formats = self._statuses.max_formats()
         newest = max(max_formats.values())
         if newest <= self._engine.applied_format:
             return newest
         for id_, max_format in max_formats.items():
             if not max_format:  # the member has not reported recently
                 detail = (
-                    f"node {id_} is lost, so that it is not known whether it can read log format {newest}:"
+                    f"node {id_} is lost, so it is not known whether it can read log format {newest}:"
                     " start it, or remove it from the cluster first"
                 )
                 raise RpcError("change_refused", detail)
             if max_format < newest:
                 raise RpcError("change_refused", too_old(id_, newest))
         # From format 2 on, nodes refuse peers without a proof, so the upgrade would disconnect these nodes.
-        for missing_proof in self._statuses.missing_proofs():
+        missing_proof = next(self._statuses.missing_proofs(), None)
+        if missing_proof is not None:
             raise RpcError("change_refused", missing_proof)
         return newest
 

@@ -30,7 +30,7 @@ class PeerStatus(NamedTuple):
     http: str
     text: str
     version: str
-    reads: int  # the highest log format that the member can read
+    max_format: int  # the highest log format that the member can read
     is_full: bool  # whether the member's disk is full
     disk_hangs: bool
     at_s: float  # when the report arrived, on this node's monotonic clock
@@ -45,7 +45,7 @@ _NO_REPORT: Final = PeerStatus(
     http="",
     text="",
     version="",
-    reads=FIRST,
+    max_format=FIRST,
     is_full=False,
     disk_hangs=False,
     at_s=float("-inf"),
@@ -102,7 +102,7 @@ class MemberStatuses:
                 "text": self._text,
                 "version": VERSION,
                 "clock": self._clocks.status_fields(),
-                "held": self._rollback_detector.status_fields(),
+                "held": self._rollback_detector.status_fields(),  # the durable end of the log
                 "reads": self._engine.max_log_format,
                 "full": self.is_full,
                 "disk_hangs": self.disk_hangs,
@@ -121,20 +121,20 @@ class MemberStatuses:
 
     def _on_status(self, peer: str, update: StatusUpdate) -> None:
         fields = update.fields
-        applied, reads, up_ms = (fields.get(name) for name in ("applied", "reads", "up_ms"))
+        applied, max_format, up_ms = fields.get("applied"), fields.get("reads"), fields.get("up_ms")
         self._reports[peer] = PeerStatus(
-            applied if isinstance(applied, int) else 0,
-            _text_of(fields, "http"),
-            _text_of(fields, "text"),
-            _text_of(fields, "version"),
-            reads if isinstance(reads, int) else FIRST,
-            fields.get("full") is True,
-            fields.get("disk_hangs") is True,
-            self._monotonic(),
-            _workers_of(fields),
-            up_ms if isinstance(up_ms, int) else None,
-            _text_of(fields, "gap"),
-            self._engine.core.commit_index,
+            applied=applied if isinstance(applied, int) else 0,
+            http=_text_of(fields, "http"),
+            text=_text_of(fields, "text"),
+            version=_text_of(fields, "version"),
+            max_format=max_format if isinstance(max_format, int) else FIRST,
+            is_full=fields.get("full") is True,
+            disk_hangs=fields.get("disk_hangs") is True,
+            at_s=self._monotonic(),
+            workers=_workers_of(fields),
+            up_ms=up_ms if isinstance(up_ms, int) else None,
+            missing_proof=_text_of(fields, "gap"),
+            commit_index=self._engine.core.commit_index,
         )
         self._rollback_detector.on_status(peer, fields.get("held"))
         if self._clocks.on_status(peer, fields.get("clock")):
@@ -145,11 +145,13 @@ class MemberStatuses:
         report = self._reports.get(peer)
         return report is None or not report.is_full
 
-    def reads(self) -> dict[str, int]:
+    def max_formats(self) -> dict[str, int]:
         """Return the highest log format that each member can read; 0 if the member has no recent report."""
         since_s = self._monotonic() - REPORT_AGE_MAX_S
         max_formats = {
-            id_: report.reads for id_, report in self._reports.items() if report.at_s >= since_s
+            id_: report.max_format
+            for id_, report in self._reports.items()
+            if report.at_s >= since_s
         }
         max_formats[self._me] = self._engine.max_log_format
         return {member.id: max_formats.get(member.id, 0) for member in self._engine.members}
@@ -171,35 +173,11 @@ class MemberStatuses:
 
     def _status(self, member: Member, commit: int, clocks: ClockStates) -> MemberStatus:
         """Return a member's status from its last report, or from the current values if it is this node."""
-        engine = self._engine
-        if member.id == self._me:
-            applied = engine.core.last_applied
-            now_s, reads = self._monotonic(), engine.max_log_format
-            report = PeerStatus(
-                applied,
-                self._http,
-                self._text,
-                VERSION,
-                reads,
-                self.is_full,
-                self.disk_hangs,
-                now_s,
-                up_ms=self._up_ms(),
-                commit_index=commit,
-            )
-            role = engine.core.role
-        else:
-            report = self._reports.get(member.id, _NO_REPORT)
-            role = "leader" if member.id == engine.consensus.leader else "follower"
+        is_me = member.id == self._me
+        report = self._own_report() if is_me else self._reports.get(member.id, _NO_REPORT)
         now_s = self._monotonic()
         report_age_s = now_s - report.at_s
-        is_connected = member.id == self._me or engine.is_connected(member.id)
-        if min(report_age_s, now_s - self._started_s) > (
-            LOST_S if is_connected else LOST_DISCONNECTED_S
-        ):
-            role = "lost"
-        elif not member.voter:
-            role = "learner"
+        role = self._role_of(member, silent_s=min(report_age_s, now_s - self._started_s))
         return MemberStatus(
             id=member.id,
             role=role,
@@ -220,6 +198,31 @@ class MemberStatuses:
             disk_hangs=report.disk_hangs,
             disk_ms=self._disk_ms(member.id, (report.is_full, report.disk_hangs)),
         )
+
+    def _own_report(self) -> PeerStatus:
+        return PeerStatus(
+            applied=self._engine.core.last_applied,
+            http=self._http,
+            text=self._text,
+            version=VERSION,
+            max_format=self._engine.max_log_format,
+            is_full=self.is_full,
+            disk_hangs=self.disk_hangs,
+            at_s=self._monotonic(),
+            up_ms=self._up_ms(),
+            commit_index=self._engine.core.commit_index,
+        )
+
+    def _role_of(self, member: Member, silent_s: float) -> str:
+        is_me = member.id == self._me
+        is_connected = is_me or self._engine.is_connected(member.id)
+        if silent_s > (LOST_S if is_connected else LOST_DISCONNECTED_S):
+            return "lost"
+        if not member.voter:
+            return "learner"
+        if is_me:
+            return self._engine.core.role
+        return "leader" if member.id == self._engine.consensus.leader else "follower"
 
     def _disk_ms(self, id_: str, disk: tuple[bool, bool]) -> int | None:
         """Return the milliseconds since a member's disk state changed; None if this node has seen no change.

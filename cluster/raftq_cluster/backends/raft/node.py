@@ -6,16 +6,11 @@ This module only wires the other modules of the package together. It has no rule
 import asyncio
 import logging
 import sys
-import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack, ExitStack
-from dataclasses import dataclass, field
+from collections.abc import Callable
 from pathlib import Path
-from random import Random, SystemRandom
-from typing import Final, NamedTuple
+from typing import Final
 
-from raftq_cluster.backends.api import EventListener
-from raftq_cluster.backends.raft.checks.clock_monitor import SKEW_MS_MAX, ClockMonitor
+from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.digest_check import DigestCheck
 from raftq_cluster.backends.raft.checks.divergence import (
     Divergence,
@@ -26,56 +21,43 @@ from raftq_cluster.backends.raft.checks.hash_check import HashCheck
 from raftq_cluster.backends.raft.checks.peer_positions import rollback_report
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
 from raftq_cluster.backends.raft.consensus import pysyncobj_core
-from raftq_cluster.backends.raft.consensus.configuration import (
-    check_peer,
-    known_peers,
-    old_version_message,
-)
-from raftq_cluster.backends.raft.consensus.core_api import Timing
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.library_check import verify_library
 from raftq_cluster.backends.raft.disk_watch import DiskWatch
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.engine_api import StoppedError
 from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
-from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.member_status import MemberStatuses
 from raftq_cluster.backends.raft.membership.admin import ClusterAdmin
-from raftq_cluster.backends.raft.membership.bootstrap import Plan, Standalone, check_plan
+from raftq_cluster.backends.raft.membership.admission import (
+    check_peer,
+    known_peers,
+    old_version_message,
+)
 from raftq_cluster.backends.raft.membership.changes import MembershipChanges
 from raftq_cluster.backends.raft.membership.discovery import PeerDiscovery
-from raftq_cluster.backends.raft.membership.identity import IdentitySetup, initial_members_of
 from raftq_cluster.backends.raft.membership.join_handler import JoinHandler
 from raftq_cluster.backends.raft.messages import Message, SnapshotAck, SnapshotChunk
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.node_files import NodeFiles, open_files
 from raftq_cluster.backends.raft.peer_handler import PeerHandler
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.rpc import PeerRpc
-from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits, Compactor, InThread
+from raftq_cluster.backends.raft.snapshots.compaction import Compactor
 from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
-from raftq_cluster.backends.raft.snapshots.recovery import RecoveredState, recover
 from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
 from raftq_cluster.backends.raft.status_log import StatusLog
 from raftq_cluster.backends.raft.storage.data_dir import (
     COPY_REPORT_NAME,
     REPORT_NAME,
-    DataDir,
-    NodeIdentity,
 )
 from raftq_cluster.backends.raft.storage.errors import StorageError
-from raftq_cluster.backends.raft.storage.files import DiskFiles, Files
-from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
-from raftq_cluster.backends.raft.storage.runners import Runner, best_runner
-from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
-from raftq_cluster.backends.raft.storage.store import DurableLog, Store
+from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
-from raftq_cluster.backends.raft.transport.api import Network
-from raftq_cluster.backends.raft.transport.null import NullNetwork
 from raftq_cluster.backends.sinks import discard_outcomes
-from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import Tick
-from raftq_cluster.core.rules import NEWEST
 
 _log: Final = logging.getLogger(__name__)
 
@@ -88,56 +70,6 @@ TICK_S: Final = 1.0  # interval of the periodic checks and status reports
 LAGGING_S: Final = 60.0
 
 
-def system_runner() -> Runner:
-    """Return the runner that performs disk syncs for the running event loop."""
-    return best_runner(asyncio.get_running_loop(), "raft-sync")
-
-
-def _random() -> Random:
-    # Entry seeds only choose tasks and protect no secret. They need only differ between nodes and between starts.
-    return Random(SystemRandom().getrandbits(256))  # noqa: S311
-
-
-async def _no_ports() -> None:
-    """Check no ports: the default of ``NodeEnvironment.try_ports``."""
-
-
-@dataclass(frozen=True, kw_only=True, slots=True)
-class NodeEnvironment:
-    """Disk, threads, time, random numbers and network of a node. Tests replace them.
-
-    ``try_ports`` is called before a new data directory gets an identity. It raises ``StartError`` if the node's servers
-    cannot listen on their ports.
-    """
-
-    files: Files = field(default_factory=DiskFiles)
-    runner: Callable[[], Runner] = system_runner
-    in_thread: InThread = asyncio.to_thread
-    try_ports: Callable[[], Awaitable[None]] = _no_ports
-    clock: LogClock = field(default_factory=LogClock)
-    clock_skew_ms_max: int = SKEW_MS_MAX
-    random: Random = field(default_factory=_random)
-    monotonic: Callable[[], float] = time.monotonic
-    timing: Timing = field(default_factory=Timing)
-    network: Network = field(default_factory=NullNetwork)
-    plan: Plan = Standalone()  # noqa: RUF009 - an immutable tuple
-    bounds: CompactionLimits = CompactionLimits()  # noqa: RUF009 - an immutable tuple
-    segment_bytes: int = SEGMENT_BYTES
-    formats: Formats = field(default_factory=lambda: FORMATS)
-    new_log_format: int = NEWEST  # the log format that a new cluster starts with
-    events: EventListener | None = None
-
-
-class _Files(NamedTuple):
-    """The open files of a node."""
-
-    data_dir: DataDir
-    identity: NodeIdentity
-    store: Store
-    recovered: RecoveredState
-    peer_positions: PeerPositionsFile
-
-
 class RaftNode:
     """A running node, made by ``open``.
 
@@ -146,7 +78,7 @@ class RaftNode:
 
     def __init__(
         self,
-        files: _Files,
+        files: NodeFiles,
         env: NodeEnvironment,
         peer_handler: PeerHandler,
         on_fatal: Callable[[str], None],
@@ -172,9 +104,20 @@ class RaftNode:
             base_index=lambda: journal.memory.base_index,
             on_delivered=self._on_snapshot_delivered,
         )
-        self.engine = self._make_engine(env)
+        self._clocks = ClockMonitor(
+            self.identity.node_id, env.clock, env.monotonic, env.clock_skew_ms_max
+        )
+        self._disk = DurableLog(files.store, self._runner, env.monotonic)
+        self.engine = self._clocks.engine = self._make_engine(env)
         self.engine.on(SnapshotAck, self._on_snapshot_ack)
         self.engine.on(SnapshotChunk, self._on_snapshot_chunk)
+        self._set_up_checks(files, env)
+        self._set_up_membership(env)
+        self._set_up_snapshots(files, env)
+        self._is_started = False  # true once ``open`` has finished waiting for a leader
+        self._timer: asyncio.TimerHandle | None = None
+
+    def _set_up_checks(self, files: NodeFiles, env: NodeEnvironment) -> None:
         self._rollback_detector = RollbackDetector(
             files.peer_positions, self.engine, env.in_thread, self.engine.fail
         )
@@ -186,15 +129,13 @@ class RaftNode:
             env.monotonic,
             env.network.missing_proofs,
         )
-        self._disk_watch = DiskWatch(self._log, self.engine, self.statuses, self._is_fit_to_lead)
-        self.hash_check, self.digests = self._make_state_checks(env)
+        self._disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_fit_to_lead)
+        args = (self.identity.node_id, self.engine, self.applier, env.monotonic, self._on_diverged)
+        self.hash_check = HashCheck(*args)
+        self.digests = DigestCheck(*args)
         self._status_log = StatusLog(env.monotonic)
-        self._make_membership(env)
-        self._make_compactor(files, env)
-        self._is_started = False  # true once ``open`` has finished waiting for a leader
-        self._timer: asyncio.TimerHandle | None = None
 
-    def _make_membership(self, env: NodeEnvironment) -> None:
+    def _set_up_membership(self, env: NodeEnvironment) -> None:
         self._rpc = PeerRpc(self.engine)
         node_id, data_dir_id = self.identity.node_id, self.identity.data_dir_id
         member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
@@ -205,7 +146,7 @@ class RaftNode:
             self.identity, env.plan, self._request, self.engine.fail, self.members_changed
         )
 
-    def _make_compactor(self, files: _Files, env: NodeEnvironment) -> None:
+    def _set_up_snapshots(self, files: NodeFiles, env: NodeEnvironment) -> None:
         self._compactor = Compactor(
             files.store,
             self.applier,
@@ -224,14 +165,7 @@ class RaftNode:
             monotonic=env.monotonic,
         )
 
-    def _make_state_checks(self, env: NodeEnvironment) -> tuple[HashCheck, DigestCheck]:
-        args = (self.identity.node_id, self.engine, self.applier, env.monotonic, self._on_diverged)
-        return HashCheck(*args), DigestCheck(*args)
-
     def _make_engine(self, env: NodeEnvironment) -> Engine:
-        self._clocks = ClockMonitor(
-            self.identity.node_id, env.clock, env.monotonic, env.clock_skew_ms_max
-        )
         environment = Environment(
             clock=env.clock,
             random=env.random,
@@ -242,17 +176,15 @@ class RaftNode:
             formats=env.formats,
             new_log_format=min(env.new_log_format, max(env.formats)),
         )
-        self._log = DurableLog(self._files.store, self._runner, env.monotonic)
-        engine = self._clocks.engine = Engine(
+        return Engine(
             self.identity.node_id,
-            self._log,
+            self._disk,
             self.applier,
-            self,
-            environment,
-            env.network,
-            self._sender,
+            callbacks=self,
+            environment=environment,
+            network=env.network,
+            snapshots=self._sender,
         )
-        return engine
 
     @classmethod
     async def open(
@@ -272,7 +204,7 @@ class RaftNode:
         verify_library(pysyncobj_core.installed_library(), names, pysyncobj_core.GLOBALS)
         peer_handler = PeerHandler(max(env.formats))
         try:
-            files = await _open_files(directory, node_id, env, peer_handler)
+            files = await open_files(directory, node_id, env, peer_handler)
         except StorageError as error:
             raise StartError(str(error)) from error
         node = cls(files, env, peer_handler, on_fatal)
@@ -366,10 +298,11 @@ class RaftNode:
     def _needed_from(self) -> int | None:
         """Return the lowest log index that a lagging peer, or a peer that is receiving a snapshot, still needs."""
         since_s = self._monotonic() - LAGGING_S
-        needed = [self.engine.consensus.replication.needed_from(since_s)]
+        needed = self.engine.consensus.replication.needed_from(since_s)
         snapshot_index = self._sender.oldest_index()
-        needed.append(None if snapshot_index is None else snapshot_index + 1)
-        return min((index for index in needed if index is not None), default=None)
+        if snapshot_index is None:
+            return needed
+        return snapshot_index + 1 if needed is None else min(needed, snapshot_index + 1)
 
     def members_changed(self) -> None:
         """Update the peers to which the network connects."""
@@ -401,8 +334,7 @@ class RaftNode:
         self.engine.fail(divergence_message(identity.node_id, divergence, report))
 
     def _check_admission(self, peer: api.PeerIdentity) -> str:
-        peer_ids = (peer.cluster_id, peer.node_id, peer.data_dir_id)
-        return check_peer(self.identity.cluster_id, self._known_peers(), peer_ids)
+        return check_peer(self.identity.cluster_id, self._known_peers(), peer)
 
     def _is_fit_to_lead(self, voter: str) -> bool:
         """Return whether a voter is fit to lead: its clock is not off and its disk is not full."""
@@ -463,38 +395,3 @@ class RaftNode:
         elif self._disk_free_bytes:  # log only once: it is 0 from then on
             _log.error("the data directory is gone: save the tasks with raftq export: %s", error)
         self._disk_free_bytes = 0
-
-
-async def _open_files(
-    directory: Path, node_id: str, env: NodeEnvironment, peer_handler: PeerHandler
-) -> _Files:
-    """Listen for peers, determine the node's identity, and load its files. On an error, close everything again."""
-    async with AsyncExitStack() as opened:
-        data_dir = await env.in_thread(lambda: DataDir.open(env.files, directory))
-        opened.callback(data_dir.close)
-        # Bind the ports before the directory gets an identity, so that a port in use leaves no identity behind.
-        await env.network.start(peer_handler)
-        opened.push_async_callback(env.network.stop)
-        await env.try_ports()
-        identity_setup = IdentitySetup(
-            data_dir, env.plan, node_id, env.network, peer_handler, env.random, env.in_thread,
-        )  # fmt: skip
-        identity = await identity_setup.settle()
-        loading = asyncio.ensure_future(env.in_thread(lambda: _load(data_dir, identity, env)))
-        # On an error, wait for the thread before the directory that it reads is closed.
-        opened.push_async_callback(asyncio.wait, [loading])
-        files: _Files = await asyncio.shield(loading)  # cancelling would not stop the thread
-        opened.pop_all()
-    return files
-
-
-def _load(data_dir: DataDir, identity: NodeIdentity, env: NodeEnvironment) -> _Files:
-    """Open the store and load the state. Blocks."""
-    with ExitStack() as opened:
-        store = Store.open(env.files, data_dir.path, identity.seed, segment_bytes=env.segment_bytes)
-        opened.callback(store.close)
-        recovered = recover(store, initial_members_of(identity), env.formats)
-        check_plan(env.plan, identity.node_id, recovered.members)
-        peer_positions = PeerPositionsFile.open(env.files, data_dir.path)
-        opened.pop_all()
-    return _Files(data_dir, identity, store, recovered, peer_positions)

@@ -72,7 +72,8 @@ class GroupCommit:
     next entry also waits for the clients that have just been answered, because most of them ask again at once. This
     doubles the size of entries, and an entry costs each node about the same whatever its size.
 
-    The wait lasts at most as long as the last entry took. ``callback`` is called when the wait times out.
+    The wait lasts at most as long as the last entry took. ``callback`` is called when the wait times out. If few
+    clients ask again, a *pause* follows: some entries are appended without waiting.
     """
 
     def __init__(
@@ -126,21 +127,22 @@ class GroupCommit:
 
     def is_waiting(self) -> bool:
         """Return whether the queued proposals should wait for more. The queue must not be empty."""
+        queued = len(self._queue)
         clients = self._answered + self._queued_before
         # Seven eighths of the clients are enough, because a few are slow or do not ask again.
-        is_complete = len(self._queue) >= clients - clients // 8 or self._queue.is_entry_full()
+        is_complete = queued >= clients - clients // 8 or self._queue.is_entry_full()
         left_s = 0.0 if is_complete else self._deadline_s - self._monotonic()
         if left_s > 0:
-            self._queued_at_wait_start = self._queued_at_wait_start or len(self._queue)
+            self._queued_at_wait_start = self._queued_at_wait_start or queued
             if self._timer is None:
                 self._timer = self._loop.call_later(left_s + TIMER_SLACK_S, self._on_timer)
             return True
         if self._queued_at_wait_start:
             # The wait was useless if few clients asked again, for example because their claims now wait for tasks.
-            has_grown, self._queued_at_wait_start = len(self._queue) > self._queued_at_wait_start, 0
-            was_useless = (
-                not has_grown or 2 * (len(self._queue) - self._queued_before) < self._answered
-            )
+            has_grown = queued > self._queued_at_wait_start
+            asked_again = queued - self._queued_before
+            was_useless = not has_grown or 2 * asked_again < self._answered
+            self._queued_at_wait_start = 0
             self._last_pause = min(2 * self._last_pause + 1, PAUSE_MAX) if was_useless else 0
             self._pause_left = self._last_pause
         if self._timer is not None:

@@ -34,6 +34,10 @@ class StatusLog:
         """Log what has changed. The disk is full if ``free_bytes`` (space for new tasks) is below ``full_bytes``."""
         members = tuple(members)
         self._log_leader_change(leader, term, members)
+        self._log_lost_members(members)
+        self._log_disk_space(free_bytes, is_full=free_bytes < full_bytes)
+
+    def _log_lost_members(self, members: tuple[MemberStatus, ...]) -> None:
         lost = {member.id for member in members if member.role == "lost"}
         for id_ in sorted(lost - self._lost):
             _log.warning("%s is lost: it has ended, hangs, or cannot be reached", id_)
@@ -41,15 +45,16 @@ class StatusLog:
             if any(member.id == id_ for member in members):
                 _log.info("%s is back", id_)
         self._lost = lost
-        if (free_bytes < full_bytes) != self._is_full:
-            self._is_full = not self._is_full
-            if self._is_full:
-                _log.warning(
-                    "the disk of this node is nearly full: %d MiB are left for new tasks; see df and df -i",
-                    max(0, free_bytes) >> 20,
-                )
-            else:
-                _log.info("the disk of this node has room again: %d MiB", free_bytes >> 20)
+
+    def _log_disk_space(self, free_bytes: int, *, is_full: bool) -> None:
+        if is_full and not self._is_full:
+            _log.warning(
+                "the disk of this node is nearly full: %d MiB are left for new tasks; see df and df -i",
+                max(0, free_bytes) >> 20,
+            )
+        elif self._is_full and not is_full:
+            _log.info("the disk of this node has room again: %d MiB", free_bytes >> 20)
+        self._is_full = is_full
 
     def _log_leader_change(self, leader: str, term: int, members: tuple[MemberStatus, ...]) -> None:
         now_s = self._monotonic()

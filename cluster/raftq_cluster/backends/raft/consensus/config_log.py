@@ -25,7 +25,7 @@ class ConfigLog:
     ``base`` and ``log_format`` are the member list and the format of the snapshot that precedes the log.
 
     ``on_change`` is called when ``lists`` may have changed. The log refuses entries that switch to a format above
-    ``reads``, the highest format that this node can read.
+    ``max_format``, the highest format that this node can read.
     """
 
     def __init__(
@@ -35,11 +35,11 @@ class ConfigLog:
         on_change: Callable[[], None],
         *,
         log_format: int = FIRST,
-        reads: int = FIRST,
+        max_format: int = FIRST,
     ) -> None:
         self._log = log
         self._on_change = on_change
-        self._max_format = reads
+        self._max_format = max_format
         # (log index, the format of the entries after it), oldest first.
         self._formats: list[tuple[int, int]] = [(log.memory.base_index, log_format)]
         self.log_format = log_format

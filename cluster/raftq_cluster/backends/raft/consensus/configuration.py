@@ -157,7 +157,7 @@ def _update_address(current: Members, change: UpdateAddress) -> Members | Change
     if existing is None:
         return _not_found(change.id)
     if existing.data_dir_id and existing.data_dir_id != change.data_dir_id:
-        detail = f"node {change.id} is another data directory than the member of that name"
+        detail = f"the member named {change.id} has another data directory"
         return ChangeRefused("change_refused", detail)
     return _replace_member(
         current, existing._replace(peer=change.peer, data_dir_id=change.data_dir_id)
@@ -210,7 +210,7 @@ def _check_size_limits(
 ) -> ChangeRefused | None:
     if len(proposed) > MEMBERS_MAX:
         return ChangeRefused(
-            "change_refused", f"a cluster has at most {MEMBERS_MAX} members, with the banned nodes"
+            "change_refused", f"a cluster has at most {MEMBERS_MAX} members, banned nodes included"
         )
     if len(voters(proposed)) > VOTERS_MAX:
         return ChangeRefused("change_refused", f"a cluster has at most {VOTERS_MAX} voters")
@@ -237,8 +237,8 @@ def _check_live_majority(
         return None
     return ChangeRefused(
         "change_refused",
-        f"only {len(live)} of the {len(new_voters)} voters that there would be can be reached,"
-        f" and {needed} are needed: bring back or remove another one first",
+        f"after this change only {len(live)} of the {len(new_voters)} voters would be reachable,"
+        f" but {needed} are needed: first bring back or remove an unreachable voter",
         is_retryable=True,
     )
 
@@ -263,36 +263,6 @@ _RULES: Final = (
 )
 
 
-def check_peer(cluster_id: str, members: Iterable[Member], peer: tuple[str, str, str]) -> str:
-    """Return why a peer, given as ``(cluster id, node id, data_dir_id)``, may not connect; "" if it may."""
-    their_cluster, node_id, data_dir_id = peer
-    if their_cluster != cluster_id:
-        their_cluster_text = f"cluster {their_cluster}" if their_cluster else "no cluster yet"
-        return f"node {node_id} belongs to {their_cluster_text}, this is cluster {cluster_id}"
-    existing = find(members, node_id)
-    if existing is None:
-        return f"node {node_id} is not a member of cluster {cluster_id}"
-    if existing.data_dir_id and existing.data_dir_id != data_dir_id:
-        return replaced_data_message(node_id, cluster_id)
-    return ""
-
-
-def replaced_data_message(node_id: str, cluster_id: str) -> str:
-    """Return the error message for a member that comes back with a different data directory."""
-    return (
-        f"node {node_id} is a member of cluster {cluster_id} with another data directory: its data"
-        " was lost or replaced; remove it from the cluster, and join it as a new node"
-    )
-
-
-def old_version_message(node_id: str, reads: int, log_format: int) -> str:
-    """Return the error message for a node that is too old to read the cluster's log format."""
-    return (
-        f"node {node_id} reads formats of the log up to {reads}, and its cluster writes format"
-        f" {log_format}: start it with a newer version of raftq"
-    )
-
-
 class Configuration(NamedTuple):
     """A member list and the index of its log entry. Banned nodes are kept separately, in ``banned``."""
 
@@ -315,32 +285,6 @@ class Configuration(NamedTuple):
 NO_CONFIGURATION: Final = Configuration((), 0)
 
 
-def known_peers(
-    in_log: Sequence[Configuration], committed: Configuration, uncommitted: Configuration
-) -> Members:
-    """Return the nodes that this node connects to and accepts connections from.
-
-    These are more than the current members, because this node's log may lack the list that made the leader or a
-    candidate a member (Raft thesis 4.1).
-
-    Args:
-        in_log: the lists in the log, ending with the current one. Earlier lists count, because a member whose removal
-            is not committed may become the leader and must be able to truncate that entry.
-        committed: the newest committed list known from outside the log. It counts if it is newer than the current
-            list, as on a node that has just joined and is still replaying older lists.
-        uncommitted: a list that other members reported and that may never be committed. If it is newer than the
-            current list, it adds nodes, but never overrides the address or directory of a known one.
-    """
-    entry = in_log[-1].entry
-    newer = (committed,) if committed.entry > entry else ()
-    unconfirmed = (uncommitted,) if uncommitted.entry > entry else ()
-    # If several lists have the same node, the last one wins.
-    known = {
-        member.id: member for listed in (*unconfirmed, *in_log, *newer) for member in listed.members
-    }
-    return _sorted(known.values())
-
-
 def _not_found(node_id: str) -> ChangeRefused:
     return ChangeRefused("member_not_found", f"node {node_id} is not a member of this cluster")
 
@@ -350,11 +294,7 @@ def _replace_member(current: Members, changed: Member) -> Members:
 
 
 def _sorted(members: Iterable[Member]) -> Members:
-    return tuple(sorted(members, key=_id_of))
-
-
-def _id_of(member: Member) -> str:
-    return member.id
+    return tuple(sorted(members, key=lambda member: member.id))
 
 
 def initial_members(rows: Sequence[tuple[str, str, str]]) -> Members:

@@ -149,9 +149,8 @@ class Elections:
         )
         self._send(candidate, PreVoteReply(request.term, core.term, is_granted))
         if candidate_log_end < local_log_end and not is_leader_alive:
-            self._schedule_early_election(
-                core
-            )  # this node's log is newer, so it is the better candidate
+            # This node's log is newer, so it is the better candidate.
+            self._schedule_early_election(core)
 
     def _schedule_early_election(self, core: RaftCore) -> None:
         if core.due_in_s() > SUSPICION_MAX_S:
@@ -164,9 +163,8 @@ class Elections:
         if is_leader_alive and not request.is_forced:
             return
         if core.role == CANDIDATE and request.term == core.term:
-            self._schedule_early_election(
-                core
-            )  # the votes may be split, and no message would report that
+            # The votes may be split, and no message would report that.
+            self._schedule_early_election(core)
         core.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
 
     def grant(self, candidate: str, term: int) -> None:

@@ -15,7 +15,8 @@ def _always_may_lead() -> bool:
     return True
 
 
-def _always_fit(_voter: str) -> bool:
+def always_fit(_voter: str) -> bool:
+    """Consider every voter fit to lead."""
     return True
 
 
@@ -35,4 +36,4 @@ class Environment:
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with
     # Whether a voter is fit to lead. A leadership transfer prefers such voters.
-    fits: Callable[[str], bool] = _always_fit
+    fits: Callable[[str], bool] = always_fit

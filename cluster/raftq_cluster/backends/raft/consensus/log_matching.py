@@ -32,20 +32,25 @@ def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCh
     _check_terms(append)
     prev_index, rows = append.prev_index, append.rows
     if prev_index > log.last_index:
-        return AppendCheck(0, log.last_index + 1)
+        return AppendCheck(verified=0, next=log.last_index + 1)
     # Committed entries need no comparison, because they are the same on all nodes.
     if prev_index > commit and log.term_at(prev_index) != append.prev_term:
-        return AppendCheck(0, _start_of_term(log, prev_index, commit))
-    last_sent = prev_index + len(rows)
+        return AppendCheck(verified=0, next=_start_of_term(log, prev_index, commit))
+    first_sent, last_sent = prev_index + 1, prev_index + len(rows)
     first_new = max(prev_index, commit) + 1
     while first_new <= last_sent and first_new <= log.last_index:
-        if log.term_at(first_new) != rows[first_new - prev_index - 1][0]:
+        sent_term, _command = rows[first_new - first_sent]
+        if log.term_at(first_new) != sent_term:
             break
         first_new += 1
     if first_new > last_sent:
-        return AppendCheck(last_sent, 0)
+        return AppendCheck(verified=last_sent, next=0)
     return AppendCheck(
-        last_sent, 0, first_new - 1, log.term_at(first_new - 1), rows[first_new - prev_index - 1 :]
+        verified=last_sent,
+        next=0,
+        prev_index=first_new - 1,
+        prev_term=log.term_at(first_new - 1),
+        rows=rows[first_new - first_sent :],
     )
 
 

@@ -183,9 +183,9 @@ class Consensus:
         Voters that are fit to lead come first. Among them, the voter with the highest match index wins.
         """
         min_match = self._log.memory.last_index - lag_max
-        live = [voter for voter in self.voters
-                if self.is_recently_active(voter) and self.match_index(voter) >= min_match]  # fmt: skip
-        return max(live, key=lambda voter: (self._fits(voter), self.match_index(voter)), default="")
+        live = [voter for voter in self.voters if self.is_recently_active(voter)]
+        near = [voter for voter in live if self.match_index(voter) >= min_match]
+        return max(near, key=lambda voter: (self._fits(voter), self.match_index(voter)), default="")
 
     # --- the round ----------------------------------------------------------------------------
 
@@ -202,8 +202,9 @@ class Consensus:
     def _advance_commit(self) -> None:
         """Commit what a majority of the voters has on disk, once that includes an entry of this term (Raft, 5.4.2)."""
         core, log = self.core, self._log
-        match_indexes = [log.durable_index if peer == self.me else self.match_index(peer)
-                for peer in self.voters]  # fmt: skip
+        match_indexes = [
+            log.durable_index if peer == self.me else self.match_index(peer) for peer in self.voters
+        ]
         match_indexes.sort(reverse=True)
         index = match_indexes[len(match_indexes) // 2]  # the highest index that a majority has
         if index > core.commit_index and log.memory.term_at(index) == core.term:
@@ -265,10 +266,11 @@ class Consensus:
         """Confirm the ReadIndex rounds that a majority of the voters has acknowledged."""
         if not self.reads.is_waiting:
             return
-        rounds = [self.reads.round if peer == self.me else self._round_of(peer)
-                  for peer in self.voters]  # fmt: skip
+        rounds = [
+            self.reads.round if peer == self.me else self._round_of(peer) for peer in self.voters
+        ]
         rounds.sort(reverse=True)
-        self.reads.confirm(rounds[len(rounds) // 2])
+        self.reads.confirm(rounds[len(rounds) // 2])  # the highest round that a majority has
 
     def _round_of(self, peer: str) -> int:
         progress = self.replication.of(peer)
@@ -347,8 +349,7 @@ class Consensus:
         if rows and not (
             self._may_truncate(append.term, verdict.prev_index) and self._try_reserve(rows)
         ):
-            # Treat the message as a heartbeat. The leader's next heartbeat finds the gap, and it sends the entries
-            # again.
+            # Treat the message as a heartbeat. The leader's next heartbeat finds the gap, so it resends the entries.
             rows, verdict = (), verdict._replace(verified=0)
         commit = min(append.commit, verdict.verified)
         core.receive_append(leader, append.term, (verdict.prev_index, verdict.prev_term), rows)
@@ -386,9 +387,8 @@ class Consensus:
         self._verified = max(self._verified, verified)
         # While entries wait for the disk, so does the AppendAck. The leader would then take this node for silent.
         awaits_disk = self._verified > self._log.durable_index
-        if append.round > self._acked_round or (
-            awaits_disk and append.wants_ack and not append.rows
-        ):
+        is_heartbeat = append.wants_ack and not append.rows
+        if append.round > self._acked_round or (is_heartbeat and awaits_disk):
             # Acknowledge read rounds and heartbeats at once, without waiting for the disk.
             self._acked_round = append.round
             self._send(leader, HeartbeatAck(append.term, append.round))

@@ -72,7 +72,6 @@ GLOBALS: Final = ("createJournal", "createPoller", "monotonicTime")  # replaced 
 
 _Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term): the library's form
 _Row: TypeAlias = tuple[int, bytes]  # (term, command): raftq's form
-_PEER_TABLES: Final = ("next_index", "match_index", "last_response_time")
 _NOOP: Final = b"\x01"  # what the library appends when a leadership begins
 
 
@@ -111,16 +110,21 @@ class RaftCore:
 
     def set_members(self, voters: Iterable[str], learners: Iterable[str]) -> None:
         """Set the current voters and learners. Neither may include this node."""
-        voter_nodes, learner_nodes = ({Node(id_) for id_ in ids} for ids in (voters, learners))
-        self._nodes = {node.id: node for node in voter_nodes | learner_nodes}
-        # The library has three dicts by peer. Add new peers to each, and delete the peers that have left. A new peer's
-        # ``last_response_time`` is not in ``initial``: it is the current time.
-        fields = {name: getattr(self._syncobj, FIELDS[name]) for name in _PEER_TABLES}
-        initial = {"next_index": self._log.memory.last_index + 1, "match_index": 0}
-        for name, table in fields.items():
-            for peer in voter_nodes | learner_nodes:
-                table.setdefault(peer, initial.get(name, self._monotonic()))
-            for peer in table.keys() - voter_nodes - learner_nodes:
+        voter_nodes = {Node(id_) for id_ in voters}
+        learner_nodes = {Node(id_) for id_ in learners}
+        peers = voter_nodes | learner_nodes
+        self._nodes = {peer.id: peer for peer in peers}
+        # The library has three dicts by peer. Add new peers to each, and delete the peers that have left.
+        initial_values = {
+            "next_index": self._log.memory.last_index + 1,
+            "match_index": 0,
+            "last_response_time": self._monotonic(),
+        }
+        for name, initial_value in initial_values.items():
+            table = getattr(self._syncobj, FIELDS[name])
+            for peer in peers:
+                table.setdefault(peer, initial_value)
+            for peer in table.keys() - peers:
                 del table[peer]
         setattr(self._syncobj, FIELDS["voters"], voter_nodes)
         setattr(self._syncobj, FIELDS["learners"], learner_nodes)
@@ -151,8 +155,8 @@ class RaftCore:
     def receive_vote_request(
         self, candidate: str, term: int, last_index: int, last_term: int
     ) -> None:
-        self._receive(candidate, {"type": "request_vote", "term": term,
-                                  "last_log_index": last_index, "last_log_term": last_term})  # fmt: skip
+        log_end = {"last_log_index": last_index, "last_log_term": last_term}
+        self._receive(candidate, {"type": "request_vote", "term": term, **log_end})
 
     def receive_vote(self, voter: str, term: int) -> None:
         """Count a vote. The caller must filter out repeated votes, because the library would count them again."""

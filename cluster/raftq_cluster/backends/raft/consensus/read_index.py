@@ -108,7 +108,7 @@ class ReadIndex:
     def ask(self, leader: str, now_s: float) -> None:
         """Send the leader one question for all new reads, and for those that have waited ``RETRY_S`` for an answer."""
         if self._asked and now_s - self._asked_s >= RETRY_S:
-            for _last_number, waiting in self._asked:
+            for _, waiting in self._asked:
                 self._new_reads.extend(waiting)
             self._asked = []
         self._new_reads = [future for future in self._new_reads if not future.done()]

@@ -14,7 +14,7 @@ Source: Raft, 5.3, and thesis 10.2.1 (pipelining); the states are etcd's.
 """
 
 from collections.abc import Callable, Iterable
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from raftq_cluster.backends.raft.consensus.core_api import Log
 from raftq_cluster.backends.raft.messages import AppendEntries, LogRow, Message
@@ -33,6 +33,8 @@ NEVER_S: Final = float("inf")
 PROBE: Final = "probe"
 REPLICATE: Final = "replicate"
 SNAPSHOT: Final = "snapshot"
+
+_LeaderState: TypeAlias = tuple[int, int, int]  # the leader's term, commit index and read round
 
 
 class SnapshotTransfer(Protocol):
@@ -131,8 +133,8 @@ class Replication:
         Followers that have been silent since ``since_s``, or that need a snapshot anyway, are ignored.
         """
         base = self._log.memory.base_index
-        lagging = [progress.match + 1 for progress in self._peers.values()
-                   if progress.heard_s >= since_s and progress.match >= base and progress.next > base]  # fmt: skip
+        live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
+        lagging = [peer.match + 1 for peer in live if peer.match >= base and peer.next > base]
         return min(lagging, default=None)
 
     def on_up(self, peer: str) -> None:
@@ -190,6 +192,7 @@ class Replication:
         """
         is_notice_due = now_s >= self.notice_due_s
         is_notice_delayed = False
+        leader_state = (term, commit, round_)
         for peer, progress in self._peers.items():
             if not progress.is_up:
                 continue
@@ -202,12 +205,11 @@ class Replication:
                         peer, progress, term, round_, wants_ack=is_heartbeat
                     )
                 continue
-            self._send_entries(peer, progress, (term, commit, round_), is_heartbeat=is_heartbeat)
-            if commit <= progress.sent_commit and not must_send:
-                continue
+            self._send_entries(peer, progress, leader_state, is_heartbeat=is_heartbeat)
+            if commit <= progress.sent_commit and round_ <= progress.sent_round:
+                continue  # the peer lacks nothing
             if must_send or is_notice_due or progress.awaited > progress.sent_commit:
-                if round_ > progress.sent_round or commit > progress.sent_commit:
-                    self._send_append(peer, progress, (term, commit, round_), (), wants_ack=False)
+                self._send_append(peer, progress, leader_state, (), wants_ack=False)
             else:
                 is_notice_delayed = True
         if not is_notice_delayed:
@@ -220,15 +222,14 @@ class Replication:
     ) -> None:
         """Send a heartbeat or a read round, without a log position, to a follower that is receiving a snapshot."""
         progress.sent_round = round_
-        self._send(peer, AppendEntries(term, progress.epoch, round_, 0, 0, 0, wants_ack, ()))
+        commit = prev_index = prev_term = 0
+        message = AppendEntries(
+            term, progress.epoch, round_, commit, prev_index, prev_term, wants_ack, rows=()
+        )
+        self._send(peer, message)
 
     def _send_entries(
-        self,
-        peer: str,
-        progress: Progress,
-        leader_state: tuple[int, int, int],
-        *,
-        is_heartbeat: bool,
+        self, peer: str, progress: Progress, leader_state: _LeaderState, *, is_heartbeat: bool
     ) -> None:
         """Send as many entries as the window allows. If none are sent and a heartbeat is due, send the heartbeat."""
         log = self._log
@@ -254,7 +255,7 @@ class Replication:
         self,
         peer: str,
         progress: Progress,
-        leader_state: tuple[int, int, int],
+        leader_state: _LeaderState,
         rows: tuple[LogRow, ...],
         *,
         wants_ack: bool,

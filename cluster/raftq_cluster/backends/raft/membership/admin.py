@@ -21,7 +21,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.raft.consensus import configuration
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
-from raftq_cluster.backends.raft.membership.bootstrap import is_removed
+from raftq_cluster.backends.raft.membership.admission import is_removed
 from raftq_cluster.backends.raft.membership.changes import MembershipChanges
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitAccepted,

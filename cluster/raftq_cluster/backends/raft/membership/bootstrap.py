@@ -8,18 +8,19 @@ In an initial cluster no leader is needed. A node makes the member list only whe
 stores its data_dir_id on disk before it answers. So all lists are the same, also after a crash. If a node that answers
 already has a cluster, the new node adopts that member list.
 
-The node's *plan* says which of the three cases applies. Nodes that already have a cluster answer in ``join_handler``.
+The node's ``plans.Plan`` says which case applies. Nodes that already have a cluster answer in ``join_handler``.
 """
 
 import asyncio
 import hashlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from raftq_cluster.backends.raft.consensus import configuration
-from raftq_cluster.backends.raft.log_entries import Member, Members, decode_members, encode_members
+from raftq_cluster.backends.raft.log_entries import Member, Members, encode_members
+from raftq_cluster.backends.raft.membership.admission import removed_message, replaced_data_message
 from raftq_cluster.backends.raft.membership.join_messages import (
     AdmitAccepted,
     AdmitNotice,
@@ -34,12 +35,18 @@ from raftq_cluster.backends.raft.membership.join_messages import (
     RetryLater,
     UnformedNode,
     decode_answer,
+    decode_member_list,
     decode_question,
     encode,
 )
-from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity as DirectoryIdentity
+from raftq_cluster.backends.raft.membership.plans import (
+    InitialCluster,
+    JoinCluster,
+    Plan,
+    Standalone,
+    may_join,
+)
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity, PeerRequestError
-from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.config import StartError
 from raftq_cluster.core.rules import FIRST
 
@@ -52,33 +59,6 @@ RETRY_S: Final = 0.3  # pause between two rounds of requests
 # once, because the nodes of a cluster seldom start in the same second.
 WARN_AFTER_S: Final = 3.0
 _CLUSTER_ID_DIGITS: Final = 16
-
-
-class Standalone(NamedTuple):
-    """Form a cluster with this node as its only member."""
-
-
-class InitialCluster(NamedTuple):
-    """Form a cluster of the nodes in ``addresses`` (id -> ``HOST:PORT``). All must be started with the same list.
-
-    If ``join`` has addresses, a node joins through them when it is not in the list, or when the cluster already exists
-    without it.
-    """
-
-    addresses: Mapping[str, str]
-    join: tuple[str, ...] = ()
-
-
-class JoinCluster(NamedTuple):
-    """Join an existing cluster through a member at one of these addresses.
-
-    Without addresses, wait until an operator adds this node.
-    """
-
-    addresses: tuple[str, ...]
-
-
-Plan: TypeAlias = Standalone | InitialCluster | JoinCluster
 
 
 class NewNode(NamedTuple):
@@ -107,50 +87,6 @@ class NodeClient(Protocol):
 
 
 Sleep: TypeAlias = Callable[[float], Awaitable[None]]
-
-
-def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str) -> str:
-    """Return a new node's id: ``configured_id``, else its address's name in an initial cluster, else ``generated_id``.
-
-    Raises:
-        StartError: an initial cluster has no node of that name or address.
-    """
-    if not isinstance(plan, InitialCluster):
-        return configured_id or generated_id
-    names = [name for name, address in plan.addresses.items() if address == peer]
-    if not configured_id and not names:
-        raise StartError(
-            f"--initial-cluster has no node at {peer}, where this one is reached:"
-            " give its name with --node-id, or its address with --peer-advertise"
-        )
-    if configured_id and configured_id not in plan.addresses and not plan.join:
-        known = ", ".join(sorted(plan.addresses))
-        raise StartError(
-            f"--node-id: {configured_id} is not a node of --initial-cluster, which has {known}"
-        )
-    return configured_id or names[0]
-
-
-def check_plan(plan: Plan, node_id: str, members: Members) -> None:
-    """Check the plan against the members stored in the directory, which otherwise take precedence over the plan.
-
-    Raises:
-        StartError: the plan names other nodes, but the directory already holds a cluster of only this node.
-    """
-    stored_others = [member.id for member in members if member.id != node_id]
-    planned_others: Iterable[str] = ()
-    if isinstance(plan, InitialCluster):
-        # With join addresses, being alone is valid: the others find this cluster and join it, as after losing their
-        # data.
-        planned_others = [name for name in plan.addresses if name != node_id and not plan.join]
-    elif isinstance(plan, JoinCluster):
-        planned_others = plan.addresses
-    if planned_others and not stored_others:
-        flag = "--initial-cluster" if isinstance(plan, InitialCluster) else "--join"
-        raise StartError(
-            f"{flag}: this data directory is a cluster of its own already, with node {node_id} as"
-            " its only member; leave the flag out here, and start new nodes with --join to let it grow"
-        )
 
 
 class Bootstrap:
@@ -211,8 +147,8 @@ class Bootstrap:
             )
             if self._admitted.done():
                 return self._admitted.result()
-            results = [self._result_from_formed(answer) for answer in answers.values()
-                      if isinstance(answer, FormedNode)]  # fmt: skip
+            formed = [answer for answer in answers.values() if isinstance(answer, FormedNode)]
+            results = [self._result_from_formed(answer) for answer in formed]  # each may raise
             if results:  # the cluster exists already; the result is None if this node has to join
                 return results[0]
             data_dir_ids = dict(known)
@@ -222,8 +158,11 @@ class Bootstrap:
                     data_dir_ids[name] = answer.data_dir_id
             if len(data_dir_ids) == len(addresses):
                 return _form_cluster(addresses, data_dir_ids)
-            missing = [f"{name} ({self._failures.get(address, address)})" for name, address in sorted(addresses.items())
-                       if name not in data_dir_ids]  # fmt: skip
+            missing = [
+                f"{name} ({self._failures.get(address, address)})"
+                for name, address in sorted(addresses.items())
+                if name not in data_dir_ids
+            ]
             await self._pause_and_warn(f"for {', '.join(missing)} to form the cluster")
 
     async def _ask_all(self, addresses: Mapping[str, str]) -> dict[str, Answer | None]:
@@ -250,9 +189,9 @@ class Bootstrap:
         """
         new_node = self._new_node
         cluster = answer.cluster_id
-        current = _decode_members(answer.members)
+        current = decode_member_list(answer.members)
         # The member list with which the answering node formed or joined the cluster.
-        first = _decode_members(answer.first_members)
+        first = decode_member_list(answer.first_members)
         for members, index in ((first, answer.first_index), (current, answer.index)):
             member = configuration.find(members, new_node.node_id)
             if member is not None and member.data_dir_id == new_node.data_dir_id:
@@ -261,8 +200,8 @@ class Bootstrap:
                 return BootstrapResult(cluster, members, index)
         # Neither list has this data directory. So a member with this node's id had another one, whose data is lost.
         if configuration.find(current, new_node.node_id) is not None:
-            raise StartError(configuration.replaced_data_message(new_node.node_id, cluster))
-        if isinstance(self._plan, InitialCluster) and self._plan.join:
+            raise StartError(replaced_data_message(new_node.node_id, cluster))
+        if may_join(self._plan):
             return None
         raise StartError(
             f"--initial-cluster: cluster {cluster} has formed without node {new_node.node_id};"
@@ -314,7 +253,7 @@ class Bootstrap:
             )
 
     def _result_from_admission(self, answer: JoinAccepted | AdmitNotice) -> BootstrapResult:
-        members = _decode_members(answer.members)
+        members = decode_member_list(answer.members)
         member = configuration.find(members, self._new_node.node_id)
         if member is None or member.data_dir_id != self._new_node.data_dir_id:
             raise StartError(
@@ -346,18 +285,14 @@ class Bootstrap:
                 )
             )
         if isinstance(question, JoinRequest):
-            return encode(
-                RetryLater(why=f"node {self._new_node.node_id} has no cluster itself yet")
-            )
+            return encode(RetryLater(why=f"node {self._new_node.node_id} has no cluster yet"))
         return encode(self._on_admit_notice(peer, question))
 
     def _on_admit_notice(self, peer: PeerIdentity, notice: AdmitNotice) -> Answer:
-        if isinstance(self._plan, Standalone) or (
-            isinstance(self._plan, InitialCluster) and not self._plan.join
-        ):
+        if not may_join(self._plan):
             return JoinRefused(why=f"node {self._new_node.node_id} was not started with --join")
         if peer.cluster_id != notice.cluster_id:
-            return JoinRefused(why="only a member can admit to its cluster")
+            return JoinRefused(why="only a member of a cluster can add nodes to it")
         try:
             result = self._result_from_admission(notice)
         except StartError as error:
@@ -367,44 +302,11 @@ class Bootstrap:
         return AdmitAccepted()
 
 
-def removed_message(node_id: str, cluster_id: str) -> str:
-    """Return the error message for a node that was removed from its cluster."""
-    return (
-        f"node {node_id} was removed from cluster {cluster_id}; its data directory can be deleted,"
-        " and a new one can join"
-    )
-
-
-def is_removed(answer: Answer, identity: DirectoryIdentity, config_index: int) -> bool:
-    """Return whether a member's answer proves that this node was removed from the cluster.
-
-    The answer's member list must be committed and must lack this node. It must not be older than this node's current
-    list at ``config_index``; it may be the same list, because the node may have received its own removal. It must also
-    be newer than the list with which this node joined, because the log of a new member may still be empty.
-    """
-    if not isinstance(answer, FormedNode) or answer.cluster_id != identity.cluster_id:
-        return False
-    member = configuration.find(_decode_members(answer.members), identity.node_id)
-    # A member with this id but another data directory is a replacement of this node.
-    is_absent = member is None or bool(
-        member.data_dir_id and member.data_dir_id != identity.data_dir_id
-    )
-    is_newer = answer.index >= config_index and answer.index > identity.first_index
-    return answer.is_committed and is_newer and is_absent
-
-
 def _form_cluster(addresses: Mapping[str, str], data_dir_ids: Mapping[str, str]) -> BootstrapResult:
     rows = [(name, address, data_dir_ids[name]) for name, address in addresses.items()]
     members = configuration.initial_members(rows)
     digest = hashlib.sha256(encode_members(members)).hexdigest()
     return BootstrapResult(digest[:_CLUSTER_ID_DIGITS], members, 0)
-
-
-def _decode_members(data: bytes) -> Members:
-    try:
-        return decode_members(data)
-    except CodecError as error:
-        raise StartError(f"a node of the cluster answers with {error}") from error
 
 
 def _retry_reason(answer: Answer | None) -> str:

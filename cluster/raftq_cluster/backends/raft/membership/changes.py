@@ -21,12 +21,12 @@ from raftq_cluster.backends.raft.consensus.configuration import (
     Remove,
     Unban,
     UpdateAddress,
-    old_version_message,
 )
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.engine_api import ConfigChangeRefusedError
 from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
 from raftq_cluster.backends.raft.log_entries import Member, config_command
+from raftq_cluster.backends.raft.membership.admission import old_version_message
 from raftq_cluster.backends.raft.rpc import PeerRpc, RpcError
 from raftq_cluster.core.rules import FIRST
 
@@ -95,11 +95,8 @@ class MembershipChanges:
 
     def _report_new_address(self) -> None:
         """Ask the leader to correct this node's address in the member list, if the address has changed."""
-        if (
-            self._is_address_outdated()
-            and self._engine.consensus.leader
-            and self._address_update is None
-        ):
+        may_ask = self._engine.consensus.leader and self._address_update is None
+        if may_ask and self._is_address_outdated():
             request = ChangeRequest(
                 what="correct",
                 id=self._member.id,
@@ -120,14 +117,11 @@ class MembershipChanges:
 
     def _is_address_outdated(self) -> bool:
         """Return whether the member list has a wrong address for this node. A single node needs no address."""
-        members, member = self._engine.members, self._member
-        listed = configuration.find(members, member.id)
-        return (
-            len(members) > 1
-            and listed is not None
-            and bool(member.peer)
-            and listed.peer != member.peer
-        )
+        members, address = self._engine.members, self._member.peer
+        if len(members) <= 1 or not address:
+            return False
+        listed = configuration.find(members, self._member.id)
+        return listed is not None and listed.peer != address
 
     def close(self) -> None:
         """Cancel a running address correction."""
@@ -217,31 +211,34 @@ class MembershipChanges:
         return b""
 
     async def _carry_out(self, request: ChangeRequest, deadline_s: float) -> None:
-        """Carry out a request on the leader, retrying until ``deadline_s`` while it is not possible yet."""
+        """Carry out a request on the leader."""
         if request.what == "transfer":
             await self._transfer(request.id, deadline_s)
-            return
-        if request.what == "upgrade":
+        elif request.what == "upgrade":
             target = self._upgrade.target()
             self._upgrade.propose(target)
             await self._wait_for_format(target, deadline_s)
-            return
-        if request.what in {"remove", "ban"} and request.id == self._member.id:
+        elif request.what in {"remove", "ban"} and request.id == self._member.id:
             # A leader cannot remove itself. Transfer the leadership, so that the retry reaches the next leader.
             await self._transfer("", deadline_s)
             raise RpcError("unavailable", "the leadership has moved")
+        else:
+            await self._change_members(request, deadline_s)
+
+    async def _change_members(self, request: ChangeRequest, deadline_s: float) -> None:
+        """Append a change and wait for its commit. Retry until ``deadline_s`` while the change is not possible yet."""
         change = _change_of(request)
         if isinstance(change, Ban) and self._engine.log_format < BANS_FROM_FORMAT:
-            detail = (
-                "nodes of the old version would let it in again: run 'raftq cluster upgrade' first"
-            )
+            detail = "older versions of raftq ignore bans: run 'raftq cluster upgrade' first"
             raise RpcError("change_refused", detail)
         while True:
             if request.what == "add" and request.reads < self._engine.log_format:
                 detail = old_version_message(request.id, request.reads, self._engine.log_format)
                 raise RpcError("change_refused", detail)
             result = self._try_append(change)
-            if not isinstance(result, ChangeRefused):
+            if result is None:
+                return  # the change has already been made
+            if isinstance(result, int):
                 await self._wait_for_commit(result, deadline_s)
                 return
             if result.code != "unavailable" or self._monotonic() >= deadline_s:
@@ -290,10 +287,8 @@ class MembershipChanges:
             ),
         )
 
-    async def _wait_for_commit(self, index: int | None, deadline_s: float) -> None:
+    async def _wait_for_commit(self, index: int, deadline_s: float) -> None:
         """Wait until the entry of a change is committed here. Another leader's entry at ``index`` does not count."""
-        if index is None:
-            return
         engine = self._engine
         term = engine.core.term
         while engine.core.commit_index < index or not engine.consensus.has_entry(index, term):
@@ -317,11 +312,9 @@ class MembershipChanges:
             detail = f"node {transferee} cannot" if transferee else "no other node can"
             raise RpcError("unavailable", f"{detail} take over now")
         engine.transfer(transferee)
-        # Wait until another node leads. If this node still leads and no transfer is running, the engine has given up.
-        while consensus.is_leader or not consensus.leader:
-            if self._monotonic() >= deadline_s or (
-                consensus.is_leader and not engine.is_transferring
-            ):
+        while consensus.is_leader or not consensus.leader:  # until another node leads
+            has_given_up = consensus.is_leader and not engine.is_transferring
+            if has_given_up or self._monotonic() >= deadline_s:
                 raise RpcError("unavailable", f"node {transferee} did not take over in time")
             await asyncio.sleep(_POLL_S)
 

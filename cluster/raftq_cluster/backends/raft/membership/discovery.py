@@ -14,21 +14,15 @@ from typing import Final
 
 from raftq_cluster.backends.raft.consensus.configuration import NO_CONFIGURATION, Configuration
 from raftq_cluster.backends.raft.log_entries import Members, decode_members
-from raftq_cluster.backends.raft.membership.bootstrap import (
-    InitialCluster,
-    JoinCluster,
-    Plan,
-    is_removed,
-    removed_message,
-)
+from raftq_cluster.backends.raft.membership.admission import is_removed, removed_message
 from raftq_cluster.backends.raft.membership.identity import initial_members_of
 from raftq_cluster.backends.raft.membership.join_messages import (
-    Answer,
     FormedNode,
     IdentifyRequest,
     decode_answer,
     encode,
 )
+from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster, Plan
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
 
@@ -105,11 +99,13 @@ class PeerDiscovery:
                 if is_removed(answer, self._identity, config_index):
                     self._fail(removed_message(self._identity.node_id, self._identity.cluster_id))
                     return
-                if (
-                    isinstance(answer, FormedNode)
-                    and answer.cluster_id == self._identity.cluster_id
-                ):
-                    self._record_hints(address, answer, config_index, uncommitted_lists)
+                if answer.index > config_index:
+                    listed = Configuration(decode_members(answer.members), answer.index)
+                    self._record_newer_list(listed, is_committed=answer.is_committed)
+                    if not answer.is_committed:
+                        uncommitted_lists.append(listed)
+                if address in self._join_addresses:
+                    self._hints[answer.node_id] = address
             self._merge_uncommitted(uncommitted_lists)
             if self._hints:
                 self._uses_hints = not self._uses_hints
@@ -117,33 +113,22 @@ class PeerDiscovery:
         finally:
             self._task = None
 
-    async def _identify(self, address: str) -> Answer | None:
+    async def _identify(self, address: str) -> FormedNode | None:
+        """Return the answer of the node at ``address``; None if it does not answer or is not in this cluster."""
         try:
-            return decode_answer(await self._ask(address, encode(IdentifyRequest()), ASK_S))
+            answer = decode_answer(await self._ask(address, encode(IdentifyRequest()), ASK_S))
         except (PeerRequestError, PeerError):
             return None
+        if isinstance(answer, FormedNode) and answer.cluster_id == self._identity.cluster_id:
+            return answer
+        return None
 
-    def _record_hints(
-        self,
-        address: str,
-        answer: FormedNode,
-        config_index: int,
-        uncommitted_lists: list[Configuration],
-    ) -> None:
-        """Record the answering node's address, and its member list if that is newer than ours.
-
-        A list that is not known to be committed is appended to ``uncommitted_lists``.
-        """
-        if answer.index > config_index:
-            listed = Configuration(decode_members(answer.members), answer.index)
-            if not answer.is_committed:
-                uncommitted_lists.append(listed)
-            elif listed.entry > self.known.entry:
-                self.known = listed
-                self._on_peers_changed()
-            self._hints |= {member.id: member.peer for member in listed.members if member.peer}
-        if address in self._join_addresses:
-            self._hints[answer.node_id] = address
+    def _record_newer_list(self, listed: Configuration, *, is_committed: bool) -> None:
+        """Take hints from a member list that is newer than the one in the log, and keep it if it is committed."""
+        if is_committed and listed.entry > self.known.entry:
+            self.known = listed
+            self._on_peers_changed()
+        self._hints |= {member.id: member.peer for member in listed.members if member.peer}
 
     def _merge_uncommitted(self, uncommitted_lists: list[Configuration]) -> None:
         """Merge the uncommitted lists of one search into ``uncommitted``. For each member, the newest list wins."""

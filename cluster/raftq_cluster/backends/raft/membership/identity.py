@@ -9,8 +9,8 @@ from random import Random
 from typing import Final
 
 from raftq_cluster.backends.raft.log_entries import Member, decode_members, encode_members
-from raftq_cluster.backends.raft.membership import bootstrap
-from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, NewNode, Plan
+from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, NewNode
+from raftq_cluster.backends.raft.membership.plans import Plan, choose_node_id
 from raftq_cluster.backends.raft.peer_handler import PeerHandler
 from raftq_cluster.backends.raft.snapshots.compaction import InThread
 from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
@@ -82,7 +82,7 @@ class IdentitySetup:
             _log.info("the data directory %s is new: it holds no tasks", self._data_dir.path)
             # The name is random, so that a new directory never reuses the name of an earlier member.
             generated_id = f"n{self._random_hex(_NODE_ID_BITS)}"
-            node_id = bootstrap.choose_node_id(
+            node_id = choose_node_id(
                 self._plan, self._configured_id, self._network.address, generated_id
             )
             return await self._save_identity(

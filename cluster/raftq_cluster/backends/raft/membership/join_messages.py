@@ -12,7 +12,10 @@ from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 
+from raftq_cluster.backends.raft.log_entries import Members, decode_members
 from raftq_cluster.backends.raft.transport.api import PeerError
+from raftq_cluster.codec.errors import CodecError
+from raftq_cluster.config import StartError
 from raftq_cluster.core.rules import FIRST
 
 VERSION: Final = 1
@@ -132,6 +135,14 @@ def decode_answer(data: bytes) -> Answer:
         PeerError: the bytes are not a valid answer.
     """
     return _decode(_answer_decoder, data)
+
+
+def decode_member_list(data: bytes) -> Members:
+    """Decode the member list in an answer or a notice. Raises ``StartError`` if it is malformed."""
+    try:
+        return decode_members(data)
+    except CodecError as error:
+        raise StartError(f"a node of the cluster answers with {error}") from error
 
 
 def _decode(decoder: msgspec.msgpack.Decoder[_M], data: bytes) -> _M:

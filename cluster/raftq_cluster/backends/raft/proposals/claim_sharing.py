@@ -162,11 +162,13 @@ class ClaimSharing:
             return []
         operations = chain.from_iterable(proposal.operations for proposal in proposals)
         queues = self._applier.machine.queues
-        return [
-            forwarded_proposal(node, (process, -number), (claim,), encode_segment((claim,)))
-            for (process, number), claim in self._all_claims.take_for(operations, queues)
-            if not (node := self._node_of[process]) or self._consensus.is_recently_active(node)
-        ]
+        taken = []
+        for (process, number), claim in self._all_claims.take_for(operations, queues):
+            node = self._node_of[process]
+            if not node or self._consensus.is_recently_active(node):  # skip a silent peer's claims
+                data = encode_segment((claim,))
+                taken.append(forwarded_proposal(node, (process, -number), (claim,), data))
+        return taken
 
 
 def _ignore_outcome(_index: int, _number: int, _claim: Claim, _outcome: Outcome) -> None:

@@ -1,0 +1,95 @@
+"""Decide which nodes may connect as members, and whether this node has been removed from its cluster. Pure."""
+
+from collections.abc import Iterable, Sequence
+
+from raftq_cluster.backends.raft.consensus.configuration import Configuration, find
+from raftq_cluster.backends.raft.log_entries import Member, Members
+from raftq_cluster.backends.raft.membership.join_messages import (
+    Answer,
+    FormedNode,
+    decode_member_list,
+)
+from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
+from raftq_cluster.backends.raft.transport.api import PeerIdentity
+
+
+def known_peers(
+    in_log: Sequence[Configuration], committed: Configuration, uncommitted: Configuration
+) -> Members:
+    """Return the nodes that this node connects to and accepts connections from.
+
+    These are more than the current members, because this node's log may lack the list that made the leader or a
+    candidate a member (Raft thesis 4.1).
+
+    Args:
+        in_log: the lists in the log, ending with the current one. Earlier lists count, because a member whose removal
+            is not committed may become the leader and must be able to truncate that entry.
+        committed: the newest committed list known from outside the log. It counts if it is newer than the current
+            list, as on a node that has just joined and is still replaying older lists.
+        uncommitted: a list that other members reported and that may never be committed. If it is newer than the
+            current list, it adds nodes, but never overrides the address or directory of a known one.
+    """
+    entry = in_log[-1].entry
+    newer = (committed,) if committed.entry > entry else ()
+    unconfirmed = (uncommitted,) if uncommitted.entry > entry else ()
+    # If several lists have the same node, the last one wins.
+    known = {
+        member.id: member for listed in (*unconfirmed, *in_log, *newer) for member in listed.members
+    }
+    return tuple(known[id_] for id_ in sorted(known))
+
+
+def check_peer(cluster_id: str, members: Iterable[Member], peer: PeerIdentity) -> str:
+    """Return why a peer may not connect; "" if it may."""
+    node_id = peer.node_id
+    if peer.cluster_id != cluster_id:
+        their_cluster = f"cluster {peer.cluster_id}" if peer.cluster_id else "no cluster yet"
+        return f"node {node_id} belongs to {their_cluster}, this is cluster {cluster_id}"
+    existing = find(members, node_id)
+    if existing is None:
+        return f"node {node_id} is not a member of cluster {cluster_id}"
+    if existing.data_dir_id and existing.data_dir_id != peer.data_dir_id:
+        return replaced_data_message(node_id, cluster_id)
+    return ""
+
+
+def is_removed(answer: Answer, identity: NodeIdentity, config_index: int) -> bool:
+    """Return whether a member's answer proves that this node was removed from the cluster.
+
+    The answer's member list must be committed and must lack this node. It must not be older than this node's current
+    list at ``config_index``; it may be the same list, because the node may have received its own removal. It must also
+    be newer than the list with which this node joined, because the log of a new member may still be empty.
+    """
+    if not isinstance(answer, FormedNode) or answer.cluster_id != identity.cluster_id:
+        return False
+    member = find(decode_member_list(answer.members), identity.node_id)
+    # A member with this id but another data directory is a replacement of this node.
+    is_absent = member is None or bool(
+        member.data_dir_id and member.data_dir_id != identity.data_dir_id
+    )
+    is_newer = answer.index >= config_index and answer.index > identity.first_index
+    return answer.is_committed and is_newer and is_absent
+
+
+def removed_message(node_id: str, cluster_id: str) -> str:
+    """Return the error message for a node that was removed from its cluster."""
+    return (
+        f"node {node_id} was removed from cluster {cluster_id}; its data directory can be deleted,"
+        " and a new one can join"
+    )
+
+
+def replaced_data_message(node_id: str, cluster_id: str) -> str:
+    """Return the error message for a member that comes back with a different data directory."""
+    return (
+        f"node {node_id} is a member of cluster {cluster_id} with another data directory: its data"
+        " was lost or replaced; remove it from the cluster, and join it as a new node"
+    )
+
+
+def old_version_message(node_id: str, reads: int, log_format: int) -> str:
+    """Return the error message for a node that is too old to read the cluster's log format."""
+    return (
+        f"node {node_id} reads formats of the log up to {reads}, and its cluster writes format"
+        f" {log_format}: start it with a newer version of raftq"
+    )

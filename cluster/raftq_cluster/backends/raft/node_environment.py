@@ -1,0 +1,61 @@
+"""What a node gets from outside: disk, threads, time, random numbers, network and limits, with their defaults."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from random import Random, SystemRandom
+
+from raftq_cluster.backends.api import EventListener
+from raftq_cluster.backends.raft.checks.clock_monitor import SKEW_MS_MAX
+from raftq_cluster.backends.raft.consensus.core_api import Timing
+from raftq_cluster.backends.raft.log_clock import LogClock
+from raftq_cluster.backends.raft.membership.plans import Plan, Standalone
+from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits, InThread
+from raftq_cluster.backends.raft.storage.files import DiskFiles, Files
+from raftq_cluster.backends.raft.storage.runners import Runner, best_runner
+from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
+from raftq_cluster.backends.raft.transport.api import Network
+from raftq_cluster.backends.raft.transport.null import NullNetwork
+from raftq_cluster.codec.formats import FORMATS, Formats
+from raftq_cluster.core.rules import NEWEST
+
+
+def system_runner() -> Runner:
+    """Return the runner that performs disk syncs for the running event loop."""
+    return best_runner(asyncio.get_running_loop(), "raft-sync")
+
+
+def _random() -> Random:
+    # Entry seeds only choose tasks and protect no secret. They need only differ between nodes and between starts.
+    return Random(SystemRandom().getrandbits(256))  # noqa: S311
+
+
+async def _no_ports() -> None:
+    """Check no ports: the default of ``NodeEnvironment.try_ports``."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class NodeEnvironment:
+    """Disk, threads, time, random numbers and network of a node. Tests replace them.
+
+    ``try_ports`` is called before a new data directory gets an identity. It raises ``StartError`` if the node's servers
+    cannot listen on their ports.
+    """
+
+    files: Files = field(default_factory=DiskFiles)
+    runner: Callable[[], Runner] = system_runner
+    in_thread: InThread = asyncio.to_thread
+    try_ports: Callable[[], Awaitable[None]] = _no_ports
+    clock: LogClock = field(default_factory=LogClock)
+    clock_skew_ms_max: int = SKEW_MS_MAX
+    random: Random = field(default_factory=_random)
+    monotonic: Callable[[], float] = time.monotonic
+    timing: Timing = field(default_factory=Timing)
+    network: Network = field(default_factory=NullNetwork)
+    plan: Plan = Standalone()  # noqa: RUF009 - an immutable tuple
+    bounds: CompactionLimits = CompactionLimits()  # noqa: RUF009 - an immutable tuple
+    segment_bytes: int = SEGMENT_BYTES
+    formats: Formats = field(default_factory=lambda: FORMATS)
+    new_log_format: int = NEWEST  # the log format that a new cluster starts with
+    events: EventListener | None = None

@@ -1,0 +1,63 @@
+"""The first half of a node's start: lock the data directory, determine the node's identity, and load its state."""
+
+import asyncio
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from typing import NamedTuple
+
+from raftq_cluster.backends.raft.membership.identity import IdentitySetup, initial_members_of
+from raftq_cluster.backends.raft.membership.plans import check_plan
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.peer_handler import PeerHandler
+from raftq_cluster.backends.raft.snapshots.recovery import RecoveredState, recover
+from raftq_cluster.backends.raft.storage.data_dir import (
+    DataDir,
+    NodeIdentity,
+)
+from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
+from raftq_cluster.backends.raft.storage.store import Store
+
+
+class NodeFiles(NamedTuple):
+    """The open files of a node."""
+
+    data_dir: DataDir
+    identity: NodeIdentity
+    store: Store
+    recovered: RecoveredState
+    peer_positions: PeerPositionsFile
+
+
+async def open_files(
+    directory: Path, node_id: str, env: NodeEnvironment, peer_handler: PeerHandler
+) -> NodeFiles:
+    """Listen for peers, determine the node's identity, and load its files. On an error, close everything again."""
+    async with AsyncExitStack() as opened:
+        data_dir = await env.in_thread(lambda: DataDir.open(env.files, directory))
+        opened.callback(data_dir.close)
+        # Bind the ports before the directory gets an identity, so that a port in use leaves no identity behind.
+        await env.network.start(peer_handler)
+        opened.push_async_callback(env.network.stop)
+        await env.try_ports()
+        identity_setup = IdentitySetup(
+            data_dir, env.plan, node_id, env.network, peer_handler, env.random, env.in_thread
+        )
+        identity = await identity_setup.settle()
+        loading = asyncio.ensure_future(env.in_thread(lambda: _load(data_dir, identity, env)))
+        # On an error, wait for the thread before the directory that it reads is closed.
+        opened.push_async_callback(asyncio.wait, [loading])
+        files: NodeFiles = await asyncio.shield(loading)  # cancelling would not stop the thread
+        opened.pop_all()
+    return files
+
+
+def _load(data_dir: DataDir, identity: NodeIdentity, env: NodeEnvironment) -> NodeFiles:
+    """Open the store and load the state. Blocks."""
+    with ExitStack() as opened:
+        store = Store.open(env.files, data_dir.path, identity.seed, segment_bytes=env.segment_bytes)
+        opened.callback(store.close)
+        recovered = recover(store, initial_members_of(identity), env.formats)
+        check_plan(env.plan, identity.node_id, recovered.members)
+        peer_positions = PeerPositionsFile.open(env.files, data_dir.path)
+        opened.pop_all()
+    return NodeFiles(data_dir, identity, store, recovered, peer_positions)
