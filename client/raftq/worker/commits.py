@@ -12,14 +12,15 @@ import math
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import fields
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftq.backoff import Backoff
 from raftq.client import AsyncClient
 from raftq.clock import Clock
 from raftq.errors import OutcomeUnknown, RaftqError, TooBusy
-from raftq.tasks import Modification
+from raftq.tasks import Change, Insert, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.worker.retry_policy import Parts
 from raftq.worker.stats import WorkerStats
 
 MERGED_COMMITS_MAX: Final = 200  # the most commits that are merged into one request
@@ -34,10 +35,17 @@ _unmergeable_parts = attrgetter(
 _log = logging.getLogger("raftq.worker")
 
 
-class _Commit(NamedTuple):
-    parts: Modification
-    on_outcome: Callable[[Exception | None], None]
-    lease_ends_s: float
+class _Commit:
+    """The arguments of one call of ``Committer.submit``."""
+
+    __slots__ = ("lease_ends_s", "on_outcome", "parts")
+
+    def __init__(
+        self, parts: Parts, on_outcome: Callable[[Exception | None], None], lease_ends_s: float
+    ) -> None:
+        self.parts = parts
+        self.on_outcome = on_outcome
+        self.lease_ends_s = lease_ends_s
 
 
 class Committer:
@@ -53,7 +61,7 @@ class Committer:
 
     def submit(
         self,
-        parts: Modification,
+        parts: Parts,
         on_outcome: Callable[[Exception | None], None],
         lease_ends_s: float = math.inf,
     ) -> None:
@@ -63,7 +71,7 @@ class Committer:
         definitely failed. While a queue is full, the commit is retried for a third of the time until ``lease_ends_s``.
         """
         commit = _Commit(parts, on_outcome, lease_ends_s)
-        if not _can_merge(parts):
+        if isinstance(parts, Modification) and any(_unmergeable_parts(parts)):
             self._spawn(self._send([commit]))
             return
         self._waiting.append(commit)
@@ -89,7 +97,7 @@ class Committer:
 
     async def _send(self, commits: Sequence[_Commit]) -> None:
         """Send commits once. Retries run in the background, because later commits may free the room that they need."""
-        modification = commits[0].parts if len(commits) == 1 else _merge(commits)
+        modification = _merge(commits)
         error = await self._send_once(modification, key="")
         if error is None:
             _report(commits, None)
@@ -145,18 +153,22 @@ def _is_retryable(error: Exception) -> bool:
     return isinstance(error, RaftqError) and error.retryable
 
 
-def _can_merge(parts: Modification) -> bool:
-    """Return whether a modification only inserts, changes and deletes tasks, so that it can be merged."""
-    return not any(_unmergeable_parts(parts))
-
-
 def _merge(commits: Sequence[_Commit]) -> Modification:
-    return Modification(
-        **{
-            name: [part for commit in commits for part in getattr(commit.parts, name)]
-            for name in _MERGEABLE
-        }
-    )
+    """Return one modification with the parts of all commits. Only a single commit may have docs or depends."""
+    inserts: list[Insert] = []
+    changes: list[Change] = []
+    deletes: list[Task | Target] = []
+    for commit in commits:
+        parts = commit.parts
+        if not isinstance(parts, Modification):
+            deletes.append(parts)
+        elif len(commits) == 1:
+            return parts
+        else:
+            inserts += parts.inserts
+            changes += parts.changes
+            deletes += parts.deletes
+    return Modification(inserts=inserts, changes=changes, deletes=deletes)
 
 
 def _report(commits: Sequence[_Commit], error: Exception | None) -> None:

@@ -97,6 +97,8 @@ class FatalWorker(Exception):  # noqa: N818 - an order, not an error
 
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
+Parts = Modification | Target
+"""What a run commits. A ``Target`` is a task to delete: most runs need no more, and it is much cheaper to build."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -119,14 +121,14 @@ class Settlement:
     error: BaseException | None = None
     """Why the task has failed."""
 
-    def for_version(self, version: int, id_: str, value: object = UNSET) -> Modification:
-        """Return the modification, updated to the task's version after all renewals.
+    def for_version(self, version: int, id_: str, value: object = UNSET) -> Parts:
+        """Return what to commit, updated to the task's version after all renewals.
 
         ``value`` is the handler's unwritten value. It is stored unless the change of the task has a value of its own.
         """
         modification = self.modification
         if modification is _EMPTY:
-            return Modification(deletes=[Target(id_, version)])
+            return Target(id_, version)
         changes = [
             _update_own_change(change, version, value) if change.id == id_ else change
             for change in modification.changes

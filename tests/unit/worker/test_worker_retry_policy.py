@@ -47,7 +47,7 @@ def change_in(verdict: Settlement):
 def test_a_handler_that_returns_nothing_is_done_with_the_task():
     verdict = policy().after_result(task(), None)
     assert verdict.kind == "done"
-    assert verdict.for_version(7, "t") == Modification(deletes=[Target("t", 7)])
+    assert verdict.for_version(7, "t") == Target("t", 7)
 
 
 def test_a_modification_is_joined_by_the_tasks_deletion():
