@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from queue import Empty, SimpleQueue
+from threading import Lock
 from typing import Any, Final, TypeAlias, TypeVar
 
 from msgspec import UNSET
@@ -29,7 +29,8 @@ class Lost:
     """Tells the threads of a handler that it should stop. Use it like a ``threading.Event``.
 
     A real ``Event`` has a lock. A thread that is interrupted right after acquiring that lock never releases it, and the
-    event loop would then block forever. So this class has no lock: each waiting thread blocks on its own queue.
+    event loop would then block forever. So this class shares no lock: each waiting thread blocks on one of its own.
+    A ``SimpleQueue`` would not do, because in Python 3.11 and 3.12 its ``get`` can miss a timeout and wait forever.
     """
 
     __slots__ = ("_is_set", "_waiting", "was_seen")
@@ -38,7 +39,7 @@ class Lost:
         self.was_seen = False
         """Whether the handler has seen the flag set. If so, it may have skipped part of its work."""
         self._is_set = False
-        self._waiting: list[SimpleQueue[None]] = []
+        self._waiting: list[Lock] = []
 
     def is_set(self) -> bool:
         """Return whether the handler should stop."""
@@ -51,16 +52,17 @@ class Lost:
         """Set the flag, and wake all waiting threads."""
         self._is_set = True
         for wakeup in list(self._waiting):
-            wakeup.put(None)
+            with suppress(RuntimeError):  # an earlier call has released it
+                wakeup.release()
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait until the flag is set, or for ``timeout`` seconds. Return whether it is set."""
         if timeout is None or timeout > 0:
-            wakeup: SimpleQueue[None] = SimpleQueue()
+            wakeup = Lock()
+            wakeup.acquire()
             self._waiting.append(wakeup)
             if not self._is_set:  # ``set`` may have run before this thread was in the list
-                with suppress(Empty):
-                    wakeup.get(timeout=timeout)
+                wakeup.acquire(timeout=-1 if timeout is None else timeout)
             self._waiting.remove(wakeup)
         return self.is_set()
 

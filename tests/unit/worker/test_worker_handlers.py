@@ -222,6 +222,18 @@ def test_a_context_tells_a_thread_that_its_work_is_lost():
         assert waiting.result()
 
 
+@pytest.mark.slow
+def test_every_wait_of_a_context_ends_with_its_timeout():
+    """In CPython 3.11.7 and 3.12.1, ``SimpleQueue.get`` now and then misses its timeout (``_queuemodule.c``)."""
+    context = Context(TASK)
+    with ThreadPoolExecutor(1) as pool:
+        waits = pool.submit(lambda: any(context.lost.wait(0.000_001) for _ in range(10_000)))
+        try:
+            assert waits.result(PATIENCE_S) is False
+        finally:
+            context.lost.set()
+
+
 def interrupted_at(step: int, function: Callable[[], object]) -> bool:
     """Interrupt a function in a thread at one of its lines, calls and returns. Tell whether it has so many."""
     steps, has_come = itertools.count(), threading.Event()
