@@ -29,6 +29,5 @@ def unfit_error(
     if unfit_ms >= UNFIT_MS_MAX and function.rules.attempts:
         return MoveError(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = min(max(unfit_ms, UNFIT_PAUSE_MS), UNFIT_PAUSE_MS_MAX)
-    fields_of_run = job.header.maps[0]
-    value = job_state.unfit_value(job.task, fields_of_run)
+    value = job_state.unfit_value(job.task, job.new_fields)
     return OtherCodeNeeded(f"{error}; the job {OTHER_CODE}", pause_ms, value)

@@ -1,6 +1,5 @@
 """The class ``CurrentJob``: a running function's access to its job, its steps and its follow-up jobs."""
 
-from collections import ChainMap
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import fields, replace
@@ -69,8 +68,10 @@ class CurrentJob(HintsForeignNames):
         """The number of failed runs before this one."""
         self.task = task
         """The job's task, as it was claimed."""
-        self.header: ChainMap[str, Any] = ChainMap({}, dict(header))
-        """The job's header: the fields stored beside the arguments. The first map has those set by this run."""
+        self.header = dict(header)
+        """The job's header: the fields stored beside the arguments, including those that this run has set."""
+        self.new_fields: dict[str, Any] = {}
+        """The fields of the header that this run has set."""
         self._function = function
         self._context = context
         self.enqueued: set[str] = set()
@@ -184,10 +185,10 @@ class CurrentJob(HintsForeignNames):
 
     def value_with(self, name: str, value: object) -> dict[str, Any]:
         """Set a header field, and return the task's value with all fields that this run has set."""
-        self.header[name] = value
+        self.header[name] = self.new_fields[name] = value
         if self._base_value is None:  # cached, because decoding all stored steps is slow
             self._base_value = job_state.base_value(self.task)
-        return {**self._base_value, HEADER: {**self._base_value[HEADER], **self.header.maps[0]}}
+        return {**self._base_value, HEADER: {**self._base_value[HEADER], **self.new_fields}}
 
     def reset_failures(self) -> None:
         """Reset the counts of failures and expired leases, because the job has made progress."""

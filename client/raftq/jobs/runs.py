@@ -153,7 +153,7 @@ class _Run:
         return self.job.final_commit(None if keep_ms is None else self._move_to_done(keep_ms))
 
     def _move_to_done(self, keep_ms: int) -> Change:
-        fields = {**self._result, **self.job.header.maps[0]}
+        fields = {**self._result, **self.job.new_fields}
         return job_state.move_to_done(self._task, self._function.queue, keep_ms, **fields)
 
     def _keep_ms(self) -> int | None:

@@ -54,8 +54,10 @@ class StepRows:
         self.lock = Lock()
         self.all = msgspec.convert(stored, list[Step]) if stored else []  # most jobs have none
         self.size_bytes = len(msgspec.json.encode(self.all))
-        self._unreached = [step for step in self.all if not step.beside]
-        self._unreached_concurrent = [step for step in self.all if step.beside]
+        self._unreached: list[Step] = []
+        self._unreached_concurrent: list[Step] = []
+        for step in self.all:
+            (self._unreached_concurrent if step.beside else self._unreached).append(step)
         self._cancelled: list[Step] = []
         self._numbers: set[tuple[str, int]] = set()
 
