@@ -32,18 +32,7 @@ from raftq_cluster.core.handlers import (
     wrapped,
 )
 from raftq_cluster.core.hash_chain import extend_hash, skip_hash
-from raftq_cluster.core.operations import (
-    COLLECT,
-    COLLECT_DOCS,
-    FORGET,
-    IMPORT,
-    INSERT_COMMITTED,
-    SKIP_SERIALS,
-    TICK,
-    VERIFY,
-    WITHDRAW,
-    Operation,
-)
+from raftq_cluster.core.operations import TICK, Operation
 from raftq_cluster.core.outcomes import (
     STORE_FULL,
     Claimed,
@@ -61,12 +50,12 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import MARK_BYTES
 from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
-# Operations without an idempotency key.
-_KEYLESS: Final = frozenset(
-    {TICK, FORGET, VERIFY, IMPORT, COLLECT, COLLECT_DOCS, WITHDRAW, INSERT_COMMITTED, SKIP_SERIALS}
-)
 # The only operations that are allowed during an import.
-_WHILE_IMPORTING: Final = frozenset({TICK, VERIFY, IMPORT})
+_WHILE_IMPORTING: Final = frozenset({TICK, op.VERIFY, op.IMPORT})
+# Operations without an idempotency key: those above, and these.
+_KEYLESS: Final = _WHILE_IMPORTING | frozenset(
+    {op.FORGET, op.COLLECT, op.COLLECT_DOCS, op.WITHDRAW, op.INSERT_COMMITTED, op.SKIP_SERIALS}
+)
 # The most frequent operations. Their outcomes can be built without task rows (``State.needs_rows``), because they wrap
 # no other operation whose outcome they would need.
 _ROWS_OPTIONAL: Final = frozenset({op.CLAIM, op.MODIFY, dialect.SETTLE})

@@ -7,21 +7,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.core import outcomes
 from raftq_cluster.core.handlers.doc_modification import claimed_failure, set_change_hash
 from raftq_cluster.core.handlers.leases import CLAIM_BYTES_MAX
 from raftq_cluster.core.handlers.modification import dependency_refusal
-from raftq_cluster.core.outcomes import (
-    DOC_CLAIM,
-    MISSING,
-    TASK,
-    VERSION,
-    DocRow,
-    DocsClaimed,
-    Failed,
-    FailedPart,
-    Outcome,
-    Refused,
-)
+from raftq_cluster.core.outcomes import DocRow, DocsClaimed, Failed, FailedPart, Outcome, Refused
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import DocSet, Lock
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -51,7 +41,7 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
     failed = _task_failures(state, task_id, task_version, queue, is_hidden) if task_id else []
     for position, doc_set in enumerate(existing):
         if doc_set is not None and doc_set.lock.is_held_by_other(claimant, state.now_ms):
-            failed.append(claimed_failure(DOC_CLAIM, position, doc_set, ""))
+            failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, ""))
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
     token = op.token_with_share(idempotency_key) if state.rules >= 2 else ""
@@ -88,9 +78,9 @@ def _task_failures(
     """Return why the task whose lease the claim shares does not qualify, or an empty list."""
     task = state.tasks.get(id_)
     if task is None or is_hidden or (queue and task.queue.name != queue):
-        return [FailedPart(TASK, 0, id_, MISSING)]
+        return [FailedPart(outcomes.TASK, 0, id_, outcomes.MISSING)]
     if task.version != version or not task.is_held():
-        return [FailedPart(TASK, 0, id_, VERSION, task.version)]
+        return [FailedPart(outcomes.TASK, 0, id_, outcomes.VERSION, task.version)]
     return []
 
 

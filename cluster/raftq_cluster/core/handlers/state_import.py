@@ -75,7 +75,9 @@ def _begin(state: State, id_: str, seq: int, _: Sequence[Record]) -> Outcome:
         return Refused(
             REFUSED, f"the import of another file ({import_progress.id}) is unfinished here"
         )
-    return _refusal_if_failed(import_progress) or Imported(import_progress.parts)
+    if import_progress.failure:
+        return Refused(REFUSED, import_progress.failure)
+    return Imported(import_progress.parts)
 
 
 def _replace(state: State, id_: str, seq: int, records: Sequence[Record]) -> Outcome:
@@ -154,9 +156,8 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
         return Imported(number)  # a retry of ``end`` whose answer was lost
     if import_progress is None or import_progress.id != id_:
         return _NO_IMPORT
-    failed = _refusal_if_failed(import_progress)
-    if failed is not None:
-        return failed
+    if import_progress.failure:
+        return Refused(REFUSED, import_progress.failure)
     if import_progress.parts != number:
         return Refused(REFUSED, f"{import_progress.parts} parts came, and the file has {number}")
     state.import_progress = None
@@ -186,8 +187,7 @@ def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) 
     return outcome
 
 
-def _abandon(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
-    del id_, number
+def _abandon(state: State, _id: str, _number: int, _: Sequence[Record]) -> Outcome:
     import_progress = state.import_progress
     if import_progress is None:
         return Refused(REFUSED, "no import is unfinished here")
@@ -220,10 +220,6 @@ def discard(state: State) -> None:
     state.docs = docs
     state.value_bytes = 0
     state.take_effects()
-
-
-def _refusal_if_failed(import_progress: ImportProgress) -> Refused | None:
-    return Refused(REFUSED, import_progress.failure) if import_progress.failure else None
 
 
 _STEPS: Final[dict[str, Callable[[State, str, int, Sequence[Record]], Outcome]]] = {

@@ -121,9 +121,8 @@ def _refusal(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> 
     failed += doc_modification.failures(state.docs, docs, _holder(operation), state.now_ms)
     if not failed:
         return queue_limits.tasks_max_refusal(state, modify)
-    return modification.dependency_refusal(
-        failed, modification.count_parts(modify) + sum(map(len, docs))
-    )
+    part_count = modification.count_parts(modify) + sum(map(len, docs))
+    return modification.dependency_refusal(failed, part_count)
 
 
 def _is_elsewhere(state: State, id_: str, queue: str) -> bool:

@@ -4,14 +4,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers import (
-    authorization,
-    doc_claims,
-    leases,
-    modification,
-    reads,
-    transaction,
-)
+from raftq_cluster.core.handlers import authorization, leases, modification, reads, transaction
+from raftq_cluster.core.handlers.doc_claims import claim_docs
 from raftq_cluster.core.handlers.growth import growth_bytes
 from raftq_cluster.core.outcomes import Outcome, Refused, store_full
 from raftq_cluster.core.queries import DryRun
@@ -29,7 +23,7 @@ def run_restricted(state: State, operation: op.Restricted) -> Outcome:
         is_hidden = not authorization.can_see_lease_task(state, grants, inner)
         # The outer key has the token's name, for its quota.
         claim: Any = (inner[0], operation[1], *inner[2:])
-        return doc_claims.claim_docs(state, claim, is_hidden=is_hidden)
+        return claim_docs(state, claim, is_hidden=is_hidden)
     hidden = authorization.hidden_tasks(state, grants, inner)
     if isinstance(hidden, Refused):
         return hidden

@@ -11,21 +11,8 @@ Because the records come from a snapshot, entries can be applied while the diges
 from hashlib import blake2b
 from typing import Any, Final
 
-from raftq_cluster.core.snapshots.snapshot import (
-    DOC,
-    DOC_SET,
-    END,
-    GRACE,
-    HEAD,
-    KEY,
-    LOCKED_BY,
-    QUEUE,
-    READY,
-    UNSORTED,
-    WAITING,
-    Record,
-    Snapshot,
-)
+from raftq_cluster.core.snapshots import snapshot
+from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
 from raftq_cluster.core.state import State
 
 _BYTES: Final = 16
@@ -64,11 +51,11 @@ class IncrementalDigest:
         size = 0
         for _ in range(SLICE_RECORDS):
             (record,) = next(self._snapshot)
-            if record[0] == END:
+            if record[0] == snapshot.END:
                 self.close()
                 self.result = f"{self._total % 2 ** (8 * _BYTES):0{2 * _BYTES}x}"
                 raise StopIteration
-            if record[0] == GRACE:  # skipped, so that a restart does not change the digest
+            if record[0] == snapshot.GRACE:  # skipped, so that a restart keeps the digest
                 continue
             hashed = canonical_bytes(self._hashed_form(record))
             self._total += int.from_bytes(blake2b(hashed, digest_size=_BYTES).digest(), "big")
@@ -83,22 +70,22 @@ class IncrementalDigest:
     def _hashed_form(self, record: Record) -> Record:
         """Return a record as it is hashed: with its position or set, and without fields that are not state."""
         kind = record[0]
-        if kind in (READY, UNSORTED):
+        if kind in (snapshot.READY, snapshot.UNSORTED):
             self._position += 1
             return (kind, self._position, *record[1:])
-        if kind == WAITING:
-            return (WAITING, 0, *record[1:])
-        if kind == QUEUE:
+        if kind == snapshot.WAITING:
+            return (snapshot.WAITING, 0, *record[1:])
+        if kind == snapshot.QUEUE:
             self._position = 0
-        elif kind == DOC_SET:
+        elif kind == snapshot.DOC_SET:
             self._docs = record[1:3]
-        elif kind in (DOC, LOCKED_BY):
+        elif kind in (snapshot.DOC, snapshot.LOCKED_BY):
             return (kind, *self._docs, *record[1:])
-        elif kind == KEY:
+        elif kind == snapshot.KEY:
             position, self._key_position = self._key_position, self._key_position + 1
             return (*record, position)
-        elif kind == HEAD:
-            return (HEAD, *record[2:5])  # index, now_ms and seq
+        elif kind == snapshot.HEAD:
+            return (snapshot.HEAD, *record[2:5])  # index, now_ms and seq
         return record
 
 

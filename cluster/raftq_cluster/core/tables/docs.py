@@ -119,19 +119,9 @@ class DocSet:
 
 def doc_row(namespace: str, doc: Doc, lock: Lock) -> DocRow:
     """Return the row of a doc, with the version, claimant and lease of its set's lock."""
-    return DocRow(
-        namespace,
-        doc.id,
-        lock.version,
-        doc.key,
-        doc.secondary_key,
-        lock.claimant,
-        lock.at,
-        doc.value,
-        doc.kind,
-        doc.created,
-        doc.modified,
-    )
+    version, claimant, at, _ = lock
+    # ``doc[3:]`` is value, kind, created and modified.
+    return DocRow(namespace, doc.id, version, doc.key, doc.secondary_key, claimant, at, *doc[3:])
 
 
 class Namespace:
