@@ -133,13 +133,12 @@ class Waiters:
         woken: dict[int, _Waiter] = {}
         # Walk the smaller mapping, because after a snapshot was installed, ``ready`` has all queues that there are.
         names = ready if len(ready) < len(self._by_queue) else self._by_queue
-        # Iterate over a copy, because a waiter that only watches leaves ``_by_queue`` when it is chosen.
-        for name in list(names):
+        for name in names:
             if name in self._by_queue and (count := ready.get(name)):
                 self._arrivals[name] = self._ready_calls
                 self._choose(name, count, woken)
         if woken:
-            self._submit_claims(list(woken.values()))
+            self._wake_chosen(woken.values())
         self.schedule_tick()
 
     def on_handed(self, index: int, order: int, claim: op.Claim, outcome: Outcome) -> None:
@@ -219,15 +218,12 @@ class Waiters:
         self.schedule_tick(RETRY_MS if self._backend.next_due_ms() == ticked_ms else 0)
 
     def _choose(self, name: str, count: int, woken: dict[int, _Waiter]) -> None:
-        """Add up to ``count`` idle waiters of a queue to ``woken``, the oldest first. Tell those that only watch."""
+        """Add up to ``count`` idle waiters of a queue to ``woken``, the oldest first."""
         waiting = self._by_queue.get(name, {})
         idle = filter(lambda w: not w.in_flight and w.order not in woken, waiting.values())
-        for waiter in list(islice(idle, count)):
-            if waiter.only_watches:
-                self._finish(waiter, 0, WOKEN)
-            else:
-                waiter.woken_by.append(name)
-                woken[waiter.order] = waiter
+        for waiter in islice(idle, count):
+            waiter.woken_by.append(name)
+            woken[waiter.order] = waiter
 
     def _wake(self, names: Sequence[str]) -> None:
         """Wake one waiter for each of these queues."""
@@ -235,7 +231,18 @@ class Waiters:
         for name in names:
             self._choose(name, 1, woken)
         if woken:
-            self._submit_claims(list(woken.values()))
+            self._wake_chosen(woken.values())
+
+    def _wake_chosen(self, waiters: Iterable[_Waiter]) -> None:
+        """Submit the claims of waiters. Those that only watch are told instead."""
+        claiming = []
+        for waiter in waiters:
+            if waiter.only_watches:
+                self._finish(waiter, 0, WOKEN)
+            else:
+                claiming.append(waiter)
+        if claiming:
+            self._submit_claims(claiming)
 
     def _submit_claims(self, waiters: list[_Waiter]) -> None:
         for waiter in waiters:
