@@ -56,9 +56,9 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.version import VERSION
 
 if TYPE_CHECKING:
-    from raftq_cluster.shards.router import Router
+    from raftq_cluster.shards.shard_file import ShardFile
 
-    _Reloading: TypeAlias = TokenStore | ServerTls | ClusterSecret | PeerNetwork | Router
+    _Reloading: TypeAlias = TokenStore | ServerTls | ClusterSecret | PeerNetwork | ShardFile
 
 _BACKEND_STOP_S: Final = 30.0  # timeout for stopping the backend, in case its disk hangs
 # The interval between checks for changed files, such as tokens and certificates.
@@ -99,7 +99,7 @@ class Node:
         self._tls: ServerTls | None = None
         self._tokens: TokenStore | None = None
         self._secret: ClusterSecret | None = None
-        self._router: Router | None = None
+        self._shard_file: ShardFile | None = None
         chains = filter(None, (settings.tls_cert, settings.peer_cert))
         authorities = filter(None, (settings.tls_ca, settings.peer_ca))
         self._certificates = CertificateExpiry(map(Path, chains), map(Path, authorities))
@@ -184,7 +184,7 @@ class Node:
 
     def _reloading_parts(self) -> list["_Reloading"]:
         """Return the parts of the node that are in use and reload their own files."""
-        parts = (self._tokens, self._tls, self._secret, self._network, self._router)
+        parts = (self._tokens, self._tls, self._secret, self._network, self._shard_file)
         return [part for part in parts if part is not None]
 
     async def _watch_files(self) -> None:
@@ -327,9 +327,9 @@ class Node:
         from raftq_cluster.shards.shard_file import ShardFile  # noqa: PLC0415
         from raftq_cluster.shards.sharded_service import ShardedService  # noqa: PLC0415
 
-        file = ShardFile(Path(settings.shards), settings.shard)
-        self._router = router = Router(service, file, network.connect_to_shard)
-        server = ShardServer(service, router.owns, restricted)
+        self._shard_file = file = ShardFile(Path(settings.shards), settings.shard)
+        router = Router(service, file, network.connect_to_shard)
+        server = ShardServer(service, file, restricted)
         network.open_to_shards(file.secret, server.connection)
         stack.push_async_callback(router.stop)
         stack.callback(server.stop)

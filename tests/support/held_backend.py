@@ -119,6 +119,9 @@ class HeldBackend:
             raise self.read_failure
         return await self._memory.read(query, stale=stale)
 
+    def has_task(self, id_: str) -> bool:
+        return self._memory.has_task(id_)
+
     def next_due_ms(self) -> int | None:
         return self._memory.next_due_ms()
 

@@ -82,7 +82,7 @@ class JoinedShards:
         """Give the node of a shard another file. ``was`` says where words of the last shard were before."""
         text = file_text({"main": "", **words}) + (f"was = {{ {was} }}\n" if was else "")
         (self._folder / f"{name}.toml").write_text(text)
-        self.nodes[name].router.refresh(always=True)
+        self.nodes[name].router.file.refresh(always=True)
 
     def lose(self, name: str) -> None:
         """Break all connections to a shard, and let nobody connect again."""
@@ -150,7 +150,7 @@ async def _joined(
         shards = JoinedShards(folder)
         for name, own in services.items():
             router = Router(own, shard_file(folder, name, file_text(words)), shards.connect)
-            server = ShardServer(own, router.owns)
+            server = ShardServer(own, router.file)
             shards.nodes[name] = Node(ShardedService(own, router, server), own, server, router)
         try:
             await shards.until_joined()

@@ -315,6 +315,10 @@ class Backend(Protocol):
         """
         ...
 
+    def has_task(self, id_: str) -> bool:
+        """Return whether this node's own state has a task with this id. That state can be stale."""
+        ...
+
     def next_due_ms(self) -> int | None:
         """Return the earliest log time at which a task can become ready by itself, or None if no task will."""
         ...

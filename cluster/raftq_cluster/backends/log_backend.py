@@ -125,6 +125,9 @@ class LogBackend(ABC):
         if isinstance(outcome, NotDone):
             raise BackendError(UNAVAILABLE, outcome.detail)
 
+    def has_task(self, id_: str) -> bool:
+        return id_ in self._machine.tasks
+
     def next_due_ms(self) -> int | None:
         return self._machine.next_due_ms()
 

@@ -32,12 +32,10 @@ from raftq_cluster.service.limits import Limits
 class Shards(Protocol):
     """Routes requests to other shards, on a node that runs with ``--shards``. See ``raftq_cluster.shards``."""
 
-    def home(self, operation: Operation) -> str:
-        """Return the shard that owns an operation; "" if no single shard is known without further lookups."""
-        ...
-
-    def routed(self, operations: Sequence[Operation]) -> list[Operation] | None:
-        """Return a copy that is cheaper to submit at once if all operations belong to one shard, otherwise None."""
+    def split(
+        self, operations: list[Operation], tags: list[Any]
+    ) -> list[tuple[list[Operation], list[Any]]]:
+        """Group operations by shard, each with its tag. Submit each group alone, so that a slow shard delays no other."""
         ...
 
     async def ask(

@@ -1,5 +1,7 @@
 """Carry frames in both directions on one connection between nodes of different shards.
 
+Each frame is the MessagePack array ``(number, kind, body)``, and a response has the number of its request.
+
 Each side closes the connection if it receives nothing for about five seconds, because the other machine can fail
 without closing it.
 """
@@ -8,31 +10,33 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, cast
 
+import msgpack
+import msgspec
 import structlog
 
 from raftq_cluster.backends.raft.transport.api import FRAME_BYTES_MAX, PeerError
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.codec.errors import CodecError
-from raftq_cluster.shards.wire import Frame, pack, read_frame
 
 CHECK_S: Final = 1.0  # between two checks whether anything has been received
 # The connection is closed after this many checks without input. A healthy one carries a status request every second.
 SILENT_CHECKS_MAX: Final = 5
 BUFFERED_BYTES_MAX: Final = 64 * 2**20  # no new request is sent while the write buffer is this full
 
+_pack = msgspec.msgpack.Encoder(enc_hook=dict).encode  # the claims of a token are a mapping
 _log = structlog.get_logger(__name__)
 
 
 class ShardConnection(asyncio.Protocol):
     """One connection between shards. ``on_frame`` is called with each frame, and ``on_lost`` when the connection closes.
 
-    If ``on_frame`` raises ``CodecError`` or ``PeerError``, the connection is aborted. ``is_server`` is true on the serving
-    side, which stops reading requests while the other side does not read the responses.
+    A malformed frame aborts the connection. ``is_server`` is true on the serving side, which stops reading requests
+    while the other side does not read the responses.
     """
 
     def __init__(
         self,
-        on_frame: Callable[["ShardConnection", Frame], None],
+        on_frame: Callable[["ShardConnection", int, str, Any], None],
         on_lost: Callable[["ShardConnection"], None],
         *,
         is_server: bool,
@@ -47,7 +51,6 @@ class ShardConnection(asyncio.Protocol):
         # Checks since the last input. A count is used instead of the clock, so that a pause of this process does not
         # look like a silent peer.
         self._silent_checks = 0
-        self._timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
@@ -56,17 +59,15 @@ class ShardConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         del exc
         self._transport = None
-        if self._timer is not None:
-            self._timer.cancel()
         self._on_lost(self)
 
     def data_received(self, data: bytes) -> None:
         self._silent_checks = 0
         try:
             for frame in self._reader.feed(data):
-                self._on_frame(self, read_frame(frame))
-        except (CodecError, PeerError) as error:
-            _log.warning("connection to another shard is closed", why=str(error))
+                self._on_frame(self, *msgpack.unpackb(frame, use_list=False))
+        except (CodecError, PeerError, ValueError, TypeError, msgpack.UnpackException) as error:
+            _log.warning("connection to another shard is closed", why=repr(error))
             self.abort()
 
     def pause_writing(self) -> None:
@@ -90,7 +91,7 @@ class ShardConnection(asyncio.Protocol):
 
     def send(self, number: int, kind: str, body: Any) -> bool:
         """Queue a frame, to be written in the next turn of the event loop. Return False if it is too large."""
-        frame = pack((number, kind, body))
+        frame = _pack((number, kind, body))
         if len(frame) > FRAME_BYTES_MAX:
             return False
         if not self._outbox:
@@ -112,5 +113,5 @@ class ShardConnection(asyncio.Protocol):
         self._silent_checks += 1
         if self._silent_checks > SILENT_CHECKS_MAX:
             self.abort()
-        else:
-            self._timer = self._loop.call_later(CHECK_S, self._check_silence)
+        elif self.is_open:
+            self._loop.call_later(CHECK_S, self._check_silence)

@@ -7,7 +7,7 @@ outcome. The client then retries with the same idempotency key, which the other 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import count
+from itertools import count, starmap
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import structlog
@@ -21,20 +21,22 @@ from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome
-from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import Result, Verb
 from raftq_cluster.service.waiters import WOKEN, release_operations
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
-from raftq_cluster.shards.wire import Frame, ShardStatus
+from raftq_cluster.shards.shard_file import ShardFile
+from raftq_cluster.shards.wire import ShardStatus
 
 STATUS_S: Final = 1.0  # between two status requests, which also serve as heartbeats
 RETRY_S: Final = 0.25  # the pause before a retry when no node of the shard could be reached
 
 Connect: TypeAlias = Callable[[str, asyncio.Protocol], Awaitable[None]]
 """Connects to a ``HOST:PORT``. Raises ``PeerRequestError``."""
-_OnReply: TypeAlias = Callable[[Frame | None], None]
-"""Called with the response, or with None if the connection was lost."""
+_OnReply: TypeAlias = Callable[[str, Any], None]
+"""Called with the kind and the body of a response. If none will come, with ``_FAILED`` and a ``NotDone``."""
+_FAILED: Final = ""
 
 _log = structlog.get_logger(__name__)
 
@@ -46,20 +48,14 @@ class _Request(NamedTuple):
 
 
 class Link:
-    """The client side of the connection to one other shard. It reconnects by itself, and follows the leader.
+    """The client side of the connection to one other shard. It reconnects by itself, and follows the leader."""
 
-    Args:
-        name: the name of the shard.
-        nodes: returns the addresses of its nodes, as the shards file lists them. Without any, the link is idle.
-    """
-
-    def __init__(self, name: str, nodes: Callable[[], Iterable[str]], connect: Connect) -> None:
+    def __init__(self, name: str, file: ShardFile, connect: Connect) -> None:
         self.why_not = ""  # the error of the last failed connection attempt
         self._status = ShardStatus()
         self._name = name
-        self._nodes = nodes
+        self._file = file
         self._connect = connect
-        self._leader = ""  # the leader's address; "" if it is unknown or unreachable
         self._stopping_address = ""  # the address of a node that has announced that it is stopping
         self._address = ""  # the address of the node to which requests go
         self._current: ShardConnection | None = None
@@ -67,7 +63,6 @@ class Link:
         self._connections: set[ShardConnection] = set()
         self._numbers = count(1)  # request numbers, which the replies repeat
         self._pending: dict[int, _Request] = {}
-        self._parts: dict[int, list[Any]] = {}  # by request: outcomes received in PART frames
         self._changed = asyncio.Event()  # wakes ``_keep_connected`` before its next poll
         self._task = asyncio.create_task(self._keep_connected(), name=f"link to shard {name}")
 
@@ -93,16 +88,16 @@ class Link:
         """Stay connected to the leader, or else to any node, and poll the shard's status."""
         while True:
             self._changed.clear()
-            if not self._nodes():  # the shard was deleted from the file, and may come back
+            if self._name not in self._file.shards:  # it was deleted, and may come back
                 self._disconnect()
                 self._status = ShardStatus()
             elif self._current is None or not self._current.is_open:
                 self._current = None
-                known = dict.fromkeys((*self._status.members, *self._nodes()))
+                known = dict.fromkeys((*self._status.members, *self._file.shards[self._name].nodes))
                 # Try the node that was used last after all others.
                 await self._reconnect(sorted(known, key=self._address.__eq__))
-            elif self._leader not in ("", self._address):
-                await self._reconnect([self._leader])
+            elif self._status.address not in ("", self._address, self._stopping_address):
+                await self._reconnect([self._status.address])  # the leader
             self._send(wire.STATUS, None, self._on_status)
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_S if self._current is None else STATUS_S):
@@ -128,60 +123,54 @@ class Link:
             self._address = address
             self.why_not = ""
             return
-        self._leader = ""  # unreachable from here; other nodes forward requests to it
         if why != self.why_not:
             self.why_not = why
             _log.warning("a node of another shard is not connected", shard=self._name, why=why)
 
     def _on_lost(self, connection: ShardConnection) -> None:
         self._connections.discard(connection)
+        self._stop_using(connection)
+        lost = NotDone("outcome_unknown", f"the connection to the shard {self._name} was lost")
+        for number in [n for n, sent in self._pending.items() if sent.connection is connection]:
+            self._pending.pop(number).on_reply(_FAILED, lost)
+
+    def _stop_using(self, connection: ShardConnection) -> None:
         if connection is self._current:
             self._current = None
-            self._leader = ""
             self._changed.set()
-        for number in [n for n, sent in self._pending.items() if sent.connection is connection]:
-            self._parts.pop(number, None)
-            self._pending.pop(number).on_reply(None)
 
-    def _on_status(self, frame: Frame | None) -> None:
-        if frame is not None:
-            self._status = ShardStatus(*frame.body[:4])  # a later version may add fields
+    def _on_status(self, kind: str, body: Any) -> None:
+        if kind == wire.ANSWER:
             leader = self._status.address
-            # Follow a new leader, but do not return to a stopping node that the status still names as the leader.
-            if leader not in ("", self._leader, self._stopping_address):
-                self._leader = leader
+            self._status = ShardStatus(*body[:4])  # a later version may add fields
+            if self._status.address != leader:
                 self._stopping_address = ""
                 self._changed.set()
 
-    def _on_frame(self, connection: ShardConnection, frame: Frame) -> None:
-        number, kind, body = frame
-        if kind == wire.LEAVING:
-            if connection is self._current:
-                self._stopping_address = self._address
-                self._current = None
-                self._leader = ""
-                self._changed.set()
-        elif kind == wire.PART:  # outcomes of a reply that is too large for one frame
-            self._parts.setdefault(number, []).extend(body)
-        elif request := self._pending.pop(number, None):
-            if parts := self._parts.pop(number, None):  # the body is (log index, outcomes)
-                frame = frame._replace(body=(body[0], (*parts, *body[1])))
-            request.on_reply(frame)
+    def _on_frame(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
+        if kind == wire.LEAVING and connection is self._current:
+            self._stopping_address = self._address
+            self._stop_using(connection)
+        elif request := self._pending.get(number):
+            if kind != wire.PART:
+                del self._pending[number]
+            request.on_reply(kind, body)
 
     def _send(self, kind: str, body: Any, on_reply: _OnReply, *, waits: bool = False) -> int:
-        """Send a request and return its number, or 0 if no node can take it now.
+        """Send a request, and return its number.
 
         Raises:
             Refusal: ``too_large``. Only a question can be too large, because operations have a smaller limit.
         """
-        connection = self._current
+        connection, number = self._current, next(self._numbers)
         if connection is None or not connection.has_room:
-            return 0
-        number = next(self._numbers)
-        if not connection.send(number, kind, body):
+            why = f"no node of the shard {self._name} can be reached"
+            on_reply(_FAILED, NotDone("unavailable", why))
+        elif connection.send(number, kind, body):
+            self._pending[number] = _Request(connection, on_reply, waits)
+        else:
             why = f"a request for another shard can have at most {FRAME_BYTES_MAX} bytes"
             raise Refusal("too_large", why)
-        self._pending[number] = _Request(connection, on_reply, waits)
         return number
 
     def _cancel(self, number: int, *, is_gone: bool = False) -> None:
@@ -202,18 +191,20 @@ class Link:
         for proposal in pack_proposals(operations, 0, sink):
             self._submit(proposal.data, len(proposal.operations), proposal.sink)
 
-    def _submit(self, segment: bytes, operation_count: int, sink: Sink) -> None:
-        """Send encoded operations. ``sink`` gets one outcome for each, also if the shard does not answer."""
+    def _submit(self, segment: bytes, size: int, sink: Sink, wait: Any = None) -> int:
+        """Send ``size`` encoded operations. ``sink`` gets one outcome for each, also if the shard does not answer."""
+        outcomes: list[Outcome] = []
 
-        def on_reply(frame: Frame | None) -> None:
-            if frame is None:
-                sink(0, [self._outcome_unknown()] * operation_count)
-            else:
-                index, outcomes = frame.body
-                sink(index, [wire.read_outcome(*outcome) for outcome in outcomes])
+        def on_reply(kind: str, body: Any) -> None:
+            if kind == _FAILED:
+                sink(0, [body] * size)
+                return
+            index, packed = body
+            outcomes.extend(starmap(wire.read_outcome, packed))
+            if kind == wire.DONE:
+                sink(index, outcomes)
 
-        if not self._send(wire.SUBMIT, segment, on_reply):
-            sink(0, [self._unreachable()] * operation_count)
+        return self._send(wire.SUBMIT, (segment, wait), on_reply, waits=wait is not None)
 
     def claim(
         self, claim: Claim, wait_ms: int, sink: Sink, owner: str, *, only_watches: bool = False
@@ -221,23 +212,19 @@ class Link:
         """Claim, and wait for a task, as ``Service.claim`` does. The other shard limits the waits of ``owner``."""
         is_cancelled = False
 
-        def on_reply(frame: Frame | None) -> None:
-            index, outcomes = (0, ()) if frame is None else frame.body
-            outcome = wire.read_outcome(*outcomes[0]) if outcomes else self._outcome_unknown()
-            if not is_cancelled:
-                sink(index, [outcome])
+        def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
+            if is_cancelled:
+                self.give_back(claim, outcomes[0])
             else:
-                self.give_back(claim, outcome)
+                sink(index, outcomes)
 
         def cancel(*, is_gone: bool = True) -> None:
             nonlocal is_cancelled
             is_cancelled = True
             self._cancel(number, is_gone=is_gone)
 
-        body = encode_segment([claim]), wait_ms, owner, only_watches
-        number = self._send(wire.CLAIM, body, on_reply, waits=True)
-        if not number:
-            sink(0, [self._unreachable()])
+        wait = wait_ms, owner, only_watches
+        number = self._submit(encode_segment([claim]), 1, on_outcomes, wait)
         return cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
@@ -250,7 +237,7 @@ class Link:
     async def read(self, query: Any, *, stale: bool = False) -> Answer:
         """Answer a query of ``wire.QUERIES``. Raises as ``Service.read``."""
         index, rows = await self._request(wire.READ, (type(query).__name__, query, stale))
-        return Answer(index, wire.read_rows(query, rows))
+        return Answer(index, list(map(wire.ROWS[type(query)]._make, rows)))
 
     async def ask(
         self, principal: Principal | None, verb: Verb, document: Any, fmt: Format
@@ -261,28 +248,21 @@ class Link:
         return index, decode(reply, verb.reply, fmt)
 
     async def _request(self, kind: str, body: Any, *, waits: bool = False) -> Any:
-        answer: asyncio.Future[Frame | None] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[tuple[str, Any]] = asyncio.get_running_loop().create_future()
 
-        def on_reply(frame: Frame | None) -> None:
+        def on_reply(kind: str, body: Any) -> None:
             if not answer.done():
-                answer.set_result(frame)
+                answer.set_result((kind, body))
 
         number = self._send(kind, body, on_reply, waits=waits)
-        if not number:
-            raise refusal_of(self._unreachable())
         try:
-            frame = await answer
+            kind, body = await answer
         except asyncio.CancelledError:
             self._cancel(number)
             raise
-        if frame is None or frame.kind == wire.DONE:  # DONE means that it was cancelled
-            raise Refusal("unavailable", f"the shard {self._name} has not answered")
-        if frame.kind == wire.REFUSAL:
-            raise wire.read_refusal(*frame.body)
-        return frame.body
-
-    def _unreachable(self) -> NotDone:
-        return NotDone("unavailable", f"no node of the shard {self._name} can be reached")
-
-    def _outcome_unknown(self) -> NotDone:
-        return NotDone("outcome_unknown", f"the connection to the shard {self._name} was lost")
+        if kind == wire.REFUSAL:
+            raise wire.read_refusal(*body)
+        if kind != wire.ANSWER:  # DONE means that it was cancelled
+            why = body.detail if kind == _FAILED else f"the shard {self._name} has not answered"
+            raise Refusal("unavailable", why)
+        return body

@@ -1,4 +1,4 @@
-"""Prevent duplicate inserts while queues move to another shard. Pure.
+"""Move queues to another shard while they are used: prevent duplicate inserts, and deal with what stays behind.
 
 A *word*, the first segment of a queue's name, is moving while the shards file names its old shard under ``was``. Claims
 then go to both shards, and new tasks to the new one. But a client can retry an insert that the old shard has already
@@ -11,11 +11,22 @@ key, and so can never execute this insert. Only then does the node send the inse
 Docs and tasks with integer ids stay in the old shard for as long as the word is moving.
 """
 
+import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from raftq_cluster.backends.api import Answer
 from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import INSERT, STORE_FULL, NotDone, Outcome, Refused
+from raftq_cluster.service.facade import Service
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.shards.parts import with_field
+from raftq_cluster.shards.shard_file import ShardFile
 
+CHECK_S: Final = 60.0  # between two checks for leftovers
+RETRY_S: Final = 1.0  # the pause after a check that has failed
+NAMES_MAX: Final = 10_000  # the most queues, and the most namespaces, that one check reads
 _MISSING_TASK: Final = op.Target(" ", 0)  # no task has this id, because ids have no spaces
 # The outcome if a node that still has the old file retries an insert that another node has closed. The new shard may
 # have executed it.
@@ -24,15 +35,12 @@ MOVED: Final = NotDone("outcome_unknown", "this queue moves to another shard: as
 
 def closed(operation: Any) -> Any:
     """Return a copy of a modification that always fails, unless the shard has a stored answer for its key."""
-    if operation[0] == op.GUARD:  # [4] is the wrapped operation
-        return op.Restricted._make((*operation[:4], closed(operation[4])))
-    deletes = (*operation[6], _MISSING_TASK)
-    return type(operation)._make((*operation[:6], deletes, *operation[7:]))
+    return with_field(operation, 6, (*op.unwrap(operation)[6], _MISSING_TASK))  # [6]: its deletes
 
 
-def is_closed(outcome: Any) -> bool:
+def is_closed(outcome: Outcome) -> bool:
     """Return whether an outcome is the refusal of a closed insert."""
-    return any(part.id == _MISSING_TASK.id for part in outcome.failed)
+    return any(part.id == _MISSING_TASK.id for part in getattr(outcome, "failed", ()))
 
 
 def first_answer(outcome: Outcome) -> Outcome | None:
@@ -43,3 +51,41 @@ def first_answer(outcome: Outcome) -> Outcome | None:
     if collisions:
         return outcome._replace(failed=collisions)
     return None if is_closed(outcome) or outcome.code == STORE_FULL else outcome
+
+
+class Leftovers:
+    """Deals with the data that stays behind in an old shard. ``read`` runs a query on the shard with a given name."""
+
+    stray = ""  # a queue or namespace in this shard that no request can reach any more
+
+    def __init__(
+        self, own: Service, file: ShardFile, read: Callable[[str, Any], Awaitable[Answer]]
+    ) -> None:
+        self._own, self._file, self._read = own, file, read
+
+    async def keep_checking(self) -> None:
+        """Check now, and then periodically."""
+        while True:
+            try:
+                await self.check()
+                await asyncio.sleep(CHECK_S)
+            except Refusal:
+                await asyncio.sleep(RETRY_S)
+
+    async def check(self) -> None:
+        """Update ``stray``, and copy the missing settings of queues that have moved to this shard."""
+        own = self._file.own
+        names: list[str] = []
+        for query in (queries.Queues, queries.Namespaces):
+            answer = await self._own.read(query((), (), NAMES_MAX), stale=True)
+            names += [row.name for row in answer.value]
+        self.stray = next((name for name in names if own not in self._file.owners(name)), "")
+        for old in set(self._file.shards[own].was.values()):
+            # Read our settings first. Otherwise a pattern that both shards delete between the two reads would be
+            # restored.
+            ours = {row.pattern for row in (await self._read(own, queries.AllSettings())).value}
+            theirs = (await self._read(old, queries.AllSettings())).value
+            new = [row for row in theirs if row.pattern not in ours]
+            moved = [row for row in new if own in self._file.matching([row.pattern])]
+            if moved:
+                await self._own.run([row.operation("") for row in moved])

@@ -1,54 +1,48 @@
 """Extract the queues, docs and tasks that an operation names, from which the router finds its shard. Pure."""
 
 from collections.abc import Iterator
+from itertools import chain, starmap
 from typing import Any, NamedTuple
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import outcomes as out
+from raftq_cluster.core.dialect_operations import SETTLE
+from raftq_cluster.shards.shard_file import ShardFile
 
 
 class Part(NamedTuple):
-    """A queue, namespace or task that an operation names, and where in the request it occurs."""
+    """A queue, namespace or task that an operation names."""
 
-    kind: str  # such as "insert"; the same as ``FailedPart.part``
-    position: int
-    id: str  # the task's id, "" for a doc
-    name: str = ""  # a queue or namespace; "" if the task is named only by its id
-    is_pinned: bool = False  # whether it stays in the old shard while its name moves to another
+    name: str  # a queue or namespace; "" if the part is a task that is named only by its id
+    id: str = ""  # of the task
+    is_pinned: bool = False  # docs and integer ids stay in the old shard while their word moves
+    insert: int | None = None  # for an insert, its position in the request
+
+    def owners(self, file: ShardFile) -> tuple[str, ...]:
+        """Return the shards that can execute this part, which must have a name."""
+        shards = file.owners(self.name)
+        return shards[-1:] if self.is_pinned else shards
 
 
 def parts_of(operation: Any) -> Iterator[Part]:
-    """Yield the parts that decide the shard of a modification, a renewal or a claim of docs."""
-    inner = op.unwrap(operation)  # it can be a plain tuple; [0] is its kind
-    if inner[0] == op.RENEW:
-        for position, (id_, _) in enumerate(op.Renew(*inner).targets):
-            yield Part("renew", position, id_)
+    """Yield the parts that decide the shard of a claim, a modification or the like. A renewal has none."""
+    inner = op.unwrap(operation)  # a wrapped one can be a plain tuple; [0] is its kind
+    if inner[0] == op.CLAIM:
+        yield from (Part(queue, is_pinned=inner.serial) for queue in inner.queues)
+    elif inner[0] == SETTLE:
+        yield Part(inner.queue, is_pinned=True)
     elif inner[0] == op.CLAIM_DOCS:
         claim = op.ClaimDocs(*inner)
-        for position, (namespace, *_) in enumerate(claim.sets):
-            yield Part(out.DOC_CLAIM, position, "", namespace, is_pinned=True)
+        yield from (Part(namespace, is_pinned=True) for namespace, *_ in claim.sets)
         if task_id := claim.task[0]:
-            yield Part(out.TASK, 0, task_id)
-    else:
-        yield from _parts_of_modify(inner)
-
-
-def _parts_of_modify(modify: Any) -> Iterator[Part]:
-    inserts, changes, deletes, depends = modify[4:8]
-    for kind, tasks in ((out.CHANGE, changes), (out.DELETE, deletes), (out.DEPEND, depends)):
-        yield from (Part(kind, position, id_) for position, (id_, *_) in enumerate(tasks))
-    for position, (id_, _, new_queue, *_) in enumerate(changes):
-        if new_queue:  # a move has a second part, because it needs the shard of its new queue too
-            yield Part(out.CHANGE, position, id_, new_queue)
-    if modify[0] == op.TRANSACT:
-        kinds = (out.DOC_INSERT, out.DOC_CHANGE, out.DOC_DELETE, out.DOC_DEPEND, out.DOC_LEASE)
-        doc_parts: Any = op.Transact(*modify).docs
-        for kind, docs in zip(kinds, doc_parts, strict=True):
-            for position, (namespace, *_) in enumerate(docs):
-                yield Part(kind, position, "", namespace, is_pinned=True)
-    for position, fields in enumerate(inserts):
-        insert = op.Insert(*fields)  # ``serial`` says that the task gets an integer id
-        yield Part(out.INSERT, position, insert.id, insert.queue, is_pinned=insert.serial)
+            yield Part("", task_id)
+    elif inner[0] in (op.MODIFY, op.TRANSACT):
+        inserts, changes, deletes, depends = inner[4:8]
+        yield from (Part("", id_) for id_, *_ in (*changes, *deletes, *depends))
+        yield from (Part(new_queue, id_) for id_, _, new_queue, *_ in changes if new_queue)
+        docs: Any = op.Transact(*inner).docs if inner[0] == op.TRANSACT else ()
+        yield from (Part(namespace, is_pinned=True) for namespace, *_ in chain(*docs))
+        for position, insert in enumerate(starmap(op.Insert, inserts)):
+            yield Part(insert.queue, insert.id, is_pinned=insert.serial, insert=position)
 
 
 def awaited_by(operation: Any) -> set[str]:
@@ -63,3 +57,10 @@ def pattern_of(operation: Any) -> str:
     if operation[0] == op.CHANGE_SETTINGS:
         operation = op.ChangeSettings(*operation).settings
     return op.Configure(*operation).pattern if operation[0] == op.CONFIGURE else ""
+
+
+def with_field(operation: Any, position: int, value: Any) -> Any:
+    """Return a copy of an operation with one field replaced. A wrapper with the client's rights is kept."""
+    if operation[0] == op.GUARD:  # [4] is the wrapped operation
+        position, value = 4, with_field(operation[4], position, value)
+    return type(operation)._make((*operation[:position], value, *operation[position + 1 :]))

@@ -1,26 +1,24 @@
 """Route each operation to its *home*: the shard that must execute it.
 
-A queue or namespace belongs to the shard that owns the first word of its name (see ``shard_file``). A task that is
-named only by its id is in the shard where this node saw it last. If the node has not seen it, it asks all shards.
+A queue or namespace belongs to the shard that owns the first word of its name (see ``shard_file``). For a task that is
+named only by its id, the router looks in its cache of tasks of other shards, then in this node's state, and then asks
+all shards. Tasks of this shard are not cached, so that requests for them cost almost nothing extra.
 
 One shard executes an operation as a whole, and an operation that would need two is refused before anything is done. The
 exceptions are claims, renewals, settings and deletions of idempotency keys, whose parts are independent.
-
-While a word *moves* to another shard, its queues have two owners: ``ShardFile.owners`` returns the new shard first and
-the old shard last (see ``moving``).
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Collection, Coroutine, Iterable, Sequence
 from functools import partial
+from itertools import islice
 from random import Random
 from typing import Any, Final, TypeAlias
 
 import structlog
 
-from raftq_cluster.backends.api import Sink, Status
+from raftq_cluster.backends.api import Sink
 from raftq_cluster.backends.raft.proposals.proposals import JoiningSink
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.core import operations as op
@@ -33,19 +31,17 @@ from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.waiters import found_nothing
 from raftq_cluster.shards.gathering import answers_of
-from raftq_cluster.shards.leftovers import Leftovers
 from raftq_cluster.shards.link import Connect, Link
-from raftq_cluster.shards.moving import MOVED, closed, first_answer, is_closed
-from raftq_cluster.shards.parts import Part, awaited_by, parts_of, pattern_of
+from raftq_cluster.shards.moving import MOVED, Leftovers, closed, first_answer, is_closed
+from raftq_cluster.shards.parts import Part, awaited_by, parts_of, pattern_of, with_field
 from raftq_cluster.shards.shard_file import ShardFile
+from raftq_cluster.shards.wire import outcome_of
 
-# Entries in the cache of task locations. When it is full, it is kept as the older generation and a new one begins.
-SEEN_MAX: Final = 50_000
+SEEN_MAX: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
 # Outcomes with tasks in the first field.
 _WITH_TASKS: Final = frozenset({Claimed, out.ClaimReplayed, out.Modified, out.Transacted})
-# _TASK_KINDS are the operations on tasks or docs. _ROUTED_KINDS adds the other kinds that can concern another shard.
-_TASK_KINDS: Final = frozenset({op.MODIFY, op.RENEW, op.TRANSACT, op.CLAIM_DOCS})
-_ROUTED_KINDS: Final = _TASK_KINDS | {op.CONFIGURE, op.CHANGE_SETTINGS, op.FORGET}
+# The kinds of operations that can concern another shard, besides those that ``Router.homes`` reads.
+_ROUTED_KINDS: Final = {op.TRANSACT, op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_SETTINGS, op.FORGET}
 
 IndexedOutcome: TypeAlias = tuple[int, Outcome]
 
@@ -53,7 +49,7 @@ _log = structlog.get_logger(__name__)
 
 
 class _Routed(list[op.Operation]):
-    """Operations that all belong to the shard ``home``."""
+    """Operations that all belong to the shard ``home``, so that ``submit`` need not find it again."""
 
     home = ""
 
@@ -70,43 +66,32 @@ class Router:
         self.file = file
         self._own = own
         self._connect = connect
-        self._links: dict[str, Link] = {}
-        self._seen: dict[str, str] = {}  # id of a task -> shard
-        self._seen_before: dict[str, str] = {}  # the older generation of ``_seen``
-        self._random = Random()  # noqa: S311 - it spreads claims
+        self.links: dict[str, Link] = {}
+        self._seen: dict[str, str] = {}  # id of a task -> the other shard where it was seen last
         self.leftovers = Leftovers(own, file, lambda home, query: self.at(home).read(query))
         self._tasks: set[asyncio.Task[None]] = set()
+        self._checking = asyncio.Future[None]()  # the task that checks for leftovers
+        file.on_change = self._apply_file
         self._apply_file()
 
-    def refresh(self, *, always: bool = False) -> None:
-        """Reload the shards file if it has changed, or unconditionally with ``always``."""
-        before = self.file.shards
-        self.file.refresh(always=always)
-        if self.file.shards is not before:
-            self._apply_file()
-        self.leftovers.check_if_due()
-
     def _apply_file(self) -> None:
-        """Apply the current shards file: create links to new shards, and clear the cache of task locations."""
-        for name in self.file.shards.keys() - self._links.keys() - {self.file.own}:
-            self._links[name] = Link(name, partial(self.file.nodes, name), self._connect)
-        self._seen, self._seen_before = {}, {}
+        for name in self.file.shards.keys() - self.links.keys() - {self.file.own}:
+            self.links[name] = Link(name, self.file, self._connect)
+        self._seen.clear()
         # A queue may have moved to another shard. End the waiting claims, so that their clients retry and wait there.
         self._own.end_waits()
         self.end_waits()
-
-    @property
-    def failure(self) -> str:
-        """Why the current content of the shards file cannot be used, if it cannot."""
-        return self.file.failure
+        self._checking.cancel()
+        self._checking = asyncio.create_task(self.leftovers.keep_checking())
 
     async def stop(self) -> None:
-        """Close the connections to all shards."""
-        await asyncio.gather(*[link.stop() for link in self._links.values()])
+        """Stop checking for leftovers, and close the connections to all shards."""
+        self._checking.cancel()
+        await asyncio.gather(*[link.stop() for link in self.links.values()])
 
     def end_waits(self) -> None:
         """End all claims and queries of this node that wait in other shards."""
-        for link in self._links.values():
+        for link in self.links.values():
             link.end_waits()
 
     def warnings(self) -> list[str]:
@@ -114,89 +99,71 @@ class Router:
         stray = self.leftovers.stray
         why = f"{stray} is still in the shard {self.file.own} and belongs to another, so nobody gets its tasks or docs"
         return ([why] if stray else []) + [
-            f"no node of the shard {name} can be reached, so its queues ({words}) cannot be used here: {self._links[name].why_not}"
+            f"no node of the shard {name} can be reached, so its queues ({words}) cannot be used here: {self.links[name].why_not}"
             for name, words in self.file.owned().items()
-            if name != self.file.own and not self._links[name].is_up
+            if name != self.file.own and not self.links[name].is_up
         ]
-
-    def with_shard_info(self, status: Status) -> Status:
-        """Return the status of this shard, with information about all shards added.
-
-        Every node reports the cluster id of the default shard, because clients retry a request only within one cluster.
-        """
-        cluster_id = self.at(self.file.default_shard).status().cluster_id
-        return replace(status, cluster_id=cluster_id, shard=self.file.own, shards=self.file.owned())
 
     # --- finding the shard ------------------------------------------------------------------------
 
-    def home(self, operation: Any) -> str:
-        """Return the shard of an operation if it is known without I/O, or "" if other shards must be asked."""
-        kind = operation[0]  # this is a hot path, so fields are read by position
-        if kind == op.MODIFY:
-            _, _, _, _, inserts, changes, deletes, depends = operation
-            if not (changes or depends):  # fast path: most requests insert or delete one task
-                if len(inserts) == 1 and not deletes:
-                    return self.file.home(inserts[0][0])  # its queue
-                if len(deletes) == 1 and not inserts:
-                    return self.task_home(deletes[0][0])  # its id
-            homes = [self.file.home(insert[0]) for insert in inserts]
-            homes += [self.task_home(task[0]) for task in (*changes, *deletes, *depends)]
-            homes += [self.file.home(change[2]) for change in changes if change[2]]  # new queues
-        elif kind == op.CLAIM:
-            queues = operation[4]
-            if len(queues) == 1 and (home := self.file.home(queues[0])):
-                return home
-            homes = [home for name in queues for home in self._claim_shards(operation, name)]
-        elif kind == SETTLE:
-            queue = operation[4]  # while it moves, tasks with integer ids stay in the old shard
-            return self.file.home(queue) or self.file.owners(queue)[-1]
-        elif kind == op.RENEW:
-            homes = [self.task_home(target[0]) for target in operation[4]]
-        elif kind == op.GUARD:
-            homes = [self.home(operation[4])]  # the wrapped operation
-        else:
-            return "" if kind in _ROUTED_KINDS else self.file.own
-        # The shard is known only if all parts agree on it.
-        return homes[0] if homes.count(homes[0]) == len(homes) else ""
-
-    def _claim_shards(self, claim: Any, queue: str) -> tuple[str, ...]:
-        """Return the shards where a claim can find tasks of a queue. Tasks with integer ids stay in the old shard."""
-        shards = self.file.owners(queue)
-        return shards[-1:] if claim[7] else shards  # [7]: it claims by integer id
-
-    def owns(self, operation: Any) -> bool:
-        """Return whether this shard is the current or former owner of all queues and docs that an operation names."""
-        names = operation[4] if operation[0] == op.CLAIM else ()  # its queues
-        if operation[0] == SETTLE:
-            names = (operation[4],)
-        elif not names and op.unwrap(operation)[0] in _TASK_KINDS:
-            names = [part.name for part in parts_of(operation) if part.name]
-        return all(self.file.own in self.file.owners(name) for name in names)
+    def homes(self, operations: Iterable[Any]) -> list[str]:
+        """Return the shard of each operation if it is known without I/O, or "" if other shards must be asked."""
+        queue_home, homes = self.file.home, []
+        for operation in operations:
+            kind = operation[0]  # this is a hot path, so fields are read by position
+            if kind == op.MODIFY:
+                inserts, changes, deletes, depends = operation[4:]
+                if changes or depends or len(inserts) + len(deletes) != 1:
+                    tasks = [self.task_home(task[0]) for task in (*changes, *deletes, *depends)]
+                    moves = [queue_home(change[2]) for change in changes if change[2]]
+                    home = _only(tasks + moves + [queue_home(insert[0]) for insert in inserts])
+                else:
+                    home = queue_home(inserts[0][0]) if inserts else self.task_home(deletes[0][0])
+            elif kind == op.CLAIM:
+                queues = operation[4]
+                home = queue_home(queues[0]) if len(queues) == 1 else _only(map(queue_home, queues))
+            elif kind == SETTLE:
+                home = queue_home(operation[4])
+            elif kind == op.RENEW:
+                home = _only([self.task_home(id_) for id_, _ in operation[4]])
+            elif kind == op.GUARD:
+                (home,) = self.homes([operation[4]])  # the wrapped operation
+            else:
+                home = "" if kind in _ROUTED_KINDS else self.file.own
+            homes.append(home)
+        return homes
 
     def task_home(self, id_: str) -> str:
-        """Return the shard of a task, "" if it is unknown.
-
-        If the id contains the name of a queue, that queue decides. Otherwise the task is where this node saw it last.
-        """
-        queue = next(queues_in(id_), "") if ":" in id_ else ""  # the generator costs 0.5 µs
-        return self.file.home(queue) if queue else self.last_seen(id_)
+        """Return the shard of a task, "" if it is unknown. If the id contains the name of a queue, that queue decides."""
+        if ":" in id_ and (queue := next(queues_in(id_), "")):  # the generator costs 0.5 µs
+            return self.file.home(queue)
+        return self._seen.get(id_) or (self.file.own if self._own.has_task(id_) else "")
 
     def last_seen(self, id_: str) -> str:
-        """Return the shard where this node saw a task last, "" if it has not seen it."""
-        return self._seen.get(id_) or self._seen_before.get(id_, "")
+        """Return the other shard where this node saw a task last, or else this shard."""
+        return self._seen.get(id_, self.file.own)
 
-    def _on_outcomes(self, home: str, sink: Sink, index: int, outcomes: Sequence[Any]) -> None:
-        """Cache the shard of the tasks in ``outcomes``, and pass them on. A closed insert is reported as ``MOVED``."""
-        seen = self._seen
-        for outcome in outcomes:
-            if type(outcome) in _WITH_TASKS:
-                for row in outcome[0]:
-                    seen[row[0]] = home  # by task id
-            elif type(outcome) is Refused and is_closed(outcome):
-                outcomes = [MOVED if item is outcome else item for item in outcomes]
-        if len(seen) > SEEN_MAX:
-            self._seen, self._seen_before = {}, seen
-        sink(index, outcomes)
+    def sink_for(self, home: str, sink: Sink) -> Sink:
+        """Wrap a sink for outcomes of ``home``, to update the cache of tasks and report closed inserts as ``MOVED``."""
+
+        def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
+            if home != self.file.own or self._seen:
+                self._remember(home, outcomes)
+            if Refused in map(type, outcomes):
+                outcomes = [MOVED if is_closed(outcome) else outcome for outcome in outcomes]
+            sink(index, outcomes)
+
+        return on_outcomes
+
+    def _remember(self, home: str, outcomes: Sequence[Any]) -> None:
+        ids = [row[0] for outcome in outcomes if type(outcome) in _WITH_TASKS for row in outcome[0]]
+        if home == self.file.own:
+            for id_ in self._seen.keys() & ids:  # another shard has used the same id
+                del self._seen[id_]
+        else:
+            self._seen.update(dict.fromkeys(ids, home))
+            if len(self._seen) > SEEN_MAX:
+                self._seen = dict(islice(self._seen.items(), SEEN_MAX // 2, None))
 
     async def _locate(self, ids: Iterable[str], *, stale: bool) -> dict[str, str]:
         """Find the shards of tasks. Those that no shard has are left out.
@@ -215,13 +182,11 @@ class Router:
             answers = await answers_of(requests, is_partial=stale)
             for home, answer in answers.items():
                 for row in answer.value:
-                    if not located[row.id]:
-                        located[row.id] = home
-                    # two shards can have a job with this key while its word moves
-                    elif seen := self.last_seen(row.id):
-                        located[row.id] = seen
-                    else:
-                        why = f"the shards {located[row.id]} and {home} both have a task {row.id}"
+                    # While a word moves, two shards can have a job with the same key.
+                    other = located[row.id]
+                    located[row.id] = self.last_seen(row.id) if other else home
+                    if located[row.id] not in (other, home):
+                        why = f"the shards {other} and {home} both have a task {row.id}"
                         raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
             if len(answers) == len(self.file.shards):
                 return {id_: home for id_, home in located.items() if home}
@@ -229,34 +194,35 @@ class Router:
 
     def at(self, home: str) -> Service | Link:
         """Return the service of a shard, or the link to it."""
-        return self._own if home == self.file.own else self._links[home]
-
-    def link(self, home: str) -> Link:
-        """Return the link to another shard."""
-        return self._links[home]
+        return self._own if home == self.file.own else self.links[home]
 
     # --- executing operations ---------------------------------------------------------------------
 
-    def routed(self, operations: Sequence[op.Operation]) -> _Routed | None:
-        """Return the operations with their shard, so that ``submit`` need not find it again. None if they differ."""
-        homes = set(map(self.home, operations))
-        if len(homes) > 1 or "" in homes:
-            return None
-        routed = _Routed(operations)
-        (routed.home,) = homes
-        return routed
+    def split(
+        self, operations: list[op.Operation], tags: list[Any]
+    ) -> list[tuple[list[op.Operation], list[Any]]]:
+        """See ``Shards.split``. An operation whose shard is not known yet is a group of its own."""
+        homes = self.homes(operations)
+        if home := _only(homes):
+            routed = _Routed(operations)
+            routed.home = home
+            return [(routed, tags)]
+        groups = defaultdict[object, tuple[list[Any], list[Any]]](lambda: ([], []))
+        for position, home in enumerate(homes):
+            groups[home or position][0].append(operations[position])
+            groups[home or position][1].append(tags[position])
+        return list(groups.values())
 
     def submit(self, operations: Sequence[op.Operation], sink: Sink) -> None:
         """Submit each operation to its shard. ``sink`` gets all outcomes together."""
-        routed = operations if isinstance(operations, _Routed) else self.routed(operations)
-        if routed is not None:
-            self.submit_to(routed.home, routed, sink)
+        homes = [operations.home] if isinstance(operations, _Routed) else self.homes(operations)
+        if home := _only(homes):
+            self._submit_to(home, operations, sink)
             return
-        homes = list(map(self.home, operations))
         joining = JoiningSink(len(homes), sink)
         for position, (home, operation) in enumerate(zip(homes, operations, strict=True)):
             if home:
-                self.submit_to(home, [operation], joining.sink_of(position))
+                self._submit_to(home, [operation], joining.sink_of(position))
             else:
                 self.start(self._execute_into(joining.sink_of(position), operation))
 
@@ -266,38 +232,26 @@ class Router:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def submit_to(self, home: str, operations: Sequence[op.Operation], sink: Sink) -> None:
-        """Submit operations to the shard ``home``."""
-        self.at(home).submit(operations, partial(self._on_outcomes, home, sink))
-
-    def claim(
-        self, home: str, claim: op.Claim, wait_ms: int, sink: Sink, owner: str
-    ) -> Callable[[], None]:
-        """Claim in one shard, and wait there for a task."""
-        return self.at(home).claim(claim, wait_ms, partial(self._on_outcomes, home, sink), owner)
+    def _submit_to(self, home: str, operations: Sequence[op.Operation], sink: Sink) -> None:
+        self.at(home).submit(operations, self.sink_for(home, sink))
 
     async def _execute_into(self, sink: Sink, operation: Any) -> None:
-        index, outcome = await self._outcome_of(operation)
-        sink(index, [outcome])
-
-    async def _outcome_of(self, operation: Any) -> IndexedOutcome:
         """Find the shards of an operation, asking them if necessary, and execute it. Errors become outcomes."""
         try:
-            return await self._execute(operation)
+            index, outcome = await self._execute(operation)
         except Refusal as refusal:
-            if refusal.code == "unavailable":
-                return 0, NotDone(refusal.code, refusal.detail)
-            return 0, Refused(refusal.code, refusal.detail, tuple(refusal.failed))
+            index, outcome = 0, outcome_of(refusal)
         except Exception:  # noqa: BLE001 - a bug must not leave the client without a response
             _log.exception("an operation for the shards failed")
-            return 0, NotDone("outcome_unknown", "the node has an internal error")
+            index, outcome = 0, NotDone("outcome_unknown", "the node has an internal error")
+        sink(index, [outcome])
 
     async def _execute(self, operation: Any) -> IndexedOutcome:
         kind = op.unwrap(operation)[0]
         if kind == op.CLAIM:
             return await self._claim(operation)
         if kind == op.FORGET:
-            for link in self._links.values():
+            for link in self.links.values():
                 link.submit([operation], discard_outcomes)
             return await self.run(self.file.own, operation)
         if pattern := pattern_of(operation):
@@ -308,13 +262,10 @@ class Router:
         if kind == op.RENEW:
             return await self._renew(operation)
         home = await self.find_home(operation)
-        if not home:
-            return await self._try_all(operation)
-        run = self.run if kind == op.CLAIM_DOCS else self._insert
-        return await run(home, operation)
+        return await (self._run_once(home, operation) if home else self._try_all(operation))
 
     async def find_home(self, operation: Any) -> str:
-        """Return the shard of a modification or a claim of docs.
+        """Return the shard of an operation that one shard must execute as a whole.
 
         Return "" if the shard is unknown: the operation names only tasks that do not exist, or one of its tasks was not
         found while a shard could not answer.
@@ -324,13 +275,13 @@ class Router:
         """
         parts = list(parts_of(operation))
         awaited = awaited_by(operation)  # the ids in ``after``
-        inserts_by_id = {part.id: part for part in parts if part.kind == out.INSERT}
+        inserted = {part.id: part.owners(self.file) for part in parts if part.insert is not None}
         # A part without the name of a queue or namespace refers to an existing task, which must be located by its id.
         ids = [part.id for part in parts if not part.name]
-        located = await self._locate({*ids, *awaited} - inserts_by_id.keys(), stale=not awaited)
+        located = await self._locate({*ids, *awaited} - inserted.keys(), stale=not awaited)
         # Each part with the shards that can execute it. Tasks that no shard has are left out.
         placed = [
-            (part, self._part_shards(part, located))
+            (part, part.owners(self.file) if part.name else (located[part.id],))
             for part in parts
             if part.name or part.id in located
         ]
@@ -340,27 +291,17 @@ class Router:
         candidates = placed[0][1]
         awaited_shards = {located.get(id_) for id_ in awaited}
         home = next((name for name in candidates if name in awaited_shards), candidates[0])
-        # An awaited task that this operation inserts is in no shard yet. Note where it would go.
-        for id_ in awaited & inserts_by_id.keys():
-            shards = self._part_shards(inserts_by_id[id_], located)
-            located[id_] = home if home in shards else shards[0]
-        _refuse_cross_wait(home, awaited, located)
+        for id_ in awaited:  # a task would never learn that a task of another shard has ended
+            shards = inserted.get(id_) or [located.get(id_, home)]
+            if home not in shards:
+                why = f"a task can wait only for tasks of its own shard, and {id_} is in the shard {shards[0]}"
+                raise Refusal("invalid", f"{why}: let that job enqueue this one when it ends")
         _refuse_cross_shard(home, placed)
         return home
 
-    def _part_shards(self, part: Part, located: Mapping[str, str]) -> tuple[str, ...]:
-        """Return the shards that can execute a part. A *pinned* part stays in the old shard while its word moves."""
-        if not part.name:
-            return (located[part.id],)
-        shards = self.file.owners(part.name)
-        return shards[-1:] if part.is_pinned else shards
-
-    async def _insert(self, home: str, operation: Any) -> IndexedOutcome:
-        """Run a modification in ``home``. If it inserts into a moving queue, first close it in the old shard.
-
-        See ``moving``: if the old shard has already executed the request, its answer is returned instead.
-        """
-        queues = [insert[0] for insert in op.unwrap(operation)[4]]
+    async def _run_once(self, home: str, operation: Any) -> IndexedOutcome:
+        """Execute an operation in ``home``, unless the old shard of a moving queue has done its inserts: see ``moving``."""
+        queues = [part.name for part in parts_of(operation) if part.insert is not None]
         for old in {self.file.owners(queue)[-1] for queue in queues} - {home}:
             index, (outcome,) = await submitted(self.at(old).submit, [closed(operation)])
             if (answer := first_answer(outcome)) is not None:
@@ -369,7 +310,7 @@ class Router:
 
     async def run(self, home: str, operation: op.Operation) -> IndexedOutcome:
         """Execute an operation in the shard ``home``."""
-        index, (outcome,) = await submitted(partial(self.submit_to, home), [operation])
+        index, (outcome,) = await submitted(partial(self._submit_to, home), [operation])
         return index, outcome
 
     async def _try_all(self, operation: op.Operation) -> IndexedOutcome:
@@ -378,11 +319,11 @@ class Router:
         The request can be a retry whose first attempt deleted the tasks. One shard then has the stored answer.
         """
         answers = []
-        for home in self.file.shards:
-            answers.append(await self.run(home, operation))
-            outcome = answers[-1][1]
+        for home in sorted(self.file.shards, key=lambda home: not self.at(home).status().leader):
+            index, outcome = await self.run(home, operation)
             if not (_lacks_tasks(outcome) or _is_unavailable(outcome)):
-                return answers[-1]
+                return index, outcome
+            answers.append((index, outcome))
         # Prefer "unavailable" to "the tasks are missing", because the unavailable shard may have them.
         return min(answers, key=lambda answer: _lacks_tasks(answer[1]))
 
@@ -406,12 +347,11 @@ class Router:
     def parts_of_claim(self, claim: op.Claim) -> dict[str, op.Claim]:
         """Split a claim by shard, in random order. A retry with the same idempotency key gets the same order."""
         queues = defaultdict[str, list[str]](list)
-        for name in claim.queues:
-            for home in self._claim_shards(claim, name):
-                queues[home].append(name)
+        for part in parts_of(claim):
+            for home in part.owners(self.file):
+                queues[home].append(part.name)
         parts = [(home, claim._replace(queues=tuple(names))) for home, names in queues.items()]
-        random = Random(claim.key) if claim.key else self._random  # noqa: S311 - not used for security
-        random.shuffle(parts)
+        Random(claim.key or None).shuffle(parts)  # noqa: S311 - not used for security
         return dict(parts)
 
     async def _renew(self, operation: Any) -> IndexedOutcome:
@@ -426,7 +366,7 @@ class Router:
         # now. Refusing the whole renewal would wrongly say that the other tasks still have their old versions.
         targets_by_home.pop("", None)
         running = [
-            self.run(home, _narrowed(operation, targets))
+            self.run(home, with_field(operation, 4, targets))  # [4]: its targets
             for home, targets in targets_by_home.items()
         ]
         answers = await asyncio.gather(*running)
@@ -445,11 +385,10 @@ class Router:
         return answers[0][0], Renewed(*both)
 
 
-def _narrowed(operation: Any, targets: Sequence[Any]) -> Any:
-    """Return a copy of a renewal that renews only ``targets``."""
-    if operation[0] == op.GUARD:
-        return op.Restricted._make((*operation[:4], _narrowed(operation[4], targets)))
-    return op.Renew._make((*operation[:4], targets, operation[5]))
+def _only(homes: Iterable[str]) -> str:
+    """Return the shard on which all parts agree, or "" if they differ."""
+    different = set(homes)
+    return different.pop() if len(different) == 1 else ""
 
 
 def _is_unavailable(outcome: Outcome) -> bool:
@@ -458,11 +397,7 @@ def _is_unavailable(outcome: Outcome) -> bool:
 
 def _lacks_tasks(outcome: Outcome) -> bool:
     """Return whether an operation was refused only because its tasks do not exist."""
-    return (
-        isinstance(outcome, Refused)
-        and bool(outcome.failed)
-        and all(part.reason == out.MISSING for part in outcome.failed)
-    )
+    return {part.reason for part in getattr(outcome, "failed", ())} == {out.MISSING}
 
 
 def _refuse_cross_shard(home: str, placed: Sequence[tuple[Part, tuple[str, ...]]]) -> None:
@@ -476,15 +411,8 @@ def _refuse_cross_shard(home: str, placed: Sequence[tuple[Part, tuple[str, ...]]
     part, other = elsewhere[0]
     what = part.name or f"the task {part.id}"
     why = f"one request changes one shard, and {what} is in the shard {other}, the rest in {home}: send two requests"
-    if any(part.kind != out.INSERT for part, _ in elsewhere):
+    inserts = [(part.insert, part.id) for part, _ in elsewhere if part.insert is not None]
+    if len(inserts) < len(elsewhere):
         raise Refusal("invalid", why)
-    failed = [out.FailedPart(part.kind, part.position, part.id, out.SHARD) for part, _ in elsewhere]
+    failed = [out.FailedPart(out.INSERT, position, id_, out.SHARD) for position, id_ in inserts]
     raise refusal_of(Refused("dependency", why, tuple(failed)))
-
-
-def _refuse_cross_wait(home: str, awaited: Iterable[str], located: Mapping[str, str]) -> None:
-    """Refuse a task that would wait for a task in another shard, because it would never learn when that one ends."""
-    for id_ in awaited:
-        if located.get(id_, home) != home:
-            why = f"a task can wait only for tasks of its own shard, and {id_} is in the shard {located[id_]}"
-            raise Refusal("invalid", f"{why}: let that job enqueue this one when it ends")

@@ -19,12 +19,13 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.authorization import AuthorizedService
 from raftq_cluster.service.authorized_waits import AuthorizedWaits
 from raftq_cluster.service.facade import Service, cancel_nothing
-from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.refusals import INTERNAL, Refusal
 from raftq_cluster.service.verbs import VERBS, call, check_listing
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
-from raftq_cluster.shards.wire import Frame
+from raftq_cluster.shards.parts import parts_of
+from raftq_cluster.shards.shard_file import ShardFile
 
 _log = structlog.get_logger(__name__)
 
@@ -34,18 +35,17 @@ class ShardServer:
 
     Args:
         service: the service of this node's shard.
-        owns: returns whether this shard is the current or former owner of everything that an operation names.
         restricted: creates the service with the rights of a token, as for ``Authenticator``.
     """
 
     def __init__(
         self,
         service: Service,
-        owns: Callable[[op.Operation], bool],
+        file: ShardFile,
         restricted: Callable[..., AuthorizedService] = AuthorizedService,
     ) -> None:
         self._service = service
-        self._owns = owns
+        self._file = file
         self._restricted = restricted
         self._waits = AuthorizedWaits(service)
         # The cancel function of each running request, by connection and request number.
@@ -72,12 +72,9 @@ class ShardServer:
             cancel()  # a cancelled claim releases any task that it still gets
         self._service.end_waits()  # a wake-up may be lost with the connection, so let all workers ask again
 
-    def _on_frame(self, connection: ShardConnection, frame: Frame) -> None:
-        number, kind, body = frame
+    def _on_frame(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
         if kind == wire.SUBMIT:
-            self._submit(connection, number, wire.unpack_operations(body))
-        elif kind == wire.CLAIM:
-            self._claim(connection, number, body)
+            self._submit(connection, number, *body)
         elif kind == wire.WAKE:
             (claim,) = wire.unpack_operations(body)
             self._service.give_back(claim, WOKEN)
@@ -97,38 +94,28 @@ class ShardServer:
         leader = nodes.get(status.leader, "")
         return wire.ShardStatus(status.cluster_id, status.leader, leader, tuple(nodes.values()))
 
-    def _submit(self, connection: ShardConnection, number: int, operations: list[Any]) -> None:
-        refusal = self._refusal_for(operations)
-        if refusal is not None:
-            self._send_outcomes(connection, number, 0, [refusal] * len(operations))
-            return
-        self._service.submit(operations, partial(self._send_outcomes, connection, number))
-
-    def _claim(self, connection: ShardConnection, number: int, body: Any) -> None:
-        segment, wait_ms, owner, only_watches = body
-        (claim,) = wire.unpack_operations(segment)
-        running = self._running[connection]
-
-        def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
-            running.pop(number, None)
-            self._send_outcomes(connection, number, index, outcomes)
-
-        refusal = self._refusal_for([claim])
-        if refusal is not None:
-            on_outcomes(0, [refusal])
-            return
-        running[number] = cancel_nothing  # ``on_outcomes`` can remove it before ``claim`` returns
-        cancel = self._service.claim(claim, wait_ms, on_outcomes, owner, only_watches=only_watches)
-        if number in running:
-            running[number] = cancel
+    def _submit(self, connection: ShardConnection, number: int, segment: bytes, wait: Any) -> None:
+        operations = wire.unpack_operations(segment)
+        sink = partial(self._send_outcomes, connection, number)
+        if refusal := self._refusal_for(operations):
+            sink(0, [refusal] * len(operations))
+        elif wait is None:
+            self._service.submit(operations, sink)
+        else:
+            (claim,), (wait_ms, owner, only_watches) = operations, wait
+            running = self._running[connection]
+            running[number] = cancel_nothing  # ``sink`` can remove it before ``claim`` returns
+            cancel = self._service.claim(claim, wait_ms, sink, owner, only_watches=only_watches)
+            if number in running:
+                running[number] = cancel
 
     def _refusal_for(self, operations: Sequence[op.Operation]) -> NotDone | None:
         """Return why this shard cannot execute the operations now, or None. A retry by the client is routed afresh."""
         if self._service.log_format() < wire.FORMAT_MIN:
-            return NotDone(
-                "unavailable", "this shard must be upgraded first: raftq cluster upgrade"
-            )
-        if not all(map(self._owns, operations)):
+            why = "this shard must be upgraded first: raftq cluster upgrade"
+            return NotDone("unavailable", why)
+        names = {part.name for item in operations for part in parts_of(item) if part.name}
+        if any(self._file.own not in self._file.owners(name) for name in names):
             return NotDone("unavailable", "the nodes have different --shards files")
         return None
 
@@ -136,10 +123,11 @@ class ShardServer:
         self, connection: ShardConnection, number: int, index: int, outcomes: Sequence[Outcome]
     ) -> None:
         """Send outcomes in one frame. If ``send`` finds that too large, send each in a frame of its own."""
+        self._running.get(connection, {}).pop(number, None)
         packed = [wire.outcome_fields(outcome) for outcome in outcomes]
         if connection.send(number, wire.DONE, (index, packed)):
             return
-        if all(connection.send(number, wire.PART, [outcome]) for outcome in packed):
+        if all(connection.send(number, wire.PART, (index, [outcome])) for outcome in packed):
             connection.send(number, wire.DONE, (index, ()))
         else:  # one outcome is too large; a retry gets the stored answer, which is shorter
             connection.abort()
@@ -153,11 +141,9 @@ class ShardServer:
             connection.send(number, wire.REFUSAL, wire.refusal_fields(refusal))
         except Exception:  # noqa: BLE001 - a bug in one answer must not lose the other answers
             _log.exception("a question of another shard failed")
-            internal = Refusal("internal", "the node has an internal error")
-            connection.send(number, wire.REFUSAL, wire.refusal_fields(internal))
+            connection.send(number, wire.REFUSAL, wire.refusal_fields(INTERNAL))
         finally:
-            if connection in self._running:
-                self._running[connection].pop(number, None)
+            self._running.get(connection, {}).pop(number, None)
 
     async def _run_query(self, name: str, fields: Any, stale: bool) -> tuple[int, Any]:
         answer = await self._service.read(wire.QUERIES[name]._make(fields), stale=stale)

@@ -7,7 +7,9 @@ see ``docs/shards.md``.
 
 import re
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import lru_cache
+from itertools import filterfalse
 from pathlib import Path
 from typing import Any, Final
 
@@ -50,48 +52,35 @@ class ShardFile(WatchedFiles):
     def __init__(self, path: Path, own: str) -> None:
         super().__init__(path)
         self.own = own
-        self.shards: dict[str, Shard] = {}
-        self._path = path
+        self.on_change: Callable[[], None] = lambda: None  # called after each reload
         self.load()
 
     def secret(self) -> bytes:
         """Return the secret that nodes of all shards share."""
         return self._secret
 
-    def nodes(self, name: str) -> tuple[str, ...]:
-        """Return the addresses of a shard's nodes."""
-        return self.shards[name].nodes if name in self.shards else ()
-
     def owners(self, name: str) -> tuple[str, ...]:
         """Return the shard that owns a queue or namespace, followed by its old shard if the name is moving."""
-        word = _first_word(name)
-        owner, was = self._owners.get(word, self.default_shard), self._was.get(word)
-        return (owner, was) if was else (owner,)
+        return self._owners.get(_first_word(name), (self.default_shard,))
 
-    def home(self, name: str) -> str:
-        """Return the shard that has all tasks of a queue, or "" while the queue is moving."""
-        home = self._homes.get(name)
-        if home is None:
-            if len(self._homes) >= NAMES_MAX:
-                self._homes.clear()
-            owners = self.owners(name)
-            home = self._homes[name] = owners[0] if len(owners) == 1 else ""
-        return home
+    def _home(self, name: str) -> str:
+        """Return the shard that has all tasks of a queue, or "" while it is moving. ``home`` is this with a cache."""
+        owners = self.owners(name)
+        return owners[0] if len(owners) == 1 else ""
 
-    def matching(self, patterns: Iterable[str]) -> set[str]:
-        """Return the shards that can have matching queues, or all shards if there is no pattern.
+    def matching(self, patterns: Iterable[str], prefixes: Iterable[str] = ()) -> set[str]:
+        """Return the shards that can have matching queues, or all shards if there is no pattern and no prefix.
 
         A pattern is the name of a queue, or a prefix followed by ``*``.
         """
         shards = set[str]()
-        for pattern in patterns:
+        for pattern in (*patterns, *[f"{prefix}*" for prefix in prefixes]):
             word = _first_word(pattern)
             if word.endswith("*"):
-                owners = (*self._owners.items(), *self._was.items())
-                shards |= {name for owned_word, name in owners if owned_word.startswith(word[:-1])}
-                shards.add(self.default_shard)
+                words = [owned for owned in self._owners if owned.startswith(word[:-1])]
+                shards.update([self.default_shard], *map(self.owners, words))
             else:
-                shards |= set(self.owners(pattern))
+                shards.update(self.owners(pattern))
         return shards or set(self.shards)
 
     def owned(self) -> dict[str, str]:
@@ -99,26 +88,30 @@ class ShardFile(WatchedFiles):
         return {name: ", ".join(shard.words) or "all others" for name, shard in self.shards.items()}
 
     def _read(self) -> None:
+        (path,) = self._paths
         try:
-            data, is_open = read_secret(self._path, FILE_BYTES_MAX)
+            data, is_open = read_secret(path, FILE_BYTES_MAX)
         except OSError as error:
-            raise _unusable(f"{self._path} cannot be read: {error.strerror}") from error
+            raise StartError(f"--shards: {path} cannot be read: {error.strerror}") from error
         if is_open:
-            raise _unusable(f"other users can read or change {self._path}: chmod 600 {self._path}")
+            raise StartError(f"--shards: other users can read or change {path}: chmod 600 {path}")
         try:
             document = msgspec.toml.decode(data.decode("utf-8-sig"), type=dict[str, Any])
             secret = str(document.pop("secret", "")).encode()
             shards = msgspec.convert(document, dict[str, Shard])
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise _unusable(f"{self._path}: {error}") from None
+            raise StartError(f"--shards: {path}: {error}") from None
         if why := next(_errors(self.own, secret, shards), ""):
-            raise _unusable(f"{self._path}: {why}")
+            raise StartError(f"--shards: {path}: {why}")
         self.shards, self._secret = shards, secret
-        self._owners = {word: name for name, shard in shards.items() for word in shard.words}
-        self._was = {word: old for shard in shards.values() for word, old in shard.was.items()}
-        self._homes: dict[str, str] = {}
+        self._owners = {
+            word: (name, shard.was[word]) if word in shard.was else (name,)
+            for name, shard in shards.items()
+            for word in shard.words
+        }
+        self.home = lru_cache(NAMES_MAX)(self._home)
         self.default_shard = next(name for name, shard in shards.items() if not shard.words)
-        """The default shard, which owns all words that no other shard lists."""
+        self.on_change()
 
 
 def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[str]:
@@ -131,29 +124,18 @@ def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[st
         yield f"{len(shards)} shards; there can be {SHARDS_MAX}"
     if sum(not shard.words for shard in shards.values()) != 1:
         yield "exactly one shard has no words: it owns all others"
+    yield from (f"the shard {name} has no nodes" for name in shards if not shards[name].nodes)
     owners = Counter(word for shard in shards.values() for word in shard.words)
     yield from (f"several shards have the word {word}" for word in owners if owners[word] > 1)
+    for word in filterfalse(_WORD.fullmatch, owners):
+        yield f"{word!r} is not the first word of a name, such as mail"
     for name, shard in shards.items():
-        yield from _shard_errors(name, shard, shards)
-
-
-def _shard_errors(name: str, shard: Shard, shards: Collection[str]) -> Iterator[str]:
-    if not shard.nodes:
-        yield f"the shard {name} has no nodes"
-    for address in shard.nodes:
-        if not _ADDRESS.fullmatch(address):
+        for address in filterfalse(_ADDRESS.fullmatch, shard.nodes):
             yield f"{address!r}, of the shard {name}, is not HOST:PORT"
-    for word in shard.words:
-        if not _WORD.fullmatch(word):
-            yield f"{word!r} is not the first word of a name, such as mail"
-    for word, old in shard.was.items():
-        if word not in shard.words or old == name or old not in shards:
-            yield f"the shard {name} cannot have taken the word {word!r} from {old!r}"
+        for word, old in shard.was.items():
+            if word not in shard.words or old == name or old not in shards:
+                yield f"the shard {name} cannot have taken the word {word!r} from {old!r}"
 
 
 def _first_word(name: str) -> str:
     return name.lstrip("/").partition("/")[0]
-
-
-def _unusable(reason: str) -> StartError:
-    return StartError(f"--shards: {reason}")

@@ -1,14 +1,10 @@
 """Encode and decode the messages between nodes of different shards. Pure.
 
-Each frame is the MessagePack array ``(number, kind, body)``, and a response has the number of its request. Operations
-are encoded as in the log, outcomes as tuples, and documents as in the HTTP API.
+Operations are encoded as in the log, outcomes as tuples, and documents as in the HTTP API.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, get_args
-
-import msgpack
-import msgspec
 
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment
@@ -19,20 +15,15 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.dialect_operations import Settle
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.tables.settings import SettingsRow
-from raftq_cluster.core.tables.stored_outcomes import (
-    OUTCOMES,
-    REFUSED,
-    pack_outcome,
-    unpack_outcome,
-)
+from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED, unpack_outcome
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
 # The oldest log format that a shard can have. Older formats lack operations that other shards may send.
 FORMAT_MIN: Final = 3
 
 # The kinds of request frames, with their bodies.
-SUBMIT: Final = "submit"  # operations
-CLAIM: Final = "claim"  # (a segment with one claim, wait_ms, owner, whether it only watches)
+# (operations, None), or for a claim that waits: (the claim, (wait_ms, owner, whether it only watches))
+SUBMIT: Final = "submit"
 READ: Final = "read"  # (name of a query, its fields, stale)
 ASK: Final = "ask"  # (verb, document, its format, token or None)
 CANCEL: Final = "end"  # whether the worker has ended; the frame has the request's number
@@ -40,18 +31,13 @@ WAKE: Final = "wake"  # a segment with one claim, whose wake-up goes to the next
 STATUS: Final = "status"  # sent periodically, and so also a heartbeat
 # The kinds of response frames.
 DONE: Final = "done"  # (log index, outcomes)
-PART: Final = "part"  # outcomes that precede DONE, if one frame is too small for all
+PART: Final = "part"  # like DONE, with the first outcomes, if one frame is too small for all
 ANSWER: Final = "answer"
 LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another one
-REFUSAL: Final = "refusal"  # (log index, a refused outcome, field)
+REFUSAL: Final = "refusal"  # (log index, field, a refused outcome)
 
-_CLAIM_REPLAYED: Final = 100  # numbers for the outcomes that the state machine does not store
-_NOT_DONE: Final = 101
-_NUMBERS: Final[Mapping[type, int]] = {
-    **{type_: number for number, (type_, _) in OUTCOMES.items()},
-    out.ClaimReplayed: _CLAIM_REPLAYED,
-    out.NotDone: _NOT_DONE,
-}
+# The numbers of the outcomes. The state machine has none for ``NotDone``.
+_NUMBERS: Final = {out.NotDone: 0} | {type_: number for number, (type_, _) in OUTCOMES.items()}
 _CLIENT_OPERATIONS: Final = (
     op.Claim, op.Modify, op.Renew, Settle, op.Configure, op.ChangeSettings, op.Forget, op.Transact, op.ClaimDocs,
     op.Restricted, op.Withdraw,
@@ -59,7 +45,8 @@ _CLIENT_OPERATIONS: Final = (
 _OPERATIONS: Final[Mapping[int, Any]] = {
     get_args(type_.__annotations__["kind"])[1]: type_ for type_ in _CLIENT_OPERATIONS
 }
-_ROWS: Final[Mapping[type, Any]] = {
+# The queries that another shard may ask, with the class of their rows.
+ROWS: Final[Mapping[type, Any]] = {
     queries.Tasks: out.TaskRow,
     queries.Queues: out.QueueStats,
     queries.Docs: out.DocRow,
@@ -73,17 +60,7 @@ VERBS: Final = SINGLE_ITEM_VERBS | {
     "tasks", "queues", "namespaces", "docs", "settings", "failures", "needs", "workers", "durations", "series",
     "events", "modify",
 }  # fmt: skip
-QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in _ROWS}
-
-pack: Final = msgspec.msgpack.Encoder(enc_hook=dict).encode  # the claims of a token are a mapping
-
-
-class Frame(NamedTuple):
-    """A request or an answer."""
-
-    number: int
-    kind: str
-    body: Any
+QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
 
 
 class ShardStatus(NamedTuple):
@@ -93,19 +70,6 @@ class ShardStatus(NamedTuple):
     leader: str = ""  # id of the node; "" if there is none
     address: str = ""  # of the leader, where other nodes reach it
     members: tuple[str, ...] = ()  # addresses
-
-
-def read_frame(data: bytes) -> Frame:
-    """Unpack a frame; its arrays are tuples.
-
-    Raises:
-        CodecError: the data is not a valid frame.
-    """
-    try:
-        number, kind, body = msgpack.unpackb(data, use_list=False, strict_map_key=True)
-    except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise CodecError(f"not a frame of a shard: {error}") from None
-    return Frame(number, kind, body)
 
 
 def unpack_operations(segment: bytes) -> list[Any]:
@@ -129,41 +93,34 @@ def outcome_fields(outcome: Any) -> tuple[int, Any]:
 
 def read_outcome(number: int, fields: Any) -> Outcome:
     """Rebuild an outcome from the result of :func:`outcome_fields`."""
-    if number == _NOT_DONE:
+    if number == _NUMBERS[out.NotDone]:
         return out.NotDone(*fields)
     if number == REFUSED:
         return unpack_outcome(number, fields)
-    if number == _CLAIM_REPLAYED:
-        return out.ClaimReplayed(_rows(out.TaskRow, fields[0]))
     type_, shapes = OUTCOMES[number]
     if type_ is out.Settled:
         return out.Settled(out.TaskRow._make(fields[0]))
-    outcome: Outcome = type_(
-        *[_rows(shape.type, rows) for shape, rows in zip(shapes, fields, strict=True)]
-    )
+    tables = zip(shapes, fields, strict=True)
+    outcome: Outcome = type_(*[tuple(map(shape.type._make, rows)) for shape, rows in tables])
     return outcome
 
 
-def read_rows(query: Any, rows: Sequence[Any]) -> list[Any]:
-    """Rebuild the rows of a query's answer from plain tuples."""
-    return list(_rows(_ROWS[type(query)], rows))
+def outcome_of(refusal: Refusal) -> out.Refused | out.NotDone:
+    """Return the outcome for a refusal: the reverse of ``refusal_of``."""
+    if refusal.code == "unavailable":
+        return out.NotDone(refusal.code, refusal.detail)
+    limit = refusal.limit_name, refusal.limit or 0
+    return out.Refused(refusal.code, refusal.detail, tuple(refusal.failed), *limit)
 
 
-def refusal_fields(refusal: Refusal) -> tuple[int | None, Any, str]:
-    """Return the fields of a refusal, for :func:`read_refusal`."""
-    refused = out.Refused(
-        refusal.code, refusal.detail, tuple(refusal.failed), refusal.limit_name, refusal.limit or 0
-    )
-    return refusal.index, pack_outcome(refused, is_short=False)[1], refusal.field
+def refusal_fields(refusal: Refusal) -> tuple[int | None, str, tuple[int, Any]]:
+    """Return the body of a ``REFUSAL`` frame."""
+    return refusal.index, refusal.field, outcome_fields(outcome_of(refusal))
 
 
-def read_refusal(index: int | None, fields: Any, field: str) -> Refusal:
-    """Rebuild a refusal from the result of :func:`refusal_fields`."""
-    refused: Any = unpack_outcome(REFUSED, fields)
+def read_refusal(index: int | None, field: str, outcome: tuple[int, Any]) -> Refusal:
+    """Rebuild a refusal from the body of a ``REFUSAL`` frame."""
+    refused: Any = read_outcome(*outcome)
     refusal = refusal_of(refused, index)
     refusal.field = field
     return refusal
-
-
-def _rows(type_: Any, rows: Sequence[Any]) -> tuple[Any, ...]:
-    return tuple(map(type_._make, rows))

@@ -16,7 +16,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, DocsClaimed, Modified, Settled
 from raftq_cluster.core.queries import AllSettings
 from raftq_cluster.service.verbs import VERBS, call
-from raftq_cluster.shards.leftovers import Leftovers
+from raftq_cluster.shards.moving import Leftovers
 
 pytestmark = pytest.mark.asyncio
 

@@ -234,6 +234,42 @@ async def test_an_id_that_two_shards_have_is_refused_by_itself():
         assert "both have a task x" in refused.detail
 
 
+@pytest.mark.parametrize(("first", "last"), [("/mail", "/shop"), ("/shop", "/mail")])
+async def test_an_id_that_two_shards_have_means_the_task_that_the_node_saw_last(first, last):
+    async with joined_shards(mail="mail") as shards:
+        for queue in (first, last):
+            await put(shards["main"], (queue, "x"))
+        await do(shards["main"], modify(deletes=[op.Target("x", 0)]))
+        assert [await ids_in(shards["main"], queue) for queue in (first, last)] == [["x"], []]
+
+
+async def test_a_task_of_the_own_shard_ends_once_while_another_shard_is_away():
+    async with joined_shards(mail="mail") as shards:
+        await put(shards["mail"], ("/mail", "x"))
+        end = modify(deletes=[target(await claimed(shards["mail"], "/mail"))], key="k", mark=b"1")
+        shards.lose("main")
+        await until(shards.nodes["mail"].router.warnings)
+        for _ in range(2):
+            assert isinstance(await do(shards["mail"], end), Modified)
+
+
+async def test_a_node_remembers_only_the_newest_tasks_of_other_shards(monkeypatch):
+    monkeypatch.setattr("raftq_cluster.shards.router.SEEN_MAX", 2)
+    async with joined_shards(mail="mail") as shards:
+        await put(shards["main"], *[("/mail", id_) for id_ in "abc"])
+        await put(shards["main"], ("/shop", "d"))
+        assert list(shards.nodes["main"].router._seen) == ["b", "c"]
+        assert isinstance(await do(shards["main"], modify(deletes=[op.Target("a", 0)])), Modified)
+
+
+async def test_operations_share_a_batch_only_if_they_are_known_to_share_a_shard():
+    async with joined_shards(mail="mail") as shards:
+        operations = [claim("/shop"), claim("/mail"), claim("/other"), *[renew(("x", 1))] * 2]
+        groups = shards["main"].split(operations, list("abcde"))
+        assert ["".join(tags) for _, tags in groups] == ["ac", "b", "d", "e"]
+        assert groups[0][0] == [claim("/shop"), claim("/other")]
+
+
 async def test_clients_see_one_cluster_and_may_repeat_a_request_at_any_node():
     async with joined_shards(mail="mail") as shards:
         asked = VERBS["cluster"], ClusterRequest(), "json"
@@ -267,7 +303,7 @@ async def test_a_shard_that_is_away_does_not_undo_the_renewal_of_other_tasks():
 
 async def test_another_shard_cannot_change_the_members_of_this_one():
     async with joined_shards(mail="mail") as shards:
-        link = shards.nodes["main"].router.link("mail")
+        link = shards.nodes["main"].router.links["mail"]
         with pytest.raises(Refusal, match="a shard cannot ask this of another one"):
             await link.ask(None, VERBS["remove_member"], RemoveMemberRequest(id="mail"), "json")
 
@@ -299,7 +335,7 @@ async def test_what_another_shard_needs_is_told_with_its_name():
 async def test_a_shard_without_a_leader_does_not_hold_up_claims_for_others(monkeypatch):
     monkeypatch.setattr("raftq_cluster.shards.link.STATUS_S", 0.001)
     async with joined_shards(mail="mail") as shards:
-        mail, link = shards.own("mail"), shards.nodes["main"].router.link("mail")
+        mail, link = shards.own("mail"), shards.nodes["main"].router.links["mail"]
         mail.status = partial(replace, mail.status(), leader="")
         mail.submit = lambda *_: None  # it waits for one
         async with asyncio.timeout(60):

@@ -77,7 +77,7 @@ async def test_a_wake_up_that_is_lost_with_its_connection_leaves_no_worker_aslee
 async def test_a_claim_asks_again_as_soon_as_one_of_its_shards_ends_the_wait():
     async with joined_shards(mail="mail") as shards:
         waiting = await waiting_in(shards, ["main", "mail"])
-        shards.nodes["main"].router.link("mail").end_waits()  # as for a new leader
+        shards.nodes["main"].router.links["mail"].end_waits()  # as for a new leader
         async with asyncio.timeout(30):
             assert (await waiting)[1] == Claimed(())
         assert not has_ended(shards, "mail")

@@ -38,17 +38,19 @@ class GatheredOperations:
     def _submit(self) -> None:
         waiting, self._waiting = self._waiting, {}
         for service, calls in waiting.items():
-            # With shards, submit each operation alone, so that a slow shard does not delay requests for others.
-            size = BATCH_OPERATIONS_MAX if service.shards is None else 1
-            for begin in range(0, len(calls), size):
-                batch = calls[begin : begin + size]
-                futures = [future for _, future in batch]
-                try:
-                    service.submit(
-                        [operation for operation, _ in batch], partial(_set_results, futures)
-                    )
-                except Exception as error:  # noqa: BLE001 - the other batches must still be submitted
-                    _set_exception(futures, error)
+            for begin in range(0, len(calls), BATCH_OPERATIONS_MAX):
+                _submit_batch(service, calls[begin : begin + BATCH_OPERATIONS_MAX])
+
+
+def _submit_batch(
+    service: ServiceApi, calls: list[tuple[Operation, asyncio.Future[Result]]]
+) -> None:
+    batch = [operation for operation, _ in calls], [future for _, future in calls]
+    try:
+        for operations, futures in service.shards.split(*batch) if service.shards else [batch]:
+            service.submit(operations, partial(_set_results, futures))
+    except Exception as error:  # noqa: BLE001 - the other batches must still be submitted
+        _set_exception(batch[1], error)
 
 
 def _set_exception(futures: list[asyncio.Future[Result]], error: Exception) -> None:

@@ -5,7 +5,6 @@ connections or the order of replies. A *rid* is the client's id of a request, wh
 integer id of a task in this protocol. Source: ``docs/text-protocol.md``.
 """
 
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, cast
@@ -134,18 +133,10 @@ class Batch:
 
     def split_by_shard(self, shards: Shards) -> Iterable["Batch"]:
         """Split the operations into one batch for each shard, so that a slow shard does not delay the other replies."""
-        routed = shards.routed(self.operations)
-        if routed is not None:
-            # All operations belong to one shard. ``routed`` is the same list, with that shard attached.
-            self.operations = routed
-            return [self]
-        parts = defaultdict[str, Batch](lambda: Batch(self.service, self.ending))
-        for operation, reply_spec in zip(self.operations, self.reply_specs, strict=True):
-            # An operation without a known shard gets a batch of its own, under a key that no shard can have.
-            part = parts[shards.home(operation) or f" {len(parts)}"]
-            part.operations.append(operation)
-            part.reply_specs.append(reply_spec)
-        return parts.values()
+        for operations, reply_specs in shards.split(self.operations, self.reply_specs):
+            part = Batch(self.service, self.ending)
+            part.operations, part.reply_specs = operations, reply_specs
+            yield part
 
     def render(self, index: int, outcomes: Sequence[Outcome]) -> Iterator[list[bytes]]:
         """Write the replies to this batch's operations, in their order, a few at a time."""
