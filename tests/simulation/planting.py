@@ -17,7 +17,7 @@ from raftq_cluster.backends.raft.consensus import (
     configuration,
     log_matching,
     member,
-    pysyncobj_core,
+    pysyncobj_overrides,
 )
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.elections import Elections
@@ -65,8 +65,10 @@ def votes_before_sync(patch: Any) -> None:
 
 
 def lead_before_the_vote_is_on_disk(patch: Any) -> None:
-    begin = pysyncobj_core._begin_leadership
-    patch(pysyncobj_core._PatchedSyncObj, pysyncobj_core.OVERRIDES["on_become_leader"], begin)
+    begin = pysyncobj_overrides._begin_leadership
+    patch(
+        pysyncobj_overrides.PatchedSyncObj, pysyncobj_overrides.OVERRIDES["on_become_leader"], begin
+    )
 
 
 def forget_the_vote(patch: Any) -> None:
@@ -80,9 +82,7 @@ def truncate_without_conflict(patch: Any) -> None:
         verdict = judge(log, commit, append)
         if verdict.next or not append.rows or append.prev_index < log.base_index:
             return verdict
-        return verdict._replace(
-            prev_index=append.prev_index, prev_term=append.prev_term, rows=append.rows
-        )
+        return verdict._replace(prev_index=append.prev_index, rows=append.rows)
 
     patch(member, "check_append", trusting)
 

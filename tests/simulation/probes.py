@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 from zlib import crc32
 
-from raftq_cluster.backends.raft.consensus import pysyncobj_core
+from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.node import RaftNode
 from raftq_cluster.backends.raft.snapshots import compaction, receiver, sender
 from raftq_cluster.core import state
@@ -204,7 +204,7 @@ class Probes:
 @contextmanager
 def probing() -> Iterator[None]:
     """Have a probe in each node that starts in this simulation. Saves looking at the library anew."""
-    library = pysyncobj_core.installed_library()
+    library = pysyncobj_overrides.installed_library()
     serve = RaftNode._serve
 
     async def watched(running: RaftNode) -> None:
@@ -215,7 +215,7 @@ def probing() -> Iterator[None]:
     with ExitStack() as stack:
         patch = mock.patch.object
         stack.enter_context(patch(RaftNode, "_serve", watched))
-        stack.enter_context(patch(pysyncobj_core, "installed_library", return_value=library))
+        stack.enter_context(patch(pysyncobj_overrides, "installed_library", return_value=library))
         stack.enter_context(patch(compaction, "gc"))  # what it would collect is the simulation's
         stack.enter_context(patch(digest, "canonical_bytes", Packing().pack))
         for module, name, size in PORTIONS:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq_cluster.backends.raft.consensus import pysyncobj_core as core
+from raftq_cluster.backends.raft.consensus import pysyncobj_overrides as core
 from raftq_cluster.backends.raft.consensus.library_check import verify_library
 from raftq_cluster.config import StartError
 

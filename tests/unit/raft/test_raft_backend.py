@@ -10,7 +10,7 @@ from tests.support.raft_operations import Told, drop, put, take
 from tests.support.virtual_disk import Fault, Loss, VirtualDisk
 
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.backends.raft.consensus import pysyncobj_core
+from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import FORGET, Forget, Tick
 from raftq_cluster.core.outcomes import Claimed, Done, Modified, Refused
@@ -104,8 +104,8 @@ async def test_a_directory_that_is_in_use_is_refused(node):
 
 
 async def test_an_altered_raft_library_is_refused(monkeypatch):
-    library = pysyncobj_core.installed_library()._replace(version="0.3.18")
-    monkeypatch.setattr(pysyncobj_core, "installed_library", lambda: library)
+    library = pysyncobj_overrides.installed_library()._replace(version="0.3.18")
+    monkeypatch.setattr(pysyncobj_overrides, "installed_library", lambda: library)
     with pytest.raises(StartError, match="pip install"):
         await RaftNode(VirtualDisk()).start()
 

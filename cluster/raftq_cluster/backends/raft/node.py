@@ -20,7 +20,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
 from raftq_cluster.backends.raft.checks.hash_check import HashCheck
 from raftq_cluster.backends.raft.checks.peer_positions import rollback_report
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
-from raftq_cluster.backends.raft.consensus import pysyncobj_core
+from raftq_cluster.backends.raft.consensus import pysyncobj_overrides
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.library_check import verify_library
 from raftq_cluster.backends.raft.disk_watch import DiskWatch
@@ -199,9 +199,13 @@ class RaftNode:
         Raises:
             StartError: the node cannot start; the message tells the operator why.
         """
-        tables = (pysyncobj_core.OVERRIDES, pysyncobj_core.METHODS, pysyncobj_core.FIELDS)
+        tables = (
+            pysyncobj_overrides.OVERRIDES,
+            pysyncobj_overrides.METHODS,
+            pysyncobj_overrides.FIELDS,
+        )
         names = [name for table in tables for name in table.values()]
-        verify_library(pysyncobj_core.installed_library(), names, pysyncobj_core.GLOBALS)
+        verify_library(pysyncobj_overrides.installed_library(), names, pysyncobj_overrides.GLOBALS)
         peer_handler = PeerHandler(max(env.formats))
         try:
             files = await open_files(directory, node_id, env, peer_handler)

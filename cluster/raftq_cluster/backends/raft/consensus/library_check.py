@@ -1,6 +1,6 @@
 """Check at every start that the installed PySyncObj is exactly the release for which raftq was written.
 
-``pysyncobj_core`` overrides private methods of the library. On another version, or on patched sources, an override
+``pysyncobj_overrides`` overrides private methods of the library. On another version, or on patched sources, an override
 could silently have no effect, and the node could lose acknowledged writes. So the node refuses to start there.
 """
 

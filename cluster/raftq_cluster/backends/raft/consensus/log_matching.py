@@ -1,7 +1,7 @@
 """Find out which entries of an AppendEntries message are new to this log. Pure: reads the log, changes nothing.
 
-PySyncObj truncates its log after the previous entry of every message, even a heartbeat or a late duplicate, and so
-loses acknowledged entries. Therefore raftq passes it only the first new or conflicting entry and the entries after it.
+A follower may truncate its log only where an entry is in conflict. If it truncated after the previous entry of every
+message, as PySyncObj does, a heartbeat or a late duplicate would remove acknowledged entries.
 
 Source: Raft, figure 2 (AppendEntries, receiver 2 to 5), and 5.3 for the index in a refusal.
 """
@@ -19,7 +19,6 @@ class AppendCheck(NamedTuple):
     verified: int  # the log matches the leader's up to this index once ``rows`` are appended; or 0
     next: int  # on a mismatch, the index from which the leader should retry; otherwise 0
     prev_index: int = 0  # the index of the entry before ``rows``
-    prev_term: int = 0
     rows: tuple[LogRow, ...] = ()  # entries for the core; the first is new or in conflict
 
 
@@ -49,7 +48,6 @@ def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCh
         verified=last_sent,
         next=0,
         prev_index=first_new - 1,
-        prev_term=log.term_at(first_new - 1),
         rows=rows[first_new - first_sent :],
     )
 

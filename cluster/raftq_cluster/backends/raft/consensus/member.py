@@ -352,7 +352,7 @@ class Consensus:
             # Treat the message as a heartbeat. The leader's next heartbeat finds the gap, so it resends the entries.
             rows, verdict = (), verdict._replace(verified=0)
         commit = min(append.commit, verdict.verified)
-        core.receive_append(leader, append.term, (verdict.prev_index, verdict.prev_term), rows)
+        core.receive_append(leader, append.term, verdict.prev_index, rows)
         self.update_leadership()
         self._leader_seen_s = self._monotonic()
         self._commit = max(self._commit, commit)

@@ -1,0 +1,276 @@
+"""Subclass PySyncObj, so that it runs only Raft's elections and timers. The only module that imports pysyncobj.
+
+raftq uses the library's election trigger, vote rules and step-down timer. It replaces the log, the commit index,
+sending, applying, proposing and compaction by overriding the private methods in ``OVERRIDES``. ``library_check`` makes
+sure that the installed library is the one for which these overrides were written. ``pysyncobj_core`` drives the result.
+"""
+
+import hashlib
+from collections.abc import Callable
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from pysyncobj import config, journal, node, poller, syncobj, transport
+from pysyncobj.config import SyncObjConf
+from pysyncobj.syncobj import SyncObj
+from pysyncobj.transport import Transport
+
+from raftq_cluster.backends.raft.consensus.core_api import (
+    CANDIDATE,
+    FOLLOWER,
+    LEADER,
+    CoreCallbacks,
+    Log,
+    Timing,
+)
+from raftq_cluster.backends.raft.consensus.library_check import LibraryFingerprint
+from raftq_cluster.backends.raft.storage.errors import StorageFullError
+
+Node: TypeAlias = node.Node
+ROLES: Final = (FOLLOWER, CANDIDATE, LEADER)  # in the order of the library's numbers
+
+# All private names of the library that raftq uses, as our name -> the library's name. raftq replaces OVERRIDES, calls
+# METHODS, and reads or sets FIELDS.
+OVERRIDES: Final = {
+    "send_append_entries": "_SyncObj__sendAppendEntries",
+    "may_elect": "_SyncObj__connectedToAnyone",
+    "on_become_leader": "_SyncObj__onBecomeLeader",
+    "apply_log_entries": "_SyncObj__applyLogEntries",
+    "take_proposals": "_checkCommandsToApply",
+    "try_log_compaction": "_SyncObj__tryLogCompaction",
+    "generate_timeout": "_SyncObj__generateRaftTimeout",
+}
+METHODS: Final = {
+    "receive": "_SyncObj__onMessageReceived",
+    "set_term": "_SyncObj__setCurrentTerm",
+    "set_state": "_SyncObj__setState",
+}
+FIELDS: Final = {
+    "term": "_SyncObj__raftCurrentTerm",
+    "state": "_SyncObj__raftState",
+    "leader": "_SyncObj__raftLeader",
+    "commit_index": "_SyncObj__raftCommitIndex",
+    "election_deadline": "_SyncObj__raftElectionDeadline",
+    "next_append_time": "_SyncObj__newAppendEntriesTime",
+    "noop_index": "_SyncObj__noopIDx",
+    "serializer": "_SyncObj__serializer",
+    "need_load_dump": "_SyncObj__needLoadDumpFile",
+    "voters": "_SyncObj__otherNodes",
+    "learners": "_SyncObj__readonlyNodes",
+    "next_index": "_SyncObj__raftNextIndex",
+    "match_index": "_SyncObj__raftMatchIndex",
+    "last_response_time": "_SyncObj__lastResponseTime",
+    "transfer_in_progress": "_SyncObj__transferInProgress",
+}
+GLOBALS: Final = ("createJournal", "createPoller", "monotonicTime")  # replaced in pysyncobj.syncobj
+
+_Entry: TypeAlias = tuple[bytes, int, int]  # (command, index, term): the library's form
+_NOOP: Final = b"\x01"  # what the library appends when a leadership begins
+
+
+class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
+    """The library's node class with raftq's overrides. The loop below the class installs them under private names."""
+
+    def __init__(
+        self,
+        node_id: str,
+        callbacks: CoreCallbacks,
+        log: Log,
+        timing: Timing,
+        election_timeout_s: Callable[[], float],
+    ) -> None:
+        self._callbacks = callbacks
+        self._log = log
+        self._election_timeout_s = election_timeout_s
+        self._elected_term = 0  # the term of a won election whose vote is not on disk yet
+        to_owner = _CallbackTransport(callbacks)
+        with _PatchedGlobals(_JournalAdapter(log)):
+            super().__init__(Node(node_id), [], _conf(timing), transport=to_owner)
+        setattr(self, FIELDS["serializer"], _ForbiddenSerializer())
+        setattr(self, FIELDS["need_load_dump"], False)
+
+    @property
+    def commit_index(self) -> int:
+        """Report the whole log as committed, so that the library counts no commits. The owner counts them."""
+        return self._log.memory.last_index
+
+    @commit_index.setter
+    def commit_index(self, index: int) -> None:
+        """Ignore the commit index that the library assigns."""
+
+    def send_append_entries(self) -> None:
+        due = syncobj.monotonicTime() + self.conf.appendEntriesPeriod
+        setattr(self, FIELDS["next_append_time"], due)
+        self._callbacks.heartbeat()
+
+    def may_elect(self) -> bool:
+        return not self._is_elected() and self._callbacks.may_elect()
+
+    def on_become_leader(self) -> None:
+        if not self._log.vote_is_durable:
+            # A leader whose vote is lost in a power cut could lead the same term a second time.
+            self._elected_term = getattr(self, FIELDS["term"])
+            return
+        self._elected_term = 0
+        try:
+            self._log.reserve(len(_NOOP), 1)
+        except StorageFullError:
+            if not getattr(self, FIELDS["voters"]):
+                raise  # no other voter could lead
+            return  # stay a candidate until the election times out
+        _begin_leadership(self)
+
+    def finish_election(self) -> None:
+        """Begin the deferred leadership, if this node is still a candidate in that term."""
+        if self._is_elected():
+            self.on_become_leader()
+
+    def _is_elected(self) -> bool:
+        term, state = getattr(self, FIELDS["term"]), getattr(self, FIELDS["state"])
+        return bool(self._elected_term == term and ROLES[state] == CANDIDATE)
+
+    def apply_log_entries(self) -> bool:
+        """Apply nothing, because the owner applies entries itself, after it has sent its messages."""
+        return False
+
+    def take_proposals(self) -> None:
+        """Propose nothing, because the owner appends entries itself."""
+
+    def try_log_compaction(self) -> None:
+        """Compact nothing, because the owner takes snapshots itself."""
+
+    def generate_timeout(self) -> float:
+        return self._election_timeout_s()
+
+
+_begin_leadership: Final = getattr(SyncObj, OVERRIDES["on_become_leader"])
+for _our_name, _library_name in OVERRIDES.items():
+    setattr(PatchedSyncObj, _library_name, getattr(PatchedSyncObj, _our_name))
+# A data descriptor wins over the instance attribute that the library assigns.
+setattr(PatchedSyncObj, FIELDS["commit_index"], PatchedSyncObj.commit_index)
+
+
+class _JournalAdapter(journal.Journal):  # type: ignore[misc] # the library has no types
+    """Adapts raftq's log to the library's journal interface. Item 0 is the base of the log."""
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+        self._memory = log.memory
+
+    def __len__(self) -> int:
+        return self._memory.last_index - self._memory.base_index + 1
+
+    def __getitem__(self, item: int) -> _Entry:
+        """Return the base (0) or the last entry (-1) without its command, which the library never reads."""
+        log = self._memory
+        assert item in {0, -1}, item
+        return (
+            (b"", log.last_index, log.last_term) if item else (b"", log.base_index, log.base_term)
+        )
+
+    def add(self, command: bytes, index: int, term: int) -> None:
+        assert index == self._memory.last_index + 1
+        self._log.append(term, command)
+
+    def getRaftCommitIndex(self) -> int:  # noqa: N802 - the library's name
+        return self._memory.base_index
+
+    def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
+        """Store nothing: Raft does not need it, and a stored commit index could exceed the log after a power cut."""
+
+    def setCurrentTerm(self, term: int, voted_for: str | None) -> None:  # noqa: N802 - the library's
+        self._log.set_vote(term, voted_for)
+
+    def getCurrentTerm(self) -> int:  # noqa: N802 - the library's name
+        return self._log.term
+
+    def getVotedForNodeId(self) -> str | None:  # noqa: N802 - the library's name
+        return self._log.voted_for
+
+
+class _CallbackTransport(Transport):  # type: ignore[misc] # the library has no types
+    """Passes the library's outgoing messages to the owner.
+
+    It replaces the library's TCP transport, which unpickles whatever it receives.
+    """
+
+    def __init__(self, callbacks: CoreCallbacks) -> None:
+        super().__init__(None, None, [])
+        self._callbacks = callbacks
+
+    def send(self, peer: Node, message: dict[str, Any]) -> bool:
+        kind = message["type"]
+        if kind == "request_vote":
+            self._callbacks.ask_vote(peer.id, message["term"])
+        elif kind == "response_vote":
+            self._callbacks.grant_vote(peer.id, message["term"])
+        else:
+            raise AssertionError(f"the library wants to send {kind}")
+        return True
+
+
+class _IdlePoller:
+    """Replaces the library's epoll, because the event loop does all polling."""
+
+    def poll(self, seconds: float) -> None:
+        """Return at once."""
+
+
+class _ForbiddenSerializer:
+    """Replaces the library's snapshot serializer, which loses data. Any use of it is a bug and raises."""
+
+    def __getattr__(self, name: str) -> Any:
+        raise AssertionError(f"the library's serializer was asked for {name}")
+
+
+class _PatchedGlobals:
+    """Temporarily replaces the module globals from which the library's constructor gets its log and poller."""
+
+    def __init__(self, adapter: _JournalAdapter) -> None:
+        self._replacements = {
+            "createJournal": lambda _file: adapter,
+            "createPoller": lambda _kind: _IdlePoller(),
+        }
+        self._originals = {name: getattr(syncobj, name) for name in self._replacements}
+
+    def __enter__(self) -> None:
+        vars(syncobj).update(self._replacements)
+
+    def __exit__(self, *_exception: object) -> None:
+        vars(syncobj).update(self._originals)
+
+
+def install_clock(monotonic: Callable[[], float]) -> None:
+    """Set the library's clock, a module global. Call this before the library, because tests run several nodes."""
+    syncobj.monotonicTime = monotonic
+
+
+def _conf(timing: Timing) -> SyncObjConf:
+    return SyncObjConf(
+        autoTick=False,
+        dynamicMembershipChange=False,
+        commandsWaitLeader=False,
+        raftMinTimeout=timing.election_min_s,
+        raftMaxTimeout=timing.election_max_s,
+        appendEntriesPeriod=timing.heartbeat_s,
+        leaderFallbackTimeout=timing.step_down_s,
+    )
+
+
+def installed_library() -> LibraryFingerprint:
+    """Return the fingerprint of the installed PySyncObj."""
+    used = (syncobj, journal, transport, node, config, poller)
+    return LibraryFingerprint(
+        version=metadata.version("pysyncobj"),
+        digests={module.__name__: _digest(module.__file__) for module in used},
+        names=frozenset(dir(SyncObj)) | frozenset(SyncObj.__init__.__code__.co_names),
+        module_names=frozenset(vars(syncobj)),
+    )
+
+
+def _digest(path: str | None) -> str:
+    try:
+        return hashlib.sha256(Path(path or "").read_bytes()).hexdigest()
+    except OSError:
+        return "unreadable"
