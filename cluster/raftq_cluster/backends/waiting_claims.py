@@ -4,8 +4,7 @@ A worker then gets a new task after one log entry instead of two. This is only a
 waiting claims again when it sees ready tasks that no claim has taken (see ``service/waiters``).
 """
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 from raftq_cluster.core.operations import MODIFY, TRANSACT, Claim, Operation, unwrap
@@ -53,7 +52,7 @@ class WaitingClaims:
         has reached a limit.
         """
         taken: list[tuple[ClaimKey, Claim]] = []
-        for name, count in Counter(_queues_of_ready_inserts(operations)).items():
+        for name, count in _count_ready_inserts(operations).items():
             queue = queues.get(name)
             unclaimed = count if queue is None or not queue.ready else 0
             while unclaimed > 0 and name in self._by_queue:
@@ -64,11 +63,14 @@ class WaitingClaims:
         return taken
 
 
-def _queues_of_ready_inserts(operations: Iterable[Operation]) -> Iterator[str]:
-    """Yield the queue name of each inserted task that is ready immediately."""
+def _count_ready_inserts(operations: Iterable[Operation]) -> dict[str, int]:
+    """Return how many of the inserted tasks are ready immediately, by queue."""
+    counts: dict[str, int] = {}
     for operation in operations:
         inner = unwrap(operation)
         if inner[0] in (MODIFY, TRANSACT):
             for insert in inner[4]:  # inserts
                 if not insert[3]:  # Insert.ms
-                    yield insert[0]  # Insert.queue
+                    name = insert[0]  # Insert.queue
+                    counts[name] = counts.get(name, 0) + 1
+    return counts

@@ -22,7 +22,7 @@ from raftq_cluster.codec.formats import FORMATS, Formats
 from raftq_cluster.core.events import Raw
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import Operation
-from raftq_cluster.core.outcomes import NotDone
+from raftq_cluster.core.outcomes import NotDone, Outcome
 
 _log: Final = logging.getLogger(__name__)
 
@@ -178,9 +178,7 @@ class Applier:
         except Exception as error:  # any error is fatal, because the state may be half changed
             fail_proposals(local.values(), index, UNKNOWN, "the node has stopped")
             raise ApplyError(f"entry {index} cannot be applied: {error!r}") from error
-        # Call the sinks first, because clients are waiting for them.
-        for position, proposal in local.items():
-            call_sink(proposal.sink, index, applied.outcomes[position])
+        _call_sinks(local, index, applied.outcomes)  # first, because clients are waiting for them
         self.machine.extend_chain(self._command_crc, applied)
         if applied.wants_digest and self._digest_listener is not None:
             self._digest_listener(index)
@@ -206,6 +204,18 @@ class Applier:
             for data, proposal in zip(encoded_segments, known, strict=True)
         ]
         return now_ms, seed, known, segments
+
+
+def _call_sinks(
+    local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
+) -> None:
+    """Answer the waiting claims of an entry, so that their workers start sooner, and then the other proposals."""
+    for position, proposal in local.items():
+        if proposal.origin[1] < 0:  # a waiting claim, see ``ClaimSharing``
+            call_sink(proposal.sink, index, outcomes[position])
+    for position, proposal in local.items():
+        if proposal.origin[1] >= 0:
+            call_sink(proposal.sink, index, outcomes[position])
 
 
 def _no_proposal(_origin: Origin, _data: bytes) -> None:

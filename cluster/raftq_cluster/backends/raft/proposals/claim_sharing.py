@@ -12,7 +12,6 @@ new leader.
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import chain
 from typing import Final
 
 from raftq_cluster.backends.api import UNKNOWN, HandedListener
@@ -85,7 +84,9 @@ class ClaimSharing:
             return None
         self._local_claims.pop(number, None)
         claim = Claim._make(decode_segment(data)[0])
-        return Proposal((claim,), data, partial(self._deliver_outcome, number, claim))
+        proposal = Proposal((claim,), data, partial(self._deliver_outcome, number, claim))
+        proposal.origin = origin
+        return proposal
 
     def _deliver_outcome(
         self, number: int, claim: Claim, index: int, outcomes: Sequence[Outcome]
@@ -160,7 +161,7 @@ class ClaimSharing:
         """Take the waiting claims that can get the tasks which these proposals insert. Return them as proposals."""
         if not self._all_claims.claims:
             return []
-        operations = chain.from_iterable(proposal.operations for proposal in proposals)
+        operations = [operation for proposal in proposals for operation in proposal.operations]
         queues = self._applier.machine.queues
         taken = []
         for (process, number), claim in self._all_claims.take_for(operations, queues):

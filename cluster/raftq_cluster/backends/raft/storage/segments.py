@@ -145,7 +145,11 @@ class SegmentWriter:
     def dirty(self) -> bool:
         """Whether any record, or a raised floor, has not been synced yet."""
         has_unsynced_floor = self._written_floor != self.durable_floor
-        return self.end != self.synced or has_unsynced_floor or self._can_write_floor()
+        return (
+            (self._number, self._end) != self.synced
+            or has_unsynced_floor
+            or self._can_write_floor()
+        )
 
     def _can_write_floor(self) -> bool:
         """Return whether a raised floor is still unwritten and its MARK fits. That MARK may use the spare bytes."""

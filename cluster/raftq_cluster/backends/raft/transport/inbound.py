@@ -91,6 +91,7 @@ class InboundConnection(asyncio.Protocol):
         self.peer = ""  # the member's id, once the handshake is complete
         self.missing_proof = ""  # the proof that the peer lacks, see ``Trust.check``
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
+        self._loop = asyncio.get_running_loop()
         self.last_received_s = 0.0  # event loop time at which data last arrived
 
     # --- asyncio ------------------------------------------------------------------------------
@@ -104,7 +105,7 @@ class InboundConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handle the received frames. A protocol error closes only this connection."""
-        self.last_received_s = asyncio.get_running_loop().time()
+        self.last_received_s = self._loop.time()
         try:
             for frame in self._reader.feed(data):
                 if self.is_replaced:

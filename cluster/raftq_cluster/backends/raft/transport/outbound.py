@@ -9,7 +9,6 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, Final, cast
 
@@ -167,8 +166,10 @@ class OutboundConnection(asyncio.Protocol):
         queue, self._queue = self._queue, []
         transport = self._transport
         if queue and transport is not None and not transport.is_closing():
-            with suppress(RuntimeError):  # uvloop raises this if the transport has just closed
+            try:  # noqa: SIM105 - ``suppress`` would delay each message by three calls
                 transport.write(b"".join(queue))
+            except RuntimeError:  # uvloop raises this if the transport has just closed
+                pass
 
     def hand_over(self, protocol: asyncio.Protocol) -> None:
         """Hand the connection over to another protocol. Any data received since the handshake would be lost."""
