@@ -1,21 +1,21 @@
 """Generate task ids: a random prefix that changes at each start of the node, a counter, and a random suffix.
 
 The prefix has 60 random bits, so two nodes practically never share it. The suffix keeps a client that has seen some ids
-from guessing the next id and using it first, which would make another client's insert fail. Generating an id takes
-0.4 µs, less than half as long as a completely random id.
+from guessing the next id and using it first, which would make another client's insert fail. Ids are generated in
+blocks, which is several times as fast as generating completely random ones.
 """
 
 import os
 import secrets
-from collections.abc import Callable, Iterator
-from itertools import count
+from collections.abc import Callable
+from itertools import chain, count
 from typing import Final
 
 _ALPHABET: Final = "0123456789abcdefghjkmnpqrstvwxyz"  # Crockford's: no i, l, o, u
 _PREFIX_CHARS: Final = 12
-# Hex digits of the random suffix. To occupy the next id for certain, a client would need 16 million tasks.
-_SUFFIX_CHARS: Final = 6
-_SUFFIX_BYTES: Final = 3_072  # random bytes fetched with one system call
+# The size of the random suffix. To occupy the next id for certain, a client would need 16 million tasks.
+_SUFFIX_BYTES: Final = 3
+_LOW_DIGITS: Final = [f"{number:02x}" for number in range(256)]
 
 
 def id_source(prefix: str | None = None) -> Callable[[], str]:
@@ -26,13 +26,12 @@ def id_source(prefix: str | None = None) -> Callable[[], str]:
     if prefix is not None:
         return (f"{prefix}{number:x}" for number in count(1)).__next__
     random_prefix = "".join(secrets.choice(_ALPHABET) for _ in range(_PREFIX_CHARS))
-    return (
-        f"{random_prefix}{number:x}{digits}" for number, digits in enumerate(_random_suffixes(), 1)
+    return chain.from_iterable(
+        _block_of_ids(f"{random_prefix}{high:x}") for high in count(1)
     ).__next__
 
 
-def _random_suffixes() -> Iterator[str]:
-    while True:
-        digits = os.urandom(_SUFFIX_BYTES).hex()
-        for start in range(0, len(digits), _SUFFIX_CHARS):
-            yield digits[start : start + _SUFFIX_CHARS]
+def _block_of_ids(head: str) -> list[str]:
+    """Return 256 ids, each of ``head``, the counter's last two digits and a random suffix."""
+    suffixes = os.urandom(len(_LOW_DIGITS) * _SUFFIX_BYTES).hex(" ", _SUFFIX_BYTES).split()
+    return [f"{head}{low}{suffix}" for low, suffix in zip(_LOW_DIGITS, suffixes, strict=True)]

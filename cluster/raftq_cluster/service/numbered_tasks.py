@@ -3,6 +3,8 @@
 The integer is called ``serial``: 1, 2, 3 and so on in each queue, never used twice.
 """
 
+from typing import Final
+
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import NUMBER_MAX
@@ -11,7 +13,7 @@ from raftq_cluster.service.requests import Builder
 from raftq_cluster.service.values import check_value
 
 # Twice as fast as calling a named tuple's class, and needed once or twice per request (scripts/bench, text).
-_new = tuple.__new__
+_new: Final = tuple.__new__
 
 NO_TASK = "taskq: no task in queue"
 NO_SUCH_TASK = "taskq: no such task"

@@ -28,7 +28,7 @@ CLAIM_BYTES_MAX: Final = 8 * 2**20
 NOTHING: Final = Claimed(())
 """The outcome of a claim that found no task. Callers test for it by identity."""
 _WITHOUT_ROWS: Final = Claimed(())  # see ``State.needs_rows``
-_new = tuple.__new__  # twice as fast as calling a named tuple's class
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 def claim(state: State, operation: op.Claim) -> Outcome:

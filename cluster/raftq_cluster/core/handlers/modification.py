@@ -49,7 +49,7 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of, work_of
 from raftq_cluster.core.tables.task_lists import WAITING
 
-_new = tuple.__new__  # twice as fast as calling a named tuple's class
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _ABSOLUTE_ARRIVALS: Final = frozenset({op.AT, dialect.HOLD_UNTIL})
 _WITH_ERROR: Final = frozenset({FAILED, RETRIED})
 _NO_ROWS: Final[tuple[TaskRow, ...]] = ()

@@ -12,7 +12,7 @@ from raftq_cluster.core.tables.queue import Task
 _NO_SUCH_TASK: Final = Refused("task_not_found", "no dequeued task of this queue has this id")
 # The outcome for callers that do not read the row; see ``State.needs_rows``.
 _WITHOUT_ROW: Final = Settled(TaskRow("", 0, "", 0, b"", 0, "", 0, 0, 0, "", 0, 0, 0))
-_new = tuple.__new__  # twice as fast as calling a named tuple's class
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 def settle(state: State, operation: dialect.Settle) -> Outcome:

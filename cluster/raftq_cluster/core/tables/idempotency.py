@@ -39,7 +39,7 @@ MARK_BYTES: Final = 8  # length of the fingerprint in ``mark``; the token's name
 
 _UNLIMITED: Final = ord(UNLIMITED)
 _RECORD_BYTES: Final = 300  # estimated memory of a record without its key and outcome
-_new = tuple.__new__  # twice as fast as calling a named tuple's class
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 class IdempotencyRecord(NamedTuple):

@@ -36,7 +36,7 @@ from raftq_cluster.core.tables.task_lists import (
 
 BUCKET_SHIFT: Final = 10  # ages of ready tasks are counted in buckets of 2**10 ms
 
-_new = tuple.__new__  # twice as fast as calling a named tuple's class
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 @mypyc_attr(acyclic=True)
