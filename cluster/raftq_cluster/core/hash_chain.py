@@ -15,7 +15,7 @@ The hash does not detect a task that is stored with a wrong value, as long as no
 digest of the whole state does (:mod:`raftq_cluster.core.snapshots.digest`).
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from hashlib import blake2b
 from struct import Struct, pack
 from typing import Final
@@ -32,7 +32,7 @@ def extend_hash(
     state: State,
     check: int,
     outcomes: Sequence[Sequence[Outcome]],
-    ready: Mapping[str, int],
+    ready: dict[str, int],
 ) -> int:
     """Return the applied hash (0 to 2**64 - 1) after the entry that has just been applied, and reset ``state.touched``.
 
@@ -59,7 +59,7 @@ def extend_hash(
         pack(f"<{len(touched)}Q", *touched),
     ]
     parts += [b"%d:%b" % (len(segment), bytes(map(len, segment))) for segment in outcomes]
-    parts += [b"%b=%d;" % (queue.encode(), ready[queue]) for queue in sorted(ready)]
+    parts.append("".join([f"{queue}={ready[queue]};" for queue in sorted(ready)]).encode())
     return int.from_bytes(blake2b(b"".join(parts), digest_size=_BYTES).digest(), "little")
 
 

@@ -8,7 +8,7 @@ everything before it changes anything, and returns a refusal instead of raising.
 inconsistent and the node must stop.
 """
 
-from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core import dialect_operations as dialect
@@ -184,11 +184,15 @@ class Machine(State):
         """Add the effects of the last entry to the applied hash. ``check`` is a checksum of the entry's bytes."""
         self.chain = extend_hash(self, check, applied.outcomes, applied.ready)
 
-    def still_claimable(self, ready: Mapping[str, int]) -> dict[str, int]:
+    def still_claimable(self, ready: dict[str, int]) -> dict[str, int]:
         """Return how many of the tasks in ``ready`` are still claimable after the entry's own claims, by queue."""
-        queues = [self.queues[name] for name in ready if name in self.queues]
-        left = [(queue.name, queue.claimable_count(self.now_ms)) for queue in queues]
-        return {name: min(ready[name], count) for name, count in left if count}
+        left = {}
+        for name, count in ready.items():
+            queue = self.queues.get(name)
+            claimable = 0 if queue is None else queue.claimable_count(self.now_ms)
+            if claimable:
+                left[name] = min(count, claimable)
+        return left
 
     def begin(self, index: int, now_ms: int, seed: int) -> None:
         """Advance the log time, wake rate-limited groups, enforce ``claims_max``, and end expired tasks."""

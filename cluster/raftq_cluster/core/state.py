@@ -489,7 +489,4 @@ class State:
         queue = task.queue
         queue.add_ready(task)
         if not queue.paused:
-            try:
-                self._ready[queue.name] += 1
-            except KeyError:
-                self._ready[queue.name] = 1
+            self._ready[queue.name] = self._ready.get(queue.name, 0) + 1
