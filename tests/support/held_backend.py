@@ -119,8 +119,8 @@ class HeldBackend:
             raise self.read_failure
         return await self._memory.read(query, stale=stale)
 
-    def has_task(self, id_: str) -> bool:
-        return self._memory.has_task(id_)
+    def task_claims(self, id_: str) -> int | None:
+        return self._memory.task_claims(id_)
 
     def next_due_ms(self) -> int | None:
         return self._memory.next_due_ms()

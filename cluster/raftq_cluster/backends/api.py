@@ -315,8 +315,8 @@ class Backend(Protocol):
         """
         ...
 
-    def has_task(self, id_: str) -> bool:
-        """Return whether this node's own state has a task with this id. That state can be stale."""
+    def task_claims(self, id_: str) -> int | None:
+        """Return how often a task was claimed, or None if it does not exist, in this node's possibly stale state."""
         ...
 
     def next_due_ms(self) -> int | None:

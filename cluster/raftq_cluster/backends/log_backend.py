@@ -125,8 +125,9 @@ class LogBackend(ABC):
         if isinstance(outcome, NotDone):
             raise BackendError(UNAVAILABLE, outcome.detail)
 
-    def has_task(self, id_: str) -> bool:
-        return id_ in self._machine.tasks
+    def task_claims(self, id_: str) -> int | None:
+        task = self._machine.tasks.get(id_)
+        return None if task is None else task.work.claims
 
     def next_due_ms(self) -> int | None:
         return self._machine.next_due_ms()

@@ -91,7 +91,7 @@ class Service:
         self.limits = limits or Limits()
         self.new_id: Callable[[], str] = ids or id_source()
         self._backend = backend
-        self.has_task: Final = backend.has_task
+        self.task_claims: Final = backend.task_claims
         self.shares: Final = Shares(self.limits)
         self._waiters = Waiters(backend, self.submit, self.shares.waiters)
         self._feed = EventFeed(self.shares.readers)

@@ -133,11 +133,17 @@ class Router:
             homes.append(home)
         return homes
 
-    def task_home(self, id_: str) -> str:
-        """Return the shard of a task, "" if it is unknown. If the id contains the name of a queue, that queue decides."""
+    def task_home(self, id_: str, *, only_reads: bool = False) -> str:
+        """Return the shard of a task, "" if it is unknown. If the id contains the name of a queue, that queue decides.
+
+        Another shard may have a task with the same id. So before a task that was never claimed is changed, its shard
+        counts as unknown, and all shards are asked.
+        """
         if ":" in id_ and (queue := next(queues_in(id_), "")):  # the generator costs 0.5 µs
             return self.file.home(queue)
-        return self._seen.get(id_) or (self.file.own if self._own.has_task(id_) else "")
+        claims = self._own.task_claims(id_)
+        is_own = claims or (only_reads and claims is not None)
+        return self._seen.get(id_) or (self.file.own if is_own else "")
 
     def last_seen(self, id_: str) -> str:
         """Return the other shard where this node saw a task last, or else this shard."""
@@ -165,32 +171,37 @@ class Router:
             if len(self._seen) > SEEN_MAX:
                 self._seen = dict(islice(self._seen.items(), SEEN_MAX // 2, None))
 
-    async def _locate(self, ids: Iterable[str], *, stale: bool) -> dict[str, str]:
-        """Find the shards of tasks. Those that no shard has are left out.
+    async def _locate(self, ids: Collection[str], awaited: Collection[str] = ()) -> dict[str, str]:
+        """Find the shards of the tasks to change, ``ids``, and of ``awaited`` tasks. Those that no shard has are left out.
 
-        With ``stale``, a shard that cannot answer is no error. If that happens, the tasks that were not found map to
-        "", because they may be in that shard.
+        Without ``awaited``, a shard that cannot answer is no error. If that happens, the tasks that were not found map
+        to "", because they may be in that shard.
 
         Raises:
             Refusal: ``invalid``: two shards have a task with this id; ``unavailable``.
         """
-        located = {id_: self.task_home(id_) for id_ in ids}
+        located = {id_: self.task_home(id_, only_reads=True) for id_ in awaited}
+        located |= {id_: self.task_home(id_) for id_ in ids}
         missing = tuple(id_ for id_, home in located.items() if not home)
         if missing:
+            stale = not awaited
             query = queries.Tasks("", "", missing, len(missing), omit_values=True)
             requests = {home: self.at(home).read(query, stale=stale) for home in self.file.shards}
             answers = await answers_of(requests, is_partial=stale)
             for home, answer in answers.items():
                 for row in answer.value:
-                    # While a word moves, two shards can have a job with the same key.
                     other = located[row.id]
-                    located[row.id] = self.last_seen(row.id) if other else home
-                    if located[row.id] not in (other, home):
-                        why = f"the shards {other} and {home} both have a task {row.id}"
-                        raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
+                    located[row.id] = self._choose(row.id, other, home) if other else home
             if len(answers) == len(self.file.shards):
                 return {id_: home for id_, home in located.items() if home}
         return located
+
+    def _choose(self, id_: str, *homes: str) -> str:
+        """Choose between shards that have the same id. Only a job's key can be in two, while its word moves."""
+        if any(queues_in(id_)) and self.last_seen(id_) in homes:
+            return self.last_seen(id_)
+        why = f"the shards {' and '.join(homes)} both have a task {id_}"
+        raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
 
     def at(self, home: str) -> Service | Link:
         """Return the service of a shard, or the link to it."""
@@ -277,8 +288,8 @@ class Router:
         awaited = awaited_by(operation)  # the ids in ``after``
         inserted = {part.id: part.owners(self.file) for part in parts if part.insert is not None}
         # A part without the name of a queue or namespace refers to an existing task, which must be located by its id.
-        ids = [part.id for part in parts if not part.name]
-        located = await self._locate({*ids, *awaited} - inserted.keys(), stale=not awaited)
+        ids = {part.id for part in parts if not part.name}
+        located = await self._locate(ids - inserted.keys(), {*awaited} - inserted.keys())
         # Each part with the shards that can execute it. Tasks that no shard has are left out.
         placed = [
             (part, part.owners(self.file) if part.name else (located[part.id],))
@@ -358,7 +369,7 @@ class Router:
         """Renew tasks in several shards, and merge the outcomes. This node's shard reports unknown tasks as lost."""
         all_targets = op.unwrap(operation)[4]
         ids = [id_ for id_, _ in all_targets]
-        located = await self._locate(ids, stale=True)
+        located = await self._locate(ids)
         targets_by_home = defaultdict[str, list[Any]](list)
         for target in all_targets:
             targets_by_home[located.get(target[0], self.file.own)].append(target)

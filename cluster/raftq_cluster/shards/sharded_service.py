@@ -145,10 +145,10 @@ class ShardedService(Service):
             return file.owners(queue) if is_first else file.owners(queue)[:1]
         id_ = document.after if verb.name == "tasks" else getattr(document, "id", "")
         if id_ and isinstance(id_, str):
-            home = self._router.task_home(id_)
+            home = self._router.task_home(id_, only_reads=True)
             return [home] if home else file.shards
         if verb.name == "events":  # a cursor belongs to one shard
-            homes = [self._router.task_home(id_) for id_ in document.id]
+            homes = [self._router.task_home(id_, only_reads=True) for id_ in document.id]
             homes += [file.owners(prefix)[0] for prefix in document.prefix]
             return [next(filter(None, homes), file.own)]
         return file.matching(getattr(document, "exact", ()), getattr(document, "prefix", ()))

@@ -226,8 +226,9 @@ class RaftBackend:
         if not isinstance(outcome, Done):
             raise StoppedError(f"no entry could be logged: {outcome}")
 
-    def has_task(self, id_: str) -> bool:
-        return self._node is not None and id_ in self._node.applier.machine.tasks
+    def task_claims(self, id_: str) -> int | None:
+        task = None if self._node is None else self._node.applier.machine.tasks.get(id_)
+        return None if task is None else task.work.claims
 
     def next_due_ms(self) -> int | None:
         return None if self._node is None else self._node.applier.machine.next_due_ms()
