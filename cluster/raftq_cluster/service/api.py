@@ -33,9 +33,12 @@ class Shards(Protocol):
     """Routes requests to other shards, on a node that runs with ``--shards``. See ``raftq_cluster.shards``."""
 
     def split(
-        self, operations: list[Operation], tags: list[Any]
+        self, operations: list[Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[Operation], list[Any]]]:
-        """Group operations by shard, each with its tag. Submit each group alone, so that a slow shard delays no other."""
+        """Group operations by shard, each with its tag. Submit each group alone, so that a slow shard delays no other.
+
+        ``is_one_queue`` says that all operations name the same queue, which saves looking at each.
+        """
         ...
 
     async def ask(

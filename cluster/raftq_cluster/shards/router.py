@@ -210,16 +210,15 @@ class Router:
     # --- executing operations ---------------------------------------------------------------------
 
     def split(
-        self, operations: list[op.Operation], tags: list[Any]
+        self, operations: list[op.Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[op.Operation], list[Any]]]:
         """See ``Shards.split``. An operation whose shard is not known yet is a group of its own."""
-        homes = self.homes(operations)
-        if home := _only(homes):
+        if home := _only(self.homes(operations[:1] if is_one_queue else operations)):
             routed = _Routed(operations)
             routed.home = home
             return [(routed, tags)]
         groups = defaultdict[object, tuple[list[Any], list[Any]]](lambda: ([], []))
-        for position, home in enumerate(homes):
+        for position, home in enumerate(self.homes(operations)):
             groups[home or position][0].append(operations[position])
             groups[home or position][1].append(tags[position])
         return list(groups.values())

@@ -7,6 +7,7 @@ integer id of a task in this protocol. Source: ``docs/text-protocol.md``.
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, cast
 
 from raftq.wire.documents import Reply
@@ -30,6 +31,8 @@ SERIAL_MAX: Final = 2**63 - 1  # the largest task id that TaskQ's clients can pa
 DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
 _NUMBER_DIGITS_MAX: Final = 100  # leaves room for leading zeros
 _CALL: Final = b"call"
+_verb_of: Final = itemgetter(0)  # of a ``Request``
+_name_of: Final = itemgetter(2)
 
 _HELP_TEXT: Final = b"""\
 RID enq QUEUE LEN BODY        RID enqed QUEUE ID
@@ -131,9 +134,14 @@ class Batch:
                 self.auth_request = auth.rid, auth.secret
                 return
 
-    def split_by_shard(self, shards: Shards) -> Iterable["Batch"]:
+    def split_by_shard(self, shards: Shards, requests: Sequence[Request]) -> Iterable["Batch"]:
         """Split the operations into one batch for each shard, so that a slow shard does not delay the other replies."""
-        for operations, reply_specs in shards.split(self.operations, self.reply_specs):
+        # Except in a ``call``, the name in a request for an operation is that of its queue.
+        is_one_queue = len(set(map(_name_of, requests))) == 1 and _CALL not in map(
+            _verb_of, requests
+        )
+        groups = shards.split(self.operations, self.reply_specs, is_one_queue=is_one_queue)
+        for operations, reply_specs in groups:
             part = Batch(self.service, self.ending)
             part.operations, part.reply_specs = operations, reply_specs
             yield part

@@ -90,21 +90,21 @@ class Session:
         while True:
             batch = Batch(self._service, self.ack_ending)
             batch.add(pending)
-            self._start_batch(batch, size_bytes)
+            self._start_batch(batch, requests, size_bytes)
             if batch.auth_request is None:
                 return batch.final_response
             self._authenticate(*batch.auth_request)
             if batch.operations:
                 size_bytes = 0  # counted already
 
-    def _start_batch(self, batch: Batch, size_bytes: int) -> None:
+    def _start_batch(self, batch: Batch, requests: Sequence[Request], size_bytes: int) -> None:
         if batch.replies:
             self._send(iter((batch.replies,)))
         if batch.operations:
             self.in_flight += len(batch.operations)
             self.in_flight_bytes += size_bytes
             shards = self._service.shards
-            for part in (batch,) if shards is None else batch.split_by_shard(shards):
+            for part in (batch,) if shards is None else batch.split_by_shard(shards, requests):
                 self._service.submit(part.operations, partial(self._on_outcomes, part, size_bytes))
                 size_bytes = 0  # counted with the first part
         for wait in batch.waits:
