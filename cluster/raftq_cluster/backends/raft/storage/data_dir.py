@@ -95,7 +95,7 @@ class DataDir:
             CorruptError: the identity is damaged or gone.
             StorageFailedError: the operating system refuses.
         """
-        _check_names(files, path)
+        _check_names(files, path)  # before the lock too, so that a foreign directory is not changed
         files.make_directory(path)
         lock = files.lock(path / LOCK_NAME)
         try:

@@ -107,7 +107,10 @@ class Files(Protocol):
         ...
 
     def free_bytes(self, path: Path) -> int:
-        """Return the free bytes that this process's user can use on the file system of ``path``."""
+        """Return the free bytes that this process's user can use on the file system of ``path``.
+
+        Return 0 if fewer than ``FREE_FILES_MIN`` more files can be created, however many bytes are free.
+        """
         ...
 
     def lock(self, path: Path) -> Lock:
@@ -206,7 +209,10 @@ class DiskLock:
 
 
 class _Directory:
-    """An open directory. Its descriptor is closed when the object is freed."""
+    """An open directory. Its descriptor is closed when the object is freed.
+
+    There is no ``close``, because ``DiskFiles`` keeps its directories open for as long as any code can ask for a sync.
+    """
 
     def __init__(self, path: Path) -> None:
         self.fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)

@@ -81,22 +81,44 @@ def recover(directory: LogDirectory) -> RecoveredLog:
     marks = [mark for scan in scans for mark in (*_marks_of(scan), *scan.stray)]
     # In a MARK, the fields ``index`` and ``term`` hold a segment number and a byte offset.
     synced = max((Position(mark.index, mark.term) for mark in marks), default=Position(0, 0))
-    # ``current`` has all segments from the floor on; ``kept`` has only those up to the first gap or damage.
+    # ``kept`` is the log: the segments from the floor up to the first gap or damage.
     floor, kept = _newest_log(scans, {floor_of(mark) for mark in marks})
-    current = [scan for scan in scans if scan.number >= floor]
-    for scan in current:
-        if scan.damage == "corrupt":
-            raise CorruptError(scan.path, scan.end, "damaged, and no torn write explains it")
-    end = Position(kept[-1].number, kept[-1].end) if kept else None
-    if synced > (end or Position(floor, 0)):  # more was on disk than can be read now
-        raise _missing_data_error(directory, current, kept, floor)
+    _check_nothing_lost(directory, scans, kept, floor, synced)
     contents = SegmentedLog()
     for scan in kept:
         _replay(scan, contents)
     kept_numbers = {scan.number for scan in kept}
-    garbage = [scan.number for scan in scans if scan.number not in kept_numbers]
-    unproven = list(_ranges_after(synced, kept))
-    return RecoveredLog(contents, end, _content_end(kept), synced, unproven, floor, garbage)
+    return RecoveredLog(
+        contents=contents,
+        end=_end_of(kept),
+        content_end=_content_end(kept),
+        synced=synced,
+        unproven=list(_ranges_after(synced, kept)),
+        floor=floor,
+        garbage=[scan.number for scan in scans if scan.number not in kept_numbers],
+    )
+
+
+def _check_nothing_lost(
+    directory: LogDirectory,
+    scans: list[SegmentScan],
+    kept: list[SegmentScan],
+    floor: int,
+    synced: Position,
+) -> None:
+    """Raise ``CorruptError`` if a segment from the floor on is corrupt, or the log ends before ``synced``."""
+    current = [scan for scan in scans if scan.number >= floor]
+    for scan in current:
+        if scan.damage == "corrupt":
+            raise CorruptError(scan.path, scan.end, "damaged, and no torn write explains it")
+    readable_end = _end_of(kept) or Position(floor, 0)
+    if readable_end < synced:
+        raise _missing_data_error(directory, current, kept, floor)
+
+
+def _end_of(kept: list[SegmentScan]) -> Position | None:
+    """Return the end of the last record; None if there is no segment."""
+    return Position(kept[-1].number, kept[-1].end) if kept else None
 
 
 def _scan(directory: LogDirectory, number: int) -> SegmentScan:

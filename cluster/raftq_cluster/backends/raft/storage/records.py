@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 VERSION: Final = 1
 
+# The kinds of records; see ``Record``.
 MARK: Final = 1
 ENTRY: Final = 2
 END: Final = 3

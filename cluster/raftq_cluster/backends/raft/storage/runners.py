@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 from raftq_cluster.backends.raft.storage.errors import sync_error
 from raftq_cluster.backends.raft.storage.files import DiskFile, File
@@ -24,10 +24,19 @@ from raftq_cluster.backends.raft.storage.files import DiskFile, File
 JOIN_TIMEOUT_S: Final = 10.0
 """How long ``close`` waits for submitted jobs. The node must be able to exit even if the disk hangs."""
 
-# System call numbers of io_setup, io_destroy, io_getevents and io_submit, from the kernel's tables.
-_SYSCALL_NUMBERS: Final = {"x86_64": (206, 207, 208, 209), "aarch64": (0, 1, 4, 2)}
-_FDSYNC: Final = 3
-_FLAG_RESFD: Final = 1
+
+class _AioCalls(NamedTuple):
+    """The numbers of the AIO system calls. They are called by number, because the C library has no wrappers."""
+
+    io_setup: int
+    io_destroy: int
+    io_getevents: int
+    io_submit: int
+
+
+_AIO_CALLS: Final = {"x86_64": _AioCalls(206, 207, 208, 209), "aarch64": _AioCalls(0, 1, 4, 2)}
+_IOCB_CMD_FDSYNC: Final = 3  # the request is an ``fdatasync``
+_IOCB_FLAG_RESFD: Final = 1  # signal its completion on the eventfd ``result_fd``
 _IN_FLIGHT_MAX: Final = 4  # size of the kernel's AIO queue; only one sync runs at a time
 
 Job: TypeAlias = Callable[[], None]
@@ -150,27 +159,31 @@ class _Event(ctypes.Structure):
 class AioSyncQueue:
     """A queue of syncs in the kernel, made by ``open``. ``descriptor`` becomes readable when a sync is complete."""
 
-    def __init__(self, context: Any, calls: tuple[int, int, int, int]) -> None:
+    def __init__(self, context: Any, calls: _AioCalls) -> None:
         self._syscall = ctypes.CDLL(None, use_errno=True).syscall
-        self._context = context
-        _, self._destroy_call, self._getevents_call, self._submit_call = calls
+        self._context = context  # the kernel's handle of the queue
+        self._destroy_call = calls.io_destroy
+        self._getevents_call = calls.io_getevents
+        self._submit_call = calls.io_submit
         self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._iocb = _Iocb(opcode=_FDSYNC, flags=_FLAG_RESFD, result_fd=self.descriptor)
+        # The arguments of the calls are built once, and used again for each sync: one request and one event.
+        self._iocb = _Iocb(
+            opcode=_IOCB_CMD_FDSYNC, flags=_IOCB_FLAG_RESFD, result_fd=self.descriptor
+        )
         self._iocb_list = (ctypes.POINTER(_Iocb) * 1)(ctypes.pointer(self._iocb))
         self._event = _Event()
-        self._one = ctypes.c_long(1)
         self._event_pointer = ctypes.byref(self._event)
+        self._one = ctypes.c_long(1)
 
     @classmethod
     def open(cls) -> "AioSyncQueue | None":
         """Create an AIO queue, or return None if AIO is not available."""
-        calls = _SYSCALL_NUMBERS.get(platform.machine())
+        calls = _AIO_CALLS.get(platform.machine())
         if calls is None or sys.platform != "linux" or not hasattr(os, "eventfd"):
             return None
         context = ctypes.c_ulong(0)
         syscall = ctypes.CDLL(None, use_errno=True).syscall
-        io_setup = calls[0]
-        if syscall(io_setup, _IN_FLIGHT_MAX, ctypes.byref(context)):
+        if syscall(calls.io_setup, _IN_FLIGHT_MAX, ctypes.byref(context)) != 0:
             return None
         return cls(context, calls)
 
@@ -186,10 +199,11 @@ class AioSyncQueue:
             os.eventfd_read(self.descriptor)
         except BlockingIOError:
             return None
-        one = self._one
+        min_events = max_events = self._one
         completed = self._syscall(
-            self._getevents_call, self._context, one, one, self._event_pointer, None
+            self._getevents_call, self._context, min_events, max_events, self._event_pointer, None
         )
+        # The kernel reports an error as a negative errno.
         return -int(self._event.result) if completed == 1 else None
 
     def close(self) -> None:

@@ -94,9 +94,22 @@ class SegmentWriter:
     ``base`` returns ``(index, term)`` of the log's last entry, for the header of a new segment. ``on_roll`` is called
     with the number of a new segment before any record is written to it.
 
-    ``synced`` is the position up to which the log is on disk. ``durable_floor`` is the floor in the last MARK that was
-    synced. Call ``end_sync`` before the next ``begin_sync``.
+    A record is buffered by ``add``, written by ``flush``, and durable after a sync. Call ``end_sync`` before the next
+    ``begin_sync``. In the active segment the positions have this order:
+
+        | on disk | written | buffered batch | free | spare |
+        0      synced    _written          _end           _size
+
+    After a roll, ``synced`` is in an earlier segment until the next sync ends.
     """
+
+    # The active segment. ``_activate`` sets these at the start and at each roll.
+    _file: File
+    _number: int
+    _seed: int  # the initial value of its CRCs
+    _written: int  # the offset at which the buffered batch will be written
+    _end: int  # the offset after that batch, including its MARK
+    _size: int  # the preallocated bytes
 
     def __init__(
         self,
@@ -112,27 +125,38 @@ class SegmentWriter:
         self._base = base
         self._on_roll = on_roll
         self._segment_bytes = segment_bytes
+
+        # The buffered batch.
+        self._in_batch = False  # whether there is one; ``_end`` then includes space for its MARK
+        self._parts: list[bytes] = []  # headers and bodies of its records; empty for a lone MARK
+        self._unwritten: bytes | None = None  # the encoded batch, kept until its write succeeds
+        # A full disk, until a write succeeds; or a failure, for good. No record is accepted while it is set.
+        self._write_error: StorageError | None = None
+
+        # What a roll leaves for the next sync.
         self._full_segments: list[File] = []  # oldest first; each stays open until it is synced
         self._is_directory_dirty = False
-        self._write_error: StorageError | None = None
-        self._parts: list[bytes] = []  # headers and bodies of the current batch's records
-        self._in_batch = False  # whether space for the current batch's MARK is reserved
-        self._unwritten: bytes | None = None  # the encoded batch, kept until its write succeeds
+
+        # How far the log is on disk, and whether a MARK says so yet (see ``mark``).
         self.synced = active.end
-        self._marked, self._content_end = active.marked, active.content_end
-        # A raised floor is first requested, then written in a MARK, then synced.
-        self.floor = floor
-        self._written_floor = floor
-        self.durable_floor = floor
+        self._marked = active.marked  # the value of ``synced`` in the latest MARK
+        self._content_end = active.content_end  # the end of the last written record, MARKs aside
+
+        # A raised floor passes through three stages, so durable_floor <= _written_floor <= floor.
+        self.floor = floor  # requested by ``raise_floor``
+        self._written_floor = floor  # in the latest MARK
+        self.durable_floor = floor  # in the latest MARK that is synced
+
         # What ``synced`` and ``durable_floor`` become when the sync in progress has finished.
-        self._syncing = (self.synced, floor)
+        self._syncing_end = self.synced
+        self._syncing_floor = floor
+
         self._activate(active)
 
     def _activate(self, active: ActiveSegment) -> None:
         self._file = active.file
         self._number = active.end.segment
         self._seed = self._directory.seed(self._number)
-        # Offsets in the file. The buffered batch will fill the space from ``_written`` to ``_end``.
         self._written = self._end = active.end.offset
         self._size = active.size
 
@@ -197,6 +221,7 @@ class SegmentWriter:
 
         Until a MARK covers them, recovery can mistake damage in these records for a torn write.
         """
+        # The last record is synced, and the latest MARK does not say so.
         needs_mark = self._marked < self._content_end <= self.synced
         if needs_mark and self._end + MARK_BYTES <= self._size - _SPARE_BYTES:
             self._begin_batch()
@@ -244,14 +269,14 @@ class SegmentWriter:
     def begin_sync(self) -> tuple[tuple[File, ...], tuple[Path, ...]]:
         """Flush, and return the files and directories to sync. Raises as ``flush`` does."""
         self.flush()
-        self._syncing = (self.end, self._written_floor)
+        self._syncing_end, self._syncing_floor = self.end, self._written_floor
         is_directory_dirty, self._is_directory_dirty = self._is_directory_dirty, False
         directories = (self._directory.directory,) if is_directory_dirty else ()
         return (*self._full_segments, self._file), directories
 
     def end_sync(self) -> None:
         """Record that the files returned by ``begin_sync`` are synced, and close the full segments among them."""
-        self.synced, self.durable_floor = self._syncing
+        self.synced, self.durable_floor = self._syncing_end, self._syncing_floor
         # Segments that became full during the sync stay open for the next one.
         oldest_open_number = self._number - len(self._full_segments)
         synced_count = self.synced.segment - oldest_open_number

@@ -2,7 +2,11 @@
 
 A snapshot gets its final name only when it is completely on disk. The reader checks every chunk, the number of chunks,
 and a digest over all of them. This module does not interpret chunks, and does not decide when to take a snapshot.
-``DESIGN.md`` has the layout.
+
+    header | config | CRC | frame | chunk | frame | chunk | ... | frame of zeros | trailer | CRC
+
+A *frame* has the size and the CRC of the chunk after it. The *config* is the caller's metadata: the member list and the
+log format. ``DESIGN.md`` has the details.
 """
 
 import hashlib
@@ -25,7 +29,7 @@ VERSION: Final = 1
 CHUNK_BYTES_MAX: Final = 64 << 20
 """Size limit of a chunk. It is large enough for a whole batch of records with the largest values."""
 CONFIG_BYTES_MAX: Final = 1 << 20
-"""Size limit of the packed member list in a snapshot's header."""
+"""Size limit of the config in a snapshot's header."""
 ROOM_FOR_LOG_BYTES: Final = 64 << 20
 """Disk space that a received snapshot must leave free, so that the log can still grow by a few segments."""
 
@@ -33,9 +37,8 @@ _SUFFIX: Final = ".snap"
 _TEMPORARY: Final = ".new"
 _HEADER: Final = Struct("<8sIIQQ")  # magic, version, config bytes, index, term
 _CRC: Final = Struct("<I")
-# A frame precedes each chunk. A frame of zeros follows the last chunk.
 _FRAME: Final = Struct("<II")  # chunk bytes, CRC of the chunk
-_TRAILER: Final = Struct("<8sQQ16s")  # magic, chunks, bytes before the trailer, digest
+_TRAILER: Final = Struct("<8sQQ16s")  # magic, chunks, offset of the frame of zeros, digest
 _MAGIC: Final = b"RAFTQSNP"
 _END_MAGIC: Final = b"RAFTQEND"
 
@@ -125,13 +128,15 @@ class SnapshotReader:
         """Size of the file in bytes."""
         self._file = file
         self._trailer_offset = self.size - _TRAILER.size - _CRC.size
-        self._digest = hashlib.blake2b(digest_size=16)
-        self.config = self._read_header()
-        """The member list as of ``info``."""
-        self._read_trailer()
+        header = self._read_header()
+        self.config = header[_HEADER.size :]
+        """The metadata that was passed to ``SnapshotStore.begin``."""
+        self._header_digest = hashlib.blake2b(header, digest_size=16)
+        self._first_frame = len(header) + _CRC.size  # an offset, like ``_frames_end``
+        self._chunk_count, self._frames_end, self._expected_digest = self._read_trailer()
 
     def _read_header(self) -> bytes:
-        """Check the header, note where the chunks begin, and return the config."""
+        """Check the header, and return it with the config and without the CRC."""
         header = self._file.read(_HEADER.size, 0)
         if len(header) < _HEADER.size:
             raise self._corrupt_error(0, "the header is cut off")
@@ -143,19 +148,18 @@ class SnapshotReader:
         if version != VERSION:
             reason = f"has format {version}, this node reads format {VERSION}"
             raise UnsupportedFormatError(self._file.path, reason)
-        self._digest.update(header)
-        self._first_frame = len(header) + _CRC.size
-        return header[_HEADER.size :]
+        return header
 
-    def _read_trailer(self) -> None:
-        """Check the trailer, and store the chunk count and the digest that it announces."""
+    def _read_trailer(self) -> tuple[int, int, bytes]:
+        """Check the trailer, and return the chunk count, the offset after the last chunk, and the digest."""
         data = self._file.read(_TRAILER.size + _CRC.size, max(self._trailer_offset, 0))
         trailer = data[: _TRAILER.size]
         if data[_TRAILER.size :] != _CRC.pack(zlib.crc32(trailer)):
             raise self._corrupt_error(self._trailer_offset, "the trailer is damaged")
-        _, self._chunk_count, self._frames_end, self._expected_digest = _TRAILER.unpack(trailer)
-        if self._frames_end + _FRAME.size != self._trailer_offset:
+        _, chunk_count, frames_end, digest = _TRAILER.unpack(trailer)
+        if frames_end + _FRAME.size != self._trailer_offset:
             raise self._corrupt_error(self._trailer_offset, "the trailer is not where it belongs")
+        return chunk_count, frames_end, digest
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the chunks in order. Each chunk's CRC is checked at once, and the digest after the last chunk.
@@ -163,7 +167,7 @@ class SnapshotReader:
         Raises:
             CorruptError: bytes are damaged or missing. Discard the chunks that were already yielded.
         """
-        offset, digest = self._first_frame, self._digest.copy()
+        offset, digest = self._first_frame, self._header_digest.copy()
         for _ in range(self._chunk_count):
             frame = self._file.read(_FRAME.size, offset)
             chunk = self._read_chunk(frame, offset)
