@@ -83,6 +83,7 @@ class InboundConnection(asyncio.Protocol):
         self._trust = network.trust
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
+        # The state of the connection: ``_on_hello``, maybe ``_on_proof``, then ``_on_frame`` or ``_on_question``.
         self._frame_handler: Callable[[bytes], None] = self._on_hello
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None

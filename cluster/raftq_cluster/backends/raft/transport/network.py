@@ -2,6 +2,9 @@
 
 Implements ``api.Network``. Each node sends on the connections that it made and receives on those that it accepted. So
 two nodes never have to agree on one connection, and both notice at once when the other's process ends.
+
+The port also serves nodes of other shards, which have a secret of their own; their connections are handed over after
+the handshake. A *proof* is a certificate or the cluster secret, by which a peer shows that it belongs (see ``trust``).
 """
 
 import asyncio
@@ -40,6 +43,26 @@ COMPLAINTS_S: Final = 3_600.0
 COMPLAINT_CHARACTERS_MAX: Final = 300
 
 
+class _ComplaintLog:
+    """Logs why connections are closed, within the limits of ``COMPLAINTS_S`` and ``COMPLAINTS_MAX``."""
+
+    def __init__(self) -> None:
+        self._logged: set[tuple[str, str]] = set()  # (peer, reason)
+        self._clear_at_s = 0.0  # event loop time
+
+    def log(self, peer: str, reason: str) -> None:
+        now_s = asyncio.get_running_loop().time()
+        if now_s >= self._clear_at_s:
+            self._logged.clear()
+            self._clear_at_s = now_s + COMPLAINTS_S
+        reason = reason[:COMPLAINT_CHARACTERS_MAX]
+        complaint = (peer, reason)
+        if complaint in self._logged or len(self._logged) >= COMPLAINTS_MAX:
+            return
+        self._logged.add(complaint)
+        _log.warning("%s%s", f"node {peer}: " if peer else "", reason)
+
+
 class PeerNetwork:
     """Connections to the other members.
 
@@ -51,6 +74,8 @@ class PeerNetwork:
         insecure: accept other addresses without TLS.
         random: returns a float in [0, 1), used as jitter for reconnects.
     """
+
+    callbacks: PeerCallbacks  # set by ``start``
 
     def __init__(
         self,
@@ -64,33 +89,47 @@ class PeerNetwork:
     ) -> None:
         self._listen = listen
         self._advertise = advertise
-        self._tls_files = tls
-        self._contexts: TlsContexts | None = None
-        self._insecure = insecure
         self._random = random
+
+        # Which peers are trusted.
+        self._tls_files = tls
+        self._contexts: TlsContexts | None = None  # loaded from those files by ``start``
+        self._insecure = insecure
+        self.trust = Trust(secret, tls is not None, self._requires_proof, self._check_admission)
+        self.shards: ShardAcceptor | None = None  # set by ``open_to_shards``
+
+        # Receiving. An accepted connection is pending until it turns out to be a member's.
         self._server: Listener | None = None
         self._pending_handshakes: dict[InboundConnection, None] = {}  # oldest first
-        # By node id: the connection on which this node receives, and the *route* on which it sends.
-        self._accepted: dict[str, InboundConnection] = {}
-        self._routes: dict[str, PersistentConnection] = {}
-        self._peer_addresses: dict[str, str] = {}
-        # What connected peers advertise, if ``_peer_addresses`` has no address for them or a different one.
-        self._advertised_addresses: dict[str, str] = {}
-        self._unflushed: dict[PersistentConnection, None] = {}  # an ordered set
-        self.trust = Trust(secret, tls is not None, self._requires_proof, self._check_admission)
-        self._connector = Connector(
-            self._identity,
-            lambda: self.address,
-            self._client_context,
-            self._check_peer,
-            self.trust,
-        )
-        self.shards: ShardAcceptor | None = None
-        self._complaints: set[tuple[str, str]] = set()  # (peer, reason) pairs already logged
-        self._complaints_end_s = 0.0  # event loop time after which ``_complaints`` is cleared
+        self._accepted: dict[str, InboundConnection] = {}  # by node id
+        self._complaints = _ComplaintLog()
         self.refused = 0  # number of inbound connections that were refused or dropped
 
-    # --- Network ------------------------------------------------------------------------------
+        # Sending, by node id. ``_update_routes`` keeps one *route* to each node in the two tables of addresses.
+        self._peer_addresses: dict[str, str] = {}  # from ``set_peers``
+        # What connected peers advertise, if ``_peer_addresses`` has no address for them or a different one.
+        self._advertised_addresses: dict[str, str] = {}
+        self._routes: dict[str, PersistentConnection] = {}
+        self._unflushed: dict[PersistentConnection, None] = {}  # an ordered set
+        self._connector = self._make_connector(self._check_peer, self.trust)
+
+    def _make_connector(self, check_peer: Callable[[PeerIdentity], str], trust: Trust) -> Connector:
+        return Connector(
+            self._identity, lambda: self.address, self._client_context, check_peer, trust
+        )
+
+    # ``callbacks`` is set only in ``start``, so ``__init__`` passes on the next three methods in place of its methods.
+
+    def _requires_proof(self) -> bool:
+        return self.callbacks.requires_proof()
+
+    def _check_admission(self, peer: PeerIdentity) -> str:
+        return self.callbacks.admit(peer)
+
+    def _identity(self) -> PeerIdentity:
+        return self.callbacks.identity()
+
+    # --- listening -----------------------------------------------------------------------------
 
     async def start(self, callbacks: PeerCallbacks) -> None:
         self.callbacks = callbacks
@@ -111,17 +150,6 @@ class PeerNetwork:
         except OSError as error:
             raise StartError(f"--peer: {host}:{port} {describe_listen_error(error)}") from error
 
-    def _tls_options(self) -> TlsOptions | None:
-        contexts = self._contexts
-        if contexts is None:
-            return None
-        refusal = pack(
-            HelloRefused(
-                why="this node uses TLS: give --peer-cert, --peer-key and --peer-ca to all nodes"
-            )
-        )
-        return TlsOptions(lambda: contexts.server, lambda: frame_header(refusal) + refusal)
-
     async def stop(self) -> None:
         """Close everything. Idempotent."""
         server, self._server = self._server, None
@@ -138,39 +166,7 @@ class PeerNetwork:
         self.set_peers({})
         for connection in (*self._pending_handshakes, *self._accepted.values()):
             connection.abort()
-        await asyncio.sleep(0)
-
-    def refresh(self, *, always: bool = False) -> None:
-        """Reload the certificates for new connections if the files have changed, or unconditionally with ``always``.
-
-        Also close the connections that lack a proof, if this node has begun to require one.
-        """
-        if self._contexts is not None:
-            self._contexts.refresh(always=always)
-        if self.callbacks.requires_proof():
-            for connection in self._connections():
-                if connection.missing_proof:
-                    connection.abort()
-
-    def _connections(self) -> list[InboundConnection | OutboundConnection]:
-        """Return all connections from and to members."""
-        outbound = [route.connection for route in self._routes.values()]
-        return [
-            *self._accepted.values(),
-            *(connection for connection in outbound if connection is not None),
-        ]
-
-    def missing_proofs(self) -> set[str]:
-        return {
-            connection.missing_proof
-            for connection in self._connections()
-            if connection.missing_proof
-        }
-
-    @property
-    def failure(self) -> str:
-        """Why the current certificate files cannot be used; "" if they can."""
-        return "" if self._contexts is None else self._contexts.failure
+        await asyncio.sleep(0)  # let the aborted connections run ``connection_lost``
 
     @property
     def address(self) -> str:
@@ -180,6 +176,8 @@ class PeerNetwork:
         if self._server is not None and self._server.sockets:
             port = address_of(self._server)[1]
         return str(Address(host, port))
+
+    # --- sending to members --------------------------------------------------------------------
 
     def set_peers(self, addresses: Mapping[str, str]) -> None:
         self._peer_addresses = dict(addresses)
@@ -215,6 +213,10 @@ class PeerNetwork:
             else:
                 _log.error("%s is not connected: peers on other machines need TLS", address)
 
+    def _may_dial(self, address: str) -> bool:
+        """Return whether this node may connect to ``address``. Other machines need TLS or ``--insecure``."""
+        return self.trust.uses_tls or self._insecure or is_loopback(address.rpartition(":")[0])
+
     def _check_peer(self, peer: PeerIdentity) -> str:
         """Return why this node must not send to a member that it has connected to, or ""."""
         return self.callbacks.check_version(peer) or self.callbacks.check_rollback(peer)
@@ -241,6 +243,60 @@ class PeerNetwork:
             raise PeerRequestError(f"{address} is another machine, and peers are not authenticated")
         return await self._connector.ask(address, question, timeout_s)
 
+    # --- certificates and proofs ---------------------------------------------------------------
+
+    def refresh(self, *, always: bool = False) -> None:
+        """Reload the certificates for new connections if the files have changed, or unconditionally with ``always``.
+
+        Also close the connections that lack a proof, if this node has begun to require one.
+        """
+        if self._contexts is not None:
+            self._contexts.refresh(always=always)
+        if self.callbacks.requires_proof():
+            for connection in self._connections():
+                if connection.missing_proof:
+                    connection.abort()
+
+    @property
+    def failure(self) -> str:
+        """Why the current certificate files cannot be used; "" if they can."""
+        return "" if self._contexts is None else self._contexts.failure
+
+    def missing_proofs(self) -> set[str]:
+        return {
+            connection.missing_proof
+            for connection in self._connections()
+            if connection.missing_proof
+        }
+
+    def _connections(self) -> list[InboundConnection | OutboundConnection]:
+        """Return all connections from and to members."""
+        outbound = [route.connection for route in self._routes.values()]
+        return [
+            *self._accepted.values(),
+            *(connection for connection in outbound if connection is not None),
+        ]
+
+    def _tls_options(self) -> TlsOptions | None:
+        """Return the listener's TLS options, with a refusal in plain text for nodes that connect without TLS."""
+        contexts = self._contexts
+        if contexts is None:
+            return None
+        refusal = pack(
+            HelloRefused(
+                why="this node uses TLS: give --peer-cert, --peer-key and --peer-ca to all nodes"
+            )
+        )
+        return TlsOptions(lambda: contexts.server, lambda: frame_header(refusal) + refusal)
+
+    def _client_context(self) -> ssl.SSLContext | None:
+        if self._contexts is None:
+            return None
+        self._contexts.refresh()
+        return self._contexts.client
+
+    # --- other shards --------------------------------------------------------------------------
+
     def open_to_shards(self, secret: Secret, serve: Callable[[], asyncio.Protocol]) -> None:
         """Accept connections from nodes of other shards that know ``secret``. It does not let them join the cluster."""
         trust = Trust(
@@ -257,37 +313,10 @@ class PeerNetwork:
         assert self.shards is not None
         if not self._may_dial(address):
             raise PeerRequestError(f"{address} is another machine, and peers are not authenticated")
-        connector = Connector(
-            self._identity,
-            lambda: self.address,
-            self._client_context,
-            check_peer=lambda _: "",
-            trust=self.shards.trust,
-        )
+        connector = self._make_connector(check_peer=lambda _: "", trust=self.shards.trust)
         await connector.hand_over(address, protocol)
 
-    def _may_dial(self, address: str) -> bool:
-        """Return whether this node may connect to ``address``. Other machines need TLS or ``--insecure``."""
-        return self.trust.uses_tls or self._insecure or is_loopback(address.rpartition(":")[0])
-
-    # ``callbacks`` is set only in ``start``, so ``__init__`` passes on the next three methods in place of its methods.
-
-    def _requires_proof(self) -> bool:
-        return self.callbacks.requires_proof()
-
-    def _check_admission(self, peer: PeerIdentity) -> str:
-        return self.callbacks.admit(peer)
-
-    def _identity(self) -> PeerIdentity:
-        return self.callbacks.identity()
-
-    def _client_context(self) -> ssl.SSLContext | None:
-        if self._contexts is None:
-            return None
-        self._contexts.refresh()
-        return self._contexts.client
-
-    # --- for accepted connections (InboundCallbacks) ------------------------------------------
+    # --- for accepted connections (InboundCallbacks) -------------------------------------------
 
     def on_connected(self, connection: InboundConnection) -> None:
         """Register a connection that is not identified yet. If there are too many, close the oldest."""
@@ -341,13 +370,4 @@ class PeerNetwork:
     def log_refusal(self, peer: str, reason: str) -> None:
         """Log why a connection is closed. The same peer and reason are logged only once per ``COMPLAINTS_S``."""
         self.refused += 1
-        now_s = asyncio.get_running_loop().time()
-        if now_s >= self._complaints_end_s:
-            self._complaints.clear()
-            self._complaints_end_s = now_s + COMPLAINTS_S
-        reason = reason[:COMPLAINT_CHARACTERS_MAX]
-        complaint = (peer, reason)
-        if complaint in self._complaints or len(self._complaints) >= COMPLAINTS_MAX:
-            return
-        self._complaints.add(complaint)
-        _log.warning("%s%s", f"node {peer}: " if peer else "", reason)
+        self._complaints.log(peer, reason)

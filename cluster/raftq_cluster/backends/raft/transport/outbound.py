@@ -1,5 +1,9 @@
 """Connections that this node makes: a permanent one to each member, and a short one for each request to another node.
 
+    OutboundConnection      one connection: its handshake, and the frames that are sent on it
+    Connector               opens such connections, and checks which node has answered
+    PersistentConnection    opens the connection to a member again whenever it is lost
+
 ``proof`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
 """
 
@@ -76,15 +80,17 @@ class OutboundConnection(asyncio.Protocol):
 
     def __init__(self, hello: Hello, check: Check, secret: bytes = b"") -> None:
         loop = asyncio.get_running_loop()
-        self._hello = pack(hello)
-        self._check = check
-        self._secret = secret
-        self._seals: Seals | None = None
-        self.missing_proof = ""  # the proof that the peer lacks, see ``Trust.check``
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
         self._queue: list[bytes] = []  # frames and their headers, until ``flush``
+        # The handshake.
+        self._hello = pack(hello)
+        self._check = check
+        self._secret = secret
+        self._seals: Seals | None = None  # set if the peer has sent a challenge
+        self.missing_proof = ""  # the proof that the peer lacks, see ``Trust.check``
         self.is_ready = False
+        # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
         self.answer: asyncio.Future[bytes] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
@@ -117,10 +123,13 @@ class OutboundConnection(asyncio.Protocol):
             self._seals = Seals(self._secret, self._hello, frame, accepts=False)
             self._write(self._seals.seal(b""))  # a sealed empty frame is this node's proof
             return
-        if self.is_ready:
-            if not self.answer.done():
-                self.answer.set_result(frame)
-            return
+        if not self.is_ready:
+            self._finish_handshake(frame)
+        elif not self.answer.done():
+            self.answer.set_result(frame)
+
+    def _finish_handshake(self, frame: bytes) -> None:
+        """Check the peer's answer to the hello, and become ready. Raises ``PeerError`` if either side refuses."""
         assert self._transport is not None
         certificate: dict[str, Any] = self._transport.get_extra_info("peercert") or {}
         is_sealed = self._seals is not None
@@ -272,7 +281,7 @@ class Connector:
         is_sealed: bool,
     ) -> str:
         """Check how the node at ``address`` has answered ``hello``. See ``Check`` for the rest."""
-        if accepted is None:
+        if accepted is None:  # a refusal does not name its sender, so check for the expected node
             return self._trust.check(hello.to, certificate, None, is_sealed=is_sealed)
         missing_proof = self._trust.check(
             accepted.node_id, certificate, accepted.identity, is_sealed=is_sealed
@@ -349,7 +358,7 @@ class PersistentConnection:
         self._connector = connector
         self._random = random
         self._callbacks = callbacks
-        self._last_logged_reason = ""  # the last reason that was logged
+        self._last_logged_reason = ""
         self._nudged = asyncio.Event()
         self._task = asyncio.create_task(self._stay_connected(), name=f"raft route to {peer}")
 
@@ -377,7 +386,7 @@ class PersistentConnection:
             else:
                 backoff_s = BACKOFF_MIN_S
                 await self._serve_until_closed(connection)
-            wait_s = backoff_s * (0.5 + self._random())
+            wait_s = backoff_s * (0.5 + self._random())  # so that nodes do not retry in step
             backoff_s = min(2 * backoff_s, BACKOFF_MAX_S)
             try:
                 async with asyncio.timeout(wait_s):
