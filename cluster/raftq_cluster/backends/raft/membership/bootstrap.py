@@ -67,7 +67,9 @@ class NewNode(NamedTuple):
     node_id: str
     data_dir_id: str
     peer: str  # HOST:PORT for the other nodes; "" if this node has no peer port
-    reads: int = FIRST  # the highest log format that the node can read
+    reads: int = (
+        FIRST  # the highest log format that the node can read; every version reads ``FIRST``
+    )
 
 
 class BootstrapResult(NamedTuple):
@@ -127,15 +129,15 @@ class Bootstrap:
             return BootstrapResult(self._random_id(), (member,), 0)
         if isinstance(self._plan, JoinCluster):
             return await self._join(self._plan.addresses)
-        result = None
         if self._new_node.node_id in self._plan.addresses:
-            result = await self._form(self._plan.addresses)
-        return result or await self._join(self._plan.join)
+            return await self._form(self._plan)
+        return await self._join(self._plan.join)
 
     # --- asking others ------------------------------------------------------------------------
 
-    async def _form(self, addresses: Mapping[str, str]) -> BootstrapResult | None:
-        """Form or find the initial cluster. Return None if it exists without this node, which should join instead."""
+    async def _form(self, plan: InitialCluster) -> BootstrapResult:
+        """Ask the nodes of the initial cluster until all have answered, or it turns out that the cluster exists."""
+        addresses = plan.addresses
         # If the list gives this node a different address, query that address as the other nodes do. Otherwise this node
         # would form a cluster in which they cannot reach it.
         has_listed_address = addresses[self._new_node.node_id] == self._new_node.peer
@@ -148,9 +150,8 @@ class Bootstrap:
             if self._admitted.done():
                 return self._admitted.result()
             formed = [answer for answer in answers.values() if isinstance(answer, FormedNode)]
-            results = [self._result_from_formed(answer) for answer in formed]  # each may raise
-            if results:  # the cluster exists already; the result is None if this node has to join
-                return results[0]
+            if formed:
+                return await self._enter_existing(formed, plan)
             data_dir_ids = dict(known)
             for name, answer in answers.items():
                 if isinstance(answer, UnformedNode):
@@ -179,34 +180,42 @@ class Bootstrap:
             self._failures[address] = str(error)
             return None
 
-    def _result_from_formed(self, answer: FormedNode) -> BootstrapResult | None:
-        """Return the result for a cluster that has already formed, preferably with the answering node's first list.
+    async def _enter_existing(
+        self, answers: list[FormedNode], plan: InitialCluster
+    ) -> BootstrapResult:
+        """Adopt the member list of a cluster that has formed already, or join the cluster if it lacks this node."""
+        for answer in answers:  # any of these nodes may be the only one that knows of an obstacle
+            self._check_may_enter(answer)
+        return self._list_with_this_node(answers[0]) or await self._join(plan.join)
 
-        Returns None if the cluster has formed without this node, and the plan has addresses to join at.
+    def _check_may_enter(self, answer: FormedNode) -> None:
+        """Raise ``StartError`` if this node was removed, has lost its data, or is not a member and cannot join."""
+        node_id, cluster = self._new_node.node_id, answer.cluster_id
+        is_member = configuration.find(decode_member_list(answer.members), node_id) is not None
+        if self._list_with_this_node(answer) is not None:
+            if not is_member:
+                raise StartError(removed_message(node_id, cluster))
+        elif is_member:  # the member with this node's id had another data directory
+            raise StartError(replaced_data_message(node_id, cluster))
+        elif not may_join(self._plan):
+            raise StartError(
+                f"--initial-cluster: cluster {cluster} has formed without node {node_id};"
+                " start it with --join instead"
+            )
 
-        Raises:
-            StartError: this node was removed, has lost its data, or is not a member and cannot join.
+    def _list_with_this_node(self, answer: FormedNode) -> BootstrapResult | None:
+        """Return a member list of the answer that has this node with this data directory; None if there is none.
+
+        The list with which the answering node started is preferred to its current one. So a node that is slow to
+        finish forming the cluster starts with the same list as the others, even if the members have changed since.
         """
-        new_node = self._new_node
-        cluster = answer.cluster_id
-        current = decode_member_list(answer.members)
-        # The member list with which the answering node formed or joined the cluster.
-        first = decode_member_list(answer.first_members)
-        for members, index in ((first, answer.first_index), (current, answer.index)):
-            member = configuration.find(members, new_node.node_id)
-            if member is not None and member.data_dir_id == new_node.data_dir_id:
-                if configuration.find(current, new_node.node_id) is None:
-                    raise StartError(removed_message(new_node.node_id, cluster))
-                return BootstrapResult(cluster, members, index)
-        # Neither list has this data directory. So a member with this node's id had another one, whose data is lost.
-        if configuration.find(current, new_node.node_id) is not None:
-            raise StartError(replaced_data_message(new_node.node_id, cluster))
-        if may_join(self._plan):
-            return None
-        raise StartError(
-            f"--initial-cluster: cluster {cluster} has formed without node {new_node.node_id};"
-            " start it with --join instead"
-        )
+        lists = ((answer.first_members, answer.first_index), (answer.members, answer.index))
+        for encoded, index in lists:
+            members = decode_member_list(encoded)
+            member = configuration.find(members, self._new_node.node_id)
+            if member is not None and member.data_dir_id == self._new_node.data_dir_id:
+                return BootstrapResult(answer.cluster_id, members, index)
+        return None
 
     def _check_same_plan(
         self, name: str, addresses: Mapping[str, str], answer: UnformedNode

@@ -7,7 +7,7 @@ its entry is committed. The leader promotes one member at a time.
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -35,6 +35,10 @@ _log: Final = logging.getLogger(__name__)
 # How long a change may wait for a leader, for the previous change and for its commit. It is less than the ten seconds
 # that the operator's command waits.
 CHANGE_S: Final = 7.0
+# The leader's time limit for another node's request. It is shorter, so that the reply reaches that node in time.
+_FORWARDED_CHANGE_S: Final = CHANGE_S / 2
+# How long this node waits to apply a new log format that the leader has confirmed.
+_APPLY_FORMAT_S: Final = CHANGE_S / 2
 _POLL_S: Final = 0.05
 BANS_FROM_FORMAT: Final = 2  # the first log format that supports bans
 _RPC_NAME: Final = "change members"
@@ -59,6 +63,16 @@ class ChangeRequest(msgspec.Struct, frozen=True, kw_only=True):
     reads: int = FIRST  # for "add": the highest log format that the new member can read
 
 
+class _Appended(NamedTuple):
+    """A change is in the leader's log, and not committed yet."""
+
+    log_index: int
+
+
+class _AlreadyDone:
+    """A change needs no log entry, because the committed member list has it already."""
+
+
 class MembershipChanges:
     """Sends changes to the leader, and carries them out if this node leads. ``member`` describes this node."""
 
@@ -79,6 +93,11 @@ class MembershipChanges:
         self._address_update: asyncio.Task[None] | None = None
         rpc.serve(_RPC_NAME, self._on_request)
 
+    def close(self) -> None:
+        """Cancel a running address correction."""
+        if self._address_update is not None:
+            self._address_update.cancel()
+
     # --- once a second ------------------------------------------------------------------------
 
     def tick(self) -> None:
@@ -90,7 +109,7 @@ class MembershipChanges:
         if engine.config_index > engine.core.commit_index:
             return  # the previous change is not committed yet
         for change in self._automatic_changes():
-            if isinstance(self._try_append(change), int):  # the index of the new entry
+            if isinstance(self._try_append(change), _Appended):
                 return  # members change one at a time
 
     def _report_new_address(self) -> None:
@@ -122,11 +141,6 @@ class MembershipChanges:
             return False
         listed = configuration.find(members, self._member.id)
         return listed is not None and listed.peer != address
-
-    def close(self) -> None:
-        """Cancel a running address correction."""
-        if self._address_update is not None:
-            self._address_update.cancel()
 
     def _automatic_changes(self) -> list[Change]:
         changes: list[Change] = []
@@ -168,7 +182,7 @@ class MembershipChanges:
         # Check on this node too, because a leader of an older version does not know this request.
         target = self._upgrade.target()
         await self._send_to_leader(ChangeRequest(what="upgrade"))
-        await self._wait_for_format(target, self._monotonic() + CHANGE_S / 2)
+        await self._wait_for_format(target, self._monotonic() + _APPLY_FORMAT_S)
 
     async def _wait_for_format(self, log_format: int, deadline_s: float) -> None:
         while self._engine.applied_format < log_format:
@@ -206,8 +220,7 @@ class MembershipChanges:
             raise RpcError("invalid", f"the change request cannot be read: {error}") from None
         if not self._engine.is_leader:
             raise RpcError("unavailable", "this node does not lead")
-        # Half the time, so that the reply can reach the asking node before its own deadline.
-        await self._carry_out(request, self._monotonic() + CHANGE_S / 2)
+        await self._carry_out(request, self._monotonic() + _FORWARDED_CHANGE_S)
         return b""
 
     async def _carry_out(self, request: ChangeRequest, deadline_s: float) -> None:
@@ -232,21 +245,22 @@ class MembershipChanges:
             detail = "older versions of raftq ignore bans: run 'raftq cluster upgrade' first"
             raise RpcError("change_refused", detail)
         while True:
+            # Check at each attempt, because the log format can be raised while this change waits.
             if request.what == "add" and request.reads < self._engine.log_format:
                 detail = old_version_message(request.id, request.reads, self._engine.log_format)
                 raise RpcError("change_refused", detail)
             result = self._try_append(change)
-            if result is None:
-                return  # the change has already been made
-            if isinstance(result, int):
-                await self._wait_for_commit(result, deadline_s)
+            if isinstance(result, _AlreadyDone):
+                return
+            if isinstance(result, _Appended):
+                await self._wait_for_commit(result.log_index, deadline_s)
                 return
             if result.code != "unavailable" or self._monotonic() >= deadline_s:
                 raise RpcError(result.code, result.detail, is_retryable=result.is_retryable)
             await asyncio.sleep(_POLL_S)
 
-    def _try_append(self, change: Change) -> ChangeRefused | int | None:
-        """Append a change and return its log index; None if nothing would change; or the reason for a refusal."""
+    def _try_append(self, change: Change) -> _Appended | _AlreadyDone | ChangeRefused:
+        """Append the member list that results from a change, if the change is needed and is safe now."""
         engine = self._engine
         current = engine.consensus.member_lists[-1].listed
         proposed = configuration.apply_change(current, change)
@@ -254,7 +268,7 @@ class MembershipChanges:
             return proposed
         # A repeated change counts as done only if the first one is committed.
         if proposed == current and not self._is_uncommitted(change):
-            return None
+            return _AlreadyDone()
         refusal = configuration.check_change(current, proposed, self._cluster_view())
         if refusal is not None:
             return refusal
@@ -263,7 +277,7 @@ class MembershipChanges:
         except ConfigChangeRefusedError as error:
             return ChangeRefused("unavailable", str(error))
         _log.info("members: %s, as entry %d", change, index)
-        return index
+        return _Appended(index)
 
     def _is_uncommitted(self, change: Change) -> bool:
         """Return whether a change is only in the uncommitted member list, which the next leader may overwrite."""

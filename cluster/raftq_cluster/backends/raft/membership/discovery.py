@@ -49,12 +49,16 @@ class PeerDiscovery:
         on_peers_changed: Callable[[], None],
     ) -> None:
         self._identity = identity
-        self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
-        self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}
         self._ask = ask
         self._fail = fail
         self._on_peers_changed = on_peers_changed
-        self._uses_hints = False
+        self._leaderless_s = 0  # seconds without a leader, since the last search began
+        self._task: asyncio.Task[None] | None = None  # the running search
+        # Where to look.
+        self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
+        self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}  # by node id
+        self._uses_hints = False  # whether hints override the log's addresses; each search flips it
+        # What the searches have found. ``admission.known_peers`` combines it with the lists in the log.
         self.known = Configuration(initial_members_of(identity), identity.first_index)
         """The newest committed member list that this node knows from outside its log.
 
@@ -65,8 +69,6 @@ class PeerDiscovery:
 
         One of these members may be the only node that can win an election, so its vote requests must be accepted.
         """
-        self._leaderless_s = 0
-        self._task: asyncio.Task[None] | None = None
 
     def addresses(self, members: Members) -> dict[str, str]:
         """Return the address to try for each of these members, by id. This node is left out."""
@@ -89,10 +91,10 @@ class PeerDiscovery:
         self._task = asyncio.create_task(self._search(members, config_index), name="raft search")
 
     async def _search(self, members: Members, config_index: int) -> None:
+        """Ask each known address once, and learn from the answers. Stop the node if it has been removed."""
         uncommitted_lists: list[Configuration] = []
         try:
-            addresses = [*self.addresses(members).values(), *self._join_addresses]
-            for address in dict.fromkeys(addresses):
+            for address in self._addresses_to_ask(members):
                 answer = await self._identify(address)
                 if answer is None:
                     continue
@@ -105,13 +107,21 @@ class PeerDiscovery:
                     if not answer.is_committed:
                         uncommitted_lists.append(listed)
                 if address in self._join_addresses:
-                    self._hints[answer.node_id] = address
+                    self._hints[answer.node_id] = address  # ``--join`` does not name the node
             self._merge_uncommitted(uncommitted_lists)
-            if self._hints:
-                self._uses_hints = not self._uses_hints
-                self._on_peers_changed()
+            self._alternate_addresses()
         finally:
             self._task = None
+
+    def _addresses_to_ask(self, members: Members) -> list[str]:
+        """Return the addresses of the members and then those of ``--join``, without duplicates."""
+        return list(dict.fromkeys([*self.addresses(members).values(), *self._join_addresses]))
+
+    def _alternate_addresses(self) -> None:
+        """Switch from the addresses in the log to the hints, or back."""
+        if self._hints:
+            self._uses_hints = not self._uses_hints
+            self._on_peers_changed()
 
     async def _identify(self, address: str) -> FormedNode | None:
         """Return the answer of the node at ``address``; None if it does not answer or is not in this cluster."""

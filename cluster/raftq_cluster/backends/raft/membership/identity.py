@@ -47,6 +47,8 @@ class IdentitySetup:
     async def settle(self) -> NodeIdentity:
         """Load or create the identity, and return it once it is on disk. Waits for other nodes without a timeout.
 
+        While a new node looks for its cluster, this method makes ``peer_handler`` answer other nodes on its behalf.
+
         Raises:
             StartError: the node was refused, or its flags conflict with those of the other nodes.
             StorageError: the directory belongs to another node, or the disk has failed.
@@ -75,7 +77,7 @@ class IdentitySetup:
         )
 
     async def _load_or_create(self) -> NodeIdentity:
-        """Return the directory's identity. Create and save the node id and the data_dir_id if they are missing."""
+        """Return the directory's identity. For a new directory, create and save a node id and a data_dir_id."""
         stored = self._data_dir.identity
         if stored is None:
             # Log this, because with a mistyped path or a container without its volume all tasks seem to be gone.
@@ -90,6 +92,7 @@ class IdentitySetup:
                     cluster_id="", node_id=node_id, data_dir_id=self._random_hex(_DATA_DIR_ID_BITS)
                 )
             )
+        # Saving is also a check: it raises ``WrongOwnerError`` if the configured id is not the stored one.
         return await self._save_identity(
             NodeIdentity(
                 cluster_id=stored.cluster_id,
