@@ -1,4 +1,8 @@
-"""Exchange status reports between the members, once a second: log position, addresses, formats, clock, full disk."""
+"""Exchange status reports between the members, once a second: log position, addresses, formats, clock, full disk.
+
+The reports are the source of the members' status that operators see. A member that has sent no report for some seconds
+is shown as *lost*. A report also carries fields for two checks, ``ClockMonitor`` and ``RollbackDetector``.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
@@ -52,6 +56,11 @@ _NO_REPORT: Final = PeerStatus(
 )
 
 
+class _DiskState(NamedTuple):
+    is_full: bool
+    hangs: bool
+
+
 class MemberStatuses:
     """The last status reports of all other members. ``me`` is this node's id."""
 
@@ -64,19 +73,21 @@ class MemberStatuses:
         monotonic: Callable[[], float],
         missing_proofs: Callable[[], Iterable[str]],
     ) -> None:
-        self._missing_proofs = missing_proofs
         self._engine = engine
-        self._rollback_detector = rollback_detector
         self._clocks = clocks
+        self._rollback_detector = rollback_detector
         self._me = me
         self._monotonic = monotonic
-        self._reports: dict[str, PeerStatus] = {}
-        # Member id -> ((disk is full, disk hangs), when that last changed).
-        self._disk_states: dict[str, tuple[tuple[bool, bool], float | None]] = {}
+        self._missing_proofs = missing_proofs
+        # What this node reports. ``advertise`` sets addresses and workers, and ``DiskWatch`` the state of the disk.
         self._started_s = monotonic()
         self._http = self._text = ""
-        self._workers: WorkersOf = list
-        self.is_full = self.disk_hangs = False  # this node's disk
+        self._workers: WorkersOf = list  # returns no workers
+        self.is_full = self.disk_hangs = False
+        # What this node knows about the members, by id.
+        self._reports: dict[str, PeerStatus] = {}
+        self._disk_states: dict[str, _DiskState] = {}
+        self._disk_changed_s: dict[str, float] = {}  # no item until the state has changed once
         engine.on(StatusUpdate, self._on_status)
 
     def advertise(self, http: str, text: str, workers: WorkersOf) -> None:
@@ -106,8 +117,8 @@ class MemberStatuses:
                 "reads": self._engine.max_log_format,
                 "full": self.is_full,
                 "disk_hangs": self.disk_hangs,
-                # Ended workers have their own key, because nodes that know only log format 1 read four fields of each
-                # item in "workers" and assume that the worker is running.
+                # Nodes that know only log format 1 read the first four fields of each item in "workers", which are
+                # those before ``ended_at``. They take each item for a running worker, so ended ones are sent apart.
                 "workers": [worker[:4] for worker in workers if not worker.ended_at],
                 "ended_workers": [worker for worker in workers if worker.ended_at],
                 "up_ms": self._up_ms(),
@@ -177,7 +188,9 @@ class MemberStatuses:
         report = self._own_report() if is_me else self._reports.get(member.id, _NO_REPORT)
         now_s = self._monotonic()
         report_age_s = now_s - report.at_s
+        # Count the silence only from this node's start. Otherwise all members would be lost until their first report.
         role = self._role_of(member, silent_s=min(report_age_s, now_s - self._started_s))
+        disk_ms = self._track_disk(member.id, _DiskState(report.is_full, report.disk_hangs))
         return MemberStatus(
             id=member.id,
             role=role,
@@ -196,7 +209,7 @@ class MemberStatuses:
             up_ms=None if report.up_ms is None else report.up_ms + int(report_age_s * 1_000),
             is_full=report.is_full,
             disk_hangs=report.disk_hangs,
-            disk_ms=self._disk_ms(member.id, (report.is_full, report.disk_hangs)),
+            disk_ms=disk_ms,
         )
 
     def _own_report(self) -> PeerStatus:
@@ -224,16 +237,16 @@ class MemberStatuses:
             return self._engine.core.role
         return "leader" if member.id == self._engine.consensus.leader else "follower"
 
-    def _disk_ms(self, id_: str, disk: tuple[bool, bool]) -> int | None:
-        """Return the milliseconds since a member's disk state changed; None if this node has seen no change.
+    def _track_disk(self, id_: str, disk: _DiskState) -> int | None:
+        """Record a member's disk state. Return the milliseconds since it changed; None if this node saw no change.
 
-        A change is noticed only when this method is called, which happens at least once a second.
+        The node calls ``members`` at least once a second, so a change is noticed within a second.
         """
         now_s = self._monotonic()
-        before, changed_s = self._disk_states.get(id_, (disk, None))
-        if disk != before:
-            changed_s = now_s
-        self._disk_states[id_] = disk, changed_s
+        if disk != self._disk_states.get(id_, disk):
+            self._disk_changed_s[id_] = now_s
+        self._disk_states[id_] = disk
+        changed_s = self._disk_changed_s.get(id_)
         return None if changed_s is None else int((now_s - changed_s) * 1_000)
 
 

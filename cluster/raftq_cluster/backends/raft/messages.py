@@ -280,7 +280,7 @@ def _has_type(kind: type) -> Callable[[object], bool]:
 
 
 _Check: TypeAlias = Callable[[object], bool]
-_N: Final = _is_number
+_N: Final = _is_number  # short, so that each kind fits on one line
 # Tag, the first element of an encoded message -> (message class, one check for each of its fields).
 _KINDS: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
     1: (AppendEntries, (_N, _N, _N, _N, _N, _N, _has_type(bool), _is_rows)),
@@ -308,16 +308,16 @@ _KINDS: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
     23: (StateDigestRequest, (_N,)),
     24: (ClaimWaits, (_N, _N, _N, _has_type(bytes))),
 }
-# Tag -> (message class, count of leading number fields, checks for the other fields). Numbers come first in every
-# message.
-_SHAPES: Final = {
-    tag: (
-        kind,
-        sum(check is _N for check in checks),
-        [check for check in checks if check is not _N],
-    )
-    for tag, (kind, checks) in _KINDS.items()
-}
+
+
+def _shape_of(kind: type[Any], checks: tuple[_Check, ...]) -> tuple[type[Any], int, list[_Check]]:
+    """Prepare a row of ``_KINDS`` for ``decode``. In every message the numbers come before the other fields."""
+    number_count = checks.count(_N)
+    other_checks = list(checks[number_count:])
+    return kind, number_count, other_checks
+
+
+_SHAPES: Final = {tag: _shape_of(kind, checks) for tag, (kind, checks) in _KINDS.items()}
 _TAG_OF: Final = {kind: tag for tag, (kind, _checks) in _KINDS.items()}
 _pack = msgpack.Packer(use_bin_type=True).pack
 

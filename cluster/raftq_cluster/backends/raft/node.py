@@ -1,6 +1,7 @@
 """Open everything that a running node needs, starting with the disk, and close it in reverse order.
 
-This module only wires the other modules of the package together. It has no rules about the log, time or tasks.
+``RaftNode`` builds the engine and the parts around it: checks, membership and snapshots. It passes events between
+them, and calls their ``tick`` methods once a second. ``node_files`` does the first half of the start.
 """
 
 import asyncio
@@ -76,6 +77,23 @@ class RaftNode:
     You can still read ``applier`` and ``engine`` after ``close``; they no longer change.
     """
 
+    # The parts around the engine. Each group is made once, by the method that its comment names.
+    # ``_set_up_checks``: watch this node and its peers.
+    statuses: MemberStatuses
+    hash_check: HashCheck
+    digests: DigestCheck
+    _rollback_detector: RollbackDetector
+    _disk_watch: DiskWatch
+    _status_log: StatusLog
+    # ``_set_up_membership``: change the members, and find them.
+    membership: MembershipChanges
+    _rpc: PeerRpc
+    _join_handler: JoinHandler
+    _discovery: PeerDiscovery
+    # ``_set_up_snapshots``: take and receive snapshots.
+    _compactor: Compactor
+    _receiver: SnapshotReceiver
+
     def __init__(
         self,
         files: NodeFiles,
@@ -86,16 +104,24 @@ class RaftNode:
         self.identity = files.identity
         self.applier = files.recovered.applier
         self.applier.on_events(env.events)
-        self._disk_free_bytes = sys.maxsize
-        self.disk_left_bytes = sys.maxsize  # space for new tasks; updated once a second
         self._files = files
-        # The disk counts as full below this: inserts are refused, or a new log segment does not fit.
-        self._full_bytes = max(env.bounds.disk_free_bytes_min, env.segment_bytes)
+        self._network = env.network
+        self._peer_handler = peer_handler
         self._on_fatal = on_fatal
         self._in_thread = env.in_thread
         self._monotonic = env.monotonic
+        self._is_started = False  # true once ``open`` has finished waiting for a leader
+        self._timer: asyncio.TimerHandle | None = None  # calls ``_tick``
+
+        # Disk space, updated once a second by ``_check_disk_space``.
+        self._disk_free_bytes = sys.maxsize
+        self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
+        # The disk counts as full below this: inserts are refused, or a new log segment does not fit.
+        self._full_bytes = max(env.bounds.disk_free_bytes_min, env.segment_bytes)
+
+        # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
+        # reaches it through methods of this class, and the monitor gets it afterwards.
         self._runner = env.runner()
-        self._network, self._peer_handler = env.network, peer_handler
         journal = files.store.journal
         self._sender = SnapshotSender(
             files.store.snapshots,
@@ -108,62 +134,12 @@ class RaftNode:
             self.identity.node_id, env.clock, env.monotonic, env.clock_skew_ms_max
         )
         self._disk = DurableLog(files.store, self._runner, env.monotonic)
-        self.engine = self._clocks.engine = self._make_engine(env)
-        self.engine.on(SnapshotAck, self._on_snapshot_ack)
-        self.engine.on(SnapshotChunk, self._on_snapshot_chunk)
+        self.engine = self._make_engine(env)
+        self._clocks.engine = self.engine
+
         self._set_up_checks(files, env)
-        self._set_up_membership(env)
+        self._set_up_membership(env)  # needs ``statuses``
         self._set_up_snapshots(files, env)
-        self._is_started = False  # true once ``open`` has finished waiting for a leader
-        self._timer: asyncio.TimerHandle | None = None
-
-    def _set_up_checks(self, files: NodeFiles, env: NodeEnvironment) -> None:
-        self._rollback_detector = RollbackDetector(
-            files.peer_positions, self.engine, env.in_thread, self.engine.fail
-        )
-        self.statuses = MemberStatuses(
-            self.engine,
-            self._clocks,
-            self._rollback_detector,
-            self.identity.node_id,
-            env.monotonic,
-            env.network.missing_proofs,
-        )
-        self._disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_fit_to_lead)
-        args = (self.identity.node_id, self.engine, self.applier, env.monotonic, self._on_diverged)
-        self.hash_check = HashCheck(*args)
-        self.digests = DigestCheck(*args)
-        self._status_log = StatusLog(env.monotonic)
-
-    def _set_up_membership(self, env: NodeEnvironment) -> None:
-        self._rpc = PeerRpc(self.engine)
-        node_id, data_dir_id = self.identity.node_id, self.identity.data_dir_id
-        member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
-        upgrade = FormatUpgrade(self.engine, self.statuses)
-        self.membership = MembershipChanges(self.engine, self._rpc, upgrade, member, env.monotonic)
-        self._join_handler = JoinHandler(self.identity, self.engine, self.membership)
-        self._discovery = PeerDiscovery(
-            self.identity, env.plan, self._request, self.engine.fail, self.members_changed
-        )
-
-    def _set_up_snapshots(self, files: NodeFiles, env: NodeEnvironment) -> None:
-        self._compactor = Compactor(
-            files.store,
-            self.applier,
-            self.engine.fail,
-            last_bytes=files.recovered.snapshot_bytes,
-            bounds=env.bounds,
-            in_thread=env.in_thread,
-            needed_from=self._needed_from,
-        )
-        self._receiver = SnapshotReceiver(
-            files.store.snapshots,
-            self.engine,
-            self._compactor,
-            self.applier,
-            in_thread=env.in_thread,
-            monotonic=env.monotonic,
-        )
 
     def _make_engine(self, env: NodeEnvironment) -> Engine:
         environment = Environment(
@@ -186,6 +162,58 @@ class RaftNode:
             snapshots=self._sender,
         )
 
+    def _set_up_checks(self, files: NodeFiles, env: NodeEnvironment) -> None:
+        self._rollback_detector = RollbackDetector(
+            files.peer_positions, self.engine, env.in_thread, self.engine.fail
+        )
+        self.statuses = MemberStatuses(
+            self.engine,
+            self._clocks,
+            self._rollback_detector,
+            self.identity.node_id,
+            env.monotonic,
+            env.network.missing_proofs,
+        )
+        self._disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_fit_to_lead)
+        me, engine, applier = self.identity.node_id, self.engine, self.applier
+        self.hash_check = HashCheck(me, engine, applier, env.monotonic, self._on_diverged)
+        self.digests = DigestCheck(me, engine, applier, env.monotonic, self._on_diverged)
+        self._status_log = StatusLog(env.monotonic)
+
+    def _set_up_membership(self, env: NodeEnvironment) -> None:
+        self._rpc = PeerRpc(self.engine)
+        node_id, data_dir_id = self.identity.node_id, self.identity.data_dir_id
+        member = Member(node_id, env.network.address, voter=True, data_dir_id=data_dir_id)
+        upgrade = FormatUpgrade(self.engine, self.statuses)
+        self.membership = MembershipChanges(self.engine, self._rpc, upgrade, member, env.monotonic)
+        self._join_handler = JoinHandler(self.identity, self.engine, self.membership)
+        self._discovery = PeerDiscovery(
+            self.identity, env.plan, self._request, self.engine.fail, self.members_changed
+        )
+
+    def _set_up_snapshots(self, files: NodeFiles, env: NodeEnvironment) -> None:
+        self.engine.on(SnapshotAck, self._on_snapshot_ack)
+        self.engine.on(SnapshotChunk, self._on_snapshot_chunk)
+        self._compactor = Compactor(
+            files.store,
+            self.applier,
+            self.engine.fail,
+            last_bytes=files.recovered.snapshot_bytes,
+            bounds=env.bounds,
+            in_thread=env.in_thread,
+            needed_from=self._needed_from,
+        )
+        self._receiver = SnapshotReceiver(
+            files.store.snapshots,
+            self.engine,
+            self._compactor,
+            self.applier,
+            in_thread=env.in_thread,
+            monotonic=env.monotonic,
+        )
+
+    # --- starting and stopping -----------------------------------------------------------------
+
     @classmethod
     async def open(
         cls,
@@ -199,13 +227,7 @@ class RaftNode:
         Raises:
             StartError: the node cannot start; the message tells the operator why.
         """
-        tables = (
-            pysyncobj_overrides.OVERRIDES,
-            pysyncobj_overrides.METHODS,
-            pysyncobj_overrides.FIELDS,
-        )
-        names = [name for table in tables for name in table.values()]
-        verify_library(pysyncobj_overrides.installed_library(), names, pysyncobj_overrides.GLOBALS)
+        _verify_raft_library()
         peer_handler = PeerHandler(max(env.formats))
         try:
             files = await open_files(directory, node_id, env, peer_handler)
@@ -241,13 +263,6 @@ class RaftNode:
             _log.warning("no leader is known yet; the node keeps looking for one")
         self._is_started = True
 
-    def administration(self) -> ClusterAdmin:
-        """Return the object that carries out an operator's membership commands."""
-        return ClusterAdmin(self.identity, self.engine, self.membership, self._network)
-
-    def _has_peers(self) -> bool:
-        return len(self.engine.members) > 1
-
     async def close(self, drain_s: float = DRAIN_S) -> None:
         """Wait up to ``drain_s`` for pending operations, fail the rest, and release all resources. Call it once."""
         is_drained = await self.engine.drain(drain_s)
@@ -267,6 +282,61 @@ class RaftNode:
         await self._in_thread(self._files.store.close)
         self._files.data_dir.close()
 
+    # --- for the engine (EngineCallbacks) ------------------------------------------------------
+
+    def applied(self) -> None:
+        """Take a snapshot if one is due, and compare the applied hash with those of the other members."""
+        if self.applier.index >= self._compactor.next_index:
+            self._compactor.consider()
+        if len(self.engine.members) > 1:
+            self.hash_check.applied()
+        if self.engine.is_leader and self.applier.machine.is_behind():
+            self._continue_due_work()
+
+    def _continue_due_work(self) -> None:
+        """Propose a ``Tick`` operation, because an entry does only limited due work and the last one has left some."""
+        for proposal in pack_proposals([Tick()], self.applier.index, discard_outcomes):
+            self.engine.submit(proposal)
+
+    def members_changed(self) -> None:
+        """Update the peers to which the network connects."""
+        self._network.set_peers(self._discovery.addresses(self._known_peers()))
+
+    def failed(self, reason: str) -> None:
+        """Report a fatal error to ``on_fatal``. During the start, ``open`` raises ``StartError`` instead."""
+        if self._is_started:
+            self._on_fatal(reason)
+
+    # --- members and their connections ---------------------------------------------------------
+
+    def administration(self) -> ClusterAdmin:
+        """Return the object that carries out an operator's membership commands."""
+        return ClusterAdmin(self.identity, self.engine, self.membership, self._network)
+
+    def _has_peers(self) -> bool:
+        return len(self.engine.members) > 1
+
+    def _known_peers(self) -> tuple[Member, ...]:
+        in_log = self.engine.consensus.member_lists
+        return known_peers(in_log, self._discovery.known, self._discovery.uncommitted)
+
+    def _check_admission(self, peer: api.PeerIdentity) -> str:
+        return check_peer(self.identity.cluster_id, self._known_peers(), peer)
+
+    def _check_version(self, peer: api.PeerIdentity) -> str:
+        if peer.reads < self.engine.log_format:  # ``reads``: the peer's highest log format
+            return old_version_message(peer.node_id, peer.reads, self.engine.log_format)
+        return ""
+
+    def _is_fit_to_lead(self, voter: str) -> bool:
+        """Return whether a voter is fit to lead: its clock is not off and its disk is not full."""
+        return self._clocks.fits(voter) and self.statuses.has_room(voter)
+
+    async def _request(self, address: str, question: bytes, timeout_s: float) -> bytes:
+        return await self._network.ask(address, question, timeout_s=timeout_s)
+
+    # --- snapshots -----------------------------------------------------------------------------
+
     def _send(self, peer: str, message: Message) -> bool:
         return self.engine.send(peer, message)
 
@@ -283,22 +353,6 @@ class RaftNode:
         if is_from_leader and consensus.is_term_durable:  # installing may truncate the log
             self._receiver.on_chunk(peer, chunk)
 
-    # --- for the engine (EngineCallbacks) -----------------------------------------------------
-
-    def applied(self) -> None:
-        """Take a snapshot if one is due, and compare the applied hash with those of the other members."""
-        if self.applier.index >= self._compactor.next_index:
-            self._compactor.consider()
-        if len(self.engine.members) > 1:
-            self.hash_check.applied()
-        if self.engine.is_leader and self.applier.machine.is_behind():
-            self._continue_due_work()
-
-    def _continue_due_work(self) -> None:
-        """Propose a ``Tick`` operation, because an entry does only limited due work and the last one has left some."""
-        for proposal in pack_proposals([Tick()], self.applier.index, discard_outcomes):
-            self.engine.submit(proposal)
-
     def _needed_from(self) -> int | None:
         """Return the lowest log index that a lagging peer, or a peer that is receiving a snapshot, still needs."""
         since_s = self._monotonic() - LAGGING_S
@@ -308,53 +362,7 @@ class RaftNode:
             return needed
         return snapshot_index + 1 if needed is None else min(needed, snapshot_index + 1)
 
-    def members_changed(self) -> None:
-        """Update the peers to which the network connects."""
-        self._network.set_peers(self._discovery.addresses(self._known_peers()))
-
-    async def _request(self, address: str, question: bytes, timeout_s: float) -> bytes:
-        return await self._network.ask(address, question, timeout_s=timeout_s)
-
-    def _known_peers(self) -> tuple[Member, ...]:
-        in_log = self.engine.consensus.member_lists
-        return known_peers(in_log, self._discovery.known, self._discovery.uncommitted)
-
-    def failed(self, reason: str) -> None:
-        """Report a fatal error to ``on_fatal``. During the start, ``open`` raises ``StartError`` instead."""
-        if self._is_started:
-            self._on_fatal(reason)
-
-    def _on_diverged(self, divergence: Divergence) -> None:
-        """Stop this diverged node and mark its directory unusable. Blocks, so that no request is served meanwhile."""
-        identity = self.identity
-        self._network.flush()  # send buffered messages now, because no further round will run
-        report = f"{self._files.data_dir.path / REPORT_NAME}"
-        try:
-            self._files.data_dir.mark_unusable(
-                divergence_report(identity.node_id, identity.cluster_id, divergence)
-            )
-        except StorageError as error:
-            report = f"no report could be written ({error}); docs/operations.md"
-        self.engine.fail(divergence_message(identity.node_id, divergence, report))
-
-    def _check_admission(self, peer: api.PeerIdentity) -> str:
-        return check_peer(self.identity.cluster_id, self._known_peers(), peer)
-
-    def _is_fit_to_lead(self, voter: str) -> bool:
-        """Return whether a voter is fit to lead: its clock is not off and its disk is not full."""
-        return self._clocks.fits(voter) and self.statuses.has_room(voter)
-
-    def _check_version(self, peer: api.PeerIdentity) -> str:
-        if peer.reads < self.engine.log_format:  # ``reads``: the peer's highest log format
-            return old_version_message(peer.node_id, peer.reads, self.engine.log_format)
-        return ""
-
-    def _mark_rolled_back(self, reason: str) -> None:
-        """Mark the directory as an old copy, because the peers that noticed may be gone at the next start. Blocks."""
-        try:
-            self._files.data_dir.mark_unusable(rollback_report(reason), COPY_REPORT_NAME)
-        except StorageError as error:
-            _log.error("the report could not be written: %s", error)
+    # --- once a second -------------------------------------------------------------------------
 
     def _tick(self) -> None:
         try:
@@ -373,8 +381,8 @@ class RaftNode:
         self.hash_check.tick()
         self._rollback_detector.tick()
         self.digests.tick()
-        is_leaderless = not self.engine.consensus.leader and self._has_peers()
         engine = self.engine
+        is_leaderless = not engine.consensus.leader and self._has_peers()
         self._discovery.tick(self._known_peers(), engine.config_index, is_leaderless=is_leaderless)
         self._status_log.tick(
             engine.consensus.leader,
@@ -392,6 +400,28 @@ class RaftNode:
         self._compactor.tick(self._disk_free_bytes)
         self.disk_left_bytes = self._compactor.left_bytes(self._disk_free_bytes)
 
+    # --- a data directory that cannot be used any more -----------------------------------------
+
+    def _on_diverged(self, divergence: Divergence) -> None:
+        """Stop this diverged node and mark its directory unusable. Blocks, so that no request is served meanwhile."""
+        identity = self.identity
+        self._network.flush()  # send buffered messages now, because no further round will run
+        report = f"{self._files.data_dir.path / REPORT_NAME}"
+        try:
+            self._files.data_dir.mark_unusable(
+                divergence_report(identity.node_id, identity.cluster_id, divergence)
+            )
+        except StorageError as error:
+            report = f"no report could be written ({error}); docs/operations.md"
+        self.engine.fail(divergence_message(identity.node_id, divergence, report))
+
+    def _mark_rolled_back(self, reason: str) -> None:
+        """Mark the directory as an old copy, because the peers that noticed may be gone at the next start. Blocks."""
+        try:
+            self._files.data_dir.mark_unusable(rollback_report(reason), COPY_REPORT_NAME)
+        except StorageError as error:
+            _log.error("the report could not be written: %s", error)
+
     def _on_lost_directory(self, error: StorageError) -> None:
         """Stop the node, because its writes would not survive a restart. A single node stays up to allow an export."""
         if self._has_peers():
@@ -399,3 +429,14 @@ class RaftNode:
         elif self._disk_free_bytes:  # log only once: it is 0 from then on
             _log.error("the data directory is gone: save the tasks with raftq export: %s", error)
         self._disk_free_bytes = 0
+
+
+def _verify_raft_library() -> None:
+    """Raise ``StartError`` unless the installed PySyncObj is the release whose private names raftq relies on."""
+    tables = (
+        pysyncobj_overrides.OVERRIDES,
+        pysyncobj_overrides.METHODS,
+        pysyncobj_overrides.FIELDS,
+    )
+    names = [name for table in tables for name in table.values()]
+    verify_library(pysyncobj_overrides.installed_library(), names, pysyncobj_overrides.GLOBALS)

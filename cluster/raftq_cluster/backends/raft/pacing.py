@@ -74,6 +74,13 @@ class GroupCommit:
 
     The wait lasts at most as long as the last entry took. ``callback`` is called when the wait times out. If few
     clients ask again, a *pause* follows: some entries are appended without waiting.
+
+    For each entry, the leader's engine calls:
+
+        note_blocked     while the previous entry is not committed
+        note_answered    when it has applied the previous entry and answered its clients; not during a pause
+        is_waiting       in each round, until the result is False
+        note_appended    when it appends the entry
     """
 
     def __init__(
@@ -86,16 +93,18 @@ class GroupCommit:
         self._loop = asyncio.get_running_loop()
         self._monotonic = monotonic
         self._callback = callback
-        self._timer: asyncio.TimerHandle | None = None
-        self._queued_at_wait_start = 0  # the queue's length then; 0 if no wait is running
-        # Since when the queue has waited for the previous entry to commit.
-        self._blocked_since_s = inf
-        self._appended_s = 0.0
+        # The entries in progress.
+        self._blocked_since_s = inf  # since when the queue waits for a commit; inf if it does not
+        self._appended_s = 0.0  # when the last entry was appended
         self._unanswered = 0  # proposals that are appended and not answered yet
+        # The wait. ``note_answered`` says for whom and how long, and ``is_waiting`` begins and ends it.
         self._answered = 0  # proposals just answered, whose clients may ask again
         self._queued_before = 0  # proposals that were already queued when those were answered
         self._deadline_s = 0.0
-        self._last_pause = 0  # the length of the last pause; doubles with each useless wait
+        self._queued_at_wait_start = 0  # the queue's length then; 0 if no wait is running
+        self._timer: asyncio.TimerHandle | None = None  # fires at the deadline
+        # The pause, counted in entries. Useless waits in a row are followed by pauses of 1, 3, 7, ... ``PAUSE_MAX``.
+        self._last_pause = 0  # the length of the last pause; 0 after a useful wait
         self._pause_left = 0  # how many more entries skip the wait
 
     @property
@@ -126,19 +135,25 @@ class GroupCommit:
         self._deadline_s = now_s + min(now_s - self._appended_s, WAIT_MAX_S)
 
     def is_waiting(self) -> bool:
-        """Return whether the queued proposals should wait for more. The queue must not be empty."""
+        """Return whether the queued proposals should wait for more. The queue must not be empty.
+
+        The wait goes on until most of the expected proposals are queued, they fill an entry, or the deadline passes.
+        While it goes on, this method keeps the timer set. When it ends, this method decides whether a pause follows.
+        """
         queued = len(self._queue)
-        clients = self._answered + self._queued_before
-        # Seven eighths of the clients are enough, because a few are slow or do not ask again.
-        is_complete = queued >= clients - clients // 8 or self._queue.is_entry_full()
+        expected = self._answered + self._queued_before
+        # Seven eighths are enough, because a few clients are slow or do not ask again.
+        is_complete = queued >= expected - expected // 8 or self._queue.is_entry_full()
         left_s = 0.0 if is_complete else self._deadline_s - self._monotonic()
         if left_s > 0:
-            self._queued_at_wait_start = self._queued_at_wait_start or queued
+            if not self._queued_at_wait_start:  # the wait begins
+                self._queued_at_wait_start = queued
             if self._timer is None:
                 self._timer = self._loop.call_later(left_s + TIMER_SLACK_S, self._on_timer)
             return True
-        if self._queued_at_wait_start:
-            # The wait was useless if few clients asked again, for example because their claims now wait for tasks.
+        if self._queued_at_wait_start:  # a wait ends
+            # It was useless if it gained nothing, or if fewer than half of the answered clients asked again, for
+            # example because their claims now wait for tasks.
             has_grown = queued > self._queued_at_wait_start
             asked_again = queued - self._queued_before
             was_useless = not has_grown or 2 * asked_again < self._answered

@@ -16,20 +16,27 @@ RequestHandler = Callable[[PeerIdentity, bytes], Awaitable[bytes]]
 
 
 class PeerHandler:
-    """Implements ``transport.api.PeerCallbacks``. The node replaces the callables once it knows the members."""
+    """Implements ``transport.api.PeerCallbacks``. Its attributes are filled in as the node starts.
+
+    1. At first it refuses all peers and all questions.
+    2. While a new node looks for its cluster, it answers questions. ``IdentitySetup`` sets ``me`` and ``answer``.
+    3. Once the state is loaded, it admits members. ``RaftNode`` sets ``me``, ``engine`` and all the callables.
+    """
 
     def __init__(self, reads: int) -> None:
         self.reads = reads  # the highest log format that this node can read
-        self.me = PeerIdentity("", "", "")
-        self.engine: Engine | None = None
-        # Whether the node was already a member at its start. Only then can its cluster predate the proofs.
+        # Whether the node was already a member at its start. Only then can its cluster predate the proofs. Set by
+        # ``IdentitySetup.settle``.
         self.was_member = False
+        self.me = PeerIdentity(cluster_id="", node_id="", data_dir_id="")
+        self.answer: RequestHandler = _refuse_request  # answers the questions of ``join_messages``
+        self.engine: Engine | None = None
+        # Each check returns why the peer is refused, or "" if it is not.
         self.check_admission: Callable[[PeerIdentity], str] = _refuse_peer
         self.check_version: Callable[[PeerIdentity], str] = _accept_peer
         self.check_rollback: Callable[[PeerIdentity], str] = _accept_peer
-        self.mark_unusable: Callable[[str], None] = _ignore
-        self.answer: RequestHandler = _refuse_request
-        self.on_peer_connected: Callable[[str], None] = _ignore
+        self.mark_unusable: Callable[[str], None] = _ignore  # takes the reason
+        self.on_peer_connected: Callable[[str], None] = _ignore  # takes the peer's id
 
     def identity(self) -> PeerIdentity:
         engine = self.engine

@@ -3,6 +3,8 @@
 A *sink* is the callback that gets the outcomes of a proposal. Only the node that received the operations from a client
 calls it. If a sink or a listener raises, the exception is logged and the applier continues. :class:`ApplyError` means
 that a committed entry cannot be applied, so the node must stop.
+
+The applier also remembers the applied hash of recent entries. The code calls that hash the *chain*, as ``core`` does.
 """
 
 import logging
@@ -29,6 +31,7 @@ _log: Final = logging.getLogger(__name__)
 # The number of recent entries whose applied hash is kept for ``hash_check``. This covers more than a second at full
 # speed, and members send their hashes ten times a second.
 CHAINS_KEPT: Final = 4_096
+_GRACE_FROM_FORMAT: Final = 3  # the first log format in which leases are extended after an outage
 
 
 PopProposal: TypeAlias = Callable[[Origin, bytes], Proposal | None]
@@ -67,10 +70,12 @@ class Applier:
         self.members = members
         self._command_crc = 0  # the CRC-32 of the command that is being applied
         self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index
-        self._chains_from = index
+        self._chains_from = index  # the ring buffer has nothing for earlier entries
         self._record_chain()
-        self._appended: dict[int, Appended] = {}  # by index
+        # Two ways to get an entry's operations without decoding them again.
+        self._appended: dict[int, Appended] = {}  # entries that this node built, by log index
         self._pop_proposal: PopProposal = _no_proposal
+        # Set by ``on_ready``, ``on_digest`` and ``on_events``.
         self._ready_listener: Callable[[Ready], None] | None = None
         self._digest_listener: Callable[[int], None] | None = None
         self._event_listener: EventListener | None = None
@@ -146,7 +151,7 @@ class Applier:
     def _apply_noop(self, index: int, command: bytes) -> None:
         """Record a possible outage, because clients may have been unable to renew their leases before this entry."""
         del index, command
-        if self.machine.rules >= 3:  # leases are extended after an outage since log format 3
+        if self.machine.rules >= _GRACE_FROM_FORMAT:
             self.machine.grace.interrupt()
 
     def _apply_config(self, index: int, command: bytes) -> None:
@@ -159,8 +164,10 @@ class Applier:
 
     def _apply_proposals(self, index: int, command: bytes) -> None:
         """Run an entry's operations, answer this node's clients, and notify the listeners."""
+        # Both lists have one item for each proposal of the entry. ``known`` has the ``Proposal`` if this node still
+        # holds it, otherwise None. ``segments`` has the proposal's operations.
         appended = self._appended.get(index)
-        if appended is not None and appended.command is command:
+        if appended is not None and appended.command is command:  # not overwritten since
             _, now_ms, seed, proposals = appended
             known = [self._pop_proposal(proposal.origin, proposal.data) for proposal in proposals]
             segments = [proposal.operations for proposal in proposals]
@@ -211,10 +218,12 @@ def _call_sinks(
 ) -> None:
     """Answer the waiting claims of an entry, so that their workers start sooner, and then the other proposals."""
     for position, proposal in local.items():
-        if proposal.origin[1] < 0:  # a waiting claim, see ``ClaimSharing``
+        _, number = proposal.origin
+        if number < 0:  # a waiting claim, see ``ClaimSharing``
             call_sink(proposal.sink, index, outcomes[position])
     for position, proposal in local.items():
-        if proposal.origin[1] >= 0:
+        _, number = proposal.origin
+        if number >= 0:
             call_sink(proposal.sink, index, outcomes[position])
 
 

@@ -35,7 +35,9 @@ _log: Final = logging.getLogger(__name__)
 class ClaimSharing:
     """The claims that wait at this node and, while it leads, those of all nodes.
 
-    In the log, the origin of a waiting claim has a negative number.
+    A waiting claim is identified by ``(process, number)``: the random id of the process at which it waits, and the
+    number that the caller of ``wait`` gave it. In the log its origin is ``(process, -number)``. The sign tells it from
+    an ordinary proposal, whose number comes from another counter.
     """
 
     def __init__(
@@ -45,15 +47,17 @@ class ClaimSharing:
         applier: Applier,
         send: Callable[[str, Message], bool],
     ) -> None:
-        self.on_handed: HandedListener = _ignore_outcome
-        self.have_waited = False  # whether any claim has ever waited at this node
         self._process = process
         self._consensus = consensus
         self._applier = applier
         self._send = send
-        self._local_claims: dict[int, Claim] = {}
+        # The claims that wait at this node.
+        self._local_claims: dict[int, Claim] = {}  # by number
         self._announced_term = 0  # the term whose leader has this node's claims; 0 if none
-        self._all_claims = WaitingClaims()  # the claims of all nodes, while this node leads
+        self.have_waited = False  # whether any claim has ever waited at this node
+        self.on_handed: HandedListener = _ignore_outcome  # gets each claim's outcome
+        # The claims of all nodes, while this node leads.
+        self._all_claims = WaitingClaims()
         self._node_of = {process: ""}  # process id -> node id; "" is this node
 
     # --- the node at which the claims wait ------------------------------------------------------
@@ -77,13 +81,14 @@ class ClaimSharing:
 
     def pop_applied(self, origin: Origin, data: bytes) -> Proposal | None:
         """Return the proposal for a waiting claim that is being applied; None if the claim waited at another node."""
-        process, number = origin[0], -origin[1]  # undo the negation in ``take_claims_for``
+        process, negated_number = origin
+        number = -negated_number
         # The claim may have been registered again since it was appended, if its node retried it and found no task.
         self._all_claims.remove((process, number))
         if process != self._process:
             return None
         self._local_claims.pop(number, None)
-        claim = Claim._make(decode_segment(data)[0])
+        claim = Claim._make(decode_segment(data)[0])  # the proposal's only operation
         proposal = Proposal((claim,), data, partial(self._deliver_outcome, number, claim))
         proposal.origin = origin
         return proposal
@@ -140,7 +145,8 @@ class ClaimSharing:
             except CodecError as error:
                 _log.error("%s sent an invalid waiting claim: %s", peer, error)
                 return
-            if [operation[0] for operation in operations] != [CLAIM]:
+            kinds = [operation[0] for operation in operations]
+            if kinds != [CLAIM]:  # anything but a single claim is ignored
                 return
             claim = Claim._make(operations[0])
         self._node_of[message.origin] = peer
@@ -166,7 +172,8 @@ class ClaimSharing:
         taken = []
         for (process, number), claim in self._all_claims.take_for(operations, queues):
             node = self._node_of[process]
-            if not node or self._consensus.is_recently_active(node):  # skip a silent peer's claims
+            # Skip a silent peer's claims, because the task would be leased to a worker that may never get it.
+            if not node or self._consensus.is_recently_active(node):
                 data = encode_segment((claim,))
                 taken.append(forwarded_proposal(node, (process, -number), (claim,), data))
         return taken

@@ -3,6 +3,11 @@
 A follower packs its proposals into one message to the leader. The leader queues all proposals together. It sends no
 outcomes back: each node applies the log itself and answers its own clients. ``proposals`` explains why no proposal is
 logged twice, and what happens to proposals when the leader changes.
+
+    submit               puts a client's proposal among the waiting ones
+    follow_leadership    on the leader, moves the waiting ones into ``queue``, from which the engine makes log entries
+    send_round           on a follower, sends them to the leader, where ``_on_forward`` puts them into ``queue``
+    _pop_proposal        gives a proposal to the applier when its entry is applied
 """
 
 import logging
@@ -57,16 +62,19 @@ class ProposalForwarding:
         send: Callable[[str, Message], bool],
         monotonic: Callable[[], float],
     ) -> None:
-        self.queue = ProposalQueue()  # used only while this node leads
-        self._local_proposals = LocalProposals(process)
-        self._forwarded_proposals = ForwardedProposals()
-        self.claims = ClaimSharing(process, consensus, applier, send)
         self._consensus = consensus
         self._applier = applier
         self._send = send
         self._monotonic = monotonic
-        self._leading_term = 0  # 0 while this node does not lead
+        self.claims = ClaimSharing(process, consensus, applier, send)
+        # The proposals of this node's clients.
+        self._local_proposals = LocalProposals(process)
         self._reconnected: set[str] = set()  # peers that may have missed forwarded proposals
+        # Used only while this node leads. ``follow_leadership`` empties both when the leadership changes.
+        self.queue = ProposalQueue()
+        self._forwarded_proposals = ForwardedProposals()
+        self._leading_term = 0  # the term to which they belong; 0 while this node does not lead
+        # For ``expire``.
         self._last_expiry_check_s = 0.0
         self._leaderless_since_s = float("inf")  # infinite while a leader is known
         applier.set_proposal_lookup(self._pop_proposal)
@@ -96,7 +104,7 @@ class ProposalForwarding:
         self._local_proposals.add(proposal, self._monotonic())
         return True
 
-    # --- the round ----------------------------------------------------------------------------
+    # --- called by the engine -----------------------------------------------------------------
 
     def follow_leadership(self) -> None:
         """Empty the leader's queue if the leadership has changed. On the leader, queue its own waiting proposals."""
@@ -152,7 +160,9 @@ class ProposalForwarding:
                 if not self._send_rows(leader, term, proposals[start:position]):
                     return False
                 start, size = position, len(proposal.data)
-        return start >= len(proposals) or self._send_rows(leader, term, proposals[start:])
+        if not proposals:
+            return True
+        return self._send_rows(leader, term, proposals[start:])  # the last message
 
     def _send_rows(self, leader: str, term: int, proposals: Sequence[Proposal]) -> bool:
         # A row is (number, data); the message carries the process id once for all rows.
@@ -169,7 +179,11 @@ class ProposalForwarding:
         self.claims.schedule_resend()
 
     def expire(self) -> None:
-        """Fail timed-out proposals: with ``unavailable`` if no leader has them, otherwise with ``outcome_unknown``."""
+        """Fail the proposals that have waited too long.
+
+        Those that no leader has fail with ``unavailable``: after ``WAIT_S``, or at once if there has been no leader for
+        ``LEADERLESS_S``. Those that were sent to a leader fail with ``outcome_unknown`` after ``WAIT_S``.
+        """
         now_s = self._monotonic()
         if self._consensus.leader:
             self._leaderless_since_s = float("inf")

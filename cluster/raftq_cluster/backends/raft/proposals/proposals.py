@@ -64,6 +64,12 @@ class Proposal:
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
 
+    @property
+    def number(self) -> int:
+        """The number in ``origin``. Code that runs for every proposal unpacks ``origin`` instead, to save the call."""
+        _, number = self.origin
+        return number
+
 
 def forwarded_proposal(
     node: str, origin: Origin, operations: Sequence[Operation], data: bytes
@@ -106,11 +112,14 @@ def _split(operations: Sequence[Operation]) -> list[_Piece]:
     """Split the operations in halves until each piece fits into an entry or is a single operation."""
     if len(operations) <= ENTRY_OPERATIONS_MAX:
         data = _try_encode(operations)
-        if data is not None and (len(data) <= ENTRY_BYTES_MAX or len(operations) == 1):
-            fits = len(data) <= OPERATION_BYTES_MAX
-            return [(operations, data if fits else _TOO_LARGE)]
+        if data is not None and len(data) <= ENTRY_BYTES_MAX:
+            return [(operations, data)]
         if len(operations) == 1:
-            return [(operations, _MALFORMED)]
+            if data is None:
+                return [(operations, _MALFORMED)]
+            if len(data) > OPERATION_BYTES_MAX:
+                return [(operations, _TOO_LARGE)]
+            return [(operations, data)]  # a large operation gets an entry of its own
     half = len(operations) // 2
     return _split(operations[:half]) + _split(operations[half:])
 
@@ -190,13 +199,16 @@ class ProposalQueue:
 
 
 class LocalProposals:
-    """The pending proposals of this process's own clients. ``process`` is its random 63-bit id."""
+    """The pending proposals of this process's own clients. ``process`` is its random 63-bit id.
+
+    Proposals stay in the order of their numbers: first the sent ones, then the waiting ones.
+    """
 
     def __init__(self, process: int) -> None:
         self.process = process
         self._last_number = 0
         self._waiting: deque[Proposal] = deque()
-        self._sent: dict[int, Proposal] = {}  # by number (``origin[1]``), in ascending order
+        self._sent: dict[int, Proposal] = {}  # by the number in the origin
         self._bytes = 0  # the size of the waiting and the sent proposals together
 
     @property
@@ -238,7 +250,8 @@ class LocalProposals:
                 break
             proposal = self._waiting.popleft()
             proposal.sent_term = term
-            self._sent[proposal.origin[1]] = proposal
+            _, number = proposal.origin
+            self._sent[number] = proposal
             taken.append(proposal)
         return taken
 
@@ -262,12 +275,12 @@ class LocalProposals:
 
     def take_back_unproposed(self, proposals: Sequence[Proposal]) -> None:
         """Make proposals wait again that were marked as sent, but neither left this node nor entered its log."""
-        self._requeue([proposal for proposal in proposals if proposal.origin[1] in self._sent])
+        self._requeue([proposal for proposal in proposals if proposal.number in self._sent])
 
     def _requeue(self, proposals: Sequence[Proposal]) -> None:
         """Move sent proposals to the front of the waiting ones, keeping their order."""
         for proposal in reversed(proposals):
-            del self._sent[proposal.origin[1]]
+            del self._sent[proposal.number]
             proposal.sent_term = 0
             self._waiting.appendleft(proposal)
 
@@ -290,12 +303,12 @@ class LocalProposals:
     def _remove(self, proposals: list[Proposal]) -> list[Proposal]:
         if not proposals:
             return proposals
-        removed_numbers = {proposal.origin[1] for proposal in proposals}
+        removed_numbers = {proposal.number for proposal in proposals}
         for proposal in proposals:
-            self._sent.pop(proposal.origin[1], None)
+            self._sent.pop(proposal.number, None)
             self._bytes -= len(proposal.data)
         self._waiting = deque(
-            proposal for proposal in self._waiting if proposal.origin[1] not in removed_numbers
+            proposal for proposal in self._waiting if proposal.number not in removed_numbers
         )
         return proposals
 

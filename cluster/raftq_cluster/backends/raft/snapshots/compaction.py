@@ -1,10 +1,12 @@
 """Decide when to take a snapshot, take it, and delete the log entries that it makes unnecessary.
 
-``DESIGN.md`` says when a snapshot is due. The event loop writes the state in slices and serves requests between them;
-another thread syncs the file. A stopping node takes no snapshot, because it starts in the same way as after a crash.
+A snapshot is due when the log has grown long, the state has shrunk, or the disk is nearly full. The event loop writes
+the state in slices and serves requests between them; another thread syncs the file. A stopping node takes no snapshot,
+because it starts in the same way as after a crash.
 
-Once a second the compactor also deletes log segments that are no longer needed, and lets an idle log record how far it
-is synced.
+The compactor also estimates the size of the next snapshot, so that the node keeps room for it (``left_bytes``). And it
+does two chores, because it is called regularly anyway: it lets an idle log record how far it is synced (``tick``), and
+it keeps the pauses of Python's garbage collector short (``consider``).
 """
 
 import asyncio
@@ -97,32 +99,41 @@ class Compactor:
         self._journal = store.journal
         self._applier = applier
         self._fail = fail
-        self._last_bytes = last_bytes  # the size of the last snapshot
-        # The bytes of task values in the last snapshot. After a restart they are unknown, so assume the whole size.
-        self._last_value_bytes = last_bytes
-        self._estimate_factor = 1.0  # actual size of the last snapshot / its estimated size
-        self._writer: SnapshotWriter | None = None  # set while a snapshot is being written
         self._bounds = bounds
-        self._needed_from = needed_from
-        self._is_disk_low = False
         self._in_thread = in_thread
-        # ``machine.seq`` counts inserted tasks. This is its value at the last forced garbage collection.
-        self._last_gc_seq = applier.machine.seq
-        self._kept_bytes = 0  # size of the log entries that the last snapshot already covers
-        self._last_write_number = store.last_number  # as of the last ``tick``
-        self._last_index = applier.index  # the log index of the last snapshot
+        self._needed_from = needed_from
+
+        # The last snapshot, taken here or received from the leader.
+        self._last_index = applier.index
+        self._last_bytes = last_bytes  # the size of its file
+        # The bytes of task values in it. After a restart they are unknown, so assume the whole size.
+        self._last_value_bytes = last_bytes
+        self._kept_bytes = 0  # the size of the entries that it covers and that are still in the log
+        self._estimate_factor = 1.0  # actual / estimated size of the last large one taken here
+
+        # When the next snapshot may begin.
         self.next_index = self._last_index + CONSIDER_EVERY
         """Call :meth:`consider` once this entry is applied. A call for every entry would cost 5 % of the CPU time."""
         self._not_before_s = 0.0  # no snapshot begins earlier; set when one finds the disk full
-        self._task: asyncio.Task[None] | None = None  # takes a snapshot or deletes log segments
-        self._is_closing = False
+        self._is_disk_low = False  # as of the last ``tick``
         self._is_paused = False
+        self._is_closing = False
+
+        # The work in the background. There is at most one task, and ``_guard`` clears ``_task`` when it ends.
+        self._task: asyncio.Task[None] | None = None  # takes a snapshot or deletes log segments
+        self._writer: SnapshotWriter | None = None  # set while a snapshot is being written
+
+        # The chores.
+        self._last_write_number = store.last_number  # as of the last ``tick``
+        # ``machine.seq`` counts inserted tasks. This is its value at the last forced garbage collection.
+        self._last_gc_seq = applier.machine.seq
 
     def consider(self) -> None:
         """Begin a snapshot if one is due, and run a small garbage collection after many new tasks."""
         self.next_index = self._applier.index + CONSIDER_EVERY
         new_tasks = self._applier.machine.seq - self._last_gc_seq
-        if not 0 <= new_tasks < YOUNG_TASKS_MAX:
+        # The count is negative if the state was replaced by one with a lower ``seq``.
+        if new_tasks >= YOUNG_TASKS_MAX or new_tasks < 0:
             self._last_gc_seq = self._applier.machine.seq
             gc.collect(1)  # survivors move to the oldest generation, which is rarely scanned
         if self._task is None and self._is_due():
@@ -135,26 +146,21 @@ class Compactor:
         """
         self._is_disk_low = self.left_bytes(disk_free_bytes) < 2 * self._bounds.disk_free_bytes_min
         self.consider()
+        self._mark_idle_log()
+        self._delete_obsolete_segments()
+
+    def _mark_idle_log(self) -> None:
+        """Let the log record how far it is synced, if nothing was written since the last ``tick``."""
         number = self._store.last_number
-        if number == self._last_write_number:  # nothing was written for a second
+        if number == self._last_write_number:
             self._journal.mark()
         self._last_write_number = number
+
+    def _delete_obsolete_segments(self) -> None:
         if self._task is None and not self._is_closing:
             job = self._journal.collect()
             if job is not None:
                 self._task = asyncio.create_task(self._guard(lambda: self._in_thread(job)))
-
-    def left_bytes(self, disk_free_bytes: int) -> int:
-        """Return the free space that new tasks may use, after reserving room for the next snapshot. May be negative.
-
-        Without that snapshot the log cannot be compacted, and the disk would fill up even while workers finish tasks.
-        The reservation is reduced by a quarter of ``disk_free_bytes_min``, because that space is kept free anyway.
-        """
-        written_bytes = 0 if self._writer is None else self._writer.size
-        needed_bytes = (
-            self._next_snapshot_bytes() - written_bytes - self._bounds.disk_free_bytes_min // 4
-        )
-        return disk_free_bytes - max(0, needed_bytes)
 
     async def pause(self) -> None:
         """Take no snapshot until ``resume``. A running snapshot is aborted at its next slice."""
@@ -177,6 +183,8 @@ class Compactor:
         if self._task is not None:
             await self._task
 
+    # --- when a snapshot is due ----------------------------------------------------------------
+
     def _is_due(self) -> bool:
         is_new = self._applier.index > self._last_index
         if not is_new or self._is_suspended or _now_s() < self._not_before_s:
@@ -195,9 +203,38 @@ class Compactor:
             or self._log_bytes() >= bound
         )
 
+    def _has_state_shrunk(self) -> bool:
+        """Return whether so many task values were deleted that a new snapshot would be at most half as large."""
+        bound = max(self._bounds.bytes_between_min, self._last_bytes // 2)
+        return self._last_value_bytes - self._value_bytes() >= bound
+
+    def _is_room_needed(self) -> bool:
+        """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
+        # A large snapshot is not written again for a log of less than an eighth of its size.
+        min_bytes = max(self._bounds.early_bytes_min, self._last_bytes // 8)
+        return self._is_disk_low and self._log_bytes() >= min_bytes
+
     def _log_bytes(self) -> int:
         """Return the size of the log entries since the last snapshot."""
         return self._journal.memory.data_bytes - self._kept_bytes
+
+    def _value_bytes(self) -> int:
+        _, value_bytes, _, _ = self._applier.machine.usage()
+        return value_bytes
+
+    # --- room for the next snapshot ------------------------------------------------------------
+
+    def left_bytes(self, disk_free_bytes: int) -> int:
+        """Return the free space that new tasks may use, after reserving room for the next snapshot. May be negative.
+
+        Without that snapshot the log cannot be compacted, and the disk would fill up even while workers finish tasks.
+        The reservation is reduced by a quarter of ``disk_free_bytes_min``, because that space is kept free anyway.
+        """
+        written_bytes = 0 if self._writer is None else self._writer.size
+        needed_bytes = (
+            self._next_snapshot_bytes() - written_bytes - self._bounds.disk_free_bytes_min // 4
+        )
+        return disk_free_bytes - max(0, needed_bytes)
 
     def _next_snapshot_bytes(self) -> int:
         """Return the expected size of the next snapshot."""
@@ -208,19 +245,7 @@ class Compactor:
         tasks, value_bytes, _, key_bytes = self._applier.machine.usage()
         return value_bytes + tasks * TASK_BYTES + int(key_bytes * KEY_SHARE)
 
-    def _is_room_needed(self) -> bool:
-        """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
-        min_bytes = max(self._bounds.early_bytes_min, self._last_bytes // 8)
-        return self._is_disk_low and self._log_bytes() >= min_bytes
-
-    def _has_state_shrunk(self) -> bool:
-        """Return whether so many task values were deleted that a new snapshot would be at most half as large."""
-        bound = max(self._bounds.bytes_between_min, self._last_bytes // 2)
-        return self._last_value_bytes - self._value_bytes() >= bound
-
-    def _value_bytes(self) -> int:
-        _, value_bytes, _, _ = self._applier.machine.usage()
-        return value_bytes
+    # --- taking a snapshot ---------------------------------------------------------------------
 
     async def _guard(self, work: Callable[[], Awaitable[Any]]) -> None:
         """Run background work. Retry later if the disk is full; stop the node on any other error."""
@@ -286,7 +311,7 @@ class Compactor:
 
     def _records_per_slice(self) -> int:
         tasks, value_bytes, _, _ = self._applier.machine.usage()
-        average_bytes = value_bytes // (tasks + 1) + 1
+        average_bytes = value_bytes // (tasks + 1) + 1  # the ones prevent divisions by zero
         return max(1, min(SLICE_RECORDS, SLICE_BYTES // average_bytes))
 
     def _record_snapshot(self, index: int, size: int, value_bytes: int) -> None:

@@ -100,7 +100,19 @@ class _Source(NamedTuple):
 
 
 class SnapshotReceiver:
-    """Receives one snapshot at a time for the node whose state ``applier`` holds."""
+    """Receives one snapshot at a time for the node whose state ``applier`` holds.
+
+    At most one background task runs, and ``_advance`` chooses the next step after each chunk and each task.
+
+        state         _partial    _task           a chunk is
+        idle          None        None            written to a new file
+        receiving     set         None            written and acknowledged
+        syncing       set         ``_sync``       written, and acknowledged after the sync
+        installing    set         ``_install``    dropped
+        deleting      None        ``_abort``      dropped
+
+    A chunk of another snapshot or leader is dropped too. In the state "receiving" it also has the file deleted.
+    """
 
     def __init__(
         self,
@@ -118,14 +130,17 @@ class SnapshotReceiver:
         self._applier = applier
         self._in_thread = in_thread
         self._monotonic = monotonic
+        # The file that is being received. ``_partial`` and ``_source`` are set and cleared together.
+        self._partial: ReceivedSnapshot | None = None
         self._source: _Source | None = None
-        self._partial: ReceivedSnapshot | None = None  # the file that is being received
-        self._synced_bytes = 0  # how many bytes of that file are synced
-        self._task: asyncio.Task[None] | None = None  # a running sync, install or deletion
-        self._is_installing = False
-        self._is_closing = False  # also set after a fatal error
+        self._synced_bytes = 0
         self._last_chunk_s = 0.0
-        self._not_before_s = -float("inf")  # chunks are ignored until then; see ``PAUSE_S``
+        # The background task. ``_guard`` clears both when it ends.
+        self._task: asyncio.Task[None] | None = None
+        self._is_installing = False
+        # Reasons to ignore all chunks.
+        self._not_before_s = -float("inf")  # the end of a pause; see ``PAUSE_S``
+        self._is_closing = False  # also set after a fatal error
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         """Store a chunk from the current leader, and acknowledge the offset from which it should continue.
@@ -175,6 +190,7 @@ class SnapshotReceiver:
         self._advance()
 
     def _postpone(self, error: StorageFullError) -> None:
+        """Begin a pause because the disk is full. During a pause, ``_advance`` deletes the partial file."""
         self._not_before_s = self._monotonic() + PAUSE_S
         _log.warning(
             "no space for the leader's snapshot; the next attempt is in %d s: %s", PAUSE_S, error

@@ -27,7 +27,7 @@ STALLED_S: Final = 10.0
 
 
 class _Stream:
-    """The transfer to one follower."""
+    """The transfer to one follower. The bytes from ``acked_offset`` to ``sent_offset`` are in transit, or lost."""
 
     def __init__(self, reader: SnapshotReader, now_s: float) -> None:
         self.reader = reader
@@ -132,8 +132,10 @@ class SnapshotSender:
             return
         if ack.offset == stream.acked_offset:
             return  # no progress; the next probe recovers from a lost chunk
-        if ack.offset < stream.acked_offset or ack.offset == stream.probe_end:
-            # The peer has dropped bytes that were sent: resend them.
+        has_started_over = ack.offset < stream.acked_offset  # the peer has deleted its partial file
+        # If the peer needed the byte of a probe, the chunk with that byte was lost, and the later ones were dropped.
+        has_taken_probe = ack.offset == stream.probe_end
+        if has_started_over or has_taken_probe:  # send everything after the offset again
             stream.sent_offset = ack.offset
         stream.acked_offset = ack.offset
         stream.sent_offset = max(stream.sent_offset, ack.offset)
