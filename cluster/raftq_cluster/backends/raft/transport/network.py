@@ -271,11 +271,10 @@ class PeerNetwork:
 
     def _connections(self) -> list[InboundConnection | OutboundConnection]:
         """Return all connections from and to members."""
-        outbound = [route.connection for route in self._routes.values()]
-        return [
-            *self._accepted.values(),
-            *(connection for connection in outbound if connection is not None),
+        outbound = [
+            route.connection for route in self._routes.values() if route.connection is not None
         ]
+        return [*self._accepted.values(), *outbound]
 
     def _tls_options(self) -> TlsOptions | None:
         """Return the listener's TLS options, with a refusal in plain text for nodes that connect without TLS."""
