@@ -1,0 +1,108 @@
+"""Check what a job waits for: the parts of a ``map``, or the answer to a question.
+
+A waiting job is not running. Its task is blocked until other tasks have ended, and then the function runs again from
+the top. Each ``collect_`` function is the action of one step in :mod:`raftq.jobs.steps`. It returns the stored row if
+the wait is over, and otherwise the exception that ends this run: ``Waits`` to block the task, or ``Reject``.
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+from raftq.errors import DependencyError, RaftqError
+from raftq.failed_tasks import modify_skipping_conflicts
+from raftq.jobs import job_state, parts, questions
+from raftq.jobs.current import Reject
+from raftq.jobs.functions import JobFunction
+from raftq.jobs.step_rows import Step
+from raftq.tasks import Insert, Task
+from raftq.worker.handlers import HandlerFunction
+from raftq.worker.retry_policy import Later, OtherCodeNeeded, Waits
+
+if TYPE_CHECKING:
+    from raftq.jobs.steps import Steps
+
+
+async def collect_results(
+    steps: "Steps", step: Step, function: JobFunction[..., Any], items: list[Any]
+) -> Step | Exception:
+    """Enqueue missing parts. Store the results if all parts have ended; otherwise return why the run ends."""
+    ids = parts.part_ids(step.parts, len(items))
+    tasks = await steps.request(partial(parts.read_parts, ids=ids))
+    missing = {id_: item for id_, item in zip(ids, items, strict=True) if id_ not in tasks}
+    if missing:
+        try:
+            inserts = parts.inserts_of(function, list(missing.values()), list(missing))
+        except TypeError as error:
+            return Reject(f"{step.call}: {error}")
+        try:
+            await steps.request(partial(parts.enqueue_parts, job_id=steps.job.id, inserts=inserts))
+        except DependencyError:
+            return Reject(
+                f"{step.call}: {function.queue} is in another shard. Move the function into this app"
+            )
+    unfinished = [id_ for id_ in ids if id_ in missing or not parts.has_ended(tasks[id_])]
+    if unfinished:
+        return Waits(after=unfinished[: parts.IDS_PER_REQUEST_MAX])
+    if cancelled := [id_ for id_ in ids if job_state.header_of(tasks[id_]).get("cancelled")]:
+        return Reject(f"{step.call}: the part {cancelled[0]} was cancelled")
+    step.result, step.zones = parts.results_of(ids, tasks)
+    step.until = 0
+    stored = await steps.store(step)
+    with suppress(RaftqError):  # they expire anyway
+        ended = [part.delete() for part in tasks.values()]
+        await steps.request(partial(modify_skipping_conflicts, deletes=ended))
+    return stored
+
+
+async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Exception:
+    """Store the answer to a question, or None after its timeout. While the question is open, return ``Waits``."""
+    queue = steps.function.queue
+    open_queue = questions.open_queue(queue, name)
+    answered_queue = questions.answered_queue(queue, name)
+    id_ = questions.question_id(steps.job.unique_id, name)
+    tasks = await steps.request(lambda client: client.tasks(id=id_))
+    # The question is a task, and its queue says whether it is answered. One that was not asked yet counts as open.
+    task_queue = tasks[0].queue if tasks else open_queue
+    if task_queue == answered_queue:
+        step.result = tasks[0].value[questions.ANSWER]
+    elif task_queue != open_queue:
+        return Reject(f"{step.call} cannot ask: a task in {task_queue} has the id of the question")
+    elif step.until > steps.now_ms:  # open, and there is time left
+        steps.context.on_taken = HandlerFunction(_retry_soon, is_async=True, arguments=2)
+        value = {"job": steps.job.id, "question": name}
+        question = Insert(open_queue, value, id=id_, at=step.until)
+        return Waits(after=[id_], inserts=[] if tasks else [question])
+    else:  # timed out
+        tasks = await steps.request(
+            partial(questions.close, question=tasks, id_=id_, queue=answered_queue)
+        )
+    step.until = 0
+    stored = await steps.store(step)
+    with suppress(RaftqError):  # it expires anyway
+        await steps.request(lambda client: client.delete(*tasks))
+    return stored
+
+
+def is_pause(reason: Exception) -> TypeGuard[Later]:
+    """Return whether a run ends only because the job has to wait."""
+    return isinstance(reason, Later) and not isinstance(reason, OtherCodeNeeded)
+
+
+def combine_reasons(reasons: list[Exception]) -> Exception:
+    """Combine several reasons to end a run: the first failure, else the shortest pause, else one wait for all."""
+    pauses = [reason for reason in reasons if is_pause(reason)]
+    if len(pauses) < len(reasons):
+        return next(reason for reason in reasons if reason not in pauses)
+    waits = [reason for reason in pauses if isinstance(reason, Waits)]
+    inserts = [insert for wait in waits for insert in wait.inserts]
+    if len(waits) == len(pauses):
+        after = [id_ for wait in waits for id_ in wait.after]
+        return Waits(after=after[: parts.IDS_PER_REQUEST_MAX], inserts=inserts)
+    delay_ms = min(reason.delay_ms for reason in pauses if not isinstance(reason, Waits))
+    return Waits(inserts=inserts, delay_ms=delay_ms) if inserts else Later(delay_ms / 1_000)
+
+
+async def _retry_soon(_task: Task, _error: DependencyError) -> None:
+    """Run the job again, because an answer arrived just before its question could be inserted."""
+    raise Later(1)
