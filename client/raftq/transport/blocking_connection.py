@@ -20,6 +20,8 @@ BODY_BYTES_MAX: Final = 16 * 1024
 CONNECT_S: Final = 1.0
 # After a failed connect, this path is skipped for this time, because the node may have too many connections.
 PAUSE_S: Final = 5.0
+# The request id of the greeting and of pings. No call has it, so a call skips the reply to a ping.
+_SERVICE_RID: Final = 0
 _READ_BYTES: Final = 64 * 1024
 _EARLY_S: Final = 0.01  # how early a socket timeout may fire, for example with gevent
 
@@ -64,14 +66,14 @@ class BlockingConnections:
             return None
         try:
             connection = self._slots.pop()
-        except IndexError:
+        except IndexError:  # all connections are busy
             return None
         try:
             connection = connection or self._connect(min(timeout_s, CONNECT_S))
             return None if connection is None else connection.request(verb, body, deadline)
         finally:
             self._slots.append(connection if connection and connection.is_open else None)
-            if self._is_closed:
+            if self._is_closed:  # close() has missed this connection while it was in use
                 self.close()
 
     def close(self) -> None:
@@ -113,14 +115,16 @@ class _BlockingConnection:
         self._quiet_s = quiet_s
         self._pong_s = pong_s
         self._parser = ReplyParser()
-        self._rid = 0
+        self._rid = _SERVICE_RID  # of the request that awaits its reply; calls count from 1
         self._timeout_at = 0.0  # when the socket raises a TimeoutError
         self._timeout_s = 0.0  # the socket's current timeout; cached to save a system call
         self._socket = sock
 
     def open(self, peer: Any, hello: tuple[str, ...], timeout_s: float) -> bool:
         """Connect and send ``hello``, an ``auth`` or a ``ping``. Return whether the node accepted it."""
-        reply = self._exchange(request(0, *hello), monotonic() + timeout_s, peer)
+        reply = self._exchange(
+            request(_SERVICE_RID, *hello), monotonic() + timeout_s, connect_to=peer
+        )
         if reply.word not in {"authed", "pong"}:
             self.close()
         return self.is_open
@@ -134,13 +138,15 @@ class _BlockingConnection:
         self.is_open = False
         self._socket.close()
 
-    def _exchange(self, data: bytes, deadline: float, peer: Any = None) -> Reply:
-        """Send a request and read until its reply arrives. With ``peer``, connect to that address first."""
+    def _exchange(self, data: bytes, deadline: float, *, connect_to: Any = None) -> Reply:
+        """Send a request and read until its reply arrives. With ``connect_to``, connect to that address first."""
         try:
-            self._set_timeout(deadline, self._quiet_s if peer is None else CONNECT_S)
-            if peer is not None:
+            if connect_to is None:
+                self._set_timeout(deadline, self._quiet_s)
+            else:
+                self._set_timeout(deadline, CONNECT_S)
                 self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                self._socket.connect(peer)
+                self._socket.connect(connect_to)
             self._socket.sendall(data)
             while True:
                 for reply in self._parser.feed(self._receive(deadline)):
@@ -159,7 +165,7 @@ class _BlockingConnection:
         except TimeoutError as error:
             if monotonic() >= deadline or not self._is_socket_error(error):
                 raise
-            self._socket.sendall(request(0, "ping"))
+            self._socket.sendall(request(_SERVICE_RID, "ping"))
             data = self._read(deadline, self._pong_s)
         if not data:
             raise EOFError("the connection ended")

@@ -33,7 +33,11 @@ class Node(NamedTuple):
 
 
 class ClusterIds:
-    """Asks each node for the id of its cluster, once for each connection."""
+    """Asks each node for the id of its cluster, once for each connection.
+
+    The answer is kept in ``Channel.cluster_id``. None means "not asked on this connection"; the channel itself goes back
+    to None when it loses its connection. "" means that the node was asked, but could not tell.
+    """
 
     def __init__(self, channels: Sequence[Channel]) -> None:
         self._channels = channels
@@ -75,7 +79,7 @@ class ClusterIds:
 
     async def _fetch_shared(self, index: int, timeout_s: float) -> None:
         """Request a node's cluster id. Concurrent calls share one request."""
-        await enter_loop()
+        await enter_loop()  # a synchronous call starts outside the event loop, and a task needs one
         request = self._requests.get(index)
         if request is None:
             request = asyncio.create_task(self._fetch(index, timeout_s))
@@ -88,7 +92,10 @@ class ClusterIds:
             raise lost
 
     async def _fetch(self, index: int, timeout_s: float) -> ConnectionLost | None:
-        """Request and record a node's cluster id. Return the error if the node cannot be reached."""
+        """Request and record a node's cluster id. Return the error if the node cannot be reached.
+
+        The error is not raised, because all callers may have stopped waiting, and asyncio would then log it.
+        """
         channel = self._channels[index]
         try:
             _, answer = await channel.send("cluster", b"{}", timeout_s)

@@ -1,8 +1,7 @@
 """Retry a call at the nodes in turn, until one of them answers or the deadline has passed.
 
-Every attempt sends the same bytes, and so the same idempotency key. When a call finally fails, its *verdict* is the
-error that the caller gets: OutcomeUnknown if an attempt may have changed something, otherwise the most informative
-error of all attempts. ``client/raftq/DESIGN.md`` has the rules.
+Every attempt sends the same bytes, and so the same idempotency key. When a call finally fails,
+:mod:`raftq.transport.verdicts` chooses the error that the caller gets. ``client/raftq/DESIGN.md`` has the rules.
 """
 
 import asyncio
@@ -14,22 +13,19 @@ from typing import Final, TypeVar
 
 from raftq.backoff import Backoff
 from raftq.errors import (
-    ConnectionLost,
     MisuseError,
     OutcomeUnknown,
     ProtocolError,
     RaftqError,
     TooBusy,
     TooLarge,
-    Unavailable,
-    Untrusted,
 )
 from raftq.event_loop import enter_loop, monotonic
 from raftq.transport.api import WAITS_FOR_ROOM, CallResult, Channel
-from raftq.transport.cluster_ids import ClusterIds, Node, OtherCluster
+from raftq.transport.cluster_ids import ClusterIds, Node
+from raftq.transport.verdicts import FailedAttempts, is_node_specific
 from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
-from raftq.wire.membership import ClusterChange
 
 R = TypeVar("R")
 
@@ -93,6 +89,7 @@ class Failover:
         while True:
             position = self._current
             try:
+                # A retry must stay in its cluster. A first attempt only has to learn the cluster of a new connection.
                 if self._clusters is not None and (
                     history is not None or self._needs_cluster_id(position)
                 ):
@@ -109,7 +106,7 @@ class Failover:
                 log_index = log_index or getattr(reply, "index", 0) or 0
                 return CallResult(log_index, reply, is_first_try=history is None)
             if history is None:
-                history = _History(document, began_at)
+                history = FailedAttempts(document, began_at)
             history.add(failure, self._clusters.last_known(position) if self._clusters else None)
             if not self._is_worth_retrying(failure, history):
                 raise self._verdict(history, failure)
@@ -129,19 +126,17 @@ class Failover:
         if self._clusters is not None:
             await self._clusters.close()
 
-    def _history_of_repeat(self, document: Document, began_at: float) -> "_History | None":
+    def _history_of_repeat(self, document: Document, began_at: float) -> FailedAttempts | None:
         """Return a history for the call if it repeats an earlier call of unknown outcome, otherwise None."""
         key = getattr(document, "idempotency_key", "")
         first_node, remembered_until = self._unknown_calls.get(key, (None, 0.0))
         if first_node is None or remembered_until <= began_at:
             return None
-        history = _History(document, began_at)
-        history.first_node = first_node
-        history.maybe_done = True
-        history.last_error = ConnectionLost(f"{first_node.address} gave no answer", maybe_done=True)
+        history = FailedAttempts(document, began_at)
+        history.add_earlier_call(first_node)
         return history
 
-    def _verdict(self, history: "_History", error: RaftqError) -> RaftqError:
+    def _verdict(self, history: FailedAttempts, error: RaftqError) -> RaftqError:
         """Return the error to raise. If the outcome is unknown, remember which cluster may have done the call."""
         verdict = history.verdict(error)
         first_node = None if history.was_never_sent else history.first_node
@@ -170,153 +165,32 @@ class Failover:
             raise error
         return body
 
-    def _is_worth_retrying(self, error: RaftqError, history: "_History") -> bool:
+    def _is_worth_retrying(self, error: RaftqError, history: FailedAttempts) -> bool:
         """Return whether another attempt, at this or another node, could succeed."""
-        if _is_node_specific(error):  # another node may accept the call, so try each one once
+        if is_node_specific(error):  # another node may accept the call, so try each one once
             # Allow one extra attempt for a refused token, because it is read again and may have been renewed.
             extra_tries = 1 if error.code == "unauthenticated" else 0
             return history.node_refusals < len(self._channels) + extra_tries
         return error.retryable and (error.code != "store_full" or WAITS_FOR_ROOM.get())
 
-    async def _pause(self, error: RaftqError, history: "_History", deadline: float) -> None:
+    async def _pause(self, error: RaftqError, history: FailedAttempts, deadline: float) -> None:
         """Pause before the next attempt if a round is complete, or give up.
 
         Raises:
             RaftqError: the deadline has passed, or would pass during the pause.
         """
         pause_s = 0.0
-        if history.tries % len(self._channels) == 0:
-            pause_s = self._timeouts.backoff.pause_s(history.tries // len(self._channels) - 1)
+        full_rounds, tries_in_round = divmod(history.tries, len(self._channels))
+        if tries_in_round == 0:
+            pause_s = self._timeouts.backoff.pause_s(full_rounds - 1)
             if isinstance(error, TooBusy):
                 pause_s = max(pause_s, (error.retry_after_ms or 0) / 1_000)
-        if history.was_never_sent and history.tries >= len(self._channels):
+        if history.was_never_sent and full_rounds:  # no node can be reached
             deadline = min(deadline, history.began_at + self._timeouts.unreachable_s)
         if monotonic() + pause_s >= deadline:
             raise self._verdict(history, error)
         if pause_s:
             await asyncio.sleep(pause_s)
-
-
-class _History:
-    """The failed attempts of one call, summarized to choose the error that the caller gets."""
-
-    __slots__ = (
-        "began_at",
-        "best_error",
-        "changes_state",
-        "first_node",
-        "key",
-        "last_error",
-        "last_node_error",
-        "maybe_done",
-        "node_refusals",
-        "skip_reason",
-        "tries",
-        "was_never_sent",
-    )
-
-    def __init__(self, document: Document, began_at: float) -> None:
-        self.key = getattr(document, "idempotency_key", "")
-        self.changes_state = bool(self.key) or isinstance(document, ClusterChange)
-        self.began_at = began_at
-        self.tries = 0
-        self.node_refusals = 0  # errors that may concern only one node (_is_node_specific)
-        self.maybe_done = False  # whether any attempt may have been done
-        self.was_never_sent = True  # whether all attempts failed before the request was sent
-        # The first node that got the call. Retries must stay within its cluster.
-        self.first_node: Node | None = None
-        self.last_error: RaftqError | None = None  # the last error other than OtherCluster
-        self.skip_reason = ""  # why the call was not sent to another cluster, or ""
-        self.last_node_error: RaftqError | None = None  # from a node that could be reached
-        self.best_error: RaftqError | None = None  # the most informative error, ignoring timeouts
-
-    def add(self, error: RaftqError, node: Node | None = None) -> None:
-        """Record a failed attempt at ``node``."""
-        self.tries += 1
-        if isinstance(error, OtherCluster):
-            self.skip_reason = error.detail
-            return
-        self.last_error = error
-        if _is_node_specific(error):
-            self.node_refusals += 1
-        was_sent = not _is_not_sent(error)
-        # A failure to connect does not replace the error of a node that was reached.
-        if not _is_timeout(error) and (self.was_never_sent or was_sent):
-            self.best_error = error
-        if was_sent:
-            self.was_never_sent = False
-            self.last_node_error = error
-            self.first_node = self.first_node or node
-        self.maybe_done |= isinstance(error, OutcomeUnknown) or (
-            isinstance(error, ConnectionLost | ProtocolError) and error.maybe_done
-        )
-
-    def verdict(self, error: RaftqError) -> RaftqError:
-        """Return the error to raise, given that the last attempt failed with ``error``.
-
-        If a node of another cluster was skipped, a retryable error also says so, because that may be the cause.
-        """
-        if not self.skip_reason:
-            return self._verdict_of_cluster(error)
-        if isinstance(error, OtherCluster) and self.last_error is not None:
-            error = self.last_error
-        verdict = self._verdict_of_cluster(error)
-        if not verdict.retryable:
-            return verdict
-        detail = f"{verdict.detail}. {self.skip_reason}"
-        if isinstance(verdict, OutcomeUnknown):
-            return OutcomeUnknown(detail, idempotency_key=self.key)
-        return Unavailable(detail)
-
-    def _verdict_of_cluster(self, error: RaftqError) -> RaftqError:
-        """Return the error to raise, ignoring nodes that were skipped because they belong to another cluster.
-
-        The first case that applies decides:
-
-        1. An attempt may have changed the state, and ``error`` does not rule that out: OutcomeUnknown.
-        2. ``error`` is OutcomeUnknown, but the call changes nothing: Unavailable.
-        3. The last attempt was not sent, but an earlier one reached a node: the error of that attempt.
-        4. Otherwise ``error``. If it is only a timeout, a more informative earlier error replaces it.
-        """
-        cause = self._explain_timeout(error) if _is_timeout(error) else error
-        # A member can be missing because an earlier attempt has removed or replaced it.
-        is_refused = error.decisive and error.code != "member_not_found"
-        if self.changes_state and self.maybe_done and not is_refused:
-            unknown = OutcomeUnknown(
-                f"it is not known whether the call was done: {cause.detail}",
-                idempotency_key=self.key,
-            )
-            unknown.index = error.index
-            unknown.__cause__ = error
-            return unknown
-        if isinstance(error, OutcomeUnknown) and not self.changes_state:
-            return Unavailable(error.detail)
-        if _is_not_sent(error) and self.last_node_error is not None:
-            return self.last_node_error  # more informative than a failure to connect
-        return cause
-
-    def _explain_timeout(self, timeout: RaftqError) -> RaftqError:
-        """Return an earlier error that says more than ``timeout``, or else ``timeout`` itself."""
-        if self.best_error is None:
-            return timeout
-        # A failure to connect to one node does not explain why another node is silent.
-        if _is_not_sent(self.best_error) and not self.was_never_sent:
-            return timeout
-        return self.best_error
-
-
-def _is_timeout(error: RaftqError) -> bool:
-    """Return whether the error is a timeout, which says nothing about the cause."""
-    return isinstance(error.__cause__, TimeoutError)
-
-
-def _is_not_sent(error: RaftqError) -> bool:
-    return isinstance(error, ConnectionLost) and not error.maybe_done
-
-
-def _is_node_specific(error: RaftqError) -> bool:
-    """Return whether the error may concern only one node: a wrong port, its certificate, or its tokens file."""
-    return isinstance(error, ProtocolError | Untrusted) or error.code == "unauthenticated"
 
 
 def _decode_reply(answer: bytes, reply_type: type[R]) -> R:

@@ -11,31 +11,24 @@ import asyncio
 import math
 import re
 import socket
-from typing import Final, cast
+from typing import Final, TypeAlias, cast
 
 from aiohappyeyeballs import start_connection
 
 from raftq.credentials import Credentials
 from raftq.errors import (
     ConnectionLost,
-    Denied,
     MisuseError,
     ProtocolError,
     RaftqError,
-    TooBusy,
-    TooLarge,
-    Unavailable,
-    error_of,
 )
 from raftq.event_loop import enter_loop, monotonic, running_loop
 from raftq.transport.blocking_connection import BlockingConnections
 from raftq.transport.connect_errors import connect_error_text
+from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, reply_error
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.upload_progress import UploadProgress
 from raftq.transport.urls import Address
-from raftq.wire.codes import CODES
-from raftq.wire.documents import Problem
-from raftq.wire.formats import MalformedError, decode, sniff
 from raftq.wire.text import (
     CONNECTION_RID,
     FramingError,
@@ -59,13 +52,19 @@ _HTTP_START: Final = b"HTTP/"
 _REPLY_START: Final = re.compile(rb"[0-9]{1,20} ")  # the start of a reply: a request id and a space
 _FIRST_BYTES_MAX: Final = 21  # enough to match _REPLY_START
 _SPEAKS_HTTP: Final = "the server speaks HTTP, not the text protocol (http:// for an HTTP port)"
-UNAUTHENTICATED: Final = "unauthenticated"
 _BAD_REQUEST_PREFIX: Final = "bad_request: "
 _NO_CREDENTIALS: Final = Credentials()
 
+# (future for the reply, sent_at, expires_at). A plain tuple, because one is built for each call.
+_PendingCall: TypeAlias = tuple[asyncio.Future[Reply], float, float]
+
 
 class TextChannel:
-    """A :class:`~raftq.transport.api.Channel` to the text port of one node."""
+    """A :class:`~raftq.transport.api.Channel` to the text port of one node.
+
+    It opens a ``_Connection`` when one is needed. A caller without an event loop first tries that connection's
+    ``blocking`` sockets, and moves into the client's loop only if they cannot take the call.
+    """
 
     def __init__(
         self,
@@ -116,7 +115,7 @@ class TextChannel:
         reply = await connection.request(verb, body, timeout_s)
         if reply.word == "ok":
             return 0, reply.body  # the log index is in the document
-        error = _reply_error(reply)
+        error = reply_error(reply)
         if error.code == UNAUTHENTICATED:
             # Reconnecting reads the token again, which may have been renewed.
             connection.abort_if_open("the node no longer accepts the token")
@@ -140,7 +139,7 @@ class TextChannel:
             return None
         if reply.word == "ok":
             return reply.body
-        error = _reply_error(reply)
+        error = reply_error(reply)
         if error.code != UNAUTHENTICATED:
             raise error
         return None
@@ -224,13 +223,7 @@ class TextChannel:
             raise
         if reply.word != "authed":
             connection.abort_if_open("the token was refused")
-            code, _, detail = reply.text.partition(": ")
-            if code == UNAUTHENTICATED:
-                raise Denied(f"{self._address}: {detail}", code=code)
-            for error_class in (TooBusy, Unavailable):
-                if code == error_class.code:
-                    raise error_class(f"{self._address}: {detail}")
-            raise ProtocolError(f"{self._address}: the node says: {reply.text}")
+            raise auth_error(reply, self.name)
 
 
 class _Connection(asyncio.Protocol):
@@ -239,32 +232,39 @@ class _Connection(asyncio.Protocol):
     def __init__(
         self, name: str, quiet_s: float, pong_s: float, *, tls: TlsContexts | None = None
     ) -> None:
+        self._name = name
+        self._tls = tls
+        self._loop = asyncio.get_running_loop()
+
+        # Used by the channel.
         self.is_closed = False
         self.cluster_id: str | None = None  # set by ClusterIds
         self.blocking: BlockingConnections | None = None  # for threads without an event loop
-        self._tls = tls
         self.writable: asyncio.Future[None] | None = None  # set while the write buffer is full
-        self._name = name
-        self._quiet_s = quiet_s
-        self._pong_s = pong_s
-        self._pinged_at = 0.0  # when the unanswered ping was sent; 0 if there is none
-        self._loop = asyncio.get_running_loop()
-        self._transport: asyncio.Transport
-        self._upload: UploadProgress
+
+        # The calls in flight. A request stays in the outbox until the next turn of the event loop.
+        self._transport: asyncio.Transport  # set by connection_made
         self._parser = ReplyParser()
-        # rid -> the future for the reply, when the request was sent, and its deadline
-        self._pending: dict[int, tuple[asyncio.Future[Reply], float, float]] = {}
+        self._next_rid = 1
+        self._pending: dict[int, _PendingCall] = {}  # by rid, oldest first
         self._outbox: list[bytes] = []
         self._first_unsent_rid = 0  # rid of the outbox's first request
-        self._next_rid = 1
-        self._reply_count = 0  # while 0, the server may not speak this protocol at all
-        self._first_bytes = b""  # the first bytes received
-        self._last_heard_at = self._loop.time()
+
+        # The sweep, and the signs of life that it checks.
         self._sweep: asyncio.TimerHandle | None = None
         self._sweep_at = math.inf
+        self._quiet_s = quiet_s
+        self._pong_s = pong_s
+        self._last_heard_at = self._loop.time()
+        self._pinged_at = 0.0  # when the unanswered ping was sent; 0 if there is none
+        self._upload: UploadProgress  # set by connection_made
+
+        # The end of the connection. ``_fail_pending`` chooses the error of the calls from these fields.
         self._ended = self._loop.create_future()
         self._close_reason = "the connection ended"
         self._tls_error: RaftqError | None = None  # the TLS error that ended the connection
+        self._reply_count = 0  # while 0, the server may not speak this protocol at all
+        self._first_bytes = b""  # the first bytes received; they show whether a node has answered
 
     def request(self, verb: str, body: bytes, timeout_s: float) -> asyncio.Future[Reply]:
         """Send a call. The returned future gets the reply, or an error such as ConnectionLost."""
@@ -417,7 +417,7 @@ class _Connection(asyncio.Protocol):
             future, sent_at, _ = self._pending.pop(rid)
             if not future.done():
                 error = ConnectionLost(f"{self._name}: no answer in time", maybe_done=True)
-                error.__cause__ = TimeoutError()
+                error.__cause__ = TimeoutError()  # ``verdicts`` recognizes a timeout by its cause
                 future.set_exception(error)
             if self._last_heard_at < sent_at:  # nothing at all has arrived since this call was sent
                 self._abort("the node has gone silent")  # this ends all other calls, too
@@ -462,27 +462,3 @@ def _mark_retrieved(connecting: asyncio.Task[_Connection]) -> None:
     """Read the task's exception, so that asyncio does not log it as never retrieved."""
     if not connecting.cancelled():
         connecting.exception()
-
-
-def _reply_error(reply: Reply) -> RaftqError:
-    """Return the exception for a reply other than ``ok``."""
-    if reply.word == "error":
-        name, _, detail = reply.text.partition(": ")
-        if name == "too_large":  # the node stopped reading the request
-            return TooLarge(detail)
-        return ProtocolError(f"the node says: {reply.text}")
-    if reply.word != "fail":
-        return ProtocolError(f"unexpected reply {reply.word!r} to a call", maybe_done=True)
-    try:
-        return error_of(decode(reply.body, Problem, sniff(reply.body)))
-    except MalformedError:
-        code = CODES.get(reply.text, CODES["internal"])
-        problem = Problem(
-            type="",
-            title=code.title,
-            status=code.status,
-            detail=code.title,
-            code=code.name,
-            retryable=code.retryable,
-        )
-        return error_of(problem)

@@ -2,6 +2,13 @@
 
 A node can answer a ping only after it has received the requests before it. Over a slow network, that can take many
 seconds. As long as the peer's TCP stack acknowledges more of these bytes, the connection counts as alive.
+
+There are two measures of progress, and either is enough:
+
+1. The bytes before the ping that the peer has received: those written, minus those still in the buffers of asyncio and
+   of the kernel.
+2. The kernel's count of all acknowledged bytes. TLS needs it, because asyncio's buffer size leaves out bytes that are
+   already encrypted. It counts only while much is unacknowledged, because small requests after the ping raise it too.
 """
 
 import asyncio
@@ -16,7 +23,9 @@ if sys.platform == "linux":
     from termios import TIOCOUTQ
 
 _LARGE_REQUEST_BYTES: Final = 8_192  # this many unacknowledged bytes indicate a large request
-_BYTES_ACKED_OFFSET: Final = 120  # the offset of tcpi_bytes_acked in Linux's struct tcp_info
+_C_INT: Final = struct.Struct("i")  # the result of TIOCOUTQ: the size of the kernel's send queue
+# The start of Linux's struct tcp_info: 120 bytes of other fields, and then tcpi_bytes_acked.
+_TCP_INFO: Final = struct.Struct("120xQ")
 
 
 class UploadProgress:
@@ -26,8 +35,8 @@ class UploadProgress:
         self._transport = transport
         self._written_bytes = 0
         self._before_ping_bytes = 0
-        self._received_bytes = 0  # of the bytes before the ping, as of the last check
-        self._acknowledged_bytes = 0  # of all bytes; 0 unless a large request is in flight
+        self._received_bytes = 0  # measure 1, as of the last check
+        self._acknowledged_bytes = 0  # measure 2; 0 unless a large request is in flight
 
     def write(self, data: bytes) -> None:
         """Write to the transport, and count the bytes."""
@@ -56,16 +65,16 @@ class UploadProgress:
     def _read_socket_counters(self) -> tuple[int, int]:
         """Return the socket's unacknowledged bytes and, if there are many, its acknowledged bytes (otherwise 0).
 
-        With TLS, only the second number shows the progress of a large request, because the transport's buffer size does
-        not include bytes that are already encrypted. Both numbers are 0 on systems other than Linux.
+        Both numbers are 0 on systems other than Linux.
         """
         if sys.platform == "linux":
             with suppress(OSError, ValueError, AttributeError):  # the connection has ended
                 connection = self._transport.get_extra_info("socket")
-                packed = ioctl(connection.fileno(), TIOCOUTQ, bytes(4))
-                unacknowledged: int = struct.unpack("i", packed)[0]
+                packed = ioctl(connection.fileno(), TIOCOUTQ, bytes(_C_INT.size))
+                (unacknowledged,) = _C_INT.unpack(packed)
                 if unacknowledged < _LARGE_REQUEST_BYTES:
                     return unacknowledged, 0
-                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 128)
-                return unacknowledged, struct.unpack_from("Q", info, _BYTES_ACKED_OFFSET)[0]
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                (acknowledged,) = _TCP_INFO.unpack_from(info)
+                return unacknowledged, acknowledged
         return 0, 0

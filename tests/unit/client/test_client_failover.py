@@ -10,7 +10,8 @@ from raftq.backoff import Backoff
 from raftq.errors import ConnectionLost, RaftqError
 from raftq.tasks import Modified
 from raftq.transport.api import WAITS_FOR_ROOM
-from raftq.transport.failover import Failover, Timeouts, _History
+from raftq.transport.failover import Failover, Timeouts
+from raftq.transport.verdicts import FailedAttempts
 from raftq.wire import documents, membership
 
 AT_ONCE = Timeouts(try_s=5.0, backoff=Backoff(0.0, 0.0))
@@ -349,7 +350,7 @@ async def test_one_node_that_was_reached_is_reason_to_go_on(sign_of_life):
 def test_time_that_is_over_does_not_hide_what_a_node_has_said(
     said: RaftqError, after: list[RaftqError]
 ) -> None:
-    history = _History(None, 0.0)
+    history = FailedAttempts(None, 0.0)
     late = ConnectionLost("n1: no answer in time", maybe_done=isinstance(said, raftq.Unavailable))
     late.__cause__ = TimeoutError()
     for error in (said, *after, late):

@@ -1,0 +1,46 @@
+"""Turn the error replies of the text protocol into exceptions."""
+
+from typing import Final
+
+from raftq.errors import Denied, ProtocolError, RaftqError, TooBusy, TooLarge, Unavailable, error_of
+from raftq.wire.codes import CODES
+from raftq.wire.documents import Problem
+from raftq.wire.formats import MalformedError, decode, sniff
+from raftq.wire.text import Reply
+
+UNAUTHENTICATED: Final = "unauthenticated"
+
+
+def auth_error(reply: Reply, address: str) -> RaftqError:
+    """Return the exception for a refused ``auth`` request."""
+    code, _, detail = reply.text.partition(": ")
+    if code == UNAUTHENTICATED:
+        return Denied(f"{address}: {detail}", code=code)
+    for error_class in (TooBusy, Unavailable):
+        if code == error_class.code:
+            return error_class(f"{address}: {detail}")
+    return ProtocolError(f"{address}: the node says: {reply.text}")
+
+
+def reply_error(reply: Reply) -> RaftqError:
+    """Return the exception for a failed call. A ``fail`` reply has a problem document, an ``error`` only a line."""
+    if reply.word == "error":
+        name, _, detail = reply.text.partition(": ")
+        if name == "too_large":  # the node stopped reading the request
+            return TooLarge(detail)
+        return ProtocolError(f"the node says: {reply.text}")
+    if reply.word != "fail":
+        return ProtocolError(f"unexpected reply {reply.word!r} to a call", maybe_done=True)
+    try:
+        return error_of(decode(reply.body, Problem, sniff(reply.body)))
+    except MalformedError:  # the head of the reply still has the code
+        code = CODES.get(reply.text, CODES["internal"])
+        problem = Problem(
+            type="",
+            title=code.title,
+            status=code.status,
+            detail=code.title,
+            code=code.name,
+            retryable=code.retryable,
+        )
+        return error_of(problem)
