@@ -107,9 +107,15 @@ class Committer:
     async def _retry(
         self, commits: Sequence[_Commit], modification: Modification, error: Exception
     ) -> None:
-        """Retry a failed request while its outcome is unknown, or while a single commit has a retryable error.
+        """Retry a failed request, and report its outcome.
 
-        If a merged request has definitely failed, send each of its commits separately.
+        The first case that applies to the error decides:
+
+        1. The outcome is unknown, or an earlier one was and the error is retryable: repeat the same request with the
+           same key, without a limit, because it may have been done.
+        2. The request is merged: send each of its commits separately.
+        3. The error is retryable: repeat the request; for a full queue only until ``room_deadline_s``.
+        4. Otherwise report the error.
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
         tries = 0
@@ -161,7 +167,7 @@ def _merge(commits: Sequence[_Commit]) -> Modification:
     for commit in commits:
         parts = commit.parts
         if not isinstance(parts, Modification):
-            deletes.append(parts)
+            deletes.append(parts)  # a bare Target: the usual commit, which only deletes its task
         elif len(commits) == 1:
             return parts
         else:

@@ -41,5 +41,8 @@ def _fork_scopes(sentry: Any) -> None:
 def run_in_copy(
     context: Context, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs
 ) -> R:
-    """Call a function in a copy of ``context``, because a handler's thread may have entered the original."""
+    """Call a function in a copy of ``context``, because a context cannot be entered twice at the same time.
+
+    A handler's thread may still be running in the original.
+    """
     return context.copy().run(function, *args, **kwargs)

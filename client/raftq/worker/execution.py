@@ -1,7 +1,14 @@
 """Handle one task from its claim to its commit: run the handler while the lease is renewed, then commit the result.
 
 A *settlement* is what is committed for a task; see :mod:`raftq.worker.retry_policy`. The *drain* is the time that a
-stopping worker gives its handlers to finish. ``DESIGN.md`` in this directory explains the order of the steps.
+stopping worker gives its handlers to finish. A *replacement* is another client's change of the running task, such as
+a cancellation; it overrides the settlement. ``DESIGN.md`` in this directory has the reasons for the order of the steps:
+
+    usual        _begin > _start > _on_work_done > _commit_result > _commit > _send > _on_commit_outcome > _settle
+    timeout      _on_timeout > _stop_work; when the handler has ended, on from _on_work_done
+    cancelled    _on_change > _stop_work; the same
+    lease ends   _on_lease_end > _interrupt_after_lease_end > _commit_after_lease_end > _commit, or _settle if lost
+    refused      _on_commit_error > _commit or _send again, _start with the dependency handler, or _settle if lost
 """
 
 import asyncio
@@ -106,11 +113,13 @@ class TaskRun:
         """The error that ends the worker: a FatalWorker from the handler, or a bug in raftq."""
         self._services = services
         self._rules = services.rules(task.queue)
+        # The function that runs now: the handler, or later the dependency handler. ``_start`` sets these fields.
         self._deadline_s = math.inf
         self._handler = self._rules.handler
         self._work: asyncio.Future[Any] | None = None  # the handler's result; None before it starts
         self._call: InterruptibleCall | None = None  # interrupts a ``def`` handler in its thread
         self._has_to_stop = False  # true after a timeout, or if the task was cancelled
+        # What can interrupt that function, and the progress of the commit.
         self._replacement: Replacement | None = None
         if self._rules.replacement is not None:
             self.lease.on_change = self._on_change
@@ -360,9 +369,7 @@ class TaskRun:
             self._handler.is_async or self.lease.context.lost.was_seen
         )
         if saw_stop_request and (error is None or isinstance(error, Later)):
-            error = (
-                self._interruption_error()
-            )  # it saw the request to stop, so it may have skipped work
+            error = self._interruption_error()  # the handler may have skipped work
         if error is None:
             return self._rules.policy.after_result(task, work.result())
         if isinstance(error, FatalWorker):

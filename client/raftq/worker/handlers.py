@@ -1,4 +1,8 @@
-"""Call handlers in the same way, whether they are ``async def`` or not, and take one parameter or two."""
+"""Call handlers in the same way, whether they are ``async def`` or not, and take one parameter or two.
+
+:class:`HandlerFunction` starts a handler. :class:`Context` is the handler's second argument: through it, the worker
+tells the handler to stop (:class:`Lost`), and the handler gives the worker new values for its task.
+"""
 
 import asyncio
 import contextvars
@@ -95,11 +99,15 @@ class Context:
         self.task = task  # as it was claimed; renewals do not update it
         self.lost = Lost()
         self.is_worker_stopping = False
-        self.latest_value: object = UNSET  # the last value passed to change_value or store_value
+
+        # For handlers that raftq itself provides, such as the one that runs jobs.
         self.on_taken: HandlerFunction | None = None
         """Called instead of ``on_dependency`` if a commit fails only because the ids of its inserts are taken."""
         self.call: Callable[..., Any] = call_directly
         """Calls a function in the handler's thread. The worker can interrupt the thread only during this call."""
+
+        # New values of the task, on their way to the *writer*: the loop in :mod:`raftq.worker.leases`.
+        self.latest_value: object = UNSET  # the last value passed to change_value or store_value
         self.stores: list[Stored] = []
         """Callbacks that wait until the value is written."""
         self.is_over = False
@@ -132,6 +140,8 @@ class Context:
             self.fail_stores()
         elif self._wake_writer is not None:
             self._wake_writer()
+
+    # --- called by the writer -----------------------------------------------------------------
 
     def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
         """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
@@ -170,8 +180,8 @@ class HandlerFunction:
 
     call: Callable[..., Any]
     is_async: bool
-    arguments: int
-    uses_context_call: bool = False
+    arguments: int  # how many it takes: 1 or 2
+    uses_context_call: bool = False  # see the decorator of this name
 
     def start(
         self,
@@ -183,8 +193,12 @@ class HandlerFunction:
     ) -> "asyncio.Future[Any]":
         """Start the function with as many of ``arguments`` as it takes, and return a future for its result.
 
-        A ``def`` function runs in a thread, through ``call``. ``name`` names the asyncio task or the thread, for tools
-        such as ``python -m asyncio pstree`` and py-spy.
+        Args:
+            threads: where a ``def`` function runs.
+            arguments: the task, and the :class:`Context` or the error of the commit.
+            call: the wrapper that makes a ``def`` function interruptible: ``Context.call``.
+            context: the context variables with which the function runs.
+            name: of the asyncio task or the thread, for tools such as ``python -m asyncio pstree`` and py-spy.
         """
         passed = arguments[: self.arguments]
         if self.is_async:
@@ -219,7 +233,12 @@ def wrap_handler(handler: Callable[..., Any]) -> HandlerFunction:
         raise TypeError(f"a handler is a function, not {handler!r}")
     arguments = 2 if _needed_arguments(handler) > 1 else 1
     is_marked = getattr(handler, _USES_CONTEXT_CALL, False) is True
-    return HandlerFunction(handler, is_async_function(handler), arguments, is_marked)
+    return HandlerFunction(
+        handler,
+        is_async=is_async_function(handler),
+        arguments=arguments,
+        uses_context_call=is_marked,
+    )
 
 
 def is_async_function(function: Callable[..., Any]) -> bool:

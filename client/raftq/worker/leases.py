@@ -15,7 +15,6 @@ import math
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import accumulate
 from typing import Final, Literal, TypeVar
 
@@ -25,13 +24,12 @@ from msgspec import UNSET, UnsetType
 from raftq.backoff import Backoff
 from raftq.client import AsyncClient
 from raftq.clock import Clock
-from raftq.errors import DependencyError, OutcomeUnknown, RaftqError
+from raftq.errors import OutcomeUnknown, RaftqError
 from raftq.tasks import Renewed, Task
-from raftq.transport.api import WAITS_FOR_ROOM
 from raftq.values import encode_value
-from raftq.wire.documents import Lost
 from raftq.worker.handlers import Context
 from raftq.worker.stats import WorkerStats
+from raftq.worker.value_writes import ValueWrites
 
 T = TypeVar("T")
 
@@ -44,6 +42,7 @@ WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
 # The pauses between failed renewals: short, so that several retries fit into the second half of a lease.
 RETRY: Final = Backoff(0.05, 1.0)
 
+# "lost": the worker no longer holds the task. "drain": the worker stops, and the time for finishing tasks is over.
 Ending = Literal["lost", "drain"]
 _Request = Callable[[str], Awaitable[Renewed]]  # sends a renewal or write with an idempotency key
 
@@ -80,17 +79,25 @@ class Lease:
     def __init__(self, task: Task, now: float, wake_writer: Callable[[], object]) -> None:
         self.task = task
         self.context = Context(task, wake_writer)
-        self.written: object = UNSET  # the last value from the handler that was written or refused
-        self.written_at = -math.inf
-        self.retry_store_at = -math.inf  # set if a full cluster has refused a write
+        self.ending: Ending | None = None
+
+        # The times of the lease, by the worker's monotonic clock. Each renewal moves ``expires_at``.
         self.granted_s = max(0.001, (task.at - task.modified) / 1_000)
         self.held_since = now
         self.expires_at = now + self.granted_s
-        self.is_frozen = False
-        self.is_renewing = False  # whether a renewal or a write is in progress
-        self.is_rescued = False  # whether the rescue thread is renewing this lease
-        self.ending: Ending | None = None
-        self.on_end: Callable[[], None] | None = None
+
+        # Who may change the task's version. A commit is sent only if the lease is frozen and the other two are false.
+        self.is_frozen = False  # a commit waits or is in progress
+        self.is_renewing = False  # the event loop is renewing the lease, or writing a value
+        self.is_rescued = False  # the rescue thread is renewing the lease
+
+        # The writes of the handler's values.
+        self.written: object = UNSET  # the last value from the handler that was written or refused
+        self.written_at = -math.inf
+        self.retry_store_at = -math.inf  # set if a full cluster has refused a write
+
+        # Set by the task's ``TaskRun``.
+        self.on_end: Callable[[], None] | None = None  # called by ``end``
         self.on_change: Callable[[Task], None] | None = None
         """Called when another client has changed the held task. If None, such a change ends the lease."""
         self.is_replaced = False
@@ -172,18 +179,22 @@ class LeaseRenewer:
         self._lease_s = lease_s
         self._clock = clock
         self._counts = counts
-        self._leases: dict[str, Lease] = {}
+        self._leases: dict[str, Lease] = {}  # by task id
+        self._request_done = asyncio.Event()  # wakes ``freeze`` after a renewal, write or rescue
+
+        # The rescue thread.
         self._rescue_began_s = 0.0
-        self._lock = threading.Lock()  # guards the handover of leases to and from the rescue thread
-        self._has_leases = asyncio.Event()
-        self._wakeup = asyncio.Event()
-        self._request_done = asyncio.Event()
+        self._lock = threading.Lock()  # guards the handover of leases to and from that thread
+
+        # The renewal loop sleeps on one of these two events.
+        self._has_leases = asyncio.Event()  # while no lease is active
+        self._wakeup = asyncio.Event()  # until the next renewal or write may be due
         self._alarm: asyncio.Future[None] | None = None  # sets ``_wakeup`` at ``_alarm_at``
         self._alarm_at = 0.0
         self._is_wakeup_scheduled = False
         """Whether a handler's thread has already scheduled a wake-up of the renewal loop."""
         self._loop = asyncio.get_running_loop()
-        self._thread = threading.get_ident()
+        self._thread = threading.get_ident()  # the thread of the event loop
 
     def __iter__(self) -> Iterator[Lease]:
         return iter(list(self._leases.values()))
@@ -223,6 +234,8 @@ class LeaseRenewer:
         self._has_leases.set()
         self._wakeup.set()  # this lease may be due before the loop's next wake-up
 
+    # --- rescue -------------------------------------------------------------------------------
+
     def overdue(self, fraction: float) -> list[Lease]:
         """Return the leases that should have been renewed: ``fraction`` of them has passed."""
         now = self._clock.monotonic()
@@ -258,6 +271,8 @@ class LeaseRenewer:
                 lease.on_change(lease.task)  # the thread may have read another client's change
         self._request_done.set()
         self._has_leases.set()
+
+    # --- the renewal loop ---------------------------------------------------------------------
 
     async def run(self) -> None:
         """Renew leases and write values until cancelled."""
@@ -297,9 +312,10 @@ class LeaseRenewer:
             else:
                 batch.append(lease)
         batch = _first_batch(batch)
-        refused: list[Lease] = []  # filled by the request
-        await self._send_batch(batch, partial(self._write_request, refused=refused))
-        for lease in refused:  # retry one by one, so that a bad value does not block others
+        writes = ValueWrites(self._client, self._clock, self._lease_s)
+        await self._send_batch(batch, writes.prepare)
+        # Retry one by one, so that a bad value does not block the others.
+        for lease in writes.refused_together:
             if lease.is_active():
                 await self._write([lease])
 
@@ -331,6 +347,8 @@ class LeaseRenewer:
     def _active(self) -> list[Lease]:
         return [lease for lease in self._leases.values() if lease.is_active()]
 
+    # --- requests -----------------------------------------------------------------------------
+
     async def _send_batch(
         self, batch: list[Lease], build_request: Callable[[list[Lease]], _Request]
     ) -> None:
@@ -353,44 +371,6 @@ class LeaseRenewer:
     def _renew_request(self, batch: list[Lease]) -> _Request:
         tasks = [lease.task for lease in batch]
         return lambda key: self._client.renew(tasks, lease=self._lease_s, idempotency_key=key)
-
-    def _write_request(self, batch: list[Lease], *, refused: list[Lease]) -> _Request:
-        """Return a request that writes the values that handlers have set. It reports changed tasks as lost.
-
-        Only a store extends the lease, and it also resets the task's ``attempt`` and ``err``.
-        """
-        # Count the callbacks before reading the value. Otherwise a handler in a thread could store a newer value in
-        # between, and be told that it is written.
-        writes = [(lease, len(lease.context.stores), lease.context.take_value()) for lease in batch]
-        changes = [
-            lease.task.change(value=value, attempt=0, err="", lease=self._lease_s)
-            if store_count
-            else lease.task.change(value=value)
-            for lease, store_count, value in writes
-        ]
-
-        async def write(key: str) -> Renewed:
-            token = WAITS_FOR_ROOM.set(False)  # waiting for room would delay the renewals
-            try:
-                modified = await self._client.modify(changes=changes, idempotency_key=key)
-            except DependencyError as error:  # nothing is written; the other values are tried next
-                return Renewed(renewed=[], lost=_lost_tasks(error))
-            except RaftqError as error:
-                if error.retryable and error.code != "store_full":
-                    raise
-                if len(batch) > 1:  # the error does not say which value is bad
-                    refused.extend(batch)
-                else:
-                    lease, store_count, value = writes[0]
-                    lease.record_refusal(store_count, value, self._clock.monotonic(), error)
-                return Renewed(renewed=[], lost=[])
-            finally:
-                WAITS_FOR_ROOM.reset(token)
-            for lease, store_count, value in writes:
-                lease.record_write(store_count, value, self._clock.monotonic())
-            return Renewed(renewed=modified.changed, lost=[])
-
-        return write
 
     async def read_again(self, changed: Sequence[Lease]) -> None:
         """Read tasks that other clients have changed, and end the leases that the worker no longer holds."""
@@ -463,18 +443,11 @@ class LeaseRenewer:
             lease.end("lost")
 
     def _extend(self, lease: Lease, task: Task, began_s: float) -> None:
+        """Record a renewed version, unless the rescue thread or the event loop has already recorded a newer one."""
         if task.version > lease.task.version:
             lease.task = task
             lease.expires_at = began_s + (task.at - task.modified) / 1_000
             self._counts.renewed += 1
-
-
-def _lost_tasks(error: DependencyError) -> list[Lost]:
-    return [
-        Lost(id=part.id, reason=part.reason)
-        for part in error.failed
-        if part.reason not in ("exists", "shard")
-    ]
 
 
 def _first_batch(batch: list[Lease]) -> list[Lease]:

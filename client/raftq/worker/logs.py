@@ -49,13 +49,13 @@ class TaskLog:
                 *args,
                 exc_info=exc_info,
                 extra=extra,
-                stacklevel=4,
+                stacklevel=4,  # skips run_in_copy, this method and its caller
             )
 
     def settled(self, settlement: Settlement, took_s: float) -> None:
         """Log the outcome of a task that was retried, moved, released or cancelled."""
         name = f"task {self.task.id} of {self.task.queue}"
-        if settlement.kind == "lost":
+        if settlement.kind == "lost":  # a lost lease commits nothing, so this is a cancellation
             text = "%s was cancelled, and its function has ended"
             self(logging.INFO, text, name, seconds=took_s)
             return
@@ -80,6 +80,7 @@ class TaskLog:
     def _log_failure(self, settlement: Settlement, name: str, change: Change) -> None:
         """Log a failure. ``exc_info`` is passed because Sentry would otherwise group all failures by their format."""
         error = settlement.error
+        # ``change.err`` is the stored text. If the error has a traceback, log only its headline beside that traceback.
         summary, exc_info = change.err, None
         if error is not None and (frames := frames_of(error)):
             summary, exc_info = headline(error), (type(error), error, frames)
