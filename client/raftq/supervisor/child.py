@@ -4,20 +4,19 @@ import faulthandler
 import logging
 import os
 import threading
-from _thread import start_new_thread
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from pathlib import Path
 from signal import SIGQUIT, SIGUSR1, SIGUSR2
 from typing import Final
 
+from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.policy import CHECK_INTERVAL_S
 from raftq.supervisor.source_changes import Sources
-from raftq.supervisor.supervisor import LEAVING, WORKING
+from raftq.supervisor.supervisor import LEAVING, STARTING, WORKING
 from raftq.worker import Worker
 from raftq.worker.signals import install_signal_handlers
 
-STARTING: Final = b"s"
 # The heartbeat for each state of a worker; the default is WORKING.
 HEARTBEATS: Final = {"new": STARTING, "draining": LEAVING}
 # The heartbeat interval during startup. It is short, because the other workers start only after the first one is up.
@@ -106,6 +105,9 @@ class SupervisedWorker:
             worker.stop()
         if self._memory_bytes_max and resident_bytes() > self._memory_bytes_max:
             self._retire(worker, "this process has reached its --max-memory")
+        self._retire_if_stuck(worker)
+
+    def _retire_if_stuck(self, worker: Worker) -> None:
         # A run that is still active but that no shutdown would wait for has a handler that does not stop.
         is_stuck = any(not run.delays_shutdown for run in worker.active_runs)
         self._stuck_checks = self._stuck_checks + 1 if is_stuck else 0
@@ -113,6 +115,7 @@ class SupervisedWorker:
             self._retire(worker, "a handler is still running after it was told to stop")
 
     def _retire(self, worker: Worker, reason: str) -> None:
+        """Let the worker finish its tasks and exit. Its next heartbeat makes the supervisor start a successor."""
         if not self._is_retiring:
             self._is_retiring = True
             _log.warning("%s; another one takes over, and this one finishes its tasks", reason)
@@ -123,26 +126,3 @@ def resident_bytes() -> int:
     """Return the resident memory of this process in bytes."""
     resident_pages = int(_STATM.read_text().split()[1])
     return resident_pages * os.sysconf("SC_PAGE_SIZE")
-
-
-def reopen_log_files_soon() -> None:
-    """Run :func:`reopen_log_files` in a new thread. Safe to call from a signal handler.
-
-    The signal may have interrupted a write to the log. ``threading.Thread`` is avoided, because its ``start`` waits for
-    locks that the interrupted code may hold.
-    """
-    start_new_thread(reopen_log_files, ())
-
-
-def reopen_log_files() -> None:
-    """Close the files of all logging handlers. Each opens its file again, by name, with its next line."""
-    loggers = [logging.getLogger(), *map(logging.getLogger, list(logging.root.manager.loggerDict))]
-    for handler in {handler for logger in loggers for handler in logger.handlers}:
-        if isinstance(handler, logging.FileHandler):
-            handler.acquire()
-            try:
-                if handler.stream is not None:
-                    handler.stream.close()
-                    handler.stream = None
-            finally:
-                handler.release()

@@ -21,6 +21,8 @@ from typing import Any, Final, NamedTuple
 
 END_S: Final = 5.0  # between SIGTERM and SIGKILL
 _POLL_S: Final = 0.05
+_GUARD, _GUARD_WITHOUT_SIGTERM, _RELEASE = b"+", b"=", b"-"  # the first byte of a line
+_CHECK_EXISTS: Final = 0  # signal 0 is never delivered; it only checks that the group exists
 
 
 class Guard(NamedTuple):
@@ -64,7 +66,7 @@ def guard(group: int, *, send_sigterm: bool = True) -> None:
 
     With ``send_sigterm``, the group gets SIGTERM first. Pass False for a group that notices the death by itself.
     """
-    line = (b"+%d\n" if send_sigterm else b"=%d\n") % group
+    line = _line(_GUARD if send_sigterm else _GUARD_WITHOUT_SIGTERM, group)
     _guarded_groups(os.getpid())[group] = line
     _send_line(line)
 
@@ -74,13 +76,13 @@ def announcer() -> Callable[[], None]:
 
     Call ``guard`` afterwards all the same, so that the group is known to a guard that replaces this one.
     """
-    _send_line(b"-0\n")  # names no group, but replaces a guard that was killed
+    _send_line(_line(_RELEASE, 0))  # names no group, but replaces a guard that was killed
     write_end = open_guard(os.getpid()).write_end
 
     def announce() -> None:  # runs between fork and exec, so it must take no lock
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
         with suppress(BrokenPipeError):
-            os.write(write_end, b"+%d\n" % os.getpid())
+            os.write(write_end, _line(_GUARD, os.getpid()))
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)
 
     return announce
@@ -89,7 +91,11 @@ def announcer() -> Callable[[], None]:
 def release(group: int) -> None:
     """Make the guard forget a process group that has ended."""
     _guarded_groups(os.getpid()).pop(group, None)
-    _send_line(b"-%d\n" % group)
+    _send_line(_line(_RELEASE, group))
+
+
+def _line(kind: bytes, group: int) -> bytes:
+    return b"%b%d\n" % (kind, group)
 
 
 def _send_line(line: bytes) -> None:
@@ -107,35 +113,37 @@ def _send_line(line: bytes) -> None:
 
 def main() -> None:
     """Run the guard: track process groups until the pipe closes, then end those that are still running."""
-    groups: set[int] = set()
-    sigterm_groups: set[int] = set()
+    groups: dict[int, bytes] = {}  # process group -> the kind of its last line
     for line in sys.stdin.buffer:
         kind, group = line[:1], int(line[1:])
-        groups.discard(group)
-        sigterm_groups.discard(group)
-        if kind != b"-":
-            groups.add(group)
-        if kind == b"+":
-            sigterm_groups.add(group)
-        _signal_groups(
-            groups, 0
-        )  # nobody releases a process that announced itself and could not exec
-        sigterm_groups &= groups
+        if kind == _RELEASE:
+            groups.pop(group, None)
+        else:
+            groups[group] = kind
+        # Forget groups that are gone, because nobody releases a process that announced itself and could not exec.
+        groups = _existing(groups)
     deadline = time.monotonic() + END_S
-    _signal_groups(sigterm_groups, signal.SIGTERM)
+    for group, kind in groups.items():
+        if kind == _GUARD:
+            _signal_group(group, signal.SIGTERM)
     while groups and time.monotonic() < deadline:
         time.sleep(_POLL_S)
-        _signal_groups(groups, 0)  # signal 0 only checks which groups still exist
-    _signal_groups(groups, signal.SIGKILL)
+        groups = _existing(groups)
+    for group in groups:
+        _signal_group(group, signal.SIGKILL)
 
 
-def _signal_groups(groups: set[int], number: int) -> None:
-    """Send a signal to the groups, and forget those that are gone."""
-    for group in list(groups):
-        try:
-            os.killpg(group, number)
-        except (ProcessLookupError, PermissionError):  # gone, or the id was reused by another user
-            groups.discard(group)
+def _existing(groups: dict[int, bytes]) -> dict[int, bytes]:
+    return {group: kind for group, kind in groups.items() if _signal_group(group, _CHECK_EXISTS)}
+
+
+def _signal_group(group: int, number: int) -> bool:
+    """Send a signal to a process group. Return False if the group is gone."""
+    try:
+        os.killpg(group, number)
+    except (ProcessLookupError, PermissionError):  # gone, or the id was reused by another user
+        return False
+    return True
 
 
 if __name__ == "__main__":

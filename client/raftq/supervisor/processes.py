@@ -35,6 +35,7 @@ class WorkerProcess:
                 command,
                 env={**environ, PIPE_VARIABLE: str(write_end)},
                 stdin=DEVNULL,
+                # The worker would inherit the supervisor's blocked signals.
                 preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ()),
             )
         except OSError:
@@ -42,7 +43,7 @@ class WorkerProcess:
             raise
         finally:
             os.close(write_end)
-        orphan_guard.guard(self.pid, send_sigterm=False)
+        orphan_guard.guard(self.pid, send_sigterm=False)  # a worker notices the broken pipe itself
         self._exit_code: int | None = None
         self._kill_at: float | None = None
 
@@ -95,7 +96,7 @@ def reap_orphans(known: Container[int]) -> None:
     """Reap orphans that the kernel has given to this process, as it does to process 1 of a container."""
     with suppress(ChildProcessError):
         while exited := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-            if exited.si_pid in known:
+            if exited.si_pid in known:  # left to ``poll``; waitid would report it again and again
                 return
             os.waitpid(exited.si_pid, 0)
 

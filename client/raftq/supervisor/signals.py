@@ -3,6 +3,9 @@
 Each signal maps to an *action* and an :class:`Ending`. The action ``stop`` exits, ``restart`` restarts the workers, and
 ``replace`` also restarts the ``raftq work`` process itself. The ending says whether running tasks are finished or
 released. ``docs/worker.md`` has the table for users.
+
+With ``--processes``, :func:`supervise` is the main loop, and passes signals to a :class:`SignalledSupervisor`. Without
+it, a :class:`SignalledWorker` runs the only worker, and both ``restart`` and ``replace`` execute the command again.
 """
 
 import atexit
@@ -14,11 +17,11 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from signal import Signals
 from typing import Final, Literal, NoReturn
 
-from raftq.supervisor.child import reopen_log_files_soon
+from raftq.supervisor.log_files import reopen_log_files_soon
+from raftq.supervisor.own_command import change_folder, process_command, working_folder
 from raftq.supervisor.policy import CHECK_INTERVAL_S, SAME_REQUEST_S, SILENCE_S_MIN, Ending
 from raftq.supervisor.processes import WorkerProcess, reap_orphans
 from raftq.supervisor.supervisor import Supervisor
@@ -66,7 +69,7 @@ class SignalledSupervisor:
     """A supervisor that reacts to signals."""
 
     def __init__(self, supervisor: Supervisor, actions: Actions) -> None:
-        self.is_replaced = False
+        self.is_replaced = False  # whether to execute the command again when all workers have ended
         self.actions = actions
         self._supervisor = supervisor
         self._is_stopped = False
@@ -88,6 +91,7 @@ class SignalledSupervisor:
             if self._is_stopped:  # a second request to stop ends the drain
                 ending = Ending.HAND_BACK
         self._is_stopped = self._is_stopped or action == "stop"
+        # The action is "stop" or "replace". If both were requested, in either order, "stop" wins.
         self.is_replaced = not self._is_stopped
         self._supervisor.stop(ending, now)
 
@@ -165,26 +169,6 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
     if signalled.is_replaced:
         reexec(folder)
     return supervisor.exit_code
-
-
-def process_command() -> list[str]:
-    """Return the command line of this process."""
-    return [sys.executable, *sys.orig_argv[1:]]
-
-
-def working_folder() -> str:
-    """Return the working directory without resolving symlinks, because a link may point to a newer release later."""
-    logical_path = os.environ.get("PWD", "")
-    with suppress(OSError):
-        if Path(logical_path).is_absolute() and Path(logical_path).samefile("."):
-            return logical_path
-    return str(Path.cwd())
-
-
-def change_folder(folder: str) -> None:
-    """Change the working directory. Keep the current one if ``folder`` no longer exists."""
-    with suppress(OSError):
-        os.chdir(folder)
 
 
 def reexec(folder: str) -> NoReturn:

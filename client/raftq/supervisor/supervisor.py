@@ -12,6 +12,7 @@ from typing import Final, Protocol
 
 from raftq.supervisor.policy import Ending, RestartBackoff, SignalEscalation, SilenceTimer
 
+STARTING: Final = b"s"  # the heartbeat of a worker that claims no tasks yet
 WORKING: Final = b"w"  # the heartbeat of a worker that has started and claims tasks
 # The heartbeat of a worker that only finishes its last tasks. It contains WORKING because it also proves that the
 # worker has started: a worker can begin to drain before it has sent a WORKING heartbeat.
@@ -51,15 +52,20 @@ class WatchedWorker:
     def __init__(self, process: Process, drain_s: float, silence_s: float, now: float) -> None:
         self.process = process
         self.started_at = now
-        self.is_working = False
-        self.is_leaving = False
+        self.has_started = False  # true from its first WORKING heartbeat on
+        self.is_leaving = False  # true once it drains, or was told to stop
         self._escalation = SignalEscalation(drain_s)
         self._silence = SilenceTimer(silence_s, now)
+
+    @property
+    def is_claiming(self) -> bool:
+        """Whether the worker claims tasks now."""
+        return self.has_started and not self.is_leaving
 
     def check(self, now: float) -> int | None:
         """Read the heartbeats and send due signals. Return the exit code, or None while the worker runs."""
         beats = self.process.beats()
-        self.is_working = self.is_working or WORKING in beats
+        self.has_started = self.has_started or WORKING in beats
         self.is_leaving = self.is_leaving or LEAVING in beats
         code = self.process.poll()
         if code is not None:
@@ -106,8 +112,7 @@ class Slot:
     def stop_outdated(self, now: float) -> None:
         """Stop the outdated worker if its successor has begun to claim tasks."""
         has_successor = any(
-            worker.is_working and not worker.is_leaving and worker is not self.outdated
-            for worker in self.workers
+            worker.is_claiming and worker is not self.outdated for worker in self.workers
         )
         if self.outdated is not None and has_successor:
             self.outdated.stop(Ending.FINISH, now)
@@ -123,7 +128,7 @@ class Slot:
             consequence = "" if self.workers else f", and another process starts in {pause_s:.1f} s"
             if self.outdated is not None:
                 consequence = ", and the process with the old code keeps running"
-            if code in FATAL_EXIT_CODES and not worker.is_working:
+            if code in FATAL_EXIT_CODES and not worker.has_started:
                 event = f"did not start ({cause})"
             else:
                 event = f"has died ({cause}); its tasks run again when their leases expire"
@@ -169,7 +174,7 @@ class Supervisor:
                 if code is not None:
                     self._on_exit(slot, worker, code, now)
             slot.stop_outdated(now)
-        if self._working_since is None and any(worker.is_working for worker in self.workers):
+        if self._working_since is None and any(worker.has_started for worker in self.workers):
             self._working_since = now
         # Fill only the first slot until a worker is up, so that a wrong command line is reported once and not N times.
         slots = self._slots[:1] if self._working_since is None else self._slots
@@ -187,10 +192,8 @@ class Supervisor:
         """Replace all workers. With ``Ending.FINISH``, each one keeps working until its successor claims tasks."""
         for slot in self._slots:
             slot.restarts.next_at = now
-            working = [
-                worker for worker in slot.workers if worker.is_working and not worker.is_leaving
-            ]
-            slot.outdated = working[0] if working and ending is Ending.FINISH else None
+            claiming = [worker for worker in slot.workers if worker.is_claiming]
+            slot.outdated = claiming[0] if claiming and ending is Ending.FINISH else None
             for worker in slot.workers:
                 if worker is not slot.outdated:
                     worker.stop(ending, now)
@@ -198,7 +201,7 @@ class Supervisor:
     def reopen_logs(self) -> None:
         """Make the workers reopen their log files. Workers that are still starting are skipped."""
         for worker in self.workers:
-            if worker.is_working:
+            if worker.has_started:
                 worker.process.signal(signal.SIGUSR2)
 
     def _start_worker(self, slot: Slot, now: float) -> None:
@@ -216,7 +219,9 @@ class Supervisor:
         if worker is slot.outdated:
             slot.outdated = None
         is_proven = self._working_since is not None and now - self._working_since > PROVEN_S
-        if code in FATAL_EXIT_CODES and not (is_proven or slot.outdated is not None):
+        # During a restart, new code that cannot be loaded must not stop the workers with the old code.
+        is_restarting = slot.outdated is not None
+        if code in FATAL_EXIT_CODES and not is_proven and not is_restarting:
             self.exit_code = code
             self.stop(Ending.HAND_BACK, now)
         elif not self._is_stopping:

@@ -14,7 +14,7 @@ import pytest
 from tests.support.working import until
 
 from raftq import Task, Worker
-from raftq.supervisor import signals
+from raftq.supervisor import own_command, signals
 from raftq.supervisor.signals import SignalledWorker
 from raftq.testing import MemoryQueue
 
@@ -87,7 +87,7 @@ def test_a_worker_restarts_where_python_has_no_waitid(monkeypatch: pytest.Monkey
     monkeypatch.setattr(os, "waitpid", lambda _pid, _options: ended.pop(0))
     monkeypatch.setattr(signals, "reexec", restarts.append)
     SignalledWorker().restart()
-    assert (ended, restarts) == ([], [signals.working_folder()])
+    assert (ended, restarts) == ([], [own_command.working_folder()])
 
 
 def test_nohup_is_respected() -> None:
@@ -129,10 +129,10 @@ def test_a_restart_follows_a_symlink_to_a_newer_release(
     current.symlink_to("old")
     monkeypatch.chdir(current)
     monkeypatch.setenv("PWD", str(current))
-    folder = signals.working_folder()
+    folder = own_command.working_folder()
     current.unlink()
     current.symlink_to("new")
-    signals.change_folder(folder)
+    own_command.change_folder(folder)
     assert Path.cwd() == tmp_path / "new"
 
 
@@ -141,4 +141,4 @@ def test_a_name_of_another_folder_does_not_count(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PWD", "/")
-    assert signals.working_folder() == str(tmp_path)
+    assert own_command.working_folder() == str(tmp_path)

@@ -13,7 +13,8 @@ from tests.support.working import PATIENCE_S, Held, serving, until
 
 from raftq import Worker
 from raftq.supervisor import orphan_guard
-from raftq.supervisor.child import STUCK_CHECKS_MAX, SupervisedWorker, reopen_log_files
+from raftq.supervisor.child import STUCK_CHECKS_MAX, SupervisedWorker
+from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import Sources
 from raftq.supervisor.supervisor import LEAVING
