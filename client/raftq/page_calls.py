@@ -46,7 +46,7 @@ class PageCalls:
             )
             try:
                 return await self._calls.reply("tasks", request, TaskPage)
-            except TooLarge:
+            except TooLarge:  # the values do not fit into one answer, so ask for fewer tasks
                 if limit == 1:
                     raise
                 limit //= 2

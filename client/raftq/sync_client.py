@@ -169,9 +169,10 @@ class Client:
         with self._lock:
             if self._is_closed:
                 closed = MisuseError("the client is closed")
-                # This raises OutcomeUnknown instead if the call may have been done.
+                # The call may have begun in this thread. Let it choose the error: it raises OutcomeUnknown instead if it
+                # may have been done.
                 coroutine.throw(closed)
-                raise closed
+                raise closed  # the coroutine has caught the error
             if self._loop_thread is None:
                 self._loop_thread = _LoopThread(self._client)
                 # Do not stop at interpreter exit, because exit hooks and logging handlers may still make calls.
@@ -262,13 +263,21 @@ class _LoopThread:
         self._is_stopped = True
         # The garbage collector can call this method in the loop's own thread, which must not wait for itself.
         is_own_thread = threading.current_thread() is self.thread
-        if not self._is_shared:
-            self.loop.call_soon_threadsafe(self.loop.stop)
-            if not is_own_thread:
-                self.thread.join(CLOSE_S)
-            return
+        if self._is_shared:
+            self._close_client(wait=not is_own_thread)
+        else:
+            self._stop_loop(wait=not is_own_thread)
+
+    def _stop_loop(self, *, wait: bool) -> None:
+        """Stop the event loop. ``_serve`` then closes the client."""
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        if wait:
+            self.thread.join(CLOSE_S)
+
+    def _close_client(self, *, wait: bool) -> None:
+        """Close the client, but leave the shared event loop running for the other clients."""
         closing = asyncio.run_coroutine_threadsafe(self._client.close(), self.loop)
-        if not is_own_thread:
+        if wait:
             with contextlib.suppress(TimeoutError):
                 closing.result(CLOSE_S)
 

@@ -1,7 +1,8 @@
-"""Tasks, and the parts of a modification.
+"""Tasks, the parts of a modification, and the answers that contain tasks.
 
 A :class:`Task` is a copy as of one version. It never changes; a call that changes the task in the cluster returns a new
-copy.
+copy. To save bytes, the answer to a change leaves out what the client already knows, such as the value. The ``with_``
+functions at the end put that back, so that callers always get complete tasks.
 """
 
 from collections.abc import Iterable, Sequence
@@ -230,6 +231,7 @@ class Change:
     reset_claims: bool = False
     after: Sequence[str] = ()
     task: Task | None = field(default=None, repr=False, compare=False)
+    """The task before the change. It is not sent; it supplies the fields that the answer leaves out."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -321,12 +323,12 @@ def with_values(
         for task, insert in zip(modified.inserted, request.inserts, strict=True)
     ]
     changed = []
-    for task, before, document in zip(modified.changed, known, request.changes, strict=True):
-        old = before or task
-        err = old.err if document.err is UNSET else document.err
-        # The task keeps its old value, unless the change has a new one.
-        with_old_value = with_value(task, old)
-        changed.append(with_err(with_value(with_old_value, document), err))
+    for answered, before, change in zip(modified.changed, known, request.changes, strict=True):
+        # The task keeps its old value and error, unless the change has new ones.
+        old = before or answered
+        task = with_value(answered, old)
+        task = with_value(task, change)
+        changed.append(with_err(task, old.err if change.err is UNSET else change.err))
     modified.changed = changed
     modified.docs_inserted = list(map(with_doc_value, modified.docs_inserted, request.doc_inserts))
     modified.docs_changed = list(map(with_doc_value, modified.docs_changed, request.doc_changes))

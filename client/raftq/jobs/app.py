@@ -45,7 +45,7 @@ from raftq.sync_client import Client
 from raftq.tasks import Insert
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.wire.queue_settings import NO_RATE, RATE_PATTERN
+from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN
 from raftq.worker.handlers import is_async_function
 from raftq.worker.worker import MAX_ATTEMPTS, Worker
 
@@ -431,7 +431,7 @@ def _check_limits(
             )
     for rate in rates:
         if rate is not None and not re.match(RATE_PATTERN, str(rate)):
-            raise ValueError(f"{queue}: {NO_RATE}")
+            raise ValueError(f"{queue}: {INVALID_RATE_MESSAGE}")
 
 
 def _fetch_page(

@@ -2,13 +2,17 @@
 
 ``raftq.testing`` is the only part of the client that imports the node's code. It works without the packages that only
 servers need.
+
+The node has no thread of its own. Its :class:`NodeLoop` runs only while a caller holds the lock. A call that has to
+wait, such as a claim, sleeps in the caller's event loop until the node's next timer is due, and then runs the node's
+loop again. Another call wakes it earlier, if that call has finished the waiting one or has set an earlier timer.
 """
 
 import asyncio
 import threading
 from collections.abc import Coroutine
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from raftq.clock import Clock
 from raftq.errors import error_of
@@ -22,6 +26,11 @@ from raftq_cluster.service.refusals import Refusal, refusal_of_document
 from raftq_cluster.service.verbs import VERBS, Result, call
 
 T = TypeVar("T")
+
+
+class _SleepingCall(NamedTuple):
+    task: NodeTask[Any]
+    until_s: float
 
 
 class Node:
@@ -38,8 +47,7 @@ class Node:
         self._service = Service(self._backend, ids=lambda: f"memory.{next(ids)}")
         self._service.register_callbacks()
         self._swept_s = clock.monotonic()
-        # the future that a caller awaits -> its call, and the time until which it sleeps
-        self._waiting: dict[asyncio.Future[None], tuple[NodeTask[Any], float]] = {}
+        self._waiting: dict[asyncio.Future[None], _SleepingCall] = {}  # by the future that wakes it
 
     async def call(self, verb: str, document: Document) -> Result:
         """Run a request, waiting if it asks for that. Return the log index and the reply.
@@ -99,7 +107,7 @@ class Node:
                 return
             until_s = self._loop.next_timer_s()
             waiter = asyncio.get_running_loop().create_future()
-            self._waiting[waiter] = (task, until_s)
+            self._waiting[waiter] = _SleepingCall(task, until_s)
         sleeping = asyncio.ensure_future(self._clock.sleep_until(until_s))
         try:
             await asyncio.wait({waiter, sleeping}, return_when=asyncio.FIRST_COMPLETED)

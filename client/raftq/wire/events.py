@@ -1,4 +1,8 @@
-"""Documents about events: what happened to tasks, the history of one task, and how much work was done.
+"""The documents with which you watch a cluster.
+
+- Events: what happened to tasks, the history of one task, how much work was done, and how long it took.
+- Problems: failed tasks by error, what needs an operator's attention, and why a task does not run.
+- Workers: which clients ask for tasks.
 
 A *cursor* is a position between two events. It is the same on every node.
 """
@@ -17,6 +21,8 @@ from raftq.wire.documents import (
     Reply,
     WaitMs,
 )
+
+# --- events --------------------------------------------------------------------------------------
 
 Kind = Literal[
     "inserted",

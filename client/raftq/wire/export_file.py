@@ -28,8 +28,9 @@ MEDIA_TYPE: Final = "application/octet-stream"
 PAYLOAD_BYTES_MAX: Final = 64 * 2**20
 _CHECKSUM_BYTES: Final = 16
 _HEADER, _PART, _FOOTER = 1, 2, 3
-_head = Packing("<BI")
-_HEAD_BYTES: Final = _head.size + 4
+_KIND_AND_LENGTH: Final = Packing("<BI")
+_CRC: Final = Packing("<I")
+_HEAD_BYTES: Final = _KIND_AND_LENGTH.size + _CRC.size  # everything before a frame's payload
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -176,18 +177,18 @@ class Reader:
             raise ExportFileError(f"unexpected data after the footer, at byte {self._offset}")
         if len(buffer) < _HEAD_BYTES:
             return None
-        kind, length = _head.unpack_from(buffer)
+        kind, length = _KIND_AND_LENGTH.unpack_from(buffer)
+        (stored_crc,) = _CRC.unpack_from(buffer, _KIND_AND_LENGTH.size)
         if length > PAYLOAD_BYTES_MAX:
             raise self._damage_error()
-        if len(buffer) < _HEAD_BYTES + length:
+        end = _HEAD_BYTES + length
+        if len(buffer) < end:
             return None
-        with memoryview(buffer) as view:
-            crc = crc32(view[_HEAD_BYTES : _HEAD_BYTES + length], crc32(view[: _head.size]))
-        if crc != int.from_bytes(buffer[_head.size : _HEAD_BYTES], "little"):
+        payload = bytes(buffer[_HEAD_BYTES:end])
+        if _frame_crc(kind, payload) != stored_crc:
             raise self._damage_error()
-        payload = bytes(buffer[_HEAD_BYTES : _HEAD_BYTES + length])
         frame = self._decode_frame(kind, payload)
-        self._consume(_HEAD_BYTES + length)
+        self._consume(end)
         return frame
 
     def _decode_frame(self, kind: int, payload: bytes) -> Frame:
@@ -230,9 +231,12 @@ def _decode_header(payload: bytes) -> Header:
 
 
 def _encode_frame(kind: int, payload: bytes) -> bytes:
-    head = _head.pack(kind, len(payload))
-    crc = crc32(payload, crc32(head)).to_bytes(4, "little")
-    return b"".join((head, crc, payload))
+    head = _KIND_AND_LENGTH.pack(kind, len(payload)) + _CRC.pack(_frame_crc(kind, payload))
+    return head + payload
+
+
+def _frame_crc(kind: int, payload: bytes) -> int:
+    return crc32(payload, crc32(_KIND_AND_LENGTH.pack(kind, len(payload))))
 
 
 def _wrong_file_message(size: int) -> str:

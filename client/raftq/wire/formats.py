@@ -1,7 +1,9 @@
 """Encode and decode documents as JSON or MessagePack.
 
-Decoding validates all constraints of the document's type. The value of a task is not decoded, so numbers above 2^53
-stay exact.
+Decoding validates all constraints of the document's type, and rewords msgspec's errors for the client that sent it.
+
+The value of a task is not decoded with its document, so numbers above 2^53 stay exact. Nodes store each value as JSON
+text. :func:`value_to_json` and :func:`value_from_json` convert between that text and the format of a document.
 """
 
 import json
@@ -24,6 +26,7 @@ _INTEGER_CHARS_MAX: Final = 20  # the longest decimal form of a 64-bit integer
 
 T = TypeVar("T")
 
+# A bracket, or a whole string, so that the brackets in a string are skipped.
 _JSON_BRACKETS: Final = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[\[\]{}]', re.DOTALL)
 # Field name -> the name of its size limit, for errors. The limits are in bytes. The decoder counts characters, and so
 # catches only texts that are certainly too long.
@@ -36,6 +39,7 @@ _LIMITS: Final = {
     "group": "group_bytes_max",
     "namespace": "namespace_bytes_max",
 }
+# The JSON escape of a high surrogate (D800 to DBFF) that no low surrogate (DC00 to DFFF) follows.
 _LONE_SURROGATE: Final = re.compile(rb"\\u[dD][89abAB]..(?!\\u[dD][c-fC-F])", re.DOTALL)
 _json_encode = msgspec.json.Encoder().encode
 _msgpack_encode = msgspec.msgpack.Encoder().encode
@@ -46,12 +50,20 @@ _msgpack_decoders: dict[Any, msgspec.msgpack.Decoder[Any]] = {}
 class MalformedError(ValueError):
     """The bytes are not a document of this type. ``field`` is the path of the invalid field, or ""."""
 
-    def __init__(self, detail: str, *, field: str = "", readable: bool = False) -> None:
+    def __init__(
+        self,
+        detail: str,
+        *,
+        field: str = "",
+        readable: bool = False,
+        limit: int = 0,
+        limit_name: str = "",
+    ) -> None:
         super().__init__(detail)
         self.field = field
         self.readable = readable  # true if the syntax was valid, but a field was not
-        self.limit = 0
-        self.limit_name = ""  # the name of the limit that the field exceeds
+        self.limit = limit
+        self.limit_name = limit_name  # the name of the limit that the field exceeds
 
 
 def sniff(body: bytes) -> Format:
@@ -93,15 +105,14 @@ def bad_field(reason: str, type_: type) -> MalformedError:
     message, _, path = reason.partition(" - at `$")
     field = path.removesuffix("`").removeprefix(".")
     name = field.rpartition(".")[2].partition("[")[0]
-    error = MalformedError(message, field=field, readable=True)
+    limit, limit_name = 0, ""
     if "unknown field" in message or message.startswith("Invalid enum value"):
         if allowed := _allowed_names(field, type_):
             message += f"; expected one of: {', '.join(allowed)}"
     elif name in _LIMITS and message.startswith("Expected `str` of length <= "):
-        error.limit, error.limit_name = int(message.split()[-1]), _LIMITS[name]
-        message = f"the text is too long: the limit {error.limit_name} is {error.limit}"
-    error.args = (message,)
-    return error
+        limit, limit_name = int(message.split()[-1]), _LIMITS[name]
+        message = f"the text is too long: the limit {limit_name} is {limit}"
+    return MalformedError(message, field=field, readable=True, limit=limit, limit_name=limit_name)
 
 
 @cache
@@ -126,9 +137,9 @@ def _explain_decode_error(body: bytes, reason: str) -> str:
     """Return the decoder's message, or a clearer one for an empty body or a lone surrogate."""
     if not body:
         return "the document is empty"
-    if "surrogate" in reason or (
-        _LONE_SURROGATE.search(body) and re.search("truncated|hex", reason)
-    ):
+    # Depending on what follows a lone surrogate, msgspec may blame something else, such as truncated input.
+    is_misreported = re.search("truncated|hex", reason) and _LONE_SURROGATE.search(body)
+    if "surrogate" in reason or is_misreported:
         return "a text has half of a surrogate pair, for example because it was cut within an emoji"
     return reason
 

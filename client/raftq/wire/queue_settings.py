@@ -1,7 +1,9 @@
-"""The list of queue settings, and the documents that read and change them.
+"""Declare the settings of queues.
 
-:data:`SETTINGS` is derived from the fields of :class:`Settings`. The options of ``raftq queues set``, the form on the
-web page and the table in ``docs/reference`` are generated from it.
+Each setting is a field of :class:`Settings`, with its bounds and a description. The documents that read and change
+settings are built on that class, and :data:`SETTINGS` is derived from it. The options of ``raftq queues set``, the form
+on the web page and the table in ``docs/reference`` are generated from :data:`SETTINGS`. Only :class:`Changes` repeats
+the names by hand, because editors cannot show generated keyword arguments.
 """
 
 from typing import (
@@ -24,7 +26,7 @@ from raftq.wire.durations import Duration, duration_ms
 
 # The lookahead is needed because Python's $ also matches before a final newline, unlike that of JSON Schema.
 RATE_PATTERN = r"^[1-9][0-9]{0,5}/[smh](?!\n)$"
-NO_RATE = "a rate is a number from 1 to 999999, and /s, /m or /h: 100/s"
+INVALID_RATE_MESSAGE = "a rate is a number from 1 to 999999, and /s, /m or /h: 100/s"
 _Rate = Annotated[str, Meta(max_length=16, extra_json_schema={"pattern": RATE_PATTERN})] | UnsetType
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)] | UnsetType
 _Lease = LeaseMs | UnsetType
@@ -71,7 +73,7 @@ class Changes(TypedDict, total=False):
 
 
 SETTING_NAMES = Settings.__struct_fields__[1:]  # all but ``pattern``
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # type checkers refuse a computed Literal, but msgspec validates with it
     SettingName: TypeAlias = str
 else:
     SettingName = Literal[SETTING_NAMES]
@@ -119,11 +121,21 @@ class SettingsReply(Answer, kw_only=True):
     settings: list[Settings]
 
 
+_Kind: TypeAlias = Literal["choice", "switch", "count", "rate", "duration"]
+_KINDS_BY_TYPE: Final[dict[object, _Kind]] = {
+    Order | UnsetType: "choice",
+    bool | UnsetType: "switch",
+    _Count: "count",
+    _Rate: "rate",
+    _Lease: "duration",
+}
+
+
 class Setting(NamedTuple):
     """The description of one setting, from which options, forms and tables are generated."""
 
     name: str
-    kind: Literal["choice", "switch", "count", "rate", "duration"]
+    kind: _Kind
     choices: tuple[str, ...]
     effect: str
 
@@ -142,15 +154,11 @@ class Setting(NamedTuple):
 
 
 def _setting_of(name: str, hint: Any) -> Setting:
-    kinds: Any = {
-        Order | UnsetType: "choice",
-        bool | UnsetType: "switch",
-        _Rate: "rate",
-        _Lease: "duration",
-    }
-    kind = kinds.get(hint.__origin__, "count")
+    """Describe a field of :class:`Settings`, whose ``hint`` is ``Annotated[type, _doc(effect)]``."""
+    type_, doc = get_args(hint)
+    kind = _KINDS_BY_TYPE[type_]
     choices = get_args(Order) if kind == "choice" else ()
-    return Setting(name, kind, choices, hint.__metadata__[0].description)
+    return Setting(name, kind, choices, effect=doc.description)
 
 
 _HINTS: Final = get_type_hints(Settings, include_extras=True)

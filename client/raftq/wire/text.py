@@ -13,7 +13,9 @@ HEAD_BYTES_MAX: Final = 64 * 1024
 BODY_BYTES_MAX: Final = 256 * 1024 * 1024
 CONNECTION_RID: Final = -1  # rid of a reply that is about the connection, not about a request
 
-# The request id, and then either the words before a body and its length, or a word and the rest of the line.
+# The head of a reply. It begins with the request id, or "-" for the connection, and continues in one of two ways:
+#     7 fail invalid 120 BODY    the words before the body, and the length of the body
+#     7 error MESSAGE            a word, and the rest of the line
 _HEAD = re.compile(
     rb"(\d{1,20}|-) (?:"
     rb"(ok|fail [a-z_]{1,64}|deqed [^ \n]{1,1024} \d{1,20}) (\d{1,12}) "
@@ -67,7 +69,9 @@ class ReplyParser:
         self._body_bytes_max = body_bytes_max
         self._pieces: list[bytes] = []  # the buffered chunks of an incomplete reply
         self._buffered_bytes = 0
-        self._needed_bytes = 0  # parsing is pointless until this many bytes are buffered
+        # The size of that reply, if its head has arrived, and otherwise 0. Until so many bytes are buffered, ``feed``
+        # only collects them, because joining the chunks of a large body each time would take quadratic time.
+        self._needed_bytes = 0
 
     def feed(self, data: bytes) -> list[Reply]:
         """Add the next bytes of the stream, and return the replies that they complete, in order.
@@ -89,6 +93,7 @@ class ReplyParser:
         rest = stream[start:]
         self._pieces = [rest] if rest else []
         self._buffered_bytes = len(rest)
+        # ``_parse_reply`` has counted from the start of ``stream``, but only ``rest`` is kept.
         self._needed_bytes = max(0, self._needed_bytes - start)
         return replies
 

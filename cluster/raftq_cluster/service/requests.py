@@ -14,7 +14,7 @@ from msgspec import UNSET, UnsetType, msgpack
 from raftq.wire import docs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
-from raftq.wire.queue_settings import NO_RATE, RATE_PATTERN, RATES, ConfigureRequest
+from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
 from raftq_cluster.backends.api import Status
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import RARE_FIELDS, Rare, RareFields
@@ -196,7 +196,7 @@ def configure_of(
     for field in RATES:
         rate = getattr(row, field)
         if rate is not None and not re.match(RATE_PATTERN, rate):
-            raise Refusal("invalid", NO_RATE, field=field)
+            raise Refusal("invalid", INVALID_RATE_MESSAGE, field=field)
     configure = row.operation(document.claimant, key)
     if not fields:
         return configure._replace(mark=mark_of(key, configure))
