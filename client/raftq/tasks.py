@@ -1,8 +1,8 @@
 """Tasks, the parts of a modification, and the answers that contain tasks.
 
 A :class:`Task` is a copy as of one version. It never changes; a call that changes the task in the cluster returns a new
-copy. To save bytes, the answer to a change leaves out what the client already knows, such as the value. The ``with_``
-functions at the end put that back, so that callers always get complete tasks.
+copy. To save bytes, the answer to a change leaves out what the client already knows, such as the value.
+:func:`with_values` puts that back, so that callers always get complete tasks.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,8 +1,8 @@
 """Check what a job waits for: the parts of a ``map``, or the answer to a question.
 
 A waiting job is not running. Its task is blocked until other tasks have ended, and then the function runs again from
-the top. Each ``collect_`` function is the action of one step in :mod:`raftq.jobs.steps`. It returns the stored row if
-the wait is over, and otherwise the exception that ends this run: ``Waits`` to block the task, or ``Reject``.
+the top. :func:`collect_results` and :func:`collect_answer` are actions of :mod:`raftq.jobs.steps`. They return the
+stored row if the wait is over, and otherwise the exception that ends this run: ``Waits`` or ``Reject``.
 """
 
 from contextlib import suppress

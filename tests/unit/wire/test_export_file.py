@@ -122,7 +122,7 @@ def test_a_frame_with_a_payload_of_another_kind_is_damage() -> None:
 
 def test_a_length_that_no_frame_has_is_refused_before_it_is_waited_for() -> None:
     reader = Reader()
-    head = export_file._head.pack(2, export_file.PAYLOAD_BYTES_MAX + 1) + b"\0\0\0\0"
+    head = export_file._KIND_AND_LENGTH.pack(2, export_file.PAYLOAD_BYTES_MAX + 1) + b"\0\0\0\0"
     with pytest.raises(ExportFileError, match="damaged"):
         list(reader.feed(Writer().header(HEADER) + head))
 
