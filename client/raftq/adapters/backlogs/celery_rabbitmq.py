@@ -99,6 +99,7 @@ def read_tasks(
             queues = _destinations(bindings, name, message.delivery_info["routing_key"])
             for queue in queues:
                 insert = insert_of(location.queue(queue), _convert_message(message, queue))
+                # Delete the message only with its last copy.
                 settle = message.ack if queue == queues[-1] else None
                 yield PendingTask(_source_id(message, queue), insert, settle)
 
@@ -120,14 +121,15 @@ def _list_queues(management: ManagementApi) -> dict[str, int]:
     so that a task which moves during the import is not missed.
     """
 
-    def order(name: str) -> int:
-        delayed = DELAY_QUEUE.fullmatch(name)
-        return -int(delayed["level"]) if delayed else 1
+    def delay_level(row: dict[str, Any]) -> int:
+        delayed = DELAY_QUEUE.fullmatch(row["name"])
+        return int(delayed["level"]) if delayed else -1  # other queues come after level 0
 
+    # Only its owner can read an exclusive queue, and a stream does not support basic_get.
     rows = [
         row for row in management("queues") if not row.get("exclusive") and row["type"] != "stream"
     ]
-    rows.sort(key=lambda row: order(row["name"]))
+    rows.sort(key=delay_level, reverse=True)
     return {row["name"]: row.get("messages_unacknowledged", 0) for row in rows}
 
 
@@ -137,6 +139,7 @@ def _destinations(bindings: list[dict[str, Any]], queue: str, routing_key: str) 
     if delayed is None:
         return [queue]
     queues = _bound_queues(bindings, f"{delayed['prefix'] or ''}{DELIVERY_EXCHANGE}", routing_key)
+    # If no binding matches, take the task's original routing key as the name of its queue.
     return sorted(queues) or [DELAY_PREFIX.sub("", routing_key, count=1)]
 
 
@@ -152,6 +155,7 @@ def _bound_queues(bindings: list[dict[str, Any]], exchange: str, routing_key: st
 
 
 def _matches(pattern: str, routing_key: str) -> bool:
+    """Return whether a routing key matches the pattern of a topic binding: ``*`` is one word, ``#`` any text."""
     wildcards = {"*": r"[^.]+", "#": ".*"}
     words = (wildcards.get(word) or re.escape(word) for word in pattern.split("."))
     return re.fullmatch(r"\.".join(words), routing_key) is not None

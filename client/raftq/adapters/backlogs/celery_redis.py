@@ -20,9 +20,12 @@ PAGE_SIZE: Final = 1_000  # messages or keys to read in one Redis request
 UNACKED_KEY: Final = "unacked"
 REPLY_QUEUE_SUFFIX: Final = ".reply.celery.pidbox"  # queues with replies to `celery inspect`
 BINDING_KEY_PREFIX: Final = "_kombu.binding."
-SEPARATOR: Final = "\x06\x16"
-OTHER_SEPARATOR: Final = ":"  # the separator that Celery's documentation recommends
-PRIORITY_LIST: Final = re.compile(f"(.+)(?:{SEPARATOR}|{OTHER_SEPARATOR})([1-9])")
+# kombu's option "sep" joins a queue's name and a priority, and the fields of a binding.
+DEFAULT_SEPARATOR: Final = "\x06\x16"
+RECOMMENDED_SEPARATOR: Final = ":"  # by Celery's documentation
+PRIORITY_LIST: Final = re.compile(
+    f"(?P<queue>.+)(?:{DEFAULT_SEPARATOR}|{RECOMMENDED_SEPARATOR})(?P<priority>[1-9])"
+)
 
 
 def read_tasks(
@@ -33,6 +36,13 @@ def read_tasks(
     Messages that are not tasks are counted in ``skipped``. ``key_prefix`` is Celery's ``global_keyprefix``.
     """
     redis = import_driver("redis", "redis").Redis.from_url(url)
+    yield from _queued_tasks(redis, location, skipped, key_prefix)
+    yield from _unacked_tasks(redis, location, key_prefix)
+
+
+def _queued_tasks(
+    redis: Any, location: Location, skipped: Counter[str], key_prefix: str
+) -> Iterator[PendingTask]:
     for key in redis.scan_iter(match=f"{key_prefix}*", count=PAGE_SIZE, _type="list"):
         name = key.decode(errors="replace").removeprefix(key_prefix)
         if name.endswith(REPLY_QUEUE_SUFFIX):
@@ -43,6 +53,9 @@ def read_tasks(
                 yield _pending_task(location, queue, message)
             else:
                 skipped[f"not a Celery task, in the queue {queue}"] += 1
+
+
+def _unacked_tasks(redis: Any, location: Location, key_prefix: str) -> Iterator[PendingTask]:
     for _, text in redis.hscan_iter(key_prefix + UNACKED_KEY, count=PAGE_SIZE):
         message, exchange, routing_key = json.loads(text)
         if _is_task(message):
@@ -72,10 +85,15 @@ def _is_task(message: Message) -> bool:
 
 
 def _queue_name(name: str, message: Message) -> str:
-    """Return the queue name for a Redis list: the list's name without its priority suffix."""
+    """Return the queue name for a Redis list: the list's name without its priority suffix.
+
+    The list ``mail:3`` may also be a queue with that very name. kombu rounds a priority down to choose the list, so the
+    suffix is a priority only if the message has at least that priority.
+    """
     match = PRIORITY_LIST.fullmatch(name)
-    if match and int(match[2]) <= (message["properties"].get("priority") or 0):
-        return match[1]
+    priority = message["properties"].get("priority") or 0
+    if match and priority >= int(match["priority"]):
+        return match["queue"]
     return name
 
 
@@ -86,7 +104,7 @@ def _bound_queues(redis: Any, key_prefix: str, exchange: str, routing_key: str) 
     queues = []
     for member in redis.smembers(f"{key_prefix}{BINDING_KEY_PREFIX}{exchange}"):
         text = member.decode()
-        separator = SEPARATOR if SEPARATOR in text else OTHER_SEPARATOR
+        separator = DEFAULT_SEPARATOR if DEFAULT_SEPARATOR in text else RECOMMENDED_SEPARATOR
         key, pattern, queue = text.split(separator, 2)
         is_match = re.match(pattern, routing_key) if pattern else key == routing_key
         if is_match:

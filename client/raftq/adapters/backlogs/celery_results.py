@@ -1,6 +1,7 @@
 """Read the results of a Celery application, and the progress of its chords, from Redis.
 
-For each chord, Redis stores the size and a sorted set with the results of the tasks that have ended.
+The result of a task or a group is one key. A chord has several keys, named like its group plus a suffix. The import
+reads all of them when it finds the key with the chord's size. A task of a chord is a *part*, as in ``celery/chords``.
 """
 
 import json
@@ -18,10 +19,10 @@ PAGE_SIZE: Final = 1_000  # keys to scan in one Redis request
 TASK_PREFIX: Final = "celery-task-meta-"
 GROUP_PREFIX: Final = "celery-taskset-meta-"
 # The suffixes of the keys of a chord.
-SIZE_SUFFIX: Final = ".s"
-ADDED_SUFFIX: Final = ".t"  # how many tasks were added to the chord after it was sent
-RESULTS_SUFFIX: Final = ".j"
-CLAIM_SUFFIX: Final = ".c"
+SIZE_SUFFIX: Final = ".s"  # how many parts the chord had when it was sent
+ADDED_SUFFIX: Final = ".t"  # how many parts were added later
+RESULTS_SUFFIX: Final = ".j"  # a sorted set with the results of the parts that have ended
+CLAIM_SUFFIX: Final = ".c"  # the lock of the worker that sends the final task; not imported
 
 
 def read_results(url: str, location: Location) -> Iterator[DocInsert]:
@@ -45,10 +46,11 @@ def read_results(url: str, location: Location) -> Iterator[DocInsert]:
 def _read_chord(redis: Any, chords: Chords, key: str, size: int) -> Iterator[DocInsert]:
     """Yield a doc for each finished part of a chord, and one for the chord's size."""
     group = key.removeprefix(GROUP_PREFIX)
-    for part_json, index in redis.zrange(key + RESULTS_SUFFIX, 0, -1, withscores=True):
-        _, part, state, result = json.loads(part_json)
-        value = json.dumps([part, state, result])
-        yield chords.part_doc(group, part, None if math.isinf(index) else int(index), value)
+    for part_json, score in redis.zrange(key + RESULTS_SUFFIX, 0, -1, withscores=True):
+        # The score is the part's position in the group, or infinity if it has none.
+        index = None if math.isinf(score) else int(score)
+        _, part_id, state, result = json.loads(part_json)  # the first item is always 1
+        yield chords.part_doc(group, part_id, index, json.dumps([part_id, state, result]))
     yield chords.size_doc(group, size + int(redis.get(key + ADDED_SUFFIX) or 0))
 
 

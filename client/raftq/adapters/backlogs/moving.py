@@ -94,19 +94,11 @@ def move(
         RaftqError: the source cannot be read.
     """
     for batch in batches(_read_entries(items), lambda entry: (entry.task or entry.doc).value):
-        # The source can list a task twice. Only its first copy is inserted.
-        copies_by_doc: dict[tuple[str, str | None], list[_Entry]] = {}
-        for entry in batch:
-            copies_by_doc.setdefault((entry.doc.namespace, entry.doc.id), []).append(entry)
-        unique = [copies[0] for copies in copies_by_doc.values()]
-        for first, outcome in _insert(client, unique, skipped, dry_run):
-            for entry in copies_by_doc[first.doc.namespace, first.doc.id]:
-                if entry.settle is not None and outcome != "refused" and not dry_run:
-                    with _translate_source_errors():
-                        entry.settle()
-                is_repeat = outcome == "moved" and entry is not first
-                count = counts.setdefault(entry.destination, MoveCounts(entry.destination))
-                count.add("moved_earlier" if is_repeat else outcome)
+        for entry, outcome in _insert_without_duplicates(client, batch, skipped, dry_run):
+            if entry.settle is not None and outcome != "refused" and not dry_run:
+                with _translate_source_errors():
+                    entry.settle()
+            counts.setdefault(entry.destination, MoveCounts(entry.destination)).add(outcome)
 
 
 def _read_entries(items: Iterable[PendingTask | DocInsert]) -> Iterator[_Entry]:
@@ -133,38 +125,62 @@ def _translate_source_errors() -> Iterator[None]:
         raise RaftqError(f"the old queue cannot be read: {error}", code="not_read") from error
 
 
+def _insert_without_duplicates(
+    client: Client, batch: list[_Entry], skipped: Counter[str], dry_run: bool
+) -> Iterator[tuple[_Entry, _Outcome]]:
+    """Like :func:`_insert`, but if the source has listed a task twice, insert only its first copy."""
+    copies_by_doc: dict[tuple[str, str | None], list[_Entry]] = {}
+    for entry in batch:
+        copies_by_doc.setdefault((entry.doc.namespace, entry.doc.id), []).append(entry)
+    first_copies = [copies[0] for copies in copies_by_doc.values()]
+    for entry, outcome in _insert(client, first_copies, skipped, dry_run):
+        yield entry, outcome
+        for duplicate in copies_by_doc[entry.doc.namespace, entry.doc.id][1:]:
+            yield duplicate, "refused" if outcome == "refused" else "moved_earlier"
+
+
 def _insert(
     client: Client, batch: list[_Entry], skipped: Counter[str], dry_run: bool
 ) -> Iterator[tuple[_Entry, _Outcome]]:
-    """Insert the new entries of a batch. Yield each entry with its outcome."""
-    with_task = [entry for entry in batch if entry.task is not None]
+    """Insert the new entries of a batch. Yield each entry with its outcome.
+
+    The cluster inserts all of a request or nothing. If some entries exist, the error names them, and the others are
+    sent again. If an entry is invalid or too large, the batch is halved until that entry is alone.
+    """
     try:
         client.modify(
-            inserts=[entry.task for entry in with_task if entry.task is not None],
+            inserts=[entry.task for entry in batch if entry.task is not None],
             doc_inserts=[entry.doc for entry in batch],
             claimant=CLAIMANT,
             dry_run=dry_run,
         )
     except DependencyError as error:
-        # The index of a failed part counts among the task inserts, or among the doc inserts.
-        existing = [
-            (with_task if part.part == "insert" else batch)[part.index] for part in error.failed
-        ]
-        existing_ids = {entry.doc.id for entry in existing}
+        existing_ids = _existing_doc_ids(batch, error)
         yield from ((entry, "moved_earlier") for entry in batch if entry.doc.id in existing_ids)
         new = [entry for entry in batch if entry.doc.id not in existing_ids]
         if new:
             yield from _insert(client, new, skipped, dry_run)
     except (InvalidRequest, TooLarge) as error:
-        middle = len(batch) // 2
-        if middle:  # bisect to find the entries that the cluster refuses
-            yield from _insert(client, batch[:middle], skipped, dry_run)
-            yield from _insert(client, batch[middle:], skipped, dry_run)
-        else:
+        if len(batch) == 1:
             skipped[error.detail] += 1
             yield batch[0], "refused"
+        else:
+            middle = len(batch) // 2
+            yield from _insert(client, batch[:middle], skipped, dry_run)
+            yield from _insert(client, batch[middle:], skipped, dry_run)
     else:
         yield from ((entry, "moved") for entry in batch)
+
+
+def _existing_doc_ids(batch: list[_Entry], error: DependencyError) -> set[str | None]:
+    """Return the doc ids of the entries that ``error`` refuses, because their doc or their task's id exists."""
+    with_task = [entry for entry in batch if entry.task is not None]
+    ids = set()
+    for failed in error.failed:
+        # The index is a position in the request's list of task inserts, or in its list of doc inserts.
+        entries = with_task if failed.part == "insert" else batch
+        ids.add(entries[failed.index].doc.id)
+    return ids
 
 
 def _marker_doc(source_id: str) -> DocInsert:

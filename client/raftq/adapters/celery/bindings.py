@@ -19,6 +19,7 @@ BINDINGS_MAX: Final = 10_000  # bindings of one exchange; the most docs that one
 # How long cached bindings are used for messages that may be lost, such as events.
 CACHE_TTL_S: Final = 1.0
 LEASE_S: Final = 30
+RENEW_S: Final = LEASE_S / 3  # pause between lease renewals
 RETRY_S: Final = 0.5  # pause before retrying a failed lease renewal
 # The key of a transient binding is the exchange's name, _SEPARATOR and a random suffix. _RANGE_END is the next
 # character after _SEPARATOR, so it ends the key range of one exchange.
@@ -41,21 +42,26 @@ class Binding(NamedTuple):
         return self.routing_key, self.pattern, self.queue
 
 
+class _CachedTable(NamedTuple):
+    read_at_s: float  # on the monotonic clock
+    rows: list[Binding]
+
+
 class Bindings:
     """The bindings of one application. Call the methods in the client's event loop."""
 
     def __init__(self, location: Location) -> None:
         self._location = location
-        self._tables: dict[str, tuple[float, list[Binding]]] = {}
+        self._tables: dict[str, _CachedTable] = {}  # by exchange
 
     async def table(
         self, client: AsyncClient, exchange: str, *, allow_cached: bool = False
     ) -> list[Binding]:
         """Return the bindings of an exchange. With ``allow_cached``, they may be up to ``CACHE_TTL_S`` old."""
         now_s = client.clock.monotonic()
-        read_s, rows = self._tables.get(exchange, (-CACHE_TTL_S, []))
-        if allow_cached and now_s - read_s < CACHE_TTL_S:
-            return rows
+        cached = self._tables.get(exchange)
+        if allow_cached and cached is not None and now_s - cached.read_at_s < CACHE_TTL_S:
+            return cached.rows
         permanent, transient = await asyncio.gather(
             client.docs(self._location.bindings, key=exchange, limit=BINDINGS_MAX),
             client.docs(
@@ -67,7 +73,7 @@ class Bindings:
         )
         rows = [_parse_binding(doc, is_transient=False) for doc in permanent]
         rows += [_parse_binding(doc, is_transient=True) for doc in transient]
-        self._tables[exchange] = now_s, rows
+        self._tables[exchange] = _CachedTable(now_s, rows)
         return rows
 
     async def bind(self, client: AsyncClient, exchange: str, binding: Binding) -> None:
@@ -111,7 +117,7 @@ class HeldBinding:
         key = exchange + _SEPARATOR + client.new_key()
         self._insert = DocInsert(namespace, key, list(binding.route()), lease=LEASE_S)
         self._doc_id = ""
-        self._doc_set: DocSet | None = None
+        self._doc_set: DocSet | None = None  # has the lease; None while the doc is not stored
         self._renewing: asyncio.Task[None] | None = None
 
     async def write(self) -> None:
@@ -137,25 +143,28 @@ class HeldBinding:
         self._doc_set = DocSet(namespace=doc.namespace, key=doc.key, version=doc.version)
 
     async def _renew_forever(self) -> None:
-        """Renew the lease three times in each lease period, and insert the doc again if it has expired."""
-        pause_s = LEASE_S / 3
+        is_renewed = True
         while True:
-            await self._client.clock.sleep(pause_s)
-            pause_s = RETRY_S
-            try:
-                if self._doc_set is None:
-                    await self._insert_doc()
-                else:
-                    lease = self._doc_set.lease(lease=LEASE_S)
-                    (self._doc_set,) = (await self._client.modify(doc_leases=[lease])).doc_sets
-            except DependencyError:
-                self._doc_set = None  # the lease expired and the doc is gone: insert it again
-            except RaftqError as error:
-                _log.warning(
-                    "cannot renew the binding of %s, retrying: %s", self.binding.queue, error
-                )
+            await self._client.clock.sleep(RENEW_S if is_renewed else RETRY_S)
+            is_renewed = await self._renew()
+
+    async def _renew(self) -> bool:
+        """Renew the lease, or insert the doc again if it has expired. Return whether that succeeded."""
+        try:
+            if self._doc_set is None:
+                await self._insert_doc()
             else:
-                pause_s = LEASE_S / 3
+                modified = await self._client.modify(
+                    doc_leases=[self._doc_set.lease(lease=LEASE_S)]
+                )
+                (self._doc_set,) = modified.doc_sets
+        except DependencyError:  # the lease has expired, and the doc is gone
+            self._doc_set = None
+            return False
+        except RaftqError as error:
+            _log.warning("cannot renew the binding of %s, retrying: %s", self.binding.queue, error)
+            return False
+        return True
 
 
 def _parse_binding(doc: Doc, *, is_transient: bool) -> Binding:

@@ -5,6 +5,8 @@ other queues of the exchange would get copies.
 
 kombu calls the channel in the application's thread. A :class:`Feed` in the client's event loop claims the tasks,
 holds them until they are acknowledged, and puts their messages into its ``inbox``.
+
+kombu's base classes call some methods whose names begin with an underscore. Their docstrings begin with "Hook".
 """
 
 import logging
@@ -65,6 +67,7 @@ class Delivery(virtual.Message):
             self.body = b""
 
     def _decode(self) -> Any:
+        """Hook: decode the body. In a worker, also check that it is a valid task."""
         try:
             body = super()._decode()
             if self.channel.connection.is_worker:
@@ -84,7 +87,8 @@ class Delivery(virtual.Message):
     def reject(self, requeue: bool = False) -> None:
         """Reject the message. If it could not be decoded, move it to the error queue with the reason."""
         if self.errors:
-            self.channel.quarantine(self.delivery_tag, f"cannot be read: {self.errors[0][1]!r}")
+            _type, error, _traceback = self.errors[0]
+            self.channel.quarantine(self.delivery_tag, f"cannot be read: {error!r}")
         super().reject(requeue)
 
 
@@ -106,8 +110,8 @@ class Channel(virtual.Channel):
         self._bindings = connection.bindings
         self._transient = set[str]()  # names of queues that live as long as this channel
         self._held_bindings: list[HeldBinding] = []
-        self._feed: Feed | None = None
-        self._pid = os.getpid()
+        self._feed: Feed | None = None  # opened by the first consumer
+        self._pid = os.getpid()  # to notice a fork
 
     # --- publish --------------------------------------------------------------------------------
 
@@ -150,38 +154,39 @@ class Channel(virtual.Channel):
 
     def _destinations(self, message: Payload, exchange: str, routing_key: str) -> set[str]:
         """Return the raftq queues to which a message is routed."""
-        if not exchange:
+        if not exchange:  # the default exchange
             return {self._location.queue(routing_key)}
         may_be_lost = message["properties"].get("delivery_mode") == NON_PERSISTENT
         rows = self._read_bindings(exchange, allow_cached=may_be_lost)
-        names = self._matching_queues(rows, exchange, routing_key)
         kind = self._exchange_type(exchange, rows)
+        if queues := self._matching_queues(rows, exchange, routing_key):
+            return queues
         # The cached bindings may lack a reply queue that was just created, so read them again. Skip that for events (a
         # topic exchange), because they often have no listener.
-        if not names and may_be_lost and kind != "topic":
+        if may_be_lost and kind != "topic":
             rows = self._read_bindings(exchange)
-            names = self._matching_queues(rows, exchange, routing_key)
-        if not names and self.deadletter_queue:
+            if queues := self._matching_queues(rows, exchange, routing_key):
+                return queues
+        if self.deadletter_queue:
             return {self._location.queue(self.deadletter_queue)}
-        if not names and not may_be_lost and kind != "fanout":
+        if not may_be_lost and kind != "fanout":
             _log.warning(
                 "a message to the exchange %s is lost: no queue has a binding for %s",
                 exchange,
                 routing_key,
             )
-        transient = {row.queue for row in rows if row.is_transient}
-        return {
-            self._location.transient_queue(name)
-            if name in transient
-            else self._location.queue(name)
-            for name in names
-        }
+        return set()
 
     def _matching_queues(self, rows: list[Binding], exchange: str, routing_key: str) -> set[str]:
-        table = [row.route() for row in rows]
-        kind = self.exchange_types[self._exchange_type(exchange, rows)]
-        names: set[str] = kind.lookup(table, exchange, routing_key, None)
-        return names
+        """Return the raftq queues of the bindings that match a routing key."""
+        router = self.exchange_types[self._exchange_type(exchange, rows)]
+        names = router.lookup([row.route() for row in rows], exchange, routing_key, None)
+        transient = {row.queue for row in rows if row.is_transient}
+        location = self._location
+        return {
+            location.transient_queue(name) if name in transient else location.queue(name)
+            for name in names
+        }
 
     def _exchange_type(self, exchange: str, rows: list[Binding]) -> str:
         """Return the type of an exchange. If this process has not declared it, infer the type from its bindings."""
@@ -198,6 +203,7 @@ class Channel(virtual.Channel):
         return queue_declare_ok_t(name, self._size(name) if passive else 0, 0)
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
+        """Hook: store a binding in the cluster."""
         binding = Binding(routing_key or "", pattern or "", queue, queue in self._transient)
         if binding.is_transient:
             held = self._run(lambda client: self._bindings.hold(client, exchange, binding))
@@ -215,7 +221,7 @@ class Channel(virtual.Channel):
         )
 
     def _delete(self, queue: str, *args: Any, **_kwargs: Any) -> None:
-        """Delete a queue's messages and one of its bindings: ``args`` are exchange, routing key and pattern."""
+        """Hook: delete a queue's messages, and the binding that ``args`` describe, if any."""
         self._purge(queue)
         if not args:
             return
@@ -224,14 +230,16 @@ class Channel(virtual.Channel):
             self._held_bindings = [held for held in self._held_bindings if held not in removed]
             self._run(lambda _client: _release_bindings(removed))
             return
-        exchange, routing_key, pattern = args[0], args[1] or "", args[2] or ""
-        binding = Binding(routing_key, pattern, queue, is_transient=False)
+        exchange, routing_key, pattern, *_ = args
+        binding = Binding(routing_key or "", pattern or "", queue, is_transient=False)
         self._run(lambda client: self._bindings.unbind(client, exchange, binding))
 
     def _size(self, queue: str) -> int:
+        """Hook: count the messages that wait in a queue."""
         return count_waiting(self._client, self._cluster_queues(queue))
 
     def _purge(self, queue: str) -> int:
+        """Hook: delete the messages that wait in a queue, and return their number."""
         return purge(self._client, self._cluster_queues(queue))
 
     def _cluster_queues(self, queue: str) -> list[str]:
@@ -279,6 +287,7 @@ class Channel(virtual.Channel):
         self._call_feed(lambda feed: feed.set_prefetch(prefetch_count))
 
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
+        """Hook: claim one message without waiting, for ``basic_get``. Raise ``Empty`` if there is none."""
         del timeout
         feed = self._open_feed()
         source = self._source(queue, no_ack=False)
@@ -336,6 +345,7 @@ class Channel(virtual.Channel):
         self._wake_if_pending()
 
     def _restore(self, message: virtual.Message) -> None:
+        """Hook: put an unacknowledged message back into its queue."""
         self._call_feed(lambda feed: feed.release(message.delivery_tag))
 
     def _wake_if_pending(self) -> None:
@@ -362,8 +372,8 @@ class Channel(virtual.Channel):
 
     def _call_feed(self, action: Callable[[Feed], None]) -> "Future[None]":
         """Schedule ``action(feed)`` in the feed's event loop, if this process has a feed. Return the call's future."""
-        done = Future[None]()
         if self._feed is None or self._pid != os.getpid():
+            done = Future[None]()
             done.set_result(None)
             return done
         return self._feed.call_threadsafe(action)

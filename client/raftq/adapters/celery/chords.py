@@ -1,8 +1,13 @@
 """Detect when all tasks of a chord (its *parts*) have ended, so that its final task (the *body*) can be sent.
 
-The result of each part is a doc with a fixed id, so a part that runs twice counts once. These docs share one key, and
-the cluster reports how many docs a key has. The worker that finds the chord complete sends the body, unless another
-worker is already sending it.
+A chord is named by the id of its Celery group, and is stored in these docs:
+
+- ``GROUP/PART``: the result of a part. The id is fixed, so a part that runs twice counts once. These docs share the key
+  ``GROUP``, and the cluster reports how many docs a key has.
+- ``GROUP/size``: the number of parts when the chord was sent.
+- ``GROUP/added``: the number of parts that were added later.
+- ``GROUP/body``: "begun" or "sent". Several workers may find the chord complete. The one that inserts this doc sends
+  the body.
 """
 
 import contextlib
@@ -29,7 +34,7 @@ class Chords:
 
     def part_doc(self, group: str, part: str, index: int | None, value: str | bytes) -> DocInsert:
         """Return the doc that stores the result of a part."""
-        position = "" if index is None else f"{index:09d}"
+        position = "" if index is None else f"{index:09d}"  # padded, because keys sort as text
         return self._docs.new(doc_id(group, part), value, key=group, secondary_key=position)
 
     def size_doc(self, group: str, size: int) -> DocInsert:
@@ -48,23 +53,29 @@ class Chords:
         self, client: AsyncClient, group: str, part: str, index: int | None, value: str | bytes
     ) -> bool:
         """Store the result of a part unless it is already stored, and return whether the chord is complete."""
-        namespace = self._docs.namespace
         await self._docs.insert(client, self.part_doc(group, part, index, value))
-        lifetime_ms = self._docs.lifetime_ms
-        claimed = await client.claim_docs(
-            (namespace, group), lease=(lifetime_ms or 1) / 1_000, omit_docs=True
-        )
-        (parts,) = claimed.sets
-        if lifetime_ms and parts.at < client.clock.time_ms() + lifetime_ms // 2:
-            # The operator's settings have shortened the lease. They only limit claims, so extend the lease with a
-            # modification.
-            with contextlib.suppress(DependencyError):  # a concurrent part does the same
-                await client.modify(doc_leases=[parts.lease(lease=lifetime_ms / 1_000)])
-        return await self._is_complete(client, group, parts.docs)
+        return await self._size_is_at_most(client, group, await self._count_results(client, group))
 
-    async def _is_complete(self, client: AsyncClient, group: str, parts: int) -> bool:
-        """Return whether all parts have ended. A size never shrinks, so a cached size is enough to answer no."""
-        if parts < self._sizes.get(group, 0):
+    async def _count_results(self, client: AsyncClient, group: str) -> int:
+        """Return how many parts have a result, and renew the lifetime of these results.
+
+        The answer to a claim of their key has the count without the docs. The claim's lease becomes their lifetime.
+        """
+        lifetime_ms = self._docs.lifetime_ms
+        lease_ms = lifetime_ms or 1  # results that never expire need no lease, but a claim does
+        claimed = await client.claim_docs(
+            (self._docs.namespace, group), lease=lease_ms / 1_000, omit_docs=True
+        )
+        (results,) = claimed.sets
+        if lifetime_ms and results.at < client.clock.time_ms() + lifetime_ms // 2:
+            # The setting lease_max has shortened the lease. It limits only claims, so a modification can extend it.
+            with contextlib.suppress(DependencyError):  # a concurrent part does the same
+                await client.modify(doc_leases=[results.lease(lease=lifetime_ms / 1_000)])
+        return results.docs
+
+    async def _size_is_at_most(self, client: AsyncClient, group: str, count: int) -> bool:
+        """Return whether a chord has at most ``count`` parts. Return False if its size is not stored yet."""
+        if self._sizes.get(group, 0) > count:  # a size never shrinks, so the cache can answer no
             return False
         size_id, added_id = doc_id(group, "size"), doc_id(group, "added")
         values = await self._docs.read(client, [size_id, added_id])
@@ -73,7 +84,7 @@ class Chords:
         if len(self._sizes) >= SIZES_MAX:
             self._sizes.clear()
         self._sizes[group] = values[size_id] + values.get(added_id, 0)
-        return parts >= self._sizes[group]
+        return self._sizes[group] <= count
 
     async def results(self, client: AsyncClient, group: str) -> list[Any]:
         """Return the stored results of the parts, in the order of the group.
@@ -82,7 +93,7 @@ class Chords:
             TooLarge: the chord has more than ``PARTS_MAX`` parts. The docs of one key cannot be listed in pages.
         """
         docs = await client.docs(self._docs.namespace, key=group, limit=PARTS_MAX)
-        if len(docs) == PARTS_MAX and not await self._is_complete(client, group, PARTS_MAX):
+        if len(docs) == PARTS_MAX and not await self._size_is_at_most(client, group, PARTS_MAX):
             raise TooLarge(f"a chord can have {PARTS_MAX:,} tasks at most")
         return [doc.value for doc in docs]
 

@@ -48,6 +48,7 @@ class Feed:
         self._unacked = set[str]()  # tags of deliveries that count toward the prefetch limit
         self._limit = DEFAULT_PREFETCH
         self._sources: dict[str, Source] = {}  # by the queue's name in the cluster
+        # Set when the claim loop must choose its queues again: the sources have changed, or a full feed has room.
         self._changed = asyncio.Event()
         self._claiming = asyncio.create_task(self._claim_forever())
         self._loop = asyncio.get_running_loop()
@@ -84,7 +85,7 @@ class Feed:
             queue: source for queue, source in self._sources.items() if source.name != name
         }
         self._changed.set()
-        for _ in range(len(self.inbox)):
+        for _ in range(len(self.inbox)):  # filter the inbox in place, keeping its order
             queue, message = self.inbox.popleft()
             if queue == name:
                 self.release(message["properties"]["delivery_tag"], was_started=False)
@@ -146,19 +147,12 @@ class Feed:
         tries = 0
         while True:
             self._changed.clear()
-            free_slots = self._free_slots()
-            queues = [
-                queue
-                for queue, source in self._sources.items()
-                if source.is_transient or free_slots > 0
-            ]
+            queues, limit = self._next_claim()
             if not queues:
                 await self._changed.wait()
                 continue
             try:
-                tasks = await self._claim(
-                    queues, min(free_slots, CLAIM_MAX) if free_slots > 0 else CLAIM_MAX
-                )
+                tasks = await self._claim(queues, limit)
             except RaftqError as error:
                 _log.warning("cannot claim tasks from %s: %s", ", ".join(queues), error)
                 await self._client.clock.sleep(RETRY_BACKOFF.pause_s(tries))
@@ -166,6 +160,13 @@ class Feed:
                 continue
             tries = 0
             self._add_to_inbox(tasks)
+
+    def _next_claim(self) -> tuple[list[str], int]:
+        """Return the queues to claim from, and how many tasks to ask for. A full feed claims only transient ones."""
+        free_slots = self._free_slots()
+        if free_slots > 0:
+            return list(self._sources), min(free_slots, CLAIM_MAX)
+        return [queue for queue, source in self._sources.items() if source.is_transient], CLAIM_MAX
 
     async def _claim(self, queues: list[str], limit: int) -> list[Task]:
         """Wait for tasks. Return an empty list if the wait times out or ``_changed`` is set first."""

@@ -1,6 +1,7 @@
 """Celery's result backend on raftq: stores results, groups and chords as docs that expire."""
 
 import logging
+import math
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, Final, TypeVar
@@ -33,6 +34,7 @@ EXPIRES_S_MAX: Final = 7 * 24 * 3_600
 # The pause between polls for a result starts at POLL_MIN_S, and doubles up to POLL_MAX_S.
 POLL_MIN_S: Final = 0.02
 POLL_MAX_S: Final = 0.5
+GROUP_POLL_S: Final = 0.1  # the pause between polls for the results of a group
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -134,7 +136,7 @@ class ResultBackend(KeyValueStoreBackend):
         """
         del no_ack
         self._ensure_not_eager()
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
         pause_s = POLL_MIN_S
         while True:
             meta = self.get_task_meta(task_id)
@@ -144,7 +146,7 @@ class ResultBackend(KeyValueStoreBackend):
                 return meta
             if on_interval:
                 on_interval()
-            remaining_s = pause_s if deadline is None else deadline - time.monotonic()
+            remaining_s = deadline - time.monotonic()
             if remaining_s <= 0:
                 raise CeleryTimeoutError("The operation timed out.")
             self._sleep(min(pause_s, remaining_s))
@@ -154,7 +156,7 @@ class ResultBackend(KeyValueStoreBackend):
         self, task_ids: Iterable[str], timeout: float | None = None, **options: Any
     ) -> Iterator[tuple[str, Any]]:
         """Yield results as they become ready, polling more often than Celery does by default."""
-        options["interval"] = min(options.get("interval") or POLL_MAX_S, 5 * POLL_MIN_S)
+        options["interval"] = min(options.get("interval") or POLL_MAX_S, GROUP_POLL_S)
         results: Iterator[tuple[str, Any]] = super().get_many(task_ids, timeout, **options)
         return results
 
@@ -178,12 +180,15 @@ class ResultBackend(KeyValueStoreBackend):
     # A chord is a group of tasks (the header; each task is a part), and a task that gets their results (the body).
 
     def apply_chord(self, header_result_args: Any, body: Any, **_kwargs: Any) -> None:
-        """Save the structure of a chord's header if it has nested groups. No task has to poll for the parts."""
+        """Save the structure of a chord's header if it has nested groups.
+
+        Celery's default would start a task that polls for the parts. Here the last part sends the body.
+        """
         del body
         self.ensure_chords_allowed()
         group_id, results = header_result_args[:2]
         if type(results) not in {list, tuple}:
-            return  # a generator: its first tasks are sent before it yields the last one
+            return  # a generator, which must not be read ahead: Celery sends its tasks as it yields them
         if any(isinstance(result, GroupResult) for result in results):
             self.app.GroupResult(group_id, results).save(backend=self)
 
@@ -212,6 +217,7 @@ class ResultBackend(KeyValueStoreBackend):
             self._run_with_retries(lambda client: self._chords.mark_body_sent(client, group))
 
     def _send_body(self, group: str, body: Any) -> None:
+        """Send a chord's body with the results of its parts. If a part has failed, mark the body as failed instead."""
         try:
             results = self._results_of(group)
         except Exception as error:  # noqa: BLE001 - a part may have raised any exception
@@ -220,7 +226,11 @@ class ResultBackend(KeyValueStoreBackend):
                 error if isinstance(error, ChordError) else ChordError(f"Join error: {error!r}")
             )
             self.chord_error_from_stack(body, failure)
-            return
+        else:
+            self._publish_at_least_once(group, body, results)
+
+    def _publish_at_least_once(self, group: str, body: Any, results: list[Any]) -> None:
+        """Publish a chord's body, and again after an unknown outcome. Otherwise the chord might never end."""
         while True:
             try:
                 # Celery's own helper, which retries publishing while the broker is unreachable.
@@ -237,7 +247,7 @@ class ResultBackend(KeyValueStoreBackend):
             ChordError: a part has failed.
         """
         header = GroupResult.restore(group, backend=self, app=self.app)
-        if header is not None:
+        if header is not None:  # apply_chord has saved it, because it has nested groups
             with allow_join_result():
                 joined: list[Any] = header.join_native(
                     timeout=self.app.conf.result_chord_join_timeout, propagate=True
@@ -271,6 +281,7 @@ def _parents(result: Any) -> Iterator[Any]:
 
 
 def _lifetime_ms(setting: str, expires_s: float | None) -> int:
+    """Convert the value of a Celery setting to a lifetime for ``ExpiringDocs``, where 0 means forever."""
     if not expires_s:
         return 0
     if expires_s > EXPIRES_S_MAX:

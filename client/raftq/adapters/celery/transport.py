@@ -2,6 +2,9 @@
 
 The client finds the nodes and retries calls. So a consumer never sees a lost connection, and keeps its tasks while the
 cluster elects a new leader.
+
+Messages arrive in the client's thread, while the consumer waits in another one. So :meth:`Transport.wake` writes a byte
+to a socket pair, whose other end the consumer watches.
 """
 
 import contextlib
@@ -9,7 +12,7 @@ import select
 import socket
 import sys
 import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kombu.transport import virtual
 
@@ -39,8 +42,13 @@ def _enable_mingle() -> None:
         mingle.Mingle.compatible_transports.add(SCHEME)
 
 
+class _WakeupSockets(NamedTuple):
+    reader: socket.socket
+    writer: socket.socket
+
+
 class Transport(virtual.Transport):
-    """The transport that kombu creates for each connection."""
+    """The transport that kombu creates for each connection. kombu calls that connection ``client``."""
 
     Channel = Channel
     can_parse_url = True
@@ -64,8 +72,8 @@ class Transport(virtual.Transport):
         timeout = client.transport_options.get("timeout", TIMEOUT_S)
         self.raftq = shared_client(self.location.nodes, timeout=timeout)
         self.bindings = Bindings(self.location)
-        self.is_worker = False
-        self._sockets: tuple[socket.socket, ...] = ()  # (reader, writer); empty before listen()
+        self.is_worker = False  # true once a Celery worker has registered its event loop
+        self._sockets: _WakeupSockets | None = None  # a connection that only publishes has none
 
     def driver_version(self) -> str:
         """Return the version of raftq."""
@@ -86,30 +94,31 @@ class Transport(virtual.Transport):
     def close_connection(self, connection: Any) -> None:
         """Close all channels."""
         super().close_connection(connection)
-        for sock in self._sockets:
+        for sock in self._sockets or ():
             sock.close()
 
     # --- messages that have arrived -------------------------------------------------------------
 
-    def listen(self) -> None:
-        """Create the socket pair that :meth:`wake` writes to. Call this before messages can arrive."""
-        if not self._sockets:
-            self._sockets = socket.socketpair()
+    def listen(self) -> socket.socket:
+        """Return the socket that :meth:`wake` makes readable. The first call must come before messages can arrive."""
+        if self._sockets is None:
+            self._sockets = _WakeupSockets(*socket.socketpair())
             for sock in self._sockets:
                 sock.setblocking(False)
+        return self._sockets.reader
 
     def wake(self) -> None:
         """Wake the consumer, because a channel has messages. Thread-safe."""
+        if self._sockets is None:
+            return
         with contextlib.suppress(OSError):  # a wake-up is already pending, or the socket is closed
-            for writer in self._sockets[1:]:
-                writer.send(b"\0")
+            self._sockets.writer.send(b"\0")
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Load the revoked task ids, then let the worker's event loop deliver messages."""
         self.is_worker = True
         load_revocations(self.raftq, self.location)
-        self.listen()
-        loop.add_reader(self._sockets[0], self.on_readable, connection, loop)
+        loop.add_reader(self.listen(), self.on_readable, connection, loop)
 
     def on_readable(self, connection: Any, loop: Any) -> None:
         """Deliver the messages that have arrived."""
@@ -125,11 +134,12 @@ class Transport(virtual.Transport):
             TimeoutError: no message arrived within ``timeout``.
         """
         del connection
-        self.listen()
+        reader = self.listen()
         deadline = None if timeout is None else time.monotonic() + timeout
         while not self._deliver_next():
             remaining_s = None if deadline is None else max(0.0, deadline - time.monotonic())
-            if not select.select([self._sockets[0]], [], [], remaining_s)[0]:
+            readable, _, _ = select.select([reader], [], [], remaining_s)
+            if not readable:
                 raise TimeoutError
             self._drain_wakeups()
 
@@ -137,5 +147,6 @@ class Transport(virtual.Transport):
         return any(channel.deliver_next() for channel in tuple(self.channels))
 
     def _drain_wakeups(self) -> None:
+        assert self._sockets is not None
         with contextlib.suppress(BlockingIOError):
-            self._sockets[0].recv(4_096)
+            self._sockets.reader.recv(4_096)

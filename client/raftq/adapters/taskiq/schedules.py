@@ -1,4 +1,7 @@
-"""Taskiq schedule sources: one stores each schedule as a doc, the other one reads them from the labels of tasks."""
+"""Taskiq schedule sources: one stores each schedule as a doc, the other one reads them from the labels of tasks.
+
+Both label each task that they send with its *tick*, which identifies this run of the schedule. See ``ticks``.
+"""
 
 import contextlib
 import hashlib
@@ -31,7 +34,7 @@ class RaftqScheduleSource(Connected, ScheduleSource):
         self._path = path
 
     async def get_schedules(self) -> list[ScheduledTask]:
-        """List all schedules."""
+        """List the schedules. Only the first ``SCHEDULES_MAX`` by id are listed, so any others never run."""
         docs = await self._require_client().docs(self._path, limit=SCHEDULES_MAX)
         return [_schedule_of(doc.value) for doc in docs]
 
@@ -41,11 +44,11 @@ class RaftqScheduleSource(Connected, ScheduleSource):
         value = _value_of(schedule)
         while True:
             docs = await client.docs(self._path, id=id_)
-            inserts = [] if docs else [DocInsert(self._path, id_, value, id=id_)]
             with contextlib.suppress(DependencyError):  # a concurrent write: read again and retry
-                await client.modify(
-                    doc_inserts=inserts, doc_changes=[doc.change(value=value) for doc in docs]
-                )
+                if docs:
+                    await client.modify(doc_changes=[docs[0].change(value=value)])
+                else:
+                    await client.modify(doc_inserts=[DocInsert(self._path, id_, value, id=id_)])
                 return
 
     async def delete_schedule(self, schedule_id: str) -> None:

@@ -15,35 +15,35 @@ TOLERANCE_S: Final = 1  # tolerance for early ticks, because a scheduler measure
 
 
 class Tick(NamedTuple):
-    """A run of a schedule at ``at_s``. It is a duplicate if a run at ``after_s`` or later was already sent."""
+    """A run of a schedule at ``at_s``. It is a duplicate if a run at ``since_s`` or later was already sent."""
 
     schedule_id: str
     at_s: int
-    after_s: int
+    since_s: int
 
     @classmethod
     def of(cls, schedule: ScheduledTask, now_s: float) -> Self:
         """Return the tick of a schedule whose task is being sent at ``now_s``."""
-        if schedule.cron is not None:
-            minute_s = math.floor(now_s / MINUTE_S) * MINUTE_S
-            return cls(schedule.schedule_id, minute_s, minute_s)
-        if schedule.interval is None:  # a one-off schedule: any earlier run makes this a duplicate
-            return cls(schedule.schedule_id, math.floor(now_s), 0)
-        interval = schedule.interval
+        id_, interval = schedule.schedule_id, schedule.interval
+        at_s = math.floor(now_s)
+        if schedule.cron is not None:  # at most one run in each minute
+            minute_s = at_s - at_s % MINUTE_S
+            return cls(id_, at_s=minute_s, since_s=minute_s)
+        if interval is None:  # a one-off schedule: any earlier run makes this a duplicate
+            return cls(id_, at_s=at_s, since_s=0)
         interval_s = interval if isinstance(interval, int) else round(interval.total_seconds())
-        now = math.floor(now_s)
-        return cls(schedule.schedule_id, now, now - interval_s + TOLERANCE_S)
+        return cls(id_, at_s=at_s, since_s=at_s - interval_s + TOLERANCE_S)
 
     @classmethod
     def from_label(cls, label: str) -> Self:
         """Parse the result of :meth:`label`."""
-        schedule_id, at_s, after_s = label.rsplit(" ", 2)
-        return cls(schedule_id, int(at_s), int(after_s))
+        schedule_id, at_s, since_s = label.rsplit(" ", 2)
+        return cls(schedule_id, int(at_s), int(since_s))
 
     def label(self) -> str:
         """Return the tick as the value of a label."""
-        return f"{self.schedule_id} {self.at_s} {self.after_s}"
+        return f"{self.schedule_id} {self.at_s} {self.since_s}"
 
     def time_to_record(self, last_s: int | None) -> int | None:
         """Return the time to record, given the last recorded time. Return None if this tick is a duplicate."""
-        return self.at_s if last_s is None or last_s < self.after_s else None
+        return self.at_s if last_s is None or last_s < self.since_s else None
