@@ -1,12 +1,14 @@
 """Warn about queue names that match nothing, and suggest a similar name or the queues under that path."""
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from raftq import Client
     from raftq.cli.invocation import Invocation
+
+_QUEUES_MAX: Final = 100_000  # the most queues that one request can list
 
 
 def warn_if_unknown_path(invocation: "Invocation", client: "Client", path: str) -> None:
@@ -31,10 +33,14 @@ def warn_if_unknown_queue(invocation: "Invocation", client: "Client", name: str)
 def warn_if_unmatched(
     invocation: "Invocation", client: "Client", pattern: str, verb: str, *, is_stored: bool
 ) -> None:
-    """Warn if a settings pattern matches no known queue. If the setting was stored, also show how to remove it."""
+    """Warn if a settings pattern matches no known queue. If the setting was stored, also show how to remove it.
+
+    ``verb`` is the subcommand of ``raftq queues`` that the user ran, such as ``pause``.
+    """
     prefix = pattern.removesuffix("*")
     names = _known_queues(client, prefix)
-    if pattern in names or (prefix != pattern and any(name.startswith(prefix) for name in names)):
+    matches_prefix = pattern.endswith("*") and any(name.startswith(prefix) for name in names)
+    if pattern in names or matches_prefix:
         return
     below = f"{pattern.rstrip('/')}/"
     if any(name.startswith(below) for name in names):
@@ -66,12 +72,13 @@ def _unknown_queue_message(name: str, names: "Iterable[str]") -> str:
 def _known_queues(client: "Client", wanted: str) -> set[str]:
     """Return the known queues: those with tasks or a worker, and those of functions with failed or kept jobs.
 
-    A policy agent grants rights only for what a request names. So ``wanted`` is asked for by name, and that request
-    comes just before the one for workers, which are listed with the rights of the token's last read.
+    ``wanted`` is the name or prefix that the user typed.
     """
     from raftq.jobs.counts import queue_of_function
 
-    queues = client.queues(limit=100_000)
+    queues = client.queues(limit=_QUEUES_MAX)
+    # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
+    # Keep this request just before served_queues, because the node lists workers with the rights of the last read.
     named = client.queues(prefix=[wanted, f"/{wanted.lstrip('/')}"], exact=[wanted])
     names = {queue.name for queue in (*queues, *named)} | served_queues(client)
     return names | {queue_of_function(name) for name in names}

@@ -1,5 +1,7 @@
 """The columns of the tables that the command prints: headers, order, alignment and text.
 
+Each table, such as ``TASKS``, is a :class:`Kind` that a verb passes to ``Printer.rows``.
+
 Values, errors and names are untrusted input. Control characters in them are escaped, so that a task cannot manipulate
 your terminal.
 """
@@ -7,7 +9,7 @@ your terminal.
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from raftq.cli.documents import (
     Document,
@@ -27,6 +29,15 @@ from raftq.cli.times import clock_in, local_clock
 from raftq.wire.durations import format_duration
 from raftq.wire.printable import printable
 
+if TYPE_CHECKING:
+    from raftq import Doc, Task
+    from raftq.wire.events import Worker
+    from raftq.wire.membership import Member
+    from raftq.wire.queues import Queue
+
+Formatter: TypeAlias = Callable[[Any, int], str]
+"""Returns the text of a cell, given the row and the log time in ms."""
+
 _ERROR_CHARS_MAX: Final = 80  # longer errors are truncated in tables
 _ERROR_CHARS_MIN: Final = 24  # a narrow terminal may truncate errors down to this length
 _VALUE_CHARS_MAX: Final = 60  # longer values are truncated in tables; JSON has them in full
@@ -39,7 +50,7 @@ class Column(NamedTuple):
 
     name: str
     header: str
-    show: Callable[[Any, int], str]  # formats a cell, given the row and the log time in ms
+    show: Formatter
     right: bool = False  # right-aligned
     wide: bool = False  # shown only with -o wide
     chars_min: int = 0  # a narrow terminal may truncate it to this width; 0 means never
@@ -50,10 +61,13 @@ class Column(NamedTuple):
 class Kind(NamedTuple):
     """One kind of row, such as tasks or queues."""
 
-    noun: str
+    noun: str  # for the line below the table, such as "3 tasks"
     key: str  # the field that ``-o id`` prints
     columns: Sequence[Column]
-    document: Callable[[Any], Document]
+    document: Callable[[Any], Document]  # converts a row for JSON and CSV
+
+
+# --- formatters for any kind of row ---------------------------------------------------------------
 
 
 def value_text(value: Any) -> str:
@@ -67,23 +81,39 @@ def _truncate(text: str, chars_max: int) -> str:
     return text if len(text) <= chars_max else text[: chars_max - 1] + "…"
 
 
-def _field(name: str) -> Callable[[Any, int], str]:
+def _field(name: str) -> Formatter:
     return lambda row, _now_ms: printable(str(getattr(row, name)))
 
 
-def _time_field(name: str) -> Callable[[Any, int], str]:
+def _time_field(name: str) -> Formatter:
     return lambda row, _now_ms: local_clock(getattr(row, name))
 
 
-def _optional_time_field(name: str) -> Callable[[Any, int], str]:
+def _optional_time_field(name: str) -> Formatter:
     return lambda row, _now_ms: local_clock(at) if (at := getattr(row, name)) else "-"
+
+
+def _document_field(to_document: Callable[[Any], Document], name: str) -> Formatter:
+    """Return a cell formatter that shows the field ``name`` of a row's JSON document."""
+
+    def show(row: Any, _now_ms: int) -> str:
+        value = to_document(row)[name]
+        if value is None:
+            return ""
+        text = value if isinstance(value, str) else value_text(value)
+        return _truncate(printable(text), _VALUE_CHARS_MAX)
+
+    return show
 
 
 def _number_column(name: str, header: str, *, wide: bool = False, spare: bool = False) -> Column:
     return Column(name, header, _field(name), right=True, wide=wide, spare=spare)
 
 
-def task_state(task: Any, now_ms: int) -> str:
+# --- tasks and docs -------------------------------------------------------------------------------
+
+
+def task_state(task: "Task", now_ms: int) -> str:
     """Describe a task's state (ready, blocked, claimed or delayed), with its age or remaining time."""
     if task.at <= now_ms:
         return f"ready {format_duration(now_ms - task.at)}"
@@ -96,98 +126,17 @@ def task_state(task: Any, now_ms: int) -> str:
     return f"claimed, {left} left" if task.claimant and task.version else f"in {left}"
 
 
-def _job_state(task: Any, now_ms: int) -> str:
-    from raftq.jobs.counts import queue_of_function
-    from raftq.jobs.job_state import state_of
-
-    return state_of(task, queue_of_function(task.queue), now_ms)
+def _value(row: "Task | Doc", _now_ms: int) -> str:
+    return _truncate(value_text(row.value), _VALUE_CHARS_MAX)
 
 
-def _running_for(task: Any, now_ms: int) -> str:
-    return format_duration(now_ms - task.claimed_at) if task.claimed_at and task.at > now_ms else ""
-
-
-def _lease_left(doc: Any, now_ms: int) -> str:
-    return format_duration(doc.at - now_ms) if doc.claimant and doc.at > now_ms else ""
-
-
-def _value(task: Any, _now_ms: int) -> str:
-    return _truncate(value_text(task.value), _VALUE_CHARS_MAX)
-
-
-def _error(task: Any, _now_ms: int) -> str:
+def _error(task: "Task", _now_ms: int) -> str:
     """Return the first line of the error. The rest is a traceback, which ``raftq get`` shows."""
     return _truncate(printable(task.err.partition("\n")[0]), _ERROR_CHARS_MAX)
 
 
-def _document_field(to_document: Callable[[Any], Document], name: str) -> Callable[[Any, int], str]:
-    """Return a cell formatter that shows the field ``name`` of a row's JSON document."""
-
-    def show(task: Any, _now_ms: int) -> str:
-        value = to_document(task)[name]
-        if value is None:
-            return ""
-        text = value if isinstance(value, str) else value_text(value)
-        return _truncate(printable(text), _VALUE_CHARS_MAX)
-
-    return show
-
-
-def _next_run(task: Any, now_ms: int) -> str:
-    schedule = schedule_document(task)
-    if schedule["next"] is None:
-        return "paused" if schedule.get("paused") else "never: its code has no schedule any more"
-    late = "" if task.at > now_ms else ", no worker has enqueued it yet"
-    return clock_in(task.at, schedule["timezone"]) + late
-
-
-def _oldest_ready_age(queue: Any, now_ms: int) -> str:
-    at = queue.oldest_ready_at
-    return "-" if at is None else format_duration(now_ms - at)
-
-
-def _queue_state(queue: Any, _now_ms: int) -> str:
-    from raftq.jobs.counts import is_full
-
-    return _state(paused=queue.paused, full=is_full(queue))
-
-
-def _state(*, paused: bool, full: bool) -> str:
-    if paused:
-        return "paused, full" if full else "paused"
-    return "full" if full else "open"
-
-
-def _verified(member: Any, _now_ms: int) -> str:
-    return str(member.verified) if member.verified else ""
-
-
-def _last_contact(member: Any, _now_ms: int) -> str:
-    if member.last_contact_ms < 0:  # unknown
-        return "-"
-    return (
-        format_duration(member.last_contact_ms)
-        if member.role == "lost"
-        else f"{member.last_contact_ms} ms"
-    )
-
-
-def _last_asked(worker: Any, now_ms: int) -> str:
-    if worker.ended_at:
-        return f"ended {format_duration(now_ms - worker.ended_at)} ago"
-    silent_ms = now_ms - worker.asked_at
-    return f"{format_duration(silent_ms)} ago{', busy' if silent_ms > SILENCE_MS_MAX else ''}"
-
-
-def _disk(member: Any, _now_ms: int) -> str:
-    return "hangs" if member.disk_hangs else "nearly full" if member.is_full else ""
-
-
-def _clock(member: Any, _now_ms: int) -> str:
-    if member.clock_offset_ms is None:
-        return "-"
-    offset = f"{member.clock_offset_ms:+d} ms"
-    return offset if member.clock == "ok" else f"{member.clock} {offset}"
+def _lease_left(doc: "Doc", now_ms: int) -> str:
+    return format_duration(doc.at - now_ms) if doc.claimant and doc.at > now_ms else ""
 
 
 _TASK_COLUMNS: Final = (
@@ -205,10 +154,16 @@ _TASK_COLUMNS: Final = (
     Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
 )
 TASKS: Final = Kind(
-    "task", "id", (*_TASK_COLUMNS, Column("value", "VALUE", _value, chars_min=10)), task_document
+    noun="task",
+    key="id",
+    columns=(*_TASK_COLUMNS, Column("value", "VALUE", _value, chars_min=10)),
+    document=task_document,
 )
 TASKS_WITHOUT_VALUES: Final = Kind(
-    "task", "id", _TASK_COLUMNS, lambda task: task_document(task, with_value=False)
+    noun="task",
+    key="id",
+    columns=_TASK_COLUMNS,
+    document=lambda task: task_document(task, with_value=False),
 )
 _DOC_COLUMNS: Final = (
     Column("id", "ID", _field("id")),
@@ -220,26 +175,62 @@ _DOC_COLUMNS: Final = (
     Column("modified", "MODIFIED", _time_field("modified"), wide=True),
 )
 DOCS: Final = Kind(
-    "doc", "id", (*_DOC_COLUMNS, Column("value", "VALUE", _value, chars_min=10)), doc_document
+    noun="doc",
+    key="id",
+    columns=(*_DOC_COLUMNS, Column("value", "VALUE", _value, chars_min=10)),
+    document=doc_document,
 )
 DOCS_WITHOUT_VALUES: Final = Kind(
-    "doc", "id", _DOC_COLUMNS, lambda doc: doc_document(doc, with_value=False)
+    noun="doc",
+    key="id",
+    columns=_DOC_COLUMNS,
+    document=lambda doc: doc_document(doc, with_value=False),
 )
 NAMESPACES: Final = Kind(
-    "namespace",
-    "name",
-    (
+    noun="namespace",
+    key="name",
+    columns=(
         Column("name", "NAMESPACE", _field("name")),
         _number_column("docs", "DOCS"),
         _number_column("claimed", "HELD"),
         _number_column("sets", "SETS"),
     ),
-    namespace_document,
+    document=namespace_document,
 )
+
+
+# --- queues, their workers and their failures -----------------------------------------------------
+
+
+def _oldest_ready_age(queue: "Queue", now_ms: int) -> str:
+    at = queue.oldest_ready_at
+    return "-" if at is None else format_duration(now_ms - at)
+
+
+def _queue_state(queue: "Queue", _now_ms: int) -> str:
+    from raftq.jobs.counts import is_full
+
+    return _state(paused=queue.paused, full=is_full(queue))
+
+
+def _state(*, paused: bool, full: bool) -> str:
+    if paused:
+        return "paused, full" if full else "paused"
+    return "full" if full else "open"
+
+
+def _last_asked(worker: "Worker", now_ms: int) -> str:
+    if worker.ended_at:
+        return f"ended {format_duration(now_ms - worker.ended_at)} ago"
+    silent_ms = now_ms - worker.asked_at
+    busy = ", busy" if silent_ms > SILENCE_MS_MAX else ""
+    return f"{format_duration(silent_ms)} ago{busy}"
+
+
 QUEUES: Final = Kind(
-    "queue",
-    "name",
-    (
+    noun="queue",
+    key="name",
+    columns=(
         Column("name", "QUEUE", _field("name"), chars_min=36),
         _number_column("tasks", "TASKS"),
         _number_column("ready", "READY"),
@@ -250,65 +241,98 @@ QUEUES: Final = Kind(
         Column("order", "ORDER", _field("order"), spare=True),
         Column("paused", "STATE", _queue_state),
     ),
-    queue_document,
+    document=queue_document,
 )
+WORKERS: Final = Kind(
+    noun="worker",
+    key="name",
+    columns=(
+        Column("name", "WORKER", _field("name")),
+        Column("node", "NODE", _field("node")),
+        Column("asked_at", "ASKED", _last_asked, right=True),
+        Column("queues", "QUEUES", lambda worker, _now_ms: printable(" ".join(worker.queues))),
+    ),
+    document=worker_document,
+)
+FAILURES: Final = Kind(
+    noun="error",
+    key="queue",
+    columns=(
+        Column("origin", "QUEUE", _field("origin"), chars_min=16),
+        _number_column("tasks", "TASKS"),
+        Column("first", "FIRST", _optional_time_field("first"), spare=True),
+        Column("last", "LAST", _optional_time_field("last"), spare=True),
+        Column("error", "ERROR", _field("error"), chars_min=_ERROR_CHARS_MIN),
+        Column("queue", "ERROR QUEUE", _field("queue"), wide=True),
+    ),
+    document=failure_document,
+)
+# The rows of `raftq import celery` and the like: a MoveCounts for each queue.
 MOVED: Final = Kind(
-    "queue",
-    "queue",
-    (
+    noun="queue",
+    key="queue",
+    columns=(
         Column("queue", "QUEUE", _field("queue")),
         _number_column("found", "FOUND"),
         _number_column("moved", "MOVED"),
         _number_column("moved_earlier", "MOVED EARLIER"),
         _number_column("refused", "REFUSED"),
     ),
-    asdict,
+    document=asdict,
+)
+
+
+# --- jobs and schedules ---------------------------------------------------------------------------
+
+
+def _job_state(task: "Task", now_ms: int) -> str:
+    from raftq.jobs.counts import queue_of_function
+    from raftq.jobs.job_state import state_of
+
+    return state_of(task, queue_of_function(task.queue), now_ms)
+
+
+def _running_for(task: "Task", now_ms: int) -> str:
+    return format_duration(now_ms - task.claimed_at) if task.claimed_at and task.at > now_ms else ""
+
+
+def _next_run(task: "Task", now_ms: int) -> str:
+    schedule = schedule_document(task)
+    if schedule["next"] is None:
+        return "paused" if schedule.get("paused") else "never: its code has no schedule any more"
+    late = "" if task.at > now_ms else ", no worker has enqueued it yet"
+    return clock_in(task.at, schedule["timezone"]) + late
+
+
+_JOB_NAME_COLUMNS: Final = (
+    Column("id", "ID", _field("id")),
+    Column("function", "JOB", _document_field(job_document, "function"), chars_min=16),
+)
+_JOB_DETAIL_COLUMNS: Final = (
+    Column("arguments", "ARGUMENTS", _document_field(job_document, "arguments"), chars_min=10),
+    Column("claimed_at", "RUNNING FOR", _running_for, right=True, only_if_any=True),
+    _number_column("attempt", "ATTEMPTS", spare=True),
+    Column(
+        "note",
+        "NOTE",
+        _document_field(job_document, "note"),
+        chars_min=8,
+        only_if_any=True,
+        spare=True,
+    ),
+    Column("created", "CREATED", _time_field("created"), wide=True),
+    Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
 )
 JOBS: Final = Kind(
-    "job",
-    "id",
-    (
-        Column("id", "ID", _field("id")),
-        Column("function", "JOB", _document_field(job_document, "function"), chars_min=16),
-        Column("arguments", "ARGUMENTS", _document_field(job_document, "arguments"), chars_min=10),
-        Column("claimed_at", "RUNNING FOR", _running_for, right=True, only_if_any=True),
-        _number_column("attempt", "ATTEMPTS", spare=True),
-        Column(
-            "note",
-            "NOTE",
-            _document_field(job_document, "note"),
-            chars_min=8,
-            only_if_any=True,
-            spare=True,
-        ),
-        Column("created", "CREATED", _time_field("created"), wide=True),
-        Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
-    ),
-    job_document,
+    noun="job", key="id", columns=(*_JOB_NAME_COLUMNS, *_JOB_DETAIL_COLUMNS), document=job_document
 )
-FOUND_JOBS: Final = JOBS._replace(
-    columns=(*JOBS.columns[:2], Column("state", "STATE", _job_state), *JOBS.columns[2:])
-)
-SCHEDULES: Final = Kind(
-    "schedule",
-    "id",
-    (
-        Column("id", "ID", _field("id")),
-        Column("job", "JOB", _document_field(schedule_document, "job"), chars_min=16),
-        Column("schedule", "SCHEDULE", _document_field(schedule_document, "schedule")),
-        Column("timezone", "TIME ZONE", _document_field(schedule_document, "timezone"), spare=True),
-        Column("next", "NEXT RUN", _next_run),
-        Column(
-            "arguments", "ARGUMENTS", _document_field(schedule_document, "arguments"), wide=True
-        ),
-        Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
-    ),
-    schedule_document,
+JOBS_WITH_STATE: Final = JOBS._replace(
+    columns=(*_JOB_NAME_COLUMNS, Column("state", "STATE", _job_state), *_JOB_DETAIL_COLUMNS)
 )
 JOB_COUNTS: Final = Kind(
-    "function",
-    "name",
-    (
+    noun="function",
+    key="name",
+    columns=(
         Column("name", "JOB", _field("name"), chars_min=24),
         _number_column("waiting", "WAITING"),
         _number_column("scheduled", "SCHEDULED", spare=True),
@@ -323,41 +347,58 @@ JOB_COUNTS: Final = Kind(
             lambda counts, _now_ms: _state(paused=counts.paused, full=counts.full),
         ),
     ),
-    job_counts_document,
+    document=job_counts_document,
 )
-WORKERS: Final = Kind(
-    "worker",
-    "name",
-    (
-        Column("name", "WORKER", _field("name")),
-        Column("node", "NODE", _field("node")),
+SCHEDULES: Final = Kind(
+    noun="schedule",
+    key="id",
+    columns=(
+        Column("id", "ID", _field("id")),
+        Column("job", "JOB", _document_field(schedule_document, "job"), chars_min=16),
+        Column("schedule", "SCHEDULE", _document_field(schedule_document, "schedule")),
+        Column("timezone", "TIME ZONE", _document_field(schedule_document, "timezone"), spare=True),
+        Column("next", "NEXT RUN", _next_run),
         Column(
-            "asked_at",
-            "ASKED",
-            _last_asked,
-            right=True,
+            "arguments", "ARGUMENTS", _document_field(schedule_document, "arguments"), wide=True
         ),
-        Column("queues", "QUEUES", lambda worker, _now_ms: printable(" ".join(worker.queues))),
+        Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
     ),
-    worker_document,
+    document=schedule_document,
 )
-FAILURES: Final = Kind(
-    "error",
-    "queue",
-    (
-        Column("origin", "QUEUE", _field("origin"), chars_min=16),
-        _number_column("tasks", "TASKS"),
-        Column("first", "FIRST", _optional_time_field("first"), spare=True),
-        Column("last", "LAST", _optional_time_field("last"), spare=True),
-        Column("error", "ERROR", _field("error"), chars_min=_ERROR_CHARS_MIN),
-        Column("queue", "ERROR QUEUE", _field("queue"), wide=True),
-    ),
-    failure_document,
-)
+
+
+# --- nodes ----------------------------------------------------------------------------------------
+
+
+def _verified(member: "Member", _now_ms: int) -> str:
+    return str(member.verified) if member.verified else ""
+
+
+def _last_contact(member: "Member", _now_ms: int) -> str:
+    if member.last_contact_ms < 0:  # unknown
+        return "-"
+    if member.role == "lost":
+        return format_duration(member.last_contact_ms)
+    return f"{member.last_contact_ms} ms"
+
+
+def _disk(member: "Member", _now_ms: int) -> str:
+    if member.disk_hangs:
+        return "hangs"
+    return "nearly full" if member.is_full else ""
+
+
+def _clock(member: "Member", _now_ms: int) -> str:
+    if member.clock_offset_ms is None:
+        return "-"
+    offset = f"{member.clock_offset_ms:+d} ms"
+    return offset if member.clock == "ok" else f"{member.clock} {offset}"
+
+
 MEMBERS: Final = Kind(
-    "node",
-    "id",
-    (
+    noun="node",
+    key="id",
+    columns=(
         Column("id", "NODE", _field("id")),
         Column("role", "ROLE", _field("role")),
         Column("http", "HTTP", _field("http"), only_if_any=True, spare=True),
@@ -371,15 +412,16 @@ MEMBERS: Final = Kind(
         Column("disk_hangs", "DISK", _disk, only_if_any=True),
         Column("version", "VERSION", _field("version")),
     ),
-    member_document,
+    document=member_document,
 )
+# The rows of `raftq cluster verify`.
 VERIFIED: Final = Kind(
-    "node",
-    "id",
-    (
+    noun="node",
+    key="id",
+    columns=(
         Column("id", "NODE", _field("id")),
         Column("state", "STATE", _field("state")),
         Column("digest", "DIGEST", _field("digest")),
     ),
-    member_digest_document,
+    document=member_digest_document,
 )

@@ -1,4 +1,7 @@
-"""The table of subcommands, and the help texts.
+"""The table of subcommands (*verbs*), and the click classes that load them and write their help.
+
+:class:`LazyGroup` is a command that has verbs, such as ``raftq`` or ``raftq cluster``. :class:`Verb` is an ordinary
+verb. :class:`BranchingVerb` has both arguments and verbs of its own, which a click group cannot have.
 
 The module of a subcommand is imported only when it is used, so that ``--help`` is fast.
 ``tests/unit/cli/test_cli_shell.py`` checks which modules are imported.
@@ -97,12 +100,17 @@ _RAW_ARGS_KEY: Final = "raftq.words"
 
 
 def options_as_typed(ctx: click.Context, *excluded: str) -> list[str]:
-    """Return the options of the current command line as they were typed, for use in a suggested command."""
+    """Return the options of the current command line as they were typed, for use in a suggested command.
+
+    click keeps only converted values, such as 300.0 for ``5m``, so the raw arguments are parsed again. ``excluded``
+    are the names of parameters to leave out.
+    """
     options: list[str] = []
     for context in (ctx.find_root(), ctx):  # options before the verb, then after it
         raw_args = ctx.meta[_RAW_ARGS_KEY][context.command]
-        values, _, params = context.command.make_parser(context).parse_args([*raw_args])
-        for param in dict.fromkeys(params):
+        parser = context.command.make_parser(context)
+        values, _, params = parser.parse_args([*raw_args])  # a copy, because it consumes the list
+        for param in dict.fromkeys(params):  # a repeated option is listed several times
             if isinstance(param, click.Option) and param.name not in excluded:
                 long_name = param.opts[-1]
                 options += [long_name] if param.is_flag else [long_name, values[param.name]]
@@ -111,6 +119,21 @@ def options_as_typed(ctx: click.Context, *excluded: str) -> list[str]:
 
 def _remember_raw_args(ctx: click.Context, args: list[str]) -> None:
     ctx.meta.setdefault(_RAW_ARGS_KEY, {})[ctx.command] = [*args]
+
+
+def load(entry: Entry) -> click.Command:
+    """Import a subcommand."""
+    module = import_module(f"raftq.cli.verbs.{entry.module}")
+    command: click.Command = getattr(module, entry.attribute)
+    return command
+
+
+def write_examples(formatter: click.HelpFormatter, examples: Sequence[str]) -> None:
+    """Write lines that can be pasted."""
+    formatter.write("Examples:\n")
+    for example in examples:
+        formatter.write(f"  {example}\n")
+    formatter.write("\n")
 
 
 class Verb(click.Command):
@@ -148,7 +171,7 @@ class Verb(click.Command):
 
 
 class BranchingVerb(Verb):
-    """A verb that also has subcommands, such as ``jobs [PATH]`` and ``jobs list``. The first argument selects."""
+    """A verb that also has subcommands, such as ``jobs [PATH]`` and ``jobs list``. The first argument says which."""
 
     def __init__(
         self,
@@ -201,21 +224,6 @@ class BranchingVerb(Verb):
             for name, entry in self.entries.items()
             if name.startswith(incomplete)
         ]
-
-
-def load(entry: Entry) -> click.Command:
-    """Import a subcommand."""
-    module = import_module(f"raftq.cli.verbs.{entry.module}")
-    command: click.Command = getattr(module, entry.attribute)
-    return command
-
-
-def write_examples(formatter: click.HelpFormatter, examples: Sequence[str]) -> None:
-    """Write lines that can be pasted."""
-    formatter.write("Examples:\n")
-    for example in examples:
-        formatter.write(f"  {example}\n")
-    formatter.write("\n")
 
 
 class LazyGroup(click.Group):

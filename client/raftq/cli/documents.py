@@ -1,8 +1,18 @@
 """Turn rows into JSON documents with the fields of the API. Times are RFC 3339 in UTC."""
 
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftq.cli.times import rfc3339
+
+if TYPE_CHECKING:
+    from raftq import Doc, Task
+    from raftq.jobs.counts import JobCounts
+    from raftq.wire.docs import NamespaceCounts
+    from raftq.wire.events import Failure, FailureReply, Worker
+    from raftq.wire.membership import ClusterReply, Member
+    from raftq.wire.queue_settings import Settings
+    from raftq.wire.queues import Queue
+    from raftq.wire.verification import MemberDigest, VerifyReply
 
 Document: TypeAlias = dict[str, Any]
 
@@ -15,7 +25,7 @@ _OPTIONAL_TASK_FIELDS: Final = ("after", "group", "expires_ms", "keep_ms")
 _QUEUE_FIELDS: Final = (
     "name", "tasks", "ready", "claimed", "delayed", "max_claims", "oldest_ready_at", "order", "paused",
 )  # fmt: skip
-_JOB_FIELDS: Final = (
+_JOB_COUNT_FIELDS: Final = (
     "name", "waiting", "scheduled", "retrying", "blocked", "running", "failed", "finished", "paused",
 )  # fmt: skip
 _MEMBER_FIELDS: Final = (
@@ -39,46 +49,42 @@ _TIME_FIELDS: Final = frozenset(
 )  # fmt: skip
 
 
-def task_document(task: Any, *, with_value: bool = True) -> Document:
+def task_document(task: "Task", *, with_value: bool = True) -> Document:
     """Describe a task. Bytes are base64 under ``value_b64``, as in the API."""
     optional = tuple(name for name in _OPTIONAL_TASK_FIELDS if getattr(task, name))
     return _fields(task, _TASK_FIELDS + optional) | (_value_field(task) if with_value else {})
 
 
-def doc_document(doc: Any, *, with_value: bool = True) -> Document:
+def doc_document(doc: "Doc", *, with_value: bool = True) -> Document:
     """Describe a doc. Its value is encoded like that of a task."""
     return _fields(doc, _DOC_FIELDS) | (_value_field(doc) if with_value else {})
 
 
-def namespace_document(counts: Any) -> Document:
+def namespace_document(counts: "NamespaceCounts") -> Document:
     """Describe the counts of a namespace."""
     return _fields(counts, _NAMESPACE_FIELDS)
 
 
-def _value_field(row: Any) -> Document:
-    if not isinstance(row.value, bytes):
-        return {"value": row.value}
+def _value_field(row: "Task | Doc") -> Document:
+    value = row.value
+    return {"value_b64": _base64(value)} if isinstance(value, bytes) else {"value": value}
+
+
+def _base64(value: bytes) -> str:
     from base64 import b64encode
 
-    return {"value_b64": b64encode(row.value).decode()}
+    return b64encode(value).decode()
 
 
-def job_document(task: Any) -> Document:
+def job_document(task: "Task") -> Document:
     """Describe a job, with its function, its named arguments and its progress note."""
-    from raftq.jobs.arguments import HEADER
     from raftq.jobs.counts import queue_of_function
     from raftq.jobs.job_state import header_of
 
-    value = task.value
-    arguments = (
-        {name: argument for name, argument in value.items() if name != HEADER}
-        if isinstance(value, dict)
-        else value
-    )
     return {
         "id": task.id,
         "function": queue_of_function(task.queue),
-        "arguments": arguments if not isinstance(value, bytes) else _value_field(task)["value_b64"],
+        "arguments": _arguments_of(task),
         "attempt": task.attempt,
         "note": header_of(task).get("note"),
         "created": rfc3339(task.created),
@@ -86,7 +92,17 @@ def job_document(task: Any) -> Document:
     }
 
 
-def schedule_document(task: Any) -> Document:
+def _arguments_of(task: "Task") -> Any:
+    """Return a job's value without the header that raftq adds. Bytes are returned as base64."""
+    from raftq.jobs.arguments import HEADER
+
+    value = task.value
+    if isinstance(value, dict):
+        return {name: argument for name, argument in value.items() if name != HEADER}
+    return _base64(value) if isinstance(value, bytes) else value
+
+
+def schedule_document(task: "Task") -> Document:
     """Describe a schedule: what it runs and by which rule, and when it runs next."""
     from raftq.jobs.schedule_tasks import read_schedule
 
@@ -106,29 +122,29 @@ def schedule_document(task: Any) -> Document:
     }
 
 
-def job_counts_document(counts: Any) -> Document:
+def job_counts_document(counts: "JobCounts") -> Document:
     """Describe how many jobs of a function are in each state."""
-    return _fields(counts, _JOB_FIELDS)
+    return _fields(counts, _JOB_COUNT_FIELDS)
 
 
-def queue_document(queue: Any) -> Document:
+def queue_document(queue: "Queue") -> Document:
     """Describe the counts and settings of a queue."""
     return _fields(queue, _QUEUE_FIELDS)
 
 
-def worker_document(worker: Any) -> Document:
+def worker_document(worker: "Worker") -> Document:
     """Describe a worker."""
     return _fields(worker, ("name", "node", "since", "asked_at", "ended_at", "queues"))
 
 
-def failure_document(failure: Any) -> Document:
+def failure_document(failure: "Failure") -> Document:
     """Describe how many tasks failed with an error. A time that the node does not know is null."""
     names = ("error", "queue", "origin", "tasks", "first", "last", "examples")
     document = _fields(failure, names)
     return document | {name: None for name in ("first", "last") if not getattr(failure, name)}
 
 
-def explanation_document(explanation: Any) -> Document:
+def explanation_document(explanation: "FailureReply") -> Document:
     """Describe what the tasks with one error have in common, and what changed before the error first occurred."""
     traits = ("kind", "name", "value", "tasks", "of", "others", "others_of")
     return {
@@ -140,23 +156,23 @@ def explanation_document(explanation: Any) -> Document:
     }
 
 
-def member_document(member: Any) -> Document:
+def member_document(member: "Member") -> Document:
     """Describe a node of the cluster."""
     return _fields(member, _MEMBER_FIELDS)
 
 
-def member_digest_document(member: Any) -> Document:
+def member_digest_document(member: "MemberDigest") -> Document:
     """Describe one node's result in ``raftq cluster verify``."""
     return _fields(member, ("id", "state", "digest"))
 
 
-def verification_document(verification: Any) -> Document:
+def verification_document(verification: "VerifyReply") -> Document:
     """Describe the result of ``raftq cluster verify``."""
     members = [member_digest_document(member) for member in verification.members]
     return {"entry": verification.entry, "members": members}
 
 
-def settings_document(row: Any) -> Document:
+def settings_document(row: "Settings") -> Document:
     """Describe the settings of a pattern. Settings that it does not set are omitted."""
     from msgspec import to_builtins
 
@@ -164,13 +180,14 @@ def settings_document(row: Any) -> Document:
     return document
 
 
-def cluster_document(cluster: Any) -> Document:
+def cluster_document(cluster: "ClusterReply") -> Document:
     """Describe the cluster and its nodes."""
     members = [member_document(member) for member in cluster.members]
     return _fields(cluster, _CLUSTER_FIELDS) | {"members": members}
 
 
-def _fields(row: Any, names: tuple[str, ...]) -> Document:
+def _fields(row: object, names: tuple[str, ...]) -> Document:
+    """Return the attributes ``names`` of a row, in this order, with their times formatted."""
     return {name: _json_value(name, getattr(row, name)) for name in names}
 
 

@@ -2,6 +2,8 @@
 
 Decorators add these options to a subcommand and store their values in an :class:`Invocation`. So the function of a
 subcommand takes only its own parameters.
+
+Most imports are inside functions, because ``raftq --help`` loads this module and must be fast.
 """
 
 import os
@@ -45,8 +47,8 @@ def open_client(url: str, *, unreachable_s: float | None = None, **options: Any)
     from raftq.transport.factory import open_transport
     from raftq.transport.failover import Timeouts
 
-    # Pass a transport only when needed, because such a client cannot be reopened in another event loop, and workers do
-    # that.
+    # Client has no argument for unreachable_s, so it needs a transport that was built here. Do that only when needed:
+    # a worker opens a copy of its client in its own event loop, and a client with such a transport cannot be copied.
     if unreachable_s is not None:
         timeouts = Timeouts(unreachable_s=unreachable_s)
         credentials = options.pop("credentials", None)
@@ -55,24 +57,31 @@ def open_client(url: str, *, unreachable_s: float | None = None, **options: Any)
 
 
 class Invocation:
-    """One run of the command: the values of the shared options, and the client and printer that they describe."""
+    """One run of the command: the values of the shared options, and the client and printer that they describe.
+
+    Each public field has the name of an option, and click sets it through ``_store_in_invocation``. It keeps its empty
+    value if the option was not given. Tests pass their own ``connect``.
+    """
 
     def __init__(self, connect: Callable[..., Any] = open_client) -> None:
+        self._connect = connect
+        # The connection.
         self.url = ""
-        self.output = ""
-        self.columns: tuple[str, ...] = ()
-        self.timeout: float | None = None
-        self.claimant = ""
+        self.timeout: float | None = None  # in seconds
         self.token_file = ""
         self.ca = ""
         self.cert = ""
         self.key = ""
-        self.release = ""
-        self.idempotency_key = ""
+        # The output.
+        self.output = ""
+        self.columns: tuple[str, ...] = ()
         self.quiet = False
+        # Verbs that change something, or run the user's code.
+        self.claimant = ""
+        self.idempotency_key = ""
         self.dry_run = False
         self.yes = False
-        self._connect = connect
+        self.release = ""
 
     @property
     def resolved_url(self) -> str:
@@ -86,18 +95,21 @@ class Invocation:
                 os.environ[f"RAFTQ_{name.upper()}"] = value
 
     @contextmanager
-    def client(self, *, long_running: bool = False, **options: Any) -> Iterator["Client"]:
+    def client(
+        self, *, long_running: bool = False, default_timeout_s: float = TIMEOUT_S, **options: Any
+    ) -> Iterator["Client"]:
         """Yield a client, and close it afterwards. Errors of the library propagate.
 
-        If no node accepts a connection, calls fail after ``UNREACHABLE_S``. They use the full timeout instead if
-        ``--timeout`` was given, or with ``long_running``, for commands that should survive a restart of the nodes.
+        Args:
+            long_running: the command should survive a restart of the nodes. So do not give up after ``UNREACHABLE_S``
+                if no node accepts a connection. ``--timeout`` has the same effect.
+            default_timeout_s: how long a call may take if ``--timeout`` was not given.
+            options: passed on to ``Client``.
         """
         options.setdefault("claimant", self.claimant or default_claimant())
-        if self.timeout is not None:
-            options["timeout"] = self.timeout
-        elif not long_running:
+        options["timeout"] = default_timeout_s if self.timeout is None else self.timeout
+        if self.timeout is None and not long_running:
             options["unreachable_s"] = UNREACHABLE_S
-        options.setdefault("timeout", TIMEOUT_S)
         files = {name: getattr(self, name) for name in ("token_file", "ca", "cert", "key")}
         if any(files.values()):
             from raftq import Credentials
@@ -172,9 +184,11 @@ def _store_in_invocation(ctx: click.Context, param: click.Parameter, value: Any)
     invocation = ctx.ensure_object(Invocation)
     name = param.name or ""
     source = ctx.get_parameter_source(name)
-    is_set_before_verb = getattr(invocation, name) and source is ParameterSource.ENVIRONMENT
-    if source is not ParameterSource.DEFAULT and not is_set_before_verb:
-        setattr(invocation, name, value)
+    if source is ParameterSource.DEFAULT:
+        return
+    if source is ParameterSource.ENVIRONMENT and getattr(invocation, name):
+        return
+    setattr(invocation, name, value)
 
 
 def _shared_option(*names: str, **attributes: Any) -> Callable[[Function], Function]:

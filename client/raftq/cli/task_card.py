@@ -30,27 +30,24 @@ _LINE_CHARS: Final = 100  # longer values are spread over several lines; longer 
 def task_card(task: "Task", reason: "Reason", now_ms: int) -> str:
     """Return the description of a task. ``reason`` says why it is not running; ``now_ms`` is the cluster's time."""
     return "\n".join(
-        f"{name:<{_LABEL_CHARS}}{text}".rstrip() for name, text in _fields(task, reason, now_ms)
+        f"{label:<{_LABEL_CHARS}}{text}".rstrip() for label, text in _fields(task, reason, now_ms)
     )
 
 
 def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
+    """Yield the label and the text of each line. ``header`` has what raftq stores in a job's value."""
+    header = header_of(task)
     yield "id", f"{task.id}, version {task.version}"
-    is_kept = task.queue.endswith(DONE_SUFFIX)
     yield "queue", printable(task.queue.removesuffix(DONE_SUFFIX))
     if task.group:
         yield "group", printable(task.group)
-    header = header_of(task)
-    if is_kept:
-        state = "cancelled" if header.get(CANCELLED) else "finished"
-        yield "state", f"{state}, kept until {local_clock(task.at)}"
-        if RESULT in header:
-            yield "result", _indent(_format_value(header[RESULT]))
+    if task.queue.endswith(DONE_SUFFIX):
+        yield from _ended_job_fields(task, header)
     elif header.get(CANCELLED):
         yield "state", "cancelled, and its function has not ended yet"
     else:
         yield from _state_fields(task, reason, now_ms)
-    if task.claimant and task.version:  # at version 0, the claimant has only inserted the task
+    if _has_claimant(task):
         yield "claimant", printable(task.claimant)
     if task.origin:
         yield "failed in", printable(task.origin)
@@ -64,6 +61,18 @@ def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, 
     yield "value", _indent(_format_value(without_steps(task.value)))
     if task.err:
         yield "error", _indent(task.err)
+
+
+def _has_claimant(task: "Task") -> bool:
+    """Return whether a task has a claimant. At version 0, that field only names the client that inserted it."""
+    return bool(task.claimant and task.version)
+
+
+def _ended_job_fields(task: "Task", header: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    state = "cancelled" if header.get(CANCELLED) else "finished"
+    yield "state", f"{state}, kept until {local_clock(task.at)}"
+    if RESULT in header:
+        yield "result", _indent(_format_value(header[RESULT]))
 
 
 def _progress_fields(
@@ -98,6 +107,7 @@ def _step_outcome(step: dict[str, Any], now_ms: int) -> str:
 
 
 def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
+    """Yield the state of a task that has not ended: with the reason why it waits, or with the time when that ends."""
     state = task_state(task, now_ms)
     is_blocked_or_ready = task.after or task.at <= now_ms
     yield "state", f"{state}: {printable(reason.text)}" if is_blocked_or_ready else state
@@ -106,7 +116,8 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     if task.expires_ms and not (task.claims or task.after):
         yield "expires", local_clock(task.at + task.expires_ms)
     if not is_blocked_or_ready:
-        yield "until" if task.claimant and task.version else "due", local_clock(task.at)
+        label = "until" if _has_claimant(task) else "due"
+        yield label, local_clock(task.at)
 
 
 def _format_value(value: object) -> str:

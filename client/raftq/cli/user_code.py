@@ -40,7 +40,7 @@ def load_apps(names: tuple[str, ...]) -> "list[App]":
     from raftq import App
 
     _add_cwd_to_path()
-    apps: dict[int, App] = {}
+    apps: dict[int, App] = {}  # by id(), because several modules may import the same app
     for name in names:
         module_apps = [
             value
@@ -81,35 +81,49 @@ def load_function(name: str) -> Callable[..., Any]:
 def use_nodes_of(apps: "Sequence[App]", invocation: Invocation) -> "Client | None":
     """Use the nodes that the apps' code names, unless ``--url`` was given.
 
-    If the apps have their own client, return it. Otherwise set ``invocation.url`` and return None. Apps that have only
-    external functions are ignored.
+    If the apps have their own client, return it. Otherwise set ``invocation.url`` and return None, so that the caller
+    opens ``invocation.client()``. Apps whose functions are all external are ignored, because their jobs run elsewhere.
 
     Raises:
         click.UsageError: the apps name different nodes.
     """
     from raftq import Client
 
-    ctx = click.get_current_context()
-    if any(  # --url may come before or after the verb
-        context.get_parameter_source("url") is ParameterSource.COMMANDLINE
-        for context in (ctx, ctx.find_root())
-    ):
+    if _is_url_on_command_line():
         return None
-    app_by_nodes: dict[str | Client, str] = {}
-    for app in apps:
-        if any(not function.rules.is_external for function in app.functions.values()):
-            nodes = app.nodes or invocation.resolved_url
-            app_by_nodes[nodes if isinstance(nodes, str | Client) else ",".join(nodes)] = app.path
-    if len(app_by_nodes) > 1:
+    path_by_nodes = {
+        _nodes_of(app, invocation): app.path
+        for app in apps
+        if not all(function.rules.is_external for function in app.functions.values())
+    }
+    if len(path_by_nodes) > 1:
+        paths = " and ".join(path_by_nodes.values())
         raise click.UsageError(
-            f"The apps {' and '.join(app_by_nodes.values())} enqueue at different nodes. Start a worker for each, or name the nodes"
-            " with --url."
+            f"The apps {paths} enqueue at different nodes. Start a worker for each, or name the nodes with --url."
         )
-    for target in app_by_nodes:  # at most one
-        if isinstance(target, Client):
-            return target
-        invocation.url = target
+    if not path_by_nodes:
+        return None
+    (nodes,) = path_by_nodes
+    if isinstance(nodes, Client):
+        return nodes
+    invocation.url = nodes
     return None
+
+
+def _is_url_on_command_line() -> bool:
+    ctx = click.get_current_context()
+    return any(
+        context.get_parameter_source("url") is ParameterSource.COMMANDLINE
+        for context in (ctx, ctx.find_root())  # after the verb, or before it
+    )
+
+
+def _nodes_of(app: "App", invocation: Invocation) -> "str | Client":
+    """Return an app's own client, or else the URLs of its nodes as one string."""
+    from raftq import Client
+
+    nodes = app.nodes or invocation.resolved_url
+    return nodes if isinstance(nodes, str | Client) else ",".join(nodes)
 
 
 def _import_recursively(name: str) -> Iterator["ModuleType"]:
@@ -120,7 +134,7 @@ def _import_recursively(name: str) -> Iterator["ModuleType"]:
     from raftq.jobs.functions import is_worker_loading
 
     _check_is_module_name(name)
-    loading = is_worker_loading.set(True)
+    loading = is_worker_loading.set(True)  # makes it an error to enqueue a job during the import
     try:
         module = import_module(name)
     except Exception as error:

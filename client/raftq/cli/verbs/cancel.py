@@ -1,7 +1,7 @@
 """``raftq cancel``: cancel tasks, even if a worker holds them."""
 
 from collections.abc import Iterator, Sequence
-from functools import lru_cache, partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING
 
 import click
@@ -10,7 +10,14 @@ from raftq.cli.close_names import warn_if_unknown_path
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import NOTHING, OK
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, yes_option
-from raftq.cli.job_search import ACTIVE_STATES, find_jobs, functions_under, pages_of, state_options
+from raftq.cli.job_search import (
+    ACTIVE_STATES,
+    find_jobs,
+    functions_under,
+    pages_of,
+    served_functions,
+    state_options,
+)
 
 if TYPE_CHECKING:
     from raftq import AsyncClient, Change, Client, Task
@@ -58,7 +65,7 @@ def command(
         elif invocation.dry_run:
             cancelled = len(client.tasks(id=args, limit=len(args), omit_values=True))
         else:
-            cancelled = sum(_cancel(client, id_) for id_ in args)
+            cancelled = sum(map(_Canceller(client).cancel, args))
     report_count(invocation, cancelled, "cancelled")
     return OK if cancelled else NOTHING
 
@@ -76,8 +83,9 @@ def _cancel_matching(
     invocation.confirm(f"Cancel {jobs} of {path}?")
     # Cancel blocked jobs first. Otherwise they could start when the jobs that they wait for are cancelled.
     states: list[DisplayState | None] = [state] if state else ["blocked", None]
+    canceller = _Canceller(client)
     return sum(
-        _cancel_all(client, tasks)
+        canceller.cancel_all(tasks)
         for job_state in states
         for tasks in _job_pages(client, path, job_state)
     )
@@ -94,52 +102,65 @@ def _job_pages(
         yield from pages_of(client, queue, None)
 
 
-def _cancel_all(client: "Client", tasks: Sequence["Task"]) -> int:
-    """Cancel tasks and return how many. Tasks that are neither claimed nor blocked are deleted in one request."""
-    from raftq import DependencyError
+class _Canceller:
+    """Cancels tasks, and asks the cluster only once which functions its workers run."""
 
-    deletable = [task for task in tasks if not (task.claimant or task.after)]
-    others = [task for task in tasks if task.claimant or task.after]
-    try:
-        client.delete(*deletable)
-    except DependencyError:
-        deletable, others = [], list(tasks)
-    return len(deletable) + sum(_cancel(client, task.id) for task in others)
+    def __init__(self, client: "Client") -> None:
+        self._client = client
+
+    def cancel_all(self, tasks: Sequence["Task"]) -> int:
+        """Cancel tasks and return how many. Tasks that are neither claimed nor blocked are deleted in one request."""
+        from raftq import DependencyError
+
+        deletable = [task for task in tasks if not (task.claimant or task.after)]
+        others = [task for task in tasks if task.claimant or task.after]
+        try:
+            self._client.delete(*deletable)
+        except DependencyError:  # one of them has changed since it was listed, so none was deleted
+            return sum(self.cancel(task.id) for task in tasks)
+        return len(deletable) + sum(self.cancel(task.id) for task in others)
+
+    def cancel(self, id_: str) -> bool:
+        """Cancel one task. Return False if it has already ended or been cancelled."""
+        from raftq import NotFound
+
+        cancel_task = partial(_cancel, id_=id_, job_queues=self._job_queues)
+        try:
+            return self._client.run(cancel_task)
+        except NotFound:
+            return False
+
+    @cached_property
+    def _job_queues(self) -> set[str]:
+        return served_functions(self._client)
 
 
-def _cancel(client: "Client", id_: str) -> bool:
-    """Cancel one task. Return False if it has already ended or been cancelled.
-
-    A running job is marked as cancelled, and its worker ends it. Any other task is deleted in the name of its claimant.
-    """
-    from raftq import NotFound
+async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool:
+    """Cancel a task, and the parts that it has started with ``job.map``. Return False if it was cancelled before."""
     from raftq.jobs.held_tasks import change_held
-    from raftq.jobs.job_state import CANCELLED, cancel_running, header_of, is_held
     from raftq.jobs.parts import cancel_parts
 
-    functions = _cached_served_functions(client)
-
-    def cancellation(task: "Task") -> "Change | Task | None":
-        # Only workers of jobs understand the cancellation mark. Other workers stop when their task is deleted.
-        if not (is_held(task, task.queue, now_ms=0) and task.queue in functions):
-            return task
-        return None if CANCELLED in header_of(task) else cancel_running(task)
-
-    async def cancel(client: "AsyncClient") -> bool:
-        cancelled = await change_held(client, partial(client.task, id_), cancellation)
-        if cancelled is not None:
-            await cancel_parts(client, cancelled)
-        return cancelled is not None
-
-    try:
-        return client.run(cancel)
-    except NotFound:
+    cancelled = await change_held(
+        client, find=partial(client.task, id_), decide=partial(_cancellation, job_queues=job_queues)
+    )
+    if cancelled is None:
         return False
+    await cancel_parts(client, cancelled)
+    return True
 
 
-@lru_cache(1)
-def _cached_served_functions(client: "Client") -> set[str]:
-    """Return the functions that workers run. Cached, so that the cluster is asked once and not for each task."""
-    from raftq.cli.job_search import served_functions
+def _cancellation(task: "Task", job_queues: set[str]) -> "Change | Task | None":
+    """Return what ``change_held`` should do to cancel a task.
 
-    return served_functions(client)
+    A running job is marked as cancelled, and its worker ends it. Any other task is deleted, because only workers of
+    jobs understand that mark. Other workers stop when their task is gone.
+    """
+    from raftq.jobs.job_state import CANCELLED, cancel_running, header_of, is_held
+
+    # With now_ms=0, a job counts as running even if its lease has expired.
+    is_running_job = task.queue in job_queues and is_held(task, task.queue, now_ms=0)
+    if not is_running_job:
+        return task  # delete it
+    if CANCELLED in header_of(task):
+        return None  # it is marked already
+    return cancel_running(task)

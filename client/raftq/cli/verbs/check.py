@@ -5,14 +5,13 @@ checks what only a client can see: that the nodes in its URL are one cluster, an
 the local clock. The exit codes are those of Nagios: 0 OK, 1 warning, 2 critical, 3 unknown.
 
 With ``--against``, the command checks something else and reports it in the same form: whether new code can continue the
-unfinished jobs.
+unfinished jobs (see ``replay_check``).
 """
 
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from copy import copy
-from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, Unpack
 
 import click
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
     from raftq import Client
     from raftq.wire.events import Need
     from raftq.wire.membership import ClusterReply
+    from raftq.wire.queues import Queue
 
 OK: Final = 0
 WARNING: Final = 1
@@ -47,6 +47,13 @@ class Finding(NamedTuple):
     severity: int
     message: str
     next_step: str = ""
+
+
+class Report(NamedTuple):
+    """The result of a check."""
+
+    findings: list[Finding]
+    summary: str = ""  # printed if there are no findings
 
 
 class Thresholds(TypedDict):
@@ -121,28 +128,28 @@ def command(
     """
     try:
         if modules:
-            findings, summary = _check_code(invocation, modules)
+            report = _check_code(invocation, modules)
         else:
-            findings, summary = _check_with_fallback(invocation, queues, thresholds)
-            findings += _check_url(invocation)
+            report = _check_with_fallback(invocation, queues, thresholds)
+            report.findings.extend(_check_url(invocation))
     except Exception as error:  # noqa: BLE001 - the monitoring system always needs a status line
         # The errors of raftq have a code. Any other error says nothing about the cluster.
         severity = CRITICAL if hasattr(error, "code") else UNKNOWN
-        findings, summary = [Finding(severity, str(error))], ""
-    return _report(findings, summary)
+        report = Report([Finding(severity, str(error))])
+    return _print_report(report)
 
 
-def _report(findings: list[Finding], summary: str) -> int:
-    """Print the worst findings, or ``summary`` if there are none, and then the next steps. Return the exit code."""
+def _print_report(report: Report) -> int:
+    """Print the worst findings, or the summary if there are none, and then the next steps. Return the exit code."""
     unique: dict[str, Finding] = {}  # several nodes may report the same problem
-    for finding in findings:
+    for finding in report.findings:
         unique.setdefault(finding.message.casefold(), finding)
     worst = sorted(unique.values(), key=lambda finding: -finding.severity)[:FINDINGS_MAX]
     messages = [finding.message for finding in worst]
     if len(unique) > FINDINGS_MAX:
         messages.append(f"and {len(unique) - FINDINGS_MAX} more")
     severity = worst[0].severity if worst else OK
-    click.echo(f"{_STATUS_NAMES[severity]}: {'; '.join(messages) or summary}")
+    click.echo(f"{_STATUS_NAMES[severity]}: {'; '.join(messages) or report.summary}")
     for step in dict.fromkeys(finding.next_step for finding in worst if finding.next_step):
         click.echo(f"next: {step}")
     return severity
@@ -150,38 +157,40 @@ def _report(findings: list[Finding], summary: str) -> int:
 
 def _check_with_fallback(
     invocation: Invocation, queues: tuple[str, ...], thresholds: Thresholds
-) -> tuple[list[Finding], str]:
-    """Check the cluster. If that fails, try each node in the URL on its own, and report the failure as a warning."""
+) -> Report:
+    """Check the cluster. If that fails, try each node in the URL on its own.
+
+    One bad node can fail the first try while the cluster works. So if another node answers, the failure is a warning.
+    """
     try:
-        with invocation.client(timeout=TIMEOUT_S) as client:
+        with invocation.client(default_timeout_s=TIMEOUT_S) as client:
             return _check_cluster(client, queues, thresholds)
     except RaftqError as error:
         for single_node in _nodes_in_url(invocation).values():
             try:
-                with single_node.client(timeout=TIMEOUT_S) as client:
-                    findings, summary = _check_cluster(client, queues, thresholds)
+                with single_node.client(default_timeout_s=TIMEOUT_S) as client:
+                    report = _check_cluster(client, queues, thresholds)
             except RaftqError:
                 continue
-            return [*findings, Finding(WARNING, str(error))], summary
+            report.findings.append(Finding(WARNING, str(error)))
+            return report
         raise
 
 
-def _check_cluster(
-    client: "Client", queues: tuple[str, ...], thresholds: Thresholds
-) -> tuple[list[Finding], str]:
-    """Return the findings about the cluster and its queues, and the summary to print if there are none."""
+def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresholds) -> Report:
+    """Check what the nodes report, the cluster's time, and the thresholds of the queues."""
     from raftq.failed_tasks import ERROR_QUEUE_SUFFIX
 
     cluster = client.cluster()
     local_ms = wall_clock_ms()
     findings = [_finding(need, local_ms) for need in client.needs() if need.severity in _SEVERITIES]
     if not cluster.leader:
-        return findings or [Finding(CRITICAL, "no leader is known")], ""
+        return Report(findings or [Finding(CRITICAL, "no leader is known")])
     try:
         stats = client.queues(exact=list(queues), limit=_QUEUES_MAX)
         cluster_ms = client.time()
     except RaftqError as error:  # the findings so far may explain this error
-        return [*findings, Finding(WARNING if findings else CRITICAL, str(error))], ""
+        return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
     findings += _check_time(cluster_ms)
     # Failed tasks stay until a person handles them, so error queues count only if --queue names them.
     checked = [queue for queue in stats if queues or not queue.name.endswith(ERROR_QUEUE_SUFFIX)]
@@ -189,37 +198,24 @@ def _check_cluster(
         findings += _check_queue(queue, cluster_ms, thresholds)
     ready = sum(queue.ready for queue in checked)
     summary = [f"{cluster.leader} leads", f"queues: {len(stats)}, ready tasks: {ready}"]
-    return findings, "; ".join(summary + cluster.notes)
+    return Report(findings, "; ".join(summary + cluster.notes))
 
 
-def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> tuple[list[Finding], str]:
-    """Replay the finished steps of all unfinished jobs with new code, and report the jobs that could not continue."""
-    from raftq.cli.job_search import functions_under, pages_of
-    from raftq.cli.user_code import load_apps, use_nodes_of
-    from raftq.jobs.replay import why_cannot_continue
+def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
+    """Report the functions with unfinished jobs that the code in ``modules`` could not continue."""
+    from raftq.cli.replay_check import replay_jobs
 
+    replays = replay_jobs(invocation, modules)
     findings = []
-    jobs_checked = 0
-    invocation.export_to_environment()  # the replayed code may call other apps, which need the same nodes
-    apps = load_apps(modules)
-    with use_nodes_of(apps, invocation) or invocation.client() as client:
-        for app in apps:
-            app.follow(client)
-        functions = {queue: function for app in apps for queue, function in app.functions.items()}
-        for queue in sorted({name for app in apps for name in functions_under(client, app.path)}):
-            function = functions.get(queue)
-            stopped: dict[str, str] = {}  # job id -> why the job could not continue
-            for task in chain.from_iterable(pages_of(client, queue, None, omit_values=False)):
-                jobs_checked += 1
-                if function is None:
-                    stopped[task.id] = "the code has no such function"
-                elif why := why_cannot_continue(function, task):
-                    stopped[task.id] = why
-            if stopped:
-                id_, why = next(iter(stopped.items()))
-                sentence = f"{queue}: {why} (jobs that stop: {len(stopped)}, such as {id_})"
-                findings.append(Finding(CRITICAL, sentence, f"raftq get {id_}"))
-    return findings, f"the code fits all jobs that wait or run: {jobs_checked}"
+    for replay in replays:
+        if replay.stopped:
+            id_, why = next(iter(replay.stopped.items()))
+            message = (
+                f"{replay.queue}: {why} (jobs that stop: {len(replay.stopped)}, such as {id_})"
+            )
+            findings.append(Finding(CRITICAL, message, next_step=f"raftq get {id_}"))
+    jobs = sum(replay.jobs for replay in replays)
+    return Report(findings, f"the code fits all jobs that wait or run: {jobs}")
 
 
 def _finding(need: "Need", now_ms: int) -> Finding:
@@ -256,14 +252,14 @@ def _check_url(invocation: Invocation) -> Iterator[Finding]:
 
     def fetch_status(single_node: Invocation) -> "ClusterReply | RaftqError":
         try:
-            with single_node.client(timeout=TIMEOUT_S) as client:
+            with single_node.client(default_timeout_s=TIMEOUT_S) as client:
                 return client.cluster()
         except RaftqError as error:
             return error
 
     with ThreadPoolExecutor(len(nodes)) as threads:
         answers = dict(zip(nodes, threads.map(fetch_status, nodes.values()), strict=True))
-    clusters: dict[str, str] = {}
+    clusters: dict[str, str] = {}  # the cluster's id, by address
     for address, answer in answers.items():
         if not isinstance(answer, RaftqError):
             clusters[address] = answer.cluster_id
@@ -298,7 +294,7 @@ def _check_time(cluster_ms: int) -> Iterator[Finding]:
         )
 
 
-def _check_queue(queue: Any, now_ms: int, thresholds: Thresholds) -> Iterator[Finding]:
+def _check_queue(queue: "Queue", now_ms: int, thresholds: Thresholds) -> Iterator[Finding]:
     """Yield the findings for a queue that exceeds the thresholds, only for the highest severity."""
     age_ms = 0 if queue.oldest_ready_at is None else max(0, now_ms - queue.oldest_ready_at)
     for severity, ready_max, age_s_max in (

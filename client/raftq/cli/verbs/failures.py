@@ -51,29 +51,35 @@ def command(
     """
     from raftq.cli.columns import FAILURES
 
-    printer = invocation.printer
     with invocation.client() as client:
-        if not why:
-            rows = client.failures(queue or (), limit, retried=retrying)
-            matching = [failure for failure in rows if err in failure.error]
-            printer.rows(FAILURES, matching)
-            if not retrying:
-                _report_retrying(invocation, client, queue)
-            return OK
-        explanation = _explain(client, queue, err, retrying=retrying)
-        if explanation is None:
-            of_queue = f" of {queue}" if queue else ""
-            with_error = " with this error" if err else ""
-            invocation.say(f"no task{of_queue} has failed{with_error}")
-            return NOTHING
-        if printer.is_table:
-            from raftq.cli.failure_card import failure_card
+        if why:
+            return _print_explanation(invocation, client, queue, err, retrying=retrying)
+        failures = client.failures(queue or (), limit, retried=retrying)
+        invocation.printer.rows(FAILURES, [failure for failure in failures if err in failure.error])
+        if not retrying:
+            _report_retrying(invocation, client, queue)
+    return OK
 
-            click.echo(failure_card(explanation, client.time()))
-        else:
-            from raftq.cli.documents import explanation_document
 
-            printer.document(explanation_document(explanation))
+def _print_explanation(
+    invocation: Invocation, client: "Client", queue: str, err: str, *, retrying: bool
+) -> int:
+    """Print the output of ``--why``, and return the exit code."""
+    from raftq.cli.documents import explanation_document
+    from raftq.cli.failure_card import failure_card
+
+    explanation = _explain(client, queue, err, retrying=retrying)
+    if explanation is None and not retrying:  # no task has failed permanently
+        explanation = _explain(client, queue, err, retrying=True)
+    if explanation is None:
+        of_queue = f" of {queue}" if queue else ""
+        with_error = " with this error" if err else ""
+        invocation.say(f"no task{of_queue} has failed{with_error}")
+        return NOTHING
+    if invocation.printer.is_table:
+        click.echo(failure_card(explanation, client.time()))
+    else:
+        invocation.printer.document(explanation_document(explanation))
     return OK
 
 
@@ -91,8 +97,7 @@ def _report_retrying(invocation: Invocation, client: "Client", queue: str) -> No
 def _explain(client: "Client", name: str, err: str, *, retrying: bool) -> "FailureReply | None":
     """Explain the most frequent error of the queue ``name``, or else of the queues with this prefix.
 
-    If no task has failed permanently, explain an error of tasks that will be retried. Return None if there is no such
-    error either.
+    Only errors that contain ``err`` count. Return None if there is no such error.
     """
     from raftq.errors import NotFound
 
@@ -100,7 +105,8 @@ def _explain(client: "Client", name: str, err: str, *, retrying: bool) -> "Failu
         with suppress(NotFound):
             return client.failure(name, err, retried=retrying)
     for failure in client.failures(name or (), ERRORS_MAX, retried=retrying):  # most frequent first
+        # A task that will be retried is still in its queue. A failed one is in an error queue, and came from origin.
         queue = failure.queue if retrying else failure.origin
         if queue and err in failure.error:
             return client.failure(queue, failure.error, retried=retrying)
-    return None if retrying else _explain(client, name, err, retrying=True)
+    return None

@@ -1,4 +1,8 @@
-"""``raftq import celery|rq|taskmaster|perfectqueue``: move the pending tasks of another queue system into raftq."""
+"""``raftq import celery|rq|taskmaster|perfectqueue``: move the pending tasks of another queue system into raftq.
+
+The readers in ``adapters/backlogs`` are generators. While ``_move`` consumes them, they count in ``not_moved`` the tasks
+that they leave behind, by reason.
+"""
 
 from collections.abc import Iterable
 from contextlib import nullcontext
@@ -65,23 +69,24 @@ def celery(
 
     not_moved = Counter[str]()
     # --url is Celery's broker_url here, so it also says where in raftq the tasks go. The client needs only the nodes.
-    place = parse_location(invocation.resolved_url)
-    invocation.url = place.nodes or ""
+    location = parse_location(invocation.resolved_url)
+    invocation.url = location.nodes or ""
     if source.startswith(("amqp://", "amqps://", "pyamqp://")):
-        result_docs = read_results(results, place) if results else ()
-        return _move_from_rabbitmq(invocation, source, management, place, result_docs)
+        result_docs = read_results(results, location) if results else ()
+        return _move_from_rabbitmq(invocation, source, management, location, result_docs)
     # Import results first, because workers that are already running need the progress of chords.
     items: Iterable[PendingTask | DocInsert] = chain(
-        read_results(results or source, place), read_tasks(source, place, not_moved, key_prefix)
+        read_results(results or source, location),
+        read_tasks(source, location, not_moved, key_prefix),
     )
-    return _move(invocation, items, not_moved)
+    return _move(invocation, items, not_moved=not_moved)
 
 
 def _move_from_rabbitmq(
     invocation: Invocation,
     source: str,
     management: str | None,
-    place: "Location",
+    location: "Location",
     results: "Iterable[DocInsert]",
 ) -> int:
     from collections import Counter
@@ -92,15 +97,15 @@ def _move_from_rabbitmq(
     not_moved = Counter[str]()
     with rabbitmq.create_connection(source) as broker:
         management_api = rabbitmq.management_api(broker, management)
-        if invocation.dry_run:
+        if invocation.dry_run:  # only count, because reading a message takes it from its queue
             counts = {
                 count.queue: count
-                for count in rabbitmq.count_messages(broker, place, management_api)
+                for count in rabbitmq.count_messages(broker, location, management_api)
             }
             return _move(invocation, results, counts=counts)
-        tasks = rabbitmq.read_tasks(broker, place, management_api, not_moved)
+        tasks = rabbitmq.read_tasks(broker, location, management_api, not_moved)
         items: Iterable[PendingTask | DocInsert] = chain(results, tasks)
-        status = _move(invocation, items, not_moved)
+        status = _move(invocation, items, not_moved=not_moved)
         rabbitmq.finish_deleting(broker, management_api)
         return status
 
@@ -133,7 +138,7 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
     apps = load_apps(modules)
     client = use_nodes_of(apps, invocation)
     tasks = read_tasks(source, apps, not_moved, lost_features)
-    status = _move(invocation, tasks, not_moved, client)
+    status = _move(invocation, tasks, not_moved=not_moved, client=client)
     for feature, count in lost_features.most_common():
         click.echo(f"{count} moved without {feature}", err=True)
     return status
@@ -186,11 +191,20 @@ def perfectqueue(invocation: Invocation, source: str, table: str) -> int:
 def _move(
     invocation: Invocation,
     items: "Iterable[PendingTask | DocInsert]",
+    *,
     not_moved: "Counter[str] | None" = None,
     client: "Client | None" = None,
     counts: "dict[str, MoveCounts] | None" = None,
 ) -> int:
-    """Move the items and print the counts, even after an error. ``not_moved`` counts the tasks not moved, by reason."""
+    """Move the items and print the counts, even after an error. Return the exit code.
+
+    Args:
+        invocation: the shared options.
+        items: the tasks and docs to insert.
+        not_moved: the counter that the reader of ``items`` fills, if it can leave tasks behind.
+        client: a client to use instead of opening one.
+        counts: rows to print for tasks that the caller has counted itself.
+    """
     from collections import Counter
 
     from raftq.adapters.backlogs.moving import move

@@ -77,11 +77,11 @@ def command(
     PATH is the path of an app or of a function, or the beginning of the name of any queue. A
     function without jobs is shown while a worker runs it.
     """
+    if err and not (state or text):
+        state = "failed"
     with invocation.client() as client:
-        if state or text:
-            _list_jobs(invocation, client, path, state, err, text, limit)
-        elif err:
-            _list_jobs(invocation, client, path, "failed", err, text, limit)
+        if state or text or err:
+            _list_jobs(invocation, client, path, state=state, err=err, text=text, limit=limit)
         else:
             _print_counts(invocation, client, path)
 
@@ -90,12 +90,14 @@ def _list_jobs(
     invocation: Invocation,
     client: "Client",
     path: str,
+    *,
     state: "DisplayState | None",
     err: str,
     text: str,
     limit: int,
 ) -> None:
-    from raftq.cli.columns import FOUND_JOBS, JOBS
+    """Print up to ``limit`` matching jobs, and a hint at the jobs that the list leaves out."""
+    from raftq.cli.columns import JOBS, JOBS_WITH_STATE
 
     jobs: list[Task] = []
     for tasks in find_jobs(client, path, state, err, text, omit_values=False):
@@ -104,7 +106,7 @@ def _list_jobs(
             break
     if state == "running":
         jobs.sort(key=lambda job: job.claimed_at or job.at)  # longest running first
-    kind = JOBS if state else FOUND_JOBS
+    kind = JOBS if state else JOBS_WITH_STATE
     invocation.printer.rows(kind, jobs[:limit], now_ms=client.time())
     if path and not jobs:
         warn_if_unknown_path(invocation, client, path)
@@ -126,6 +128,7 @@ def _report_retrying(
 
 
 def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
+    """Print a row for each function under ``path`` that has jobs or a worker."""
     from raftq.cli.columns import JOB_COUNTS
     from raftq.jobs.counts import count_jobs
 

@@ -1,6 +1,6 @@
 """``raftq modify``: make the inserts, changes and deletes of a JSON document, all or none."""
 
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
@@ -13,6 +13,10 @@ from raftq.cli.invocation import (
     mutation_options,
     table_options,
 )
+
+if TYPE_CHECKING:
+    from raftq import Client, Modified
+    from raftq.wire.documents import ModifyRequest
 
 
 @click.command(
@@ -36,29 +40,42 @@ def command(invocation: Invocation, file: BinaryIO) -> None:
     FILE contains the body of POST /v1/modify. If a change is not possible, the command lists
     the reasons, and the exit code is 3.
     """
-    from raftq.cli.reports import report_count, report_rows
-    from raftq.wire import formats
-    from raftq.wire.documents import ModifyRequest
-
-    try:
-        request = formats.decode(file.read(), ModifyRequest, "json")
-    except formats.MalformedError as error:
-        where = f" (field {error.field})" if error.field else ""
-        raise click.UsageError(f"The document is not a modification: {error}{where}") from None
+    request = _read_request(file)
+    # The options override the document. Either can ask for a dry run.
     request.claimant = invocation.claimant or request.claimant or default_claimant()
     if invocation.dry_run or request.dry_run:
         request.dry_run = invocation.dry_run = True
     key = invocation.idempotency_key or request.idempotency_key
     with invocation.client() as client:
-        result = client.send_modification(request, key)
-        rows = [*result.inserted, *result.changed]
-        doc_changes = len(result.docs_inserted) + len(result.docs_changed) + len(result.doc_sets)
-        doc_changes += len(request.doc_deletes)
-        if doc_changes:
-            plural = "" if doc_changes == 1 else "s"
-            invocation.say_done(f"{doc_changes} change{plural} of docs", "made")
-        has_other_report = request.deletes or doc_changes
-        if rows or not has_other_report:
-            report_rows(invocation, client, rows, "inserted or changed")
-        if request.deletes:
-            report_count(invocation, len(request.deletes), "deleted")
+        _report(invocation, client, request, client.send_modification(request, key))
+
+
+def _read_request(file: BinaryIO) -> "ModifyRequest":
+    from raftq.wire import formats
+    from raftq.wire.documents import ModifyRequest
+
+    try:
+        return formats.decode(file.read(), ModifyRequest, "json")
+    except formats.MalformedError as error:
+        where = f" (field {error.field})" if error.field else ""
+        raise click.UsageError(f"The document is not a modification: {error}{where}") from None
+
+
+def _report(
+    invocation: Invocation, client: "Client", request: "ModifyRequest", result: "Modified"
+) -> None:
+    """Report each kind of change that was made. If there was none, report that 0 tasks were inserted or changed."""
+    from raftq.cli.reports import report_count, report_rows
+
+    tasks = [*result.inserted, *result.changed]
+    doc_changes = len(
+        [*result.docs_inserted, *result.docs_changed, *result.doc_sets, *request.doc_deletes]
+    )
+    changes_nothing = not (tasks or doc_changes or request.deletes)
+    if doc_changes:
+        plural = "" if doc_changes == 1 else "s"
+        invocation.say_done(f"{doc_changes} change{plural} of docs", "made")
+    if tasks or changes_nothing:
+        report_rows(invocation, client, tasks, "inserted or changed")
+    if request.deletes:
+        report_count(invocation, len(request.deletes), "deleted")

@@ -18,12 +18,13 @@ from raftq.cli.commands import Verb
 from raftq.cli.invocation import Invocation, connection_options
 
 if TYPE_CHECKING:
-    from raftq import Client, Task
+    from raftq import Client, Job, Task
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 CONFIG: Final = Path("config/perfectqueue.yml")
-RETENTION_S: Final = 300
+RETENTION_S: Final = 300  # the default of retention_time: how long a finished job is kept
+ALIVE_S: Final = 300  # the default of alive_time, which is the lease
 ROW_FORMAT: Final = "{:>30} {:>15} {:>18} {:>18} {:>28} {:>28}   {}"
 HEADERS: Final = ("key", "type", "user", "status", "created_at", "timeout", "data")
 
@@ -36,7 +37,7 @@ def _config_options(function: Function) -> Function:
         envvar="RAILS_ENV",
         default="development",
         expose_value=False,
-        is_eager=True,
+        is_eager=True,  # so that ctx.meta has the value before _read_config runs
         callback=lambda ctx, _, value: ctx.meta.update(environment=value),
         help="Section of the configuration file.  [RAILS_ENV; development]",
     )
@@ -142,7 +143,7 @@ def submit(
 def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Cancel a job, even while it runs."""
     del config
-    _cancel_or_finish(invocation, id_, is_cancelled=True)
+    _end_job(invocation, id_, lambda job: job.cancel())
 
 
 @click.command("force-finish", cls=Verb, examples=("raftq jobs force-finish k1",))
@@ -152,7 +153,7 @@ def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> 
 def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Mark a job as finished, even if its function has not run yet or is still running."""
     del config
-    _cancel_or_finish(invocation, id_, is_cancelled=False)
+    _end_job(invocation, id_, lambda job: job.finish())
 
 
 @click.command("run", cls=Verb, examples=("raftq jobs run shop -e production",))
@@ -178,7 +179,7 @@ def worker_args(config: Mapping[str, Any], module: str) -> list[str]:
     is_process = config.get("processor_type", "process") == "process"
     options = {
         "--processes" if is_process else "--concurrency": config.get("processors", 1),
-        "--lease": f"{config.get('alive_time', RETENTION_S)}s",
+        "--lease": f"{config.get('alive_time', ALIVE_S)}s",
         "--max-jobs": config.get("max_request_per_child"),
     }
     args = ["work", module]
@@ -188,16 +189,18 @@ def worker_args(config: Mapping[str, Any], module: str) -> list[str]:
     return args
 
 
-def _cancel_or_finish(invocation: Invocation, id_: str, *, is_cancelled: bool) -> None:
+def _end_job(invocation: Invocation, id_: str, end: Callable[["Job[None]"], bool]) -> None:
+    """Call ``end`` with the handle of a job. ``end`` returns False if the job has ended before."""
     from raftq.errors import NotFound
     from raftq.jobs.app import App
     from raftq.jobs.counts import queue_of_function
     from raftq.jobs.handles import Job
 
     with invocation.client() as client:
-        path, _, name = queue_of_function(client.task(id_).queue).rpartition("/")
-        job = Job(App(path, client).job(name=name)(_placeholder), id_)
-        if not (job.cancel() if is_cancelled else job.finish()):
+        queue = queue_of_function(client.task(id_).queue)
+        app_path, _, name = queue.rpartition("/")
+        function = App(app_path, client).job(name=name)(_placeholder)
+        if not end(Job(function, id_)):
             raise NotFound(f"{id_} has finished already", code="not_found")
 
 
@@ -223,6 +226,7 @@ def _all_jobs(client: "Client", app: str) -> "Iterator[Task]":
 
 
 def _row(job: "Task", app: str, now_ms: int) -> tuple[str, ...]:
+    """Return the cells of a job, in the order of ``HEADERS``."""
     from raftq.jobs.arguments import HEADER
     from raftq.jobs.counts import queue_of_function
     from raftq.jobs.job_state import state_of
