@@ -69,23 +69,22 @@ async def export(
     Raises:
         RaftqError: the node refused the request, or the download was interrupted. The written file is incomplete.
     """
+    path = f"{BACKUP_PATH}?stale" if stale else BACKUP_PATH
     for number, address in enumerate(addresses, 1):
         channel = HttpChannel(address, credentials)
         reader = Reader()
         try:
-            async for chunk in channel.download(f"{BACKUP_PATH}?stale" if stale else BACKUP_PATH):
-                for _ in reader.feed(chunk):
-                    pass
+            async for chunk in channel.download(path):
+                _verify_chunk(reader, chunk)
                 write(chunk)
-            footer = reader.end()
+            return _verify_end(reader)
         except ConnectionLost:
-            if reader.header is not None or number == len(addresses):
+            # Try the next node only if the export has not begun, because written bytes cannot be taken back.
+            has_begun = reader.header is not None
+            if has_begun or number == len(addresses):
                 raise
         except ExportFileError as error:
             raise ConnectionLost(f"the export was interrupted: {error}", maybe_done=True) from error
-        else:
-            assert reader.header is not None
-            return reader.header, footer
         finally:
             await channel.close()
     raise AssertionError("there is always an address")
@@ -151,10 +150,18 @@ def check(chunks: Iterator[bytes]) -> tuple[Header, Footer]:
     reader = Reader()
     try:
         for chunk in chunks:
-            for _ in reader.feed(chunk):
-                pass
-        footer = reader.end()
+            _verify_chunk(reader, chunk)
+        return _verify_end(reader)
     except ExportFileError as error:
         raise RaftqError(str(error), code=BAD_FILE) from error
+
+
+def _verify_chunk(reader: Reader, chunk: bytes) -> None:
+    for _ in reader.feed(chunk):  # a generator, which verifies only what is taken from it
+        pass
+
+
+def _verify_end(reader: Reader) -> tuple[Header, Footer]:
+    footer = reader.end()
     assert reader.header is not None
     return reader.header, footer

@@ -2,6 +2,12 @@
 
 It adds idempotency keys to requests, splits long waits into several requests, cleans up after cancelled claims, and
 checks that the client is used in one process and one event loop. Retries are left to the transport.
+
+The verb ``forget`` has two uses here. It deletes keys that are no longer needed (see ``idempotency_keys``), and it ends
+a waiting claim that has the key.
+
+A call of a synchronous client begins in the caller's thread, without an event loop. ``await enter_loop()`` moves the
+call into the client's loop, which it needs to create an asyncio task (see ``event_loop``).
 """
 
 import asyncio
@@ -32,7 +38,7 @@ REQUEST_WAIT_MS_MAX: Final = 20_000
 # How long close() waits for the tasks of cancelled claims to be released. After that, their leases simply expire.
 CLOSE_S: Final = 2.0
 
-_instances: "weakref.WeakSet[Calls]" = weakref.WeakSet()
+_instances: "weakref.WeakSet[Calls]" = weakref.WeakSet()  # a forked child disowns them all
 
 
 class Calls:
@@ -52,16 +58,16 @@ class Calls:
         release_tasks: Callable[[list[Task]], Awaitable[object]],
         clock: Clock,
     ) -> None:
-        self.last_index = 0
-        self._index_lock = threading.RLock()  # a signal handler can make a call, too
-        self.new_key = key_source()
         self._transport = transport
         self._timeout_s = timeout_s
         self._release_tasks = release_tasks
         self._clock = clock
+        self.last_index = 0  # the highest log index in any answer
+        self._index_lock = threading.RLock()  # reentrant: a signal handler can make a call, too
+        self.new_key = key_source()
         self._answered_keys = AnsweredKeys(self._forget)
-        self._withdrawing: set[asyncio.Task[None]] = set()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._withdrawing: set[asyncio.Task[None]] = set()  # one for each cancelled claim
+        self._loop: asyncio.AbstractEventLoop | None = None  # set by the first call in a loop
         self._misuse_reason = ""  # why the client can no longer be used; "" while it can
         _instances.add(self)
 
@@ -137,16 +143,16 @@ class Calls:
         if not matches_request(answer.reply):
             reason = "it is not known whether the call was done: the answer does not match it"
             raise OutcomeUnknown(reason, idempotency_key=key)
-        if not idempotency_key and answer.is_first_try:
-            self._answered_keys.add(document.idempotency_key, _count_rows(answer.reply))
+        if not idempotency_key and answer.is_first_try:  # nobody can send this key again
+            self._answered_keys.add(key, _count_rows(answer.reply))
         return answer.reply
 
     async def claim(self, request: documents.ClaimRequest, idempotency_key: str) -> list[Task]:
         """Claim tasks, with ``idempotency_key`` or a new key. A long wait is split into several requests.
 
-        If the reply to an attempt is lost, the client may lose its tasks before a retry reports them. The reply is then
-        ``gone``, and that key can claim nothing more. The wait continues with a new key, unless the caller chose the
-        key: then the result is an empty list at once.
+        The requests share one key, until a reply says ``gone``. That happens if an attempt has claimed tasks, its reply
+        was lost, and the client lost the tasks too before the retry. Such a key can claim nothing more. So the wait
+        continues with a new key or, if the caller chose the key, ends with an empty list.
         """
         request.idempotency_key = idempotency_key or self.new_key()
         can_forget_key = not idempotency_key  # the key is ours, and no request with it was retried
@@ -165,8 +171,9 @@ class Calls:
                 return tasks
             if answer.reply.gone:
                 if idempotency_key:
-                    return tasks
-                request.idempotency_key, can_forget_key = self.new_key(), True
+                    return []
+                request.idempotency_key = self.new_key()
+                can_forget_key = True
 
     async def close(self) -> None:
         """Release the tasks of cancelled claims, then close the transport. Calls in flight fail. Idempotent."""
