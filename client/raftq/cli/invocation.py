@@ -48,7 +48,7 @@ def open_client(url: str, *, unreachable_s: float | None = None, **options: Any)
     from raftq.transport.failover import Timeouts
 
     # Client has no argument for unreachable_s, so it needs a transport that was built here. Do that only when needed:
-    # a worker opens a copy of its client in its own event loop, and a client with such a transport cannot be copied.
+    # a worker opens a second client in its own event loop, which would share this transport with the first.
     if unreachable_s is not None:
         timeouts = Timeouts(unreachable_s=unreachable_s)
         credentials = options.pop("credentials", None)
