@@ -22,8 +22,8 @@ from typing import Any, Final
 HERE: Final = Path(__file__).resolve().parent
 # More jobs at the same time make raftq faster, and the others slower.
 WORKERS: Final = {
-    "raftq, async def": "raftq work job_worker --processes 2 --concurrency 256",
-    "raftq, def": "raftq work job_worker --processes 2 --concurrency 256",
+    "raftq, async def": "raftq work job_worker --processes 2 --concurrency 256 --uvloop",
+    "raftq, def": "raftq work job_worker --processes 2 --concurrency 256 --uvloop",
     "Dramatiq": "dramatiq job_worker --processes 2 --threads 8",
     "Celery": "celery --app job_worker worker --concurrency 2 --loglevel ERROR",
     "Taskiq": "taskiq worker job_worker:broker --workers 2 --max-async-tasks 64",

@@ -203,7 +203,7 @@ class HandlerFunction:
         passed = arguments[: self.arguments]
         if self.is_async:
             work = _catch_system_exit(self.call(*passed))
-            return asyncio.get_running_loop().create_task(work, name=name or None, context=context)
+            return threads.loop.create_task(work, name=name or None, context=context)
         if self.uses_context_call:
             return threads.start(lambda: self.call(*passed), context, name)
         return threads.start(lambda: call(self.call, *passed), context, name)

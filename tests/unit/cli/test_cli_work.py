@@ -19,6 +19,7 @@ from raftq.cli.exec_handler import ERR_BYTES_MAX, Executor, stdin_of
 from raftq.cli.invocation import open_client
 from raftq.cli.sample_mail_handler import send
 from raftq.cli.user_code import load_apps, load_function
+from raftq.cli.verbs.work import _collect_garbage_less_often
 from raftq.supervisor import orphan_guard
 from raftq.testing import MemoryQueue
 from raftq.worker import MoveError, RetryError
@@ -179,6 +180,17 @@ def test_worker_processes_need_linux(monkeypatch):
     monkeypatch.delattr(signal, "sigtimedwait")
     ran = invoke(RecordingClient(), "work", "q", "--exec", "true", "--processes", "2")
     assert (ran.code, "need Linux" in ran.err) == (2, True)
+
+
+@pytest.mark.parametrize(("before", "after"), [(700, [(5_000,)]), (9_000, [(9_000,)]), (0, [])])
+def test_many_running_jobs_only_ever_make_the_garbage_collector_run_less(
+    before, after, monkeypatch
+):
+    thresholds = []
+    monkeypatch.setattr("gc.get_threshold", lambda: (before, 10, 10))
+    monkeypatch.setattr("gc.set_threshold", lambda *numbers: thresholds.append(numbers))
+    _collect_garbage_less_often(concurrency=100)
+    assert thresholds == after
 
 
 def test_a_command_does_not_run_on_uvloop():

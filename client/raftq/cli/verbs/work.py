@@ -1,5 +1,6 @@
 """``raftq work``: run the jobs of a Python module, or run a command or a function for each task of a queue."""
 
+import gc
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 # Options that need a supervisor.
 SUPERVISOR_OPTIONS: Final = ("processes", "max_jobs", "max_memory_bytes", "reload")
+OBJECTS_PER_RUN: Final = 50  # about as many objects as raftq keeps for each running job
 
 
 class WorkerOptions(TypedDict):
@@ -176,6 +178,7 @@ def command(
             click.echo(f"raftq work: {error.message}\n  next: change the file", err=True)
             supervised.wait_for_change(error)
             return OK
+        _collect_garbage_less_often(options["concurrency"])
         code = _run(invocation, worker, supervised or signalled, loop_factory)
     if signalled.is_restarted and code == OK:
         signalled.restart()
@@ -218,6 +221,13 @@ def _start_supervised(pipe: int, options: WorkerOptions) -> "SupervisedWorker":
     )
     supervised.start()
     return supervised
+
+
+def _collect_garbage_less_often(concurrency: int) -> None:
+    """Keep the objects of running jobs from starting the garbage collector, which took a tenth of a busy worker's time."""
+    threshold, *_ = gc.get_threshold()
+    if threshold:  # 0 means that the user's code has turned the collector off
+        gc.set_threshold(max(threshold, concurrency * OBJECTS_PER_RUN))
 
 
 def _loop_factory() -> "Callable[[], AbstractEventLoop]":
