@@ -19,6 +19,7 @@ from raftq.worker.retry_policy import Settlement, frames_of, headline
 
 # The most "done" lines per second. More would cost as much time as the tasks themselves.
 LINES_PER_S: Final = 100
+LOGGED_QUEUES_MAX: Final = 20  # how many queue names the log line at startup shows
 
 _log = logging.getLogger("raftq.worker")
 
@@ -184,3 +185,10 @@ def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) 
     finally:
         logging.root.removeHandler(handler)
         logger.setLevel(old_level)
+
+
+def abbreviate_queues(queues: tuple[str, ...]) -> str:
+    """Return the first ``LOGGED_QUEUES_MAX`` names for a log line, and how many others there are."""
+    names = ", ".join(queues[:LOGGED_QUEUES_MAX])
+    omitted = len(queues) - LOGGED_QUEUES_MAX
+    return f"{names} and {omitted} others" if omitted > 0 else names

@@ -1,7 +1,12 @@
 """Decide what is committed after a handler has returned or raised: delete, retry, or move the task.
 
-A handler influences the decision by raising the exceptions defined here. :class:`RetryPolicy` turns a result or an
-exception into a :class:`Settlement`, with the error's text if there is one. ``docs/worker.md`` has the rules. Pure.
+A handler influences the decision by raising the exceptions defined here. The decision is a :class:`Settlement`:
+
+    the handler returns or fails     :class:`RetryPolicy` deletes, retries or moves the task
+    it raises ``Later``              :func:`postpone`
+    the worker stops first           :func:`release`
+
+:func:`format_error` makes the text that a failed task keeps in ``err``. ``docs/worker.md`` has the rules. Pure.
 """
 
 import logging
@@ -24,8 +29,10 @@ from raftq.worker.handlers import HandlerFunction
 # The size at which an error text is truncated. A node accepts 64 KiB, but both ends of a traceback are enough.
 ERR_BYTES_MAX: Final = 16 * 1024
 
-
 _log = logging.getLogger("raftq.worker")
+
+
+# --- exceptions that a handler raises ---------------------------------------------------------
 
 
 class RetryError(Exception):
@@ -72,7 +79,7 @@ class Waits(Later):
     def __init__(
         self, *, after: Sequence[str] = (), inserts: Sequence[Insert] = (), delay_ms: int = 0
     ) -> None:
-        Exception.__init__(self, f"later: after {', '.join(after)}")
+        Exception.__init__(self, f"later: after {', '.join(after)}")  # not the message of Later
         self.after, self.inserts, self.delay_ms = after, inserts, delay_ms
 
 
@@ -83,7 +90,7 @@ class OtherCodeNeeded(Later):
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
-        Exception.__init__(self, err)
+        Exception.__init__(self, err)  # not the message of Later
         self.delay_ms = delay_ms
         self.value = value
 
@@ -96,7 +103,10 @@ class FatalWorker(Exception):  # noqa: N818 - an order, not an error
     """Raise this to stop the worker with an error. The task is ready again when its lease expires."""
 
 
+# --- settlements ------------------------------------------------------------------------------
+
 Kind = Literal["done", "retried", "moved", "released", "lost"]
+"""How a run has ended. "released" is a retry that counts no failure; "lost" discards the handler's result."""
 Parts = Modification | Target
 """What a run commits. A ``Target`` is a task to delete: most runs need no more, and it is much cheaper to build."""
 
@@ -113,7 +123,7 @@ class Replacement:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Settlement:
-    """What to commit for a task: a modification that changes or deletes it."""
+    """What to commit for a task. If ``modification`` neither changes nor deletes the task, the commit deletes it."""
 
     kind: Kind
     modification: Modification
@@ -138,7 +148,7 @@ class Settlement:
         ]
         depends = [target for target in modification.depends if target.id != id_]
         touched = {part.id for part in (*modification.changes, *modification.deletes)}
-        if id_ not in touched:  # the handler's result neither changes nor deletes its own task
+        if id_ not in touched:
             deletes.append(Target(id_, version))
         return replace(modification, changes=changes, deletes=deletes, depends=depends)
 
@@ -164,7 +174,7 @@ class Settlement:
         )
 
 
-_PARTS: Final = tuple(field.name for field in fields(Modification))
+_MODIFICATION_FIELDS: Final = tuple(field.name for field in fields(Modification))
 _EMPTY: Final = Modification()
 _DONE: Final = Settlement(kind="done", modification=_EMPTY)
 
@@ -180,6 +190,9 @@ def _update_own_change(change: Change, version: int, value: object) -> Change:
     )
 
 
+# --- choosing a settlement --------------------------------------------------------------------
+
+
 def _keep_value(_task: Task) -> object:
     return UNSET
 
@@ -190,10 +203,10 @@ def _expired_leases(task: Task) -> int:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class RetryPolicy:
-    """How often and how soon a task is retried, and where it goes then. 0 means no limit."""
+    """How often and how soon a task is retried, and where it goes then."""
 
-    attempts: int
-    claims_max: int
+    attempts: int  # how often a task can fail; 0 means no limit
+    claims_max: int  # how many of its leases can expire in a row; 0 means no limit
     backoff: Backoff
     error_queue: Callable[[str], str]
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
@@ -314,19 +327,20 @@ def postpone(task: Task, later: Later) -> Settlement:
     released = release(task, delay_ms=later.delay_ms)
     (change,) = released.modification.changes
     change = replace(change, value=later.value)
+    inserts: Sequence[Insert] = []
     if isinstance(later, OtherCodeNeeded):
         change = replace(change, err=_truncate(str(later)))
     if isinstance(later, Waits):
-        change = replace(change, after=later.after)
-    inserts = later.inserts if isinstance(later, Waits) else []
+        change, inserts = replace(change, after=later.after), later.inserts
     return replace(released, modification=Modification(changes=[change], inserts=inserts))
 
 
 def release(
     task: Task, *, delay_ms: int = 0, then_stop: bool = False, was_started: bool = True
 ) -> Settlement:
-    """Release a task without counting a failure."""
-    err = "" if task.err.endswith(OTHER_CODE) else None  # clear it: it was not a failure
+    """Release a task without counting a failure. If it was never started, a first claim is not counted either."""
+    # Keep the task's error (None), unless it is only the note that an earlier ``OtherCodeNeeded`` has left.
+    err = "" if task.err.endswith(OTHER_CODE) else None
     change = task.change(delay=delay_ms / 1_000, err=err) if was_started else task.unclaim()
     modification = Modification(changes=[change])
     return Settlement(kind="released", modification=modification, then_stop=then_stop)
@@ -334,7 +348,8 @@ def release(
 
 def with_lists(modification: Modification) -> Modification:
     """Copy each field into a list, because a commit reads it several times and a generator can be read once."""
-    return Modification(**{name: list(getattr(modification, name)) for name in _PARTS})
+    lists = {name: list(getattr(modification, name)) for name in _MODIFICATION_FIELDS}
+    return Modification(**lists)
 
 
 def error_queue_of(option: Mapping[str, str] | Callable[[str], str] | None) -> Callable[[str], str]:
@@ -349,6 +364,9 @@ def error_queue_of(option: Mapping[str, str] | Callable[[str], str] | None) -> C
             f"error_queue= must be a dict from queues to error queues, or a function, not {option!r}"
         )
     return option
+
+
+# --- the text of an error ---------------------------------------------------------------------
 
 
 def only_error(error: BaseException | None) -> BaseException | None:

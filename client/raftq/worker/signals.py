@@ -10,6 +10,8 @@ from typing import Final
 
 SAME_REQUEST_S: Final = 1.0
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+# For the fork hooks at the end of this module: the signals to reset in a child, and the processes that are inside
+# ``call_on_stop_signals``. A flag would not do for the latter, because a child inherits it.
 _handled_signals: set[int] = {*_STOP_SIGNALS}
 _pids_with_handlers: set[int] = set()
 
@@ -60,8 +62,9 @@ def call_on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
 def install_signal_handlers(handlers: Mapping[int, Callable[[], object]]) -> None:
     """Install these signal handlers for the rest of the process. Call it in the main thread, before the worker runs."""
     for number in handlers:
-        signal.signal(number, lambda number, _frame: handlers[number]())
+        signal.signal(number, lambda received, _frame: handlers[received]())
     _handled_signals.update(handlers)
+    # A process can start with these signals blocked, so that none arrives before it has a handler.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, handlers)
 
 
@@ -81,7 +84,7 @@ def _after_fork_in_parent() -> None:
 
 def _after_fork_in_child() -> None:
     if os.getppid() in _pids_with_handlers:
-        signal.set_wakeup_fd(-1)
+        signal.set_wakeup_fd(-1)  # stop reporting signals to the parent's event loop
         for number in _handled_signals:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _handled_signals)

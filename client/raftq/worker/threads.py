@@ -3,8 +3,11 @@
 The pool wakes one thread at a time. If more calls are queued, that thread wakes the next one before it runs its own
 call. So fast handlers share a few threads, and a handler that blocks does not delay the others.
 
-They are daemon threads, unlike those of ``concurrent.futures``. So a handler that hangs cannot keep the process from
-ending after its task has been released.
+A thread is *idle*, *seeking* (about to look into the queue), or running a call. It becomes seeking when it is started
+or woken, and after each call. While any thread is seeking, a new call needs no wake-up.
+
+The threads are daemon threads, unlike those of ``concurrent.futures``. So a handler that hangs cannot keep the process
+from ending after its task has been released.
 """
 
 import asyncio
@@ -19,6 +22,9 @@ from weakref import WeakSet
 
 _IDLE_NAME: Final = "raftq-handler"
 _Call: TypeAlias = Callable[[], object]
+_QueuedCall: TypeAlias = tuple[_Call, asyncio.Future[Any], str]  # function, future, thread name
+# A call's future, and what the call has returned or raised.
+_Result: TypeAlias = tuple[asyncio.Future[Any], object, BaseException | None]
 _pools: "WeakSet[DaemonThreads]" = WeakSet()  # the pools of all event loops
 
 
@@ -41,16 +47,20 @@ class DaemonThreads:
     """Runs functions in threads for one event loop. The caller limits how many run at once."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # guards the next five attributes
-        self._queued: deque[tuple[_Call, asyncio.Future[Any], str]] = deque()
+        self.loop = asyncio.get_running_loop()
+        self.running: set[asyncio.Future[Any]] = set()  # used only by the event loop's thread
+
+        # Calls on their way to the threads. The lock guards this group.
+        self._lock = threading.Lock()
+        self._queued: deque[_QueuedCall] = deque()
         self._thread_count = 0
         self._idle_count = 0
-        self._seeking = 0  # threads that are about to take a call from the queue
+        self._seeking = 0
         self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True wakes an idle thread, False ends it
-        self.loop = asyncio.get_running_loop()
-        self._results: deque[tuple[asyncio.Future[Any], object, BaseException | None]] = deque()
+
+        # Results on their way to the event loop. They need no lock: a race only wakes the loop once too often.
+        self._results: deque[_Result] = deque()
         self._is_delivery_scheduled = False
-        self.running: set[asyncio.Future[Any]] = set()
         _pools.add(self)
 
     def start(
@@ -111,7 +121,7 @@ class DaemonThreads:
                 threading.current_thread().name = _IDLE_NAME
                 if not self._wakeups.get():
                     return
-            del call
+            del call  # do not keep a finished call alive
 
     def _run(self, function: _Call, future: "asyncio.Future[Any]", name: str) -> None:
         threading.current_thread().name = name
@@ -123,6 +133,7 @@ class DaemonThreads:
             error = RuntimeError(f"the handler raised {stopped!r}")
         except BaseException as raised:  # noqa: BLE001 - every exception is passed to the future
             error = raised
+        # Count as seeking before the result is posted, so that a call which follows from it wakes no other thread.
         with self._lock:
             self._seeking += 1
         self._post_result(future, result, error)

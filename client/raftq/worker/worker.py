@@ -1,6 +1,8 @@
 """The worker: claims as many tasks as it can start, and stops without losing or repeating one.
 
-:mod:`raftq.worker.execution` handles each task, as a *run*. A stopping worker first *drains*: it lets its runs finish.
+:mod:`raftq.worker.execution` handles each task, as a *run*. A run is *settled* when its task is committed or lost, and
+has *ended* when its handler has ended too. The worker claims the next task as soon as a commit is on its way, but
+starts it only when the run has ended. A stopping worker first *drains*: it lets its runs finish.
 """
 
 import asyncio
@@ -29,7 +31,7 @@ from raftq.worker.contexts import TaskContexts
 from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.handlers import DependencyHandler, Handler, wrap_handler
 from raftq.worker.leases import LeaseRenewer
-from raftq.worker.logs import DoneLog, logging_to_stderr
+from raftq.worker.logs import DoneLog, abbreviate_queues, logging_to_stderr
 from raftq.worker.outages import log_outages
 from raftq.worker.presence import show_presence
 from raftq.worker.retry_policy import QueueRules, Replacement, RetryPolicy, error_queue_of
@@ -47,7 +49,6 @@ MAX_ATTEMPTS: Final = 20  # with the default backoff, a task is retried for abou
 MAX_EXPIRED_LEASES: Final = 10  # in a row; so many suggest that the task crashes its workers
 RETRY_S: Final = 1
 RETRY_S_MAX: Final = 3_600
-LOGGED_QUEUES_MAX: Final = 20  # how many queue names the log line at startup shows
 CONCURRENCY_MAX: Final = 1_000  # the most tasks that one claim or one renewal can have
 RECONNECT: Final = Backoff(0.1, 5.0)  # the pauses between failed claims
 
@@ -93,6 +94,9 @@ class Worker:
     """
 
     is_interrupted = False  # whether the worker has received SIGTERM or SIGINT
+    last_error: RaftqError | None = None  # why the last claim failed, if it did
+    at_start: Callable[[AsyncClient], Awaitable[None]] | None = None
+    """An optional hook, which is awaited before the first claim and again after each failed claim."""
     background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
     """An optional background coroutine, which starts with the worker and is cancelled when it stops."""
 
@@ -118,9 +122,6 @@ class Worker:
         self.queues = queues
         self.counts = WorkerStats()
         self.state: State = "new"
-        self.last_error: RaftqError | None = None  # why the last claim failed, if it did
-        self.at_start: Callable[[AsyncClient], Awaitable[None]] | None = None
-        """An optional hook, which is awaited before the first claim and again after each failed claim."""
         self._client = client
         self._clock = clock
         self._handler = None if handler is None else wrap_handler(handler)
@@ -136,17 +137,20 @@ class Worker:
             backoff=Backoff(duration_s(backoff), RETRY_S_MAX),
             error_queue=error_queue_of(error_queue),
         )
-        self._rules: dict[str, QueueRules] = {}
+        self._rules: dict[str, QueueRules] = {}  # by queue: from ``handle``, or the defaults above
+        # Stopping. Other threads set these events through the loop.
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._stop_claiming = asyncio.Event()  # stop, stage 1: handlers may finish at their pace
+        self._stop_claiming = asyncio.Event()  # stage 1: handlers may finish at their pace
         self._stop_requested = asyncio.Event()  # stage 2: they have ``drain`` to finish
         self._drain_over = asyncio.Event()  # stage 3: they are interrupted
-        self._slot_freed, self._something_settled = asyncio.Event(), asyncio.Event()
+        self._something_settled = asyncio.Event()  # or has got stuck; wakes a stopping worker
+        self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
+        # Claims and runs.
+        self._runs: set[TaskRun] = set()  # from the claim until the run has ended
+        self._not_started: deque[TaskRun] = deque()  # those of them that wait for a free slot
+        self._slot_freed = asyncio.Event()  # a run is committing or has ended; wakes the claims
         self._is_full = asyncio.Event()  # set while the worker has no free slot
-        self._runs: set[TaskRun] = set()
-        self._not_started: deque[TaskRun] = deque()  # claimed runs that wait for a free slot
-        self._fatal_error: Exception | None = None
-        self._has_claimed = self._is_authenticated = False
+        self._has_claimed = self._is_authenticated = False  # see ``_is_fatal``
 
     def handler(self, function: HandlerT) -> HandlerT:
         """Decorator that sets the handler for the worker's tasks."""
@@ -295,7 +299,7 @@ class Worker:
 
     async def _serve(self, services: WorkerServices) -> None:
         client, clock = services.client, services.clock
-        _log.info("working on %s, %d at once", _abbreviate(self.queues), self._concurrency)
+        _log.info("working on %s, %d at once", abbreviate_queues(self.queues), self._concurrency)
         async with asyncio.TaskGroup() as group:
             presence = show_presence(client, self.queues, self._is_full, clock)
             claims = self._claim_forever(services)
@@ -320,6 +324,7 @@ class Worker:
     async def _shut_down(
         self, claiming: list[asyncio.Task[None]], services: WorkerServices
     ) -> None:
+        """Stop claiming, and go through the three stages of a stop until the runs are settled."""
         self.state = "draining"
         for claims in claiming:
             claims.cancel()
@@ -334,6 +339,7 @@ class Worker:
         self._is_authenticated = True
 
     async def _claim_forever(self, services: WorkerServices) -> None:
+        """Claim whenever there is room, and retry failed claims. Return after ``max_tasks`` or a fatal error."""
         failures = 0
         self.state = "running"
         start_hook = self.at_start
@@ -374,7 +380,7 @@ class Worker:
             self._begin_runs()
 
     def _add_runs(self, services: WorkerServices, tasks: list[Task]) -> None:
-        """Create a run for each task. Not inlined, because ``run`` would keep the last error alive while idle."""
+        """Create a run for each task. In ``_claim_forever``, the loop variable would keep the last run alive."""
         for task in tasks:
             self.counts.claimed += 1
             run = TaskRun(services, task)
@@ -484,12 +490,6 @@ def _check_arguments(queues: tuple[str, ...], concurrency: int) -> None:
         raise InvalidRequest("a worker needs at least one queue")
     if not 1 <= concurrency <= CONCURRENCY_MAX:
         raise InvalidRequest(f"concurrency must be from 1 to {CONCURRENCY_MAX}")
-
-
-def _abbreviate(queues: tuple[str, ...]) -> str:
-    names = ", ".join(queues[:LOGGED_QUEUES_MAX])
-    omitted = len(queues) - LOGGED_QUEUES_MAX
-    return f"{names} and {omitted} others" if omitted > 0 else names
 
 
 def _open_client(source: str | Client | None, claimant: str = "") -> AsyncClient:
