@@ -1,5 +1,8 @@
 """An OpenID Connect provider (an *issuer*) in the tokens file: its metadata, its keys, and the rights it grants.
 
+:class:`Issuer` keeps the keys and decides when they are due; ``signed_tokens`` makes it fetch them. All requests to a
+provider go through a :class:`Fetch`, which is :func:`fetch_from_provider` except in tests.
+
 In this package a *claim* is a field of a signed token, such as ``sub`` or ``groups``, and not the claim of a task.
 
 Source: OpenID Connect Discovery 1.0; RFC 6749.
@@ -76,8 +79,8 @@ class IssuerEntry(msgspec.Struct, forbid_unknown_fields=True):
 
     @property
     def audiences(self) -> list[str]:
-        """The audiences of which a token must name at least one."""
-        return [self.audience, self.client_id or self.audience]
+        """The audiences of which a token must name one. The ID tokens of the web page name its ``client_id``."""
+        return [self.audience, self.client_id] if self.client_id else [self.audience]
 
 
 class Metadata(msgspec.Struct):
@@ -118,14 +121,15 @@ class Issuer:
             _client_credentials(entry)  # only to fail now if the file cannot be read
         self.entry = entry
         self.host = urlsplit(entry.url).hostname or ""
+        # What the last successful fetch has returned. ``SignedTokens.replace`` carries it over to a changed entry.
         self.metadata = Metadata()
-        self.keys: dict[str, Any] = {}
+        self.keys: dict[str, Any] = {}  # key id -> ``jwt.PyJWK``
+        self.fetched_at = float("-inf")
         self.failure = ""
         """Why the last attempt to fetch the keys failed; "" if it succeeded."""
         self.needs_refresh = True
         """Whether the keys should be fetched soon: at the start, or because a token named an unknown key."""
-        self.fetched_at = float("-inf")  # when the keys were last fetched successfully
-        self.attempted_at = float("-inf")  # when the last attempt to fetch them began
+        self.attempted_at = float("-inf")  # when the last attempt to fetch the keys began
         self._fetch = fetch
         self._monotonic = monotonic
         self._exchange_slots = asyncio.Semaphore(EXCHANGES_MAX)
@@ -149,7 +153,7 @@ class Issuer:
         Raises:
             NoAnswerError: the key is unknown, and the keys must be fetched again first.
         """
-        if not key_id and len(self.keys) == 1:
+        if not key_id and len(self.keys) == 1:  # a provider with a single key need not name it
             return next(iter(self.keys.values()))
         key = self.keys.get(key_id)
         if key is None and self._monotonic() - self.fetched_at > FETCH_PAUSE_S:
@@ -210,7 +214,7 @@ class Issuer:
         }
 
     def _for_browsers(self, url: str) -> str:
-        """Return an address that the web page may open, or "" if it has no TLS. The provider's tokens count anyway."""
+        """Return an address that the web page may open, or "" if it has no TLS. Tokens stay valid either way."""
         try:
             if url:
                 _require_tls(url.replace("\\", "/"))  # browsers read a backslash as a slash
@@ -259,6 +263,9 @@ def _owner_name(claim: str, host: str) -> str:
     digest = blake2b(full_name.encode(), digest_size=4).hexdigest()
     suffix = f"-{digest}"
     return name[: NAME_CHARS_MAX - len(suffix)] + suffix
+
+
+# --- HTTP requests to a provider --------------------------------------------------------------
 
 
 def _client_credentials(entry: IssuerEntry) -> str:

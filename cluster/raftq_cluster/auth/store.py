@@ -5,7 +5,7 @@ error. Tokens are looked up by their hash (the *digest*), so the response time r
 Source: ``docs/security.md``.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from hmac import compare_digest
 from pathlib import Path
 from typing import Final
@@ -23,7 +23,7 @@ from raftq_cluster.config.files import WatchedFiles, read_secret
 FILE_BYTES_MAX: Final = 4 * 2**20
 TOKENS_MAX: Final = 10_000
 _DIGEST_CHARS: Final = 64
-_NO_DIGEST: Final = "-" * _DIGEST_CHARS
+_NO_DIGEST: Final = "-" * _DIGEST_CHARS  # as long as a digest, and equal to none
 
 _log = structlog.get_logger(__name__)
 
@@ -70,8 +70,9 @@ class TokenStore(WatchedFiles):
         self.load()
 
     def find(self, digest: str) -> Principal | None:
-        """Return the owner of the token with this digest, or None if the token is unknown."""
+        """Return the owner of a token of the file or of a cached signed token, or None if the digest is unknown."""
         principal = self._principals.get(digest)
+        # The lookup has already decided. Hit and miss both go on to one comparison in constant time.
         stored = digest if principal is not None else _NO_DIGEST
         return principal if compare_digest(stored, digest) else self.signed.find(digest)
 
@@ -134,11 +135,15 @@ def _principals(path: Path, document: _Document) -> dict[str, Principal]:
         digest = entry.sha256.lower()
         try:
             check_name(entry.name)
-            if len(digest) != _DIGEST_CHARS or set(digest) - set("0123456789abcdef"):
-                raise ValueError("sha256 is not 64 hexadecimal digits")  # noqa: TRY301 - caught below to add context
-            if digest in principals:
-                raise ValueError("another entry has the same sha256")  # noqa: TRY301 - see above
+            _check_digest(digest, taken=principals)
             principals[digest] = Principal(entry.name, parse_grants(entry.rights))
         except ValueError as error:
             raise TokensError(f"{path}, token {number}: {error}") from None
     return principals
+
+
+def _check_digest(digest: str, taken: Container[str]) -> None:
+    if len(digest) != _DIGEST_CHARS or set(digest) - set("0123456789abcdef"):
+        raise ValueError("sha256 is not 64 hexadecimal digits")
+    if digest in taken:
+        raise ValueError("another entry has the same sha256")
