@@ -17,9 +17,9 @@ What may go wrong, and why nothing is lost or done twice:
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -36,7 +36,7 @@ from raftq_cluster.backends.api import (
     too_old,
 )
 from raftq_cluster.backends.log_backend import LogBackend
-from raftq_cluster.backends.postgres import log_connection, schema, snapshots
+from raftq_cluster.backends.postgres import log_connection, snapshots
 from raftq_cluster.backends.postgres.batches import NO_ANSWER, Batch, Proposal, next_batch
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.log_connection import (
@@ -47,6 +47,7 @@ from raftq_cluster.backends.postgres.log_connection import (
     NotInLogError,
     Position,
     Row,
+    StoreInfo,
     UnusableLogError,
 )
 from raftq_cluster.backends.postgres.log_rows import decode_row
@@ -61,6 +62,7 @@ REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does
 YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries for this long
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
+_GRACE_FORMAT: Final = 3  # from this log format on, leases outlast an outage (``core.rules``)
 _NOT_RUNNING: Final = "the node is not running"
 _NOT_IMPORTED: Final = (
     "every change is refused until you import the tasks of the earlier version: raftq import FILE"
@@ -89,7 +91,7 @@ class PostgresBackend(LogBackend):
         clock: Callable[[], int] | None = None,
         seed: int | None = None,
     ) -> None:
-        self._reads_format = NEWEST
+        self._reads_format = NEWEST  # the newest log format that this node can read
         self._neighbours = Neighbours(database, node_id, NEWEST, self)
         super().__init__(clock or self._database_ms, self._neighbours.name, seed)
         self._test_clock = clock
@@ -99,24 +101,27 @@ class PostgresBackend(LogBackend):
         self._on_fatal = on_fatal
         self._log = LogConnection(database)
         self._snapshots = snapshots.SnapshotWriter(database)
-        self._position = START
+        self._store = StoreInfo()  # read by ``start``
+        self._position = START  # the last applied entry
         self._missing_index = 0  # index of the last entry that was found missing from the log
+
+        # The work for ``_run``. Whoever adds some sets ``_has_work``.
         self._waiting: deque[Proposal] = deque()  # submitted, but not in a batch yet
         self._batch: Batch | None = None  # kept until it is applied or its callers have given up
         self._readers: list[asyncio.Future[bool]] = []  # reads that wait for the next round trip
         self._has_work = asyncio.Event()
+
+        # Whether the node can serve.
         self._tasks: list[asyncio.Task[None]] = []  # the background loops; ``_run`` is the first
-        self._is_running = False
-        self._is_connected = False
+        self._is_running = False  # from ``start`` until ``stop`` or a fatal error
+        self._is_connected = False  # the last round trip has succeeded
         self._is_unreachable = False  # the database has timed out, so new requests fail at once
         self._last_failure = ""  # the last failure that was logged
-        self._has_old_tables = False
-        self._cluster_id = self._durability = ""
 
     async def start(self) -> None:
         """Load the snapshot, apply the log after it, and start serving. See ``Backend``."""
         try:
-            await self._read_store_info()
+            self._store = await log_connection.read_store_info(self._database)
             await self._reload_snapshot()
             while not await self._step():
                 pass
@@ -133,20 +138,6 @@ class PostgresBackend(LogBackend):
         # Append an entry now, because only ``append`` detects a copied schema or a promoted standby.
         self.submit([Tick()], discard_outcomes)
 
-    async def _read_store_info(self) -> None:
-        """Read the cluster id and the durability, and whether the tables of an earlier version exist."""
-        connection = await log_connection.connect(self._database)
-        try:
-            sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {self._database.schema}.store"  # noqa: S608 - validated name
-            async with connection.transaction():
-                self._has_old_tables = await schema.has_old_tables(
-                    connection, self._database.schema
-                )
-                self._cluster_id, commit = await connection.fetchrow(sql)
-            self._durability = f"postgres (synchronous_commit = {commit})"
-        finally:
-            connection.terminate()
-
     async def stop(self) -> None:
         """Finish the submitted operations and close everything. Idempotent."""
         if not self._tasks:
@@ -162,7 +153,7 @@ class PostgresBackend(LogBackend):
         await self._neighbours.close()
         self._log.close()
 
-    async def _run_or_fail_node(self, loop: Any) -> None:
+    async def _run_or_fail_node(self, loop: Awaitable[None]) -> None:
         """Run a background loop, and stop the node if the loop raises."""
         try:
             await loop
@@ -187,7 +178,7 @@ class PostgresBackend(LogBackend):
             proposal.fail(index, UNAVAILABLE, NO_ANSWER)
         elif not operations:
             proposal.report(index, ())
-        elif self._awaits_import() and operations[0][0] not in {IMPORT, TICK}:
+        elif self._awaits_import() and proposal.first_kind not in {IMPORT, TICK}:
             proposal.fail(index, UNAVAILABLE, _NOT_IMPORTED)
         else:
             self._waiting.append(proposal)
@@ -216,8 +207,8 @@ class PostgresBackend(LogBackend):
 
     def _awaits_import(self) -> bool:
         """Return whether this schema has tasks of an earlier version that have not been imported yet."""
-        machine = self._machine
-        return self._has_old_tables and not machine.imported and machine.import_progress is None
+        has_begun = self._machine.imported or self._machine.import_progress is not None
+        return self._store.has_old_tables and not has_begun
 
     def _holds_inbox(self) -> bool:
         """Return whether tasks must stay in the inbox because an import is unfinished."""
@@ -279,30 +270,35 @@ class PostgresBackend(LogBackend):
     async def _exchange_entries(self) -> bool:
         """Append the current batch or read the log, and apply the returned entries. Return whether that was all.
 
-        A batch that would change nothing is not logged. It is answered after the read, if it still changes nothing.
         Only the readers that waited before the round trip are woken, because later ones could miss newer entries.
         """
         await self._log.open()  # first, so that a failure to connect leaves the batch unsent
         batch, reader_count = self._current_batch(), len(self._readers)
-        needs_entry = batch is not None and self._unlogged_outcomes(batch) is None
-        if batch is not None and needs_entry:
-            rows, has_inbox_tasks = await self._append(batch), False
-        else:  # read anyway: another node may have acknowledged a task that this node has not applied yet
-            rows, has_inbox_tasks = await self._read_log()
-        was_inbox_held = self._holds_inbox()
+        if batch is not None and self._unlogged_outcomes(batch) is None:
+            rows = await self._append(batch)
+            await self._apply_rows(rows)
+            is_caught_up = not log_connection.is_full_reply(rows)
+        else:
+            is_caught_up = await self._read_and_answer(batch)
+        if is_caught_up:
+            self._wake_readers(reader_count, is_fresh=True)
+            self._snapshots.start_if_due(self._machine, self._position, self._log.timeline)
+        return is_caught_up
+
+    async def _read_and_answer(self, batch: Batch | None) -> bool:
+        """Apply the new entries, then answer a batch that changes nothing. Return whether this node has caught up.
+
+        The read comes first, because another node may have acknowledged a task that a claim in the batch must find.
+        """
+        rows, has_inbox_tasks = await self._read_log()
         await self._apply_rows(rows)
-        if was_inbox_held and not self._holds_inbox():
-            # The import has ended, but the inbox stays held until another entry is appended.
-            self.submit([Tick()], discard_outcomes)
         if log_connection.is_full_reply(rows):
             return False
         if has_inbox_tasks and self._is_running:
             self._force_append(batch)  # only an append moves these tasks into the log
             return False
-        if batch is not None and not needs_entry:
+        if batch is not None:
             self._answer_without_entry(batch)
-        self._wake_readers(reader_count, is_fresh=True)
-        self._snapshots.start_if_due(self._machine, self._position, self._log.timeline)
         return True
 
     async def _read_log(self) -> tuple[Sequence[Row], bool]:
@@ -331,7 +327,7 @@ class PostgresBackend(LogBackend):
         after, was_sent = self._position, batch.sent_after is not None
         if not was_sent:
             batch.sent_after = after.log_index
-        is_import = batch.proposals[0].operations[0][0] == IMPORT
+        is_import = batch.proposals[0].first_kind == IMPORT
         test_ms = None if self._test_clock is None else self._test_clock()
         hold_inbox = is_import or self._holds_inbox()
         try:
@@ -363,7 +359,7 @@ class PostgresBackend(LogBackend):
         return batch.answer_without_entry(self._machine, self._clock())
 
     async def _apply_rows(self, rows: Sequence[Row]) -> None:
-        yielded_s = time.perf_counter()
+        was_inbox_held, yielded_s = self._holds_inbox(), time.perf_counter()
         for row in rows:
             began_s = time.perf_counter()
             self._apply_row(row)
@@ -372,6 +368,9 @@ class PostgresBackend(LogBackend):
             if ended_s - yielded_s > YIELD_AFTER_S:
                 await asyncio.sleep(0)
                 yielded_s = time.perf_counter()
+        if was_inbox_held and not self._holds_inbox():
+            # The import has ended, but the inbox stays held until another entry is appended.
+            self.submit([Tick()], discard_outcomes)
 
     def _apply_row(self, row: Row) -> None:
         """Apply one entry. If it is this node's current batch, also report the outcomes to its callers."""
@@ -386,17 +385,15 @@ class PostgresBackend(LogBackend):
         if batch is not None and is_own:
             seed, segments = batch.seed, [proposal.operations for proposal in batch.proposals]
             sinks = [] if batch.has_failed else [proposal.report for proposal in batch.proposals]
+            # Other entries may be old, or copied from another server. So only this one sets clock and timeline.
+            self._clock_offset_ms = row.at_ms - _monotonic_ms()
+            self._log.timeline = row.timeline
         else:
             seed, segments = decode_row(row)
         self._position, self._machine.rules = Position(row.log_index, row.id), row.format
-        # From log format 3 on, leases get a grace period after a time in which clients may have been unable to renew.
-        if row.format >= 3 and (row.entry == log_connection.AFTER_GAP or row.kind == PROMOTION):
-            self._machine.grace.interrupt()
-        # Take clock and timeline only from this node's own entry: other entries may be old, or copied from another
-        # server.
-        if is_own:
-            self._clock_offset_ms = row.at_ms - _monotonic_ms()
-            self._log.timeline = row.timeline
+        follows_outage = row.entry == log_connection.AFTER_GAP or row.kind == PROMOTION
+        if follows_outage and row.format >= _GRACE_FORMAT:
+            self._machine.grace.interrupt()  # clients may have been unable to renew their leases
         self._apply(row.log_index, row.at_ms, seed, segments, sinks)
         if is_own:
             self._batch = None
@@ -454,10 +451,10 @@ class PostgresBackend(LogBackend):
         """Return the status, with the other nodes as of a second ago. Every node reports itself as the leader."""
         index, is_ready = self._position.log_index, self._is_running and self._is_connected
         return Status(
-            cluster_id=self._cluster_id,
+            cluster_id=self._store.cluster_id,
             node=self._node_id,
             backend="postgres",
-            durability=self._durability,
+            durability=self._store.durability,
             term=1,  # there are no elections
             leader=self._node_id if is_ready else "",
             index=index,

@@ -26,6 +26,11 @@ class Proposal(NamedTuple):
     sink: Sink
     submitted_s: float  # event loop time of the call
 
+    @property
+    def first_kind(self) -> int:
+        """The kind of the first operation, such as ``IMPORT``."""
+        return self.operations[0][0]
+
     def report(self, index: int, outcomes: Sequence[Outcome]) -> None:
         call_sink(self.sink, index, outcomes)
 

@@ -1,4 +1,8 @@
-"""The connection over which a node reads the log and appends to it. The SQL functions are in ``sql/``."""
+"""The connection over which a node reads the log and appends to it. The SQL functions are in ``sql/``.
+
+Before a connection is made, and during a slow append, clients may have been unable to renew their leases. So the next
+append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace period (see ``LeaseGrace``).
+"""
 
 import time
 from collections.abc import Sequence
@@ -15,19 +19,19 @@ from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import Tick
 
 # The values of ``Row.kind``, which says what ``Row.entry`` contains.
-OPERATIONS: Final = 0
-TASKS: Final = 1
-PROMOTION: Final = 2
+OPERATIONS: Final = 0  # a node's batch
+TASKS: Final = 1  # tasks from the inbox
+PROMOTION: Final = 2  # nothing: a standby has become the primary
 INBOX: Final = 3  # not an entry: the inbox has tasks that the next ``append`` will log
-FORMAT: Final = 4
+FORMAT: Final = 4  # nothing: an operator has raised the log format
 
 ROWS_MAX: Final = 500  # one call returns at most this many rows, and about BYTES_MAX bytes
 BYTES_MAX: Final = 16 * 2**20
 TIMEOUT_MS_MIN: Final = 5_000  # the database's own timeouts must allow a commit this much time
 SLOW_S: Final = 1.0  # an append slower than this may have kept clients from renewing leases
-# A marker entry: clients may have been unable to write before it, so leases get a grace period (see ``LeaseGrace``).
-# Its time is that of its row, as for every entry.
+# The marker is recognized by its bytes: it has the time 1, and every batch has 0. Only the time of the row is applied.
 AFTER_GAP: Final = encode_entry(1, 0, [encode_segment([Tick()])])
+# The SQLSTATE codes that the SQL functions raise.
 _NOT_IN_LOG: Final = "RQ003"
 _FORMAT_TOO_NEW: Final = "RQ004"
 _SELECT_SETTINGS: Final = """
@@ -66,6 +70,27 @@ class Row(NamedTuple):
     kind: int
     format: int
     entry: bytes  # may be empty if it is the node's own
+
+
+class StoreInfo(NamedTuple):
+    """What a node reads about the store once, at its start."""
+
+    cluster_id: str = ""
+    durability: str = ""  # for ``Status``
+    has_old_tables: bool = False  # the tables of an earlier version exist
+
+
+async def read_store_info(database: Database) -> StoreInfo:
+    """Read the facts about a store, over a connection of its own."""
+    sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {database.schema}.store"  # noqa: S608 - validated name
+    connection = await connect(database)
+    try:
+        async with connection.transaction():
+            has_old_tables = await schema.has_old_tables(connection, database.schema)
+            cluster_id, commit = await connection.fetchrow(sql)
+    finally:
+        connection.terminate()
+    return StoreInfo(cluster_id, f"postgres (synchronous_commit = {commit})", has_old_tables)
 
 
 def is_full_reply(rows: Sequence[Row]) -> bool:
@@ -138,6 +163,18 @@ def _check_settings(isolation: str, short_timeouts: list[str] | None) -> None:
         )
 
 
+class _AppendArguments(NamedTuple):
+    """The arguments of the SQL function ``append`` that follow the node's position, with their names in SQL."""
+
+    seen_timeline: int
+    reads_format: int
+    holds: bool  # keep new tasks in the inbox
+    is_first: bool  # the first append over this connection, which may lead to another server
+    new_id: UUID
+    new_entry: bytes
+    test_ms: int | None
+
+
 class LogConnection:
     """Reads the log and appends to it. Any error closes the connection, and the next ``open`` reconnects."""
 
@@ -146,7 +183,7 @@ class LogConnection:
         self.timeline = 0  # PostgreSQL's timeline, which each promotion of a standby increases
         self._connection: asyncpg.Connection | None = None
         self._is_new = True  # nothing has been appended over this connection yet
-        self._was_slow = False
+        self._was_slow = False  # the last append took longer than ``SLOW_S``
         self._read_sql = f"SELECT * FROM {database.schema}.read($1, $2, $3)"  # noqa: S608 - validated name
         self._append_sql = (
             f"SELECT * FROM {database.schema}.append($1, $2, $3, $4, $5, $6, $7, $8, $9)"  # noqa: S608 - validated name
@@ -192,26 +229,47 @@ class LogConnection:
             UnusableLogError: the log has a newer format than ``reads_format``.
             FAILURES, StartError, TimeoutError: the batch may have been appended; call again.
         """
-
-        async def send(
-            after: Position, id_: UUID, entry: bytes, *, hold: bool, is_first: bool
-        ) -> list[Row]:
-            arguments = (self.timeline, reads_format, hold, is_first, id_, entry, test_ms)
-            return await self._fetch(self._append_sql, *after, *arguments)
-
         earlier: list[Row] = []
         if self._is_new or self._was_slow:
-            # Log AFTER_GAP first, and hold back the inbox meanwhile. An entry with inbox tasks would come before the
-            # marker, and its time would expire the leases.
-            rows = await send(after, uuid4(), AFTER_GAP, hold=True, is_first=self._is_new)
-            earlier = [row._replace(entry=row.entry or AFTER_GAP) for row in rows]
-            if earlier[-1].entry != AFTER_GAP or any(row.id == batch.id for row in earlier):
-                return earlier  # this node is far behind, or the log has the batch
-            after = Position(earlier[-1].log_index, earlier[-1].id)
+            earlier = await self._append_marker(after, reads_format, test_ms)
+            last = earlier[-1]
+            is_far_behind = last.entry != AFTER_GAP
+            if is_far_behind or any(row.id == batch.id for row in earlier):
+                return earlier
+            after = Position(last.log_index, last.id)
         began_s = time.monotonic()
-        rows = await send(after, batch.id, batch.entry, hold=hold_inbox, is_first=False)
+        arguments = _AppendArguments(
+            seen_timeline=self.timeline,
+            reads_format=reads_format,
+            holds=hold_inbox,
+            is_first=False,
+            new_id=batch.id,
+            new_entry=batch.entry,
+            test_ms=test_ms,
+        )
+        rows = await self._fetch(self._append_sql, *after, *arguments)
         self._is_new, self._was_slow = False, time.monotonic() - began_s > SLOW_S
         return earlier + rows
+
+    async def _append_marker(
+        self, after: Position, reads_format: int, test_ms: int | None
+    ) -> list[Row]:
+        """Append ``AFTER_GAP``, and return the entries after ``after``. The marker is the last, unless there are many.
+
+        The inbox is held back, because its entry would come before the marker and its time would expire the leases.
+        """
+        arguments = _AppendArguments(
+            seen_timeline=self.timeline,
+            reads_format=reads_format,
+            holds=True,
+            is_first=self._is_new,
+            new_id=uuid4(),
+            new_entry=AFTER_GAP,
+            test_ms=test_ms,
+        )
+        rows = await self._fetch(self._append_sql, *after, *arguments)
+        # If the marker is the only new entry, the database sends its row without the bytes.
+        return [row._replace(entry=row.entry or AFTER_GAP) for row in rows]
 
     async def _fetch(self, sql: str, *values: Any) -> list[Row]:
         try:

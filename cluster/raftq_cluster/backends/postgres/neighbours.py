@@ -27,7 +27,9 @@ from raftq_cluster.version import VERSION
 HEARTBEAT_S: Final = 1.0  # interval for updating the table ``member`` and polling the log
 POLL_S: Final = 0.05  # polling interval without notifications
 MEMBER_EXPIRY_S: Final = 60  # a node whose row has not been updated for this long counts as gone
+# A notification may be lost, so its commit need not wait for a disk or a standby.
 _NOTIFY: Final = "SELECT set_config('synchronous_commit', 'off', true), pg_notify($1, $2)"
+# Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Neighbour.
 _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{silent_s} s' AND session <> $1),
@@ -56,7 +58,7 @@ class Neighbour(NamedTuple):
     applied: int
     reads_format: int
     workers: tuple[WorkerStatus, ...]
-    silent_ms: int
+    silent_ms: int  # since the node last updated its row
     up_ms: int
 
     def status(self) -> MemberStatus:
@@ -110,7 +112,8 @@ class Neighbours:
         self._has_appended = asyncio.Event()
         self._was_notified = asyncio.Event()
         self._last_failure = ""  # the last failure that was logged
-        self.others: Sequence[Neighbour] = ()
+        self.others: Sequence[Neighbour] = ()  # as of the last heartbeat
+        # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
         self.http = self.text = ""
         self.workers: WorkersOf = list
 
@@ -169,19 +172,21 @@ class Neighbours:
     async def _update_members(self, connection: asyncpg.Connection) -> None:
         """Write this node's row to the table ``member``, and read the rows of the other nodes into ``others``."""
         database = self._database
-        own_fields = (
+        own_row = (
             self.session,
             self.name,
             self.http,
             self.text,
             VERSION,
             self._reader.applied(),
+            self._reads_format,
+            msgpack.encode(tuple(self.workers())),
         )
-        workers = msgpack.encode(tuple(self.workers()))
         sql = _UPDATE_MEMBERS.format(schema=database.schema, silent_s=MEMBER_EXPIRY_S)
-        rows = await fetch(connection, database, sql, *own_fields, self._reads_format, workers)
-        # Column 7 is ``Neighbour.workers``, which is stored as MessagePack.
-        self.others = [Neighbour._make((*row[:7], _workers_of(row[7]), *row[8:])) for row in rows]
+        rows = await fetch(connection, database, sql, *own_row)
+        self.others = [
+            Neighbour._make(row)._replace(workers=_workers_of(row["workers"])) for row in rows
+        ]
 
     async def _refresh_loop(self) -> None:
         pause_s = HEARTBEAT_S if self._database.listens else POLL_S
@@ -228,7 +233,8 @@ class Neighbours:
 
     def _on_notification(self, _connection: Any, _pid: int, _channel: str, payload: Any) -> None:
         """Handle a notification. Its payload is a log index, or empty if an application has inserted tasks."""
-        if not (payload.isdecimal() and int(payload) <= self._reader.applied()):
+        is_applied = payload.isdecimal() and int(payload) <= self._reader.applied()
+        if not is_applied:
             self._was_notified.set()
 
     def _disconnect(self) -> None:
