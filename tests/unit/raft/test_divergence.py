@@ -9,7 +9,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
     Divergence,
     divergence_message,
     divergence_report,
-    find_diverged,
+    judge_node,
 )
 
 THREE = ("n1", "n2", "n3")
@@ -32,24 +32,24 @@ THREE = ("n1", "n2", "n3")
 def test_a_majority_is_right_and_else_the_leader_if_nothing_more_can_be_heard(
     said, leader, is_final, verdict
 ):
-    assert find_diverged("n1", said, THREE, leader, is_final=is_final) == verdict
+    assert judge_node("n1", said, THREE, leader, is_final=is_final) == verdict
 
 
 def test_a_learner_is_judged_and_does_not_judge():
     said = {"n4": 9, "n1": 1, "n2": 1}
-    assert find_diverged("n4", said, THREE, "n1", is_final=False) == (DIVERGED, True)
+    assert judge_node("n4", said, THREE, "n1", is_final=False) == (DIVERGED, True)
     said = {"n1": 1, "n4": 9, "n5": 9, "n6": 9}
-    assert find_diverged("n1", said, THREE, "n1", is_final=True) == (AGREES, False)
+    assert judge_node("n1", said, THREE, "n1", is_final=True) == (AGREES, False)
 
 
 @pytest.mark.parametrize("voters", [(), ("n9",)])
 def test_a_node_without_voters_knows_nothing(voters):
-    assert find_diverged("n1", {"n1": 1}, voters, "", is_final=True) == (UNDECIDED, False)
+    assert judge_node("n1", {"n1": 1}, voters, "", is_final=True) == (UNDECIDED, False)
 
 
 def test_two_of_four_are_no_majority():
     said = {"n1": 1, "n2": 1, "n3": 2, "n4": 2}
-    assert find_diverged("n3", said, ("n1", "n2", "n3", "n4"), "n1", is_final=False) == (
+    assert judge_node("n3", said, ("n1", "n2", "n3", "n4"), "n1", is_final=False) == (
         DIVERGED,
         False,
     )

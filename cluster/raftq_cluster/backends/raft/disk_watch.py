@@ -18,6 +18,8 @@ from raftq_cluster.backends.raft.storage.store import DurableLog
 
 # The disk hangs if a sync takes longer. A sync normally takes milliseconds, and about 50 ms on a busy hard disk.
 SYNC_HANG_S: Final = 0.5
+# A follower sends its clients away only if a sync takes longer than this.
+SEND_AWAY_S: Final = 3 * SYNC_HANG_S
 _log: Final = logging.getLogger(__name__)
 
 
@@ -39,20 +41,25 @@ class DiskWatch:
     def tick(self, *, is_full: bool, has_clients: bool) -> None:
         """Check the disk and act on its state. ``has_clients`` is false while the node is starting."""
         hangs = self._disk.sync_s() > SYNC_HANG_S
-        hung_before = self._statuses.disk_hangs
+        hung_before = self._statuses.disk_hangs  # as of the previous tick
         if hangs and not hung_before:
             _log.error("the disk of this node does not finish writing")
         elif hung_before and not hangs:
             _log.warning("the disk of this node writes again")
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
-        still_hangs = hung_before and self._disk.sync_s() > 3 * SYNC_HANG_S
-        consensus = self._engine.consensus
-        is_follower = consensus.leader not in {"", consensus.me}
-        if has_clients and still_hangs and is_follower:
+        still_hangs = hung_before and self._disk.sync_s() > SEND_AWAY_S
+        if has_clients and still_hangs and self._is_follower():
             self._engine.reject_clients("the disk of this node does not finish writing")
         self._statuses.is_full, self._statuses.disk_hangs = is_full, hangs
-        if not (is_full or hangs):
-            return
+        if is_full or hangs:
+            self._hand_over(hangs=hangs)
+
+    def _is_follower(self) -> bool:
+        consensus = self._engine.consensus
+        return consensus.leader not in {"", consensus.me}
+
+    def _hand_over(self, *, hangs: bool) -> None:
+        """Transfer the leadership, if this node leads and another voter is fit to."""
         # If all disks hang, for example on shared storage, another leader would be no better. So the new leader must
         # have synced the whole log, including the entries on which this disk hangs.
         lag_max = 0 if hangs else TRANSFEREE_LAG_MAX

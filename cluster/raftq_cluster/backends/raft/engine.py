@@ -209,7 +209,7 @@ class Engine:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads and has committed an entry of its own term."""
+        """Whether this node leads and, unlike ``consensus.is_leader``, has committed an entry of its own term."""
         return self.consensus.is_leader and self.core.commit_index >= self.core.noop_index
 
     @property
@@ -308,7 +308,7 @@ class Engine:
             return
         self._guard(handler, peer, message)
         if kind is not AppendAck or self.consensus.needs_round or self._transfer.transferee:
-            self._needs_round = True
+            self._needs_round = True  # only an AppendAck that changes nothing needs no round
 
     def on_received(self) -> None:
         """Schedule a round if the frames just received require one."""
@@ -349,10 +349,10 @@ class Engine:
             self._round(synced=True)
 
     def _round(self, *, synced: bool = False) -> None:
-        """Run the timers, append queued proposals, send, begin a sync, and apply committed entries."""
+        """Run the five steps of ``DESIGN.md``. ``synced`` says that a completed sync has started this round."""
         self._is_round_due = True  # messages sent below need no extra round: this one flushes them
         consensus, forwarding = self.consensus, self._forwarding
-        consensus.tick()
+        consensus.tick()  # step 1: count what is committed, and run the timers
         # A leader usually applies first, so that the clients that it answers can join the next entry (group commit).
         answers_first = bool(consensus.leading_term) and self._group_commit.answers_first
         has_applied = answers_first and self._apply()
@@ -364,13 +364,13 @@ class Engine:
         if self._transfer.transferee:
             self._transfer.advance()
         if consensus.leading_term and forwarding.queue.operations and not self._transfer.transferee:
-            self._propose()
-        forwarding.send_round()
+            self._propose()  # step 2: append
+        forwarding.send_round()  # step 3: send
         consensus.send_round()
         if self._needs_flush:
             self._needs_flush = False
             self._network.flush()
-        self._begin_sync()  # before applying, so that the disk works in parallel
+        self._begin_sync()  # step 4: sync, so that the disk works while step 5 applies
         self._is_round_due = False  # messages sent from here on need another round
         is_delayed = self._apply_delay.is_waiting(is_syncing=self._is_syncing and not synced)
         has_applied = has_applied or (not is_delayed and self._apply())
@@ -378,8 +378,8 @@ class Engine:
             self._wake()  # apply the rest after other callbacks have run
         if has_applied:
             forwarding.note_applied(self._applied_term)
-        consensus.reads.release(self.core.last_applied)
-        forwarding.expire()
+        consensus.reads.release(self.core.last_applied)  # answer the reads that waited for step 5
+        forwarding.expire()  # fail the proposals that have waited too long
         if self._drained is not None and self._is_drained():
             self._finish_drain()
         if has_applied:

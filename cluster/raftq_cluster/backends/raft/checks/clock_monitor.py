@@ -36,13 +36,11 @@ SKEW_MS_MAX: Final = 500
 LOG_TIME_OFF_MS_MAX: Final = 10_000
 
 
-_AHEAD: Final = ("ahead of", "early")
-# Restarting all nodes helps, because a node starts its log time at the wall clock unless it meets a running peer.
-_BEHIND: Final = ("behind", "late; to fix that, stop all nodes and start them again")
-
-
 class ClockMonitor:
-    """Watches the clocks for node ``me``. Set ``engine`` before you call any method."""
+    """Watches the clocks for node ``me``.
+
+    Set ``engine`` before you call any method. It is no argument, because the engine is built with ``may_lead``.
+    """
 
     engine: Engine
 
@@ -55,12 +53,13 @@ class ClockMonitor:
         self._skew_ms_max = skew_ms_max
         self._offsets = ClockOffsets(me, skew_ms_max)
         self.latest = ClockStates({}, {})  # the result of the last tick, for status reports
-        self._is_log_time_wrong = False
-        self._is_established = False
+        self._is_log_time_wrong = False  # the error has been logged
+        self._is_established = False  # whether this node's log time is established
         # When a leader was last known; initially the node's start.
         self._leader_seen_s = monotonic()
 
     def verdict(self) -> ClockStates:
+        """Return the state of each member's clock now."""
         engine = self.engine
         ids = [member.id for member in engine.members]
         return self._offsets.judge(ids, engine.consensus.voters, self._now())
@@ -71,8 +70,10 @@ class ClockMonitor:
         state = self.verdict().state_of(self._me)
         is_urgent = self._monotonic() - self._leader_seen_s >= LEADERLESS_S
         if is_urgent and state == OFF:
-            _log.warning("nobody has led for %d s: this node stands for election with a clock"
-                         " that is off", LEADERLESS_S)  # fmt: skip
+            _log.warning(
+                "nobody has led for %d s: this node stands for election with a clock that is off",
+                LEADERLESS_S,
+            )
         return state in {OK, SPLIT} or is_urgent
 
     def fits(self, voter: str) -> bool:
@@ -117,17 +118,19 @@ class ClockMonitor:
             self.engine.hand_over(lambda voter: verdict.state_of(voter) == OK, TRANSFEREE_LAG_MAX)
 
     def _log_state_change(self, verdict: ClockStates, previous_state: str) -> None:
-        if verdict.state_of(self._me) == OFF:
+        state = verdict.state_of(self._me)
+        if state == OFF:
             _log.error(
                 "the clock of this node is off by %d ms from the other voters' (%d ms are allowed): it does"
                 " not lead while others can; correct its clock",
-                verdict.offsets_ms[self._me], self._skew_ms_max,
-            )  # fmt: skip
-        elif verdict.state_of(self._me) == SPLIT:
+                verdict.offsets_ms[self._me],
+                self._skew_ms_max,
+            )
+        elif state == SPLIT:
             offsets = ", ".join(f"{id_} {ms:+d} ms" for id_, ms in verdict.offsets_ms.items())
             _log.error("no majority of the voters agrees on the time, so any may lead: %s", offsets)
         elif previous_state in {OFF, SPLIT}:
-            _log.info("the clock of this node is %s again", verdict.state_of(self._me))
+            _log.info("the clock of this node is %s again", state)
 
     def _check_log_time(self) -> None:
         """Log an error if the leader's log time is far from its wall clock, as after a start with a wrong clock.
@@ -137,14 +140,22 @@ class ClockMonitor:
         ahead_ms = self._clock.ahead_of_wall_ms()
         is_wrong = self.engine.is_leader and abs(ahead_ms) > LOG_TIME_OFF_MS_MAX
         if is_wrong and not self._is_log_time_wrong:
+            if ahead_ms > 0:
+                direction, effect = "ahead of", "early"
+            else:  # a node starts its log time at the wall clock unless it meets a running peer
+                direction = "behind"
+                effect = "late; to fix that, stop all nodes and start them again"
             _log.error(
                 "the log's time is %d s %s this node's clock: leases and delays are right, and tasks that are due at a"
                 " time arrive so much %s",
-                abs(ahead_ms) // 1_000, *(_AHEAD if ahead_ms > 0 else _BEHIND),
-            )  # fmt: skip
+                abs(ahead_ms) // 1_000,
+                direction,
+                effect,
+            )
         self._is_log_time_wrong = is_wrong
 
     def _note_leader(self) -> None:
+        """Update the fields that depend on who leads. This polls, because the engine reports no change of leader."""
         if self.engine.consensus.leader:
             self._leader_seen_s = self._monotonic()
         if self.engine.consensus.is_leader:

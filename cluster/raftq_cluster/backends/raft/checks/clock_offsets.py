@@ -7,6 +7,10 @@ A slow network makes the result less exact, but not wrong.
 A clock is *off* if a majority of the voters agrees on the time and this clock differs. Clocks agree if they are at most
 ``skew_ms_max`` apart, plus the uncertainty. If no majority agrees, no clock is off. So a majority of the voters is
 always allowed to lead.
+
+To decide that, each clock gets a *span* around its offset, so wide that two clocks agree if their spans overlap.
+A point is *agreed* if it lies in the spans of a majority of the voters. A clock is ok if its span has an agreed point.
+Only the ends of spans need to be tested (Marzullo's algorithm).
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -39,10 +43,27 @@ class LocalClock(NamedTuple):
 class RemoteClock(NamedTuple):
     """Another node's clocks, as differences from this node's monotonic clock, which does not jump."""
 
-    at_us: int
-    wall_us: int  # its wall clock minus our monotonic clock
-    log_us: int  # its log time minus our monotonic clock
+    received_us: int  # when the reading arrived, by our monotonic clock
+    wall_ahead_us: int  # its wall clock minus our monotonic clock
+    log_ahead_us: int  # its log time minus our monotonic clock
     uncertainty_us: int
+
+
+class _Offset(NamedTuple):
+    """How far a member's wall clock is ahead of this node's."""
+
+    us: int
+    uncertainty_us: int
+
+
+class _Span(NamedTuple):
+    """An interval of offsets in microseconds, including both ends."""
+
+    low: int
+    high: int
+
+    def has(self, point: int) -> bool:
+        return self.low <= point <= self.high
 
 
 class ClockStates(NamedTuple):
@@ -63,11 +84,10 @@ class ClockOffsets:
     def __init__(self, me: str, skew_ms_max: int) -> None:
         self._me = me
         self._skew_us = 1_000 * skew_ms_max
-        self._timestamps: dict[
-            str, tuple[int, int]
-        ] = {}  # peer -> (its timestamp, when it arrived)
+        # What to echo: peer -> (its last timestamp, when that arrived).
+        self._timestamps: dict[str, tuple[int, int]] = {}
         self._readings: dict[str, RemoteClock] = {}
-        self._first_sent_us: int | None = None
+        self._first_sent_us: int | None = None  # an earlier timestamp is not from this process
 
     def status_fields(self, now: LocalClock) -> dict[str, Any]:
         """Return this node's times and the echoes of its peers' timestamps, for a status report."""
@@ -100,12 +120,12 @@ class ClockOffsets:
         trip_us = self._round_trip_us(fields.get("heard"), now)
         if trip_us is not None:
             half_us = trip_us // 2
-            ahead_us = half_us - now.monotonic_us
+            read_at_us = now.monotonic_us - half_us  # our estimate of when the peer read its clocks
             self._readings[peer] = RemoteClock(
-                now.monotonic_us,
-                fields["wall_us"] + ahead_us,
-                fields["log_us"] + ahead_us,
-                half_us + 1,
+                received_us=now.monotonic_us,
+                wall_ahead_us=fields["wall_us"] - read_at_us,
+                log_ahead_us=fields["log_us"] - read_at_us,
+                uncertainty_us=half_us + 1,  # rounded up
             )
         return is_first
 
@@ -131,58 +151,56 @@ class ClockOffsets:
         reading = self._fresh_reading(peer, now)
         if reading is None:
             return None
-        return now.monotonic_us + reading.log_us, reading.uncertainty_us
+        return now.monotonic_us + reading.log_ahead_us, reading.uncertainty_us
 
     def _fresh_reading(self, peer: str, now: LocalClock) -> RemoteClock | None:
         reading = self._readings.get(peer)
-        is_fresh = reading and now.monotonic_us - reading.at_us <= FRESH_S * _US_PER_S
+        is_fresh = reading and now.monotonic_us - reading.received_us <= FRESH_S * _US_PER_S
         return reading if is_fresh else None
 
     def judge(
-        self, members: Iterable[str], voters: Collection[str], now: LocalClock
+        self, members: Collection[str], voters: Collection[str], now: LocalClock
     ) -> ClockStates:
         """Return the clock state and offset of each of ``members``. Only ``voters`` count towards the majority."""
-        # Member id -> (offset from this node's wall clock, uncertainty), in microseconds.
-        offsets = {self._me: (0, 0)} if self._me in members else {}
+        offsets = self._wall_offsets(members, now)
+        spans = {id_: self._span(offset) for id_, offset in offsets.items()}
+        known_voters = [id_ for id_ in voters if id_ in offsets]
+        voter_spans = [spans[id_] for id_ in known_voters]
+        majority = majority_of(len(voters))
+        median_us = median_low([offsets[id_].us for id_ in known_voters]) if known_voters else 0
+        return ClockStates(
+            states={id_: _state(span, voter_spans, majority) for id_, span in spans.items()},
+            offsets_ms={id_: round((offsets[id_].us - median_us) / 1_000) for id_ in offsets},
+        )
+
+    def _wall_offsets(self, members: Collection[str], now: LocalClock) -> dict[str, _Offset]:
+        """Return the offsets of this node and of the members with a fresh reading, by member id."""
+        offsets = {self._me: _Offset(us=0, uncertainty_us=0)} if self._me in members else {}
         for member in members:
             reading = None if member == self._me else self._fresh_reading(member, now)
             if reading is not None:
-                offset_us = now.monotonic_us + reading.wall_us - now.wall_us
-                offsets[member] = (offset_us, reading.uncertainty_us)
-        voter_spans = {id_: _span(offsets[id_], self._skew_us) for id_ in voters if id_ in offsets}
-        median_us = median_low([offsets[id_][0] for id_ in voter_spans]) if voter_spans else 0
-        return ClockStates(
-            {id_: self._state(_span(offsets[id_], self._skew_us), voter_spans, len(voters))
-             for id_ in offsets},
-            {id_: round((offset_us - median_us) / 1_000) for id_, (offset_us, _) in offsets.items()},
-        )  # fmt: skip
+                its_wall_us = now.monotonic_us + reading.wall_ahead_us
+                offsets[member] = _Offset(its_wall_us - now.wall_us, reading.uncertainty_us)
+        return offsets
 
-    def _state(
-        self,
-        interval: tuple[int, int],
-        voter_spans: Mapping[str, tuple[int, int]],
-        voter_count: int,
-    ) -> str:
-        """Return the state of the clock whose time lies in the interval ``interval``. Source: Marzullo's algorithm."""
-        needed = majority_of(voter_count)
-        if len(voter_spans) < needed:
-            return UNKNOWN
-        spans = voter_spans.values()
-        agreed = [point for span in spans for point in span
-                  if sum(low <= point <= high for low, high in spans) >= needed]  # fmt: skip
-        if not agreed:
-            return SPLIT
-        ends = [point for point in interval
-                if sum(low <= point <= high for low, high in spans) >= needed]  # fmt: skip
-        low, high = interval
-        return OK if ends or any(low <= point <= high for point in agreed) else OFF
+    def _span(self, offset: _Offset) -> _Span:
+        margin_us = offset.uncertainty_us + self._skew_us // 2
+        return _Span(offset.us - margin_us, offset.us + margin_us)
 
 
-def _span(reading: tuple[int, int], skew_us: int) -> tuple[int, int]:
-    """Return an interval around a clock's offset. Two clocks agree if their intervals overlap."""
-    offset_us, uncertainty_us = reading
-    margin_us = uncertainty_us + skew_us // 2
-    return offset_us - margin_us, offset_us + margin_us
+def _state(span: _Span, voter_spans: Collection[_Span], majority: int) -> str:
+    """Return the state of the clock with this span."""
+
+    def is_agreed(point: int) -> bool:
+        return sum(voter_span.has(point) for voter_span in voter_spans) >= majority
+
+    if len(voter_spans) < majority:
+        return UNKNOWN
+    voter_ends = [end for voter_span in voter_spans for end in voter_span]
+    if not any(is_agreed(end) for end in voter_ends):
+        return SPLIT
+    ends = (span.low, span.high, *voter_ends)
+    return OK if any(span.has(end) and is_agreed(end) for end in ends) else OFF
 
 
 def _are_numbers(fields: Mapping[Any, Any], names: Iterable[str]) -> bool:

@@ -29,7 +29,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
     DIVERGED,
     UNDECIDED,
     Divergence,
-    find_diverged,
+    judge_node,
 )
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
@@ -157,7 +157,7 @@ class DigestCheck:
 
     def _verdict(self, node: str, digests: dict[str, str]) -> str:
         consensus = self._engine.consensus
-        verdict, _ = find_diverged(node, digests, consensus.voters, consensus.leader, is_final=True)
+        verdict, _ = judge_node(node, digests, consensus.voters, consensus.leader, is_final=True)
         if verdict == UNDECIDED:
             return SAME if len(set(digests.values())) == 1 else DIFFERENT
         return SAME if verdict == AGREES else DIFFERENT
@@ -215,9 +215,7 @@ class DigestCheck:
         consensus = self._engine.consensus
         voters, leader = consensus.voters, consensus.leader
         is_final = is_final or all(voter in comparison.reported for voter in voters)
-        verdict, is_by_majority = find_diverged(
-            self._me, digests, voters, leader, is_final=is_final
-        )
+        verdict, is_by_majority = judge_node(self._me, digests, voters, leader, is_final=is_final)
         if verdict == UNDECIDED:
             return
         comparison.is_decided = True

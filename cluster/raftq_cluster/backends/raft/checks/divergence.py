@@ -26,10 +26,17 @@ class Divergence(NamedTuple):
     is_by_majority: bool
 
 
-def find_diverged(
+class Judgement(NamedTuple):
+    """The verdict on one node, and whether a majority has decided it rather than the leader."""
+
+    verdict: str  # AGREES, DIVERGED or UNDECIDED
+    is_by_majority: bool
+
+
+def judge_node(
     me: str, reported: Mapping[str, object], voters: Collection[str], leader: str, *, is_final: bool
-) -> tuple[str, bool]:
-    """Return the verdict on ``me`` (``AGREES``, ``DIVERGED`` or ``UNDECIDED``), and whether a majority decided it.
+) -> Judgement:
+    """Decide whether node ``me`` has diverged.
 
     Args:
         me: the node to judge; it must be in ``reported``.
@@ -41,12 +48,11 @@ def find_diverged(
     counts = Counter(reported[voter] for voter in voters if voter in reported)
     value, count = counts.most_common(1)[0] if counts else (None, 0)
     if count >= majority_of(len(voters)):
-        return (AGREES if reported[me] == value else DIVERGED), True
-    if not is_final and any(voter not in reported for voter in voters):
-        return UNDECIDED, False
-    if leader not in reported:
-        return UNDECIDED, False
-    return (AGREES if reported[me] == reported[leader] else DIVERGED), False
+        return Judgement(AGREES if reported[me] == value else DIVERGED, is_by_majority=True)
+    awaits_voters = not is_final and any(voter not in reported for voter in voters)
+    if awaits_voters or leader not in reported:
+        return Judgement(UNDECIDED, is_by_majority=False)
+    return Judgement(AGREES if reported[me] == reported[leader] else DIVERGED, is_by_majority=False)
 
 
 def divergence_message(me: str, divergence: Divergence, report: str) -> str:

@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.checks.divergence import (
     AGREES,
     DIVERGED,
     Divergence,
-    find_diverged,
+    judge_node,
 )
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import AppliedHash, AppliedHashRequest
@@ -169,7 +169,7 @@ class HashCheck:
             return
         consensus = self._engine.consensus
         voters, leader = consensus.voters, consensus.leader
-        verdict, is_by_majority = find_diverged(
+        verdict, is_by_majority = judge_node(
             self._me, inquiry.reported, voters, leader, is_final=is_final
         )
         local_chain = inquiry.reported[self._me]

@@ -5,6 +5,7 @@ through this module, so the current list is always up to date. ``configuration``
 """
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from raftq_cluster.backends.raft.consensus.configuration import Configuration
 from raftq_cluster.backends.raft.consensus.core_api import Log
@@ -17,6 +18,13 @@ from raftq_cluster.backends.raft.log_entries import (
     decode_members,
 )
 from raftq_cluster.core.rules import FIRST
+
+
+class _FormatSwitch(NamedTuple):
+    """The entries after log index ``entry`` have the format ``number``."""
+
+    entry: int
+    number: int
 
 
 class ConfigLog:
@@ -40,17 +48,19 @@ class ConfigLog:
         self._log = log
         self._on_change = on_change
         self._max_format = max_format
-        # (log index, the format of the entries after it), oldest first.
-        self._formats: list[tuple[int, int]] = [(log.memory.base_index, log_format)]
         self.log_format = log_format
         """The format in which the next entry is written."""
+        # Two histories, oldest first and never empty. The last item is in force; a truncation can uncover earlier ones.
+        self._formats = [_FormatSwitch(log.memory.base_index, log_format)]
         self._lists = [Configuration.of(base, log.memory.base_index)]
         for index in range(log.memory.base_index + 1, log.memory.last_index + 1):
             _, command = log.memory.entry(index)
-            if command[0] == CONFIG:
-                self._lists.append(Configuration.of(decode_members(command[1:]), index))
-            elif command[0] == FORMAT:
+            kind = command[0]
+            if kind == CONFIG:
+                self._note_members(index, command)
+            elif kind == FORMAT:
                 self._note_format(index, self._check_format(command))
+        # The rest of ``Log`` is passed through: these three, and the properties at the end of the class.
         self.memory = log.memory
         self.set_vote = log.set_vote
         self.reserve = log.reserve
@@ -76,14 +86,18 @@ class ConfigLog:
         Raises:
             FormatTooNewError: the entry switches to a format that this node cannot read; nothing was appended.
         """
-        new_format = self._check_format(command) if command[0] == FORMAT else 0  # 0: none
+        kind = command[0]
+        new_format = self._check_format(command) if kind == FORMAT else None
         index = self._log.append(term, command)
-        if new_format:
+        if new_format is not None:
             self._note_format(index, new_format)
-        elif command[0] == CONFIG:
-            self._lists.append(Configuration.of(decode_members(command[1:]), index))
+        elif kind == CONFIG:
+            self._note_members(index, command)
             self._on_change()
         return index
+
+    def _note_members(self, index: int, command: bytes) -> None:
+        self._lists.append(Configuration.of(decode_members(command[1:]), index))
 
     def _check_format(self, command: bytes) -> int:
         new_format = decode_format(command)
@@ -94,14 +108,14 @@ class ConfigLog:
     def _note_format(self, index: int, new_format: int) -> None:
         """Record a ``FORMAT`` entry. The format never decreases, so a lower number has no effect."""
         self.log_format = max(self.log_format, new_format)
-        self._formats.append((index, self.log_format))
+        self._formats.append(_FormatSwitch(index, self.log_format))
 
     def truncate_from(self, index: int) -> None:
         """Delete the entries from ``index`` on, and return to the member list and format that preceded them."""
         self._log.truncate_from(index)
-        while len(self._formats) > 1 and self._formats[-1][0] >= index:
+        while len(self._formats) > 1 and self._formats[-1].entry >= index:
             self._formats.pop()
-        self.log_format = self._formats[-1][1]
+        self.log_format = self._formats[-1].number
         count_before = len(self._lists)
         while len(self._lists) > 1 and self._lists[-1].entry >= index:
             self._lists.pop()
@@ -111,18 +125,16 @@ class ConfigLog:
     def reset(self, index: int, members: tuple[Member, ...], log_format: int = FIRST) -> None:
         """Adopt the member list and format of a snapshot installed at ``index``. Those of later entries are kept."""
         last = self.memory.last_index
-        later_formats = [
-            (entry, number) for entry, number in self._formats if index < entry <= last
-        ]
-        self._formats = [(index, log_format), *later_formats]
-        self.log_format = self._formats[-1][1]
+        later_formats = [item for item in self._formats if index < item.entry <= last]
+        self._formats = [_FormatSwitch(index, log_format), *later_formats]
+        self.log_format = self._formats[-1].number
         later_lists = [item for item in self._lists if index < item.entry <= last]
         self._lists = [Configuration.of(members, index), *later_lists]
         self._on_change()
 
     def forget_before(self, index: int) -> None:
         """Forget the member lists and formats that were superseded at or before ``index``, which is committed."""
-        while len(self._formats) > 1 and self._formats[1][0] <= index:
+        while len(self._formats) > 1 and self._formats[1].entry <= index:
             self._formats.pop(0)
         count_before = len(self._lists)
         while len(self._lists) > 1 and self._lists[1].entry <= index:

@@ -3,7 +3,14 @@
 This module adds three rules that PySyncObj lacks. A pre-vote keeps a returning node from deposing a healthy leader. A
 node refuses to vote while its leader is alive. Each voter's vote counts only once.
 
-Votes and vote requests are sent only when this node's own term and vote are on disk.
+An election goes back and forth between the core (PySyncObj) and this module:
+
+1. The core's election timer expires, and it calls ``may_elect``. That requests pre-votes, and returns False.
+2. When a majority has granted them, ``on_pre_vote`` expires the timer again. This time ``may_elect`` returns True.
+3. The core raises its term and calls ``ask_vote`` for each voter. ``on_vote`` passes the votes to the core.
+
+An election that the leader has asked for, to transfer the leadership, is *forced*: it needs no pre-votes. Votes and
+vote requests are sent only when this node's own term and vote are on disk.
 
 Source: Raft, 5.2 and 6; thesis 9.6 (pre-vote) and 3.10 (leadership transfer).
 """
@@ -55,7 +62,7 @@ class Elections:
         self._voters: frozenset[str] = frozenset()
         self._pre_vote_term = 0  # the term for which pre-votes were requested
         self._pre_votes: set[str] = set()
-        self._vote_term = 0
+        self._vote_term = 0  # the term in which this node last stood for election
         self._votes: set[str] = set()
         self._transfer_term = 0  # the leader of this term has asked us to take over
         self._forced_term = 0  # the term of the election that such a takeover started
@@ -74,7 +81,7 @@ class Elections:
     # --- asking -------------------------------------------------------------------------------
 
     def may_elect(self, core: RaftCore) -> bool:
-        """Return whether to start an election now that the timeout has expired. Requests pre-votes first if needed."""
+        """Return whether the core is to start an election now. If not, restart its timer and maybe seek pre-votes."""
         if self._me not in self._voters:
             core.postpone_election()
             return False
@@ -83,15 +90,18 @@ class Elections:
             core.postpone_election()
             return False
         if is_forced or len(self._voters) == 1 or self._has_pre_votes(core.term + 1):
-            self.count += 1
-            self._vote_term = core.term + 1
-            self._votes = {self._me}
-            self._transfer_term = 0
-            self._forced_term = core.term + 1 if is_forced else 0
+            self._begin_election(core.term + 1, is_forced=is_forced)
             return True
         core.postpone_election(self._random_between(PRE_VOTE_RETRY_MIN_S, PRE_VOTE_RETRY_MAX_S))
         self._request_pre_votes(core)
         return False
+
+    def _begin_election(self, term: int, *, is_forced: bool) -> None:
+        self.count += 1
+        self._vote_term = term
+        self._votes = {self._me}
+        self._transfer_term = 0
+        self._forced_term = term if is_forced else 0
 
     def _has_pre_votes(self, term: int) -> bool:
         granted = self._pre_votes & self._voters

@@ -1,4 +1,4 @@
-"""The clocks and random numbers that the engine gets from outside, so that tests and simulations can control them."""
+"""The clocks, random numbers and settings that the engine gets from outside, so that tests can control them."""
 
 import time
 from collections.abc import Callable

@@ -71,14 +71,16 @@ class Consensus:
         self.reads = ReadIndex(send)
         self.elections = Elections(me, log, send, environment.random.random, environment.may_lead)
         self.replication = Replication(log, send, snapshots)
-        self._connected: set[str] = set()
-        self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
-        self._is_heartbeat_due = False
+        self._connected: set[str] = set()  # the peers to which this node can send
         self.voters = _voters(log.members)  # the ids of the current voters
         self.is_alone = self.voters == [me]  # whether this node is the only voter
-        self.needs_round = False  # whether a peer's acknowledgement requires a round
+        # As the leader.
+        self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
+        self._is_heartbeat_due = False
+        self.needs_round = False  # an acknowledgement requires a round; the engine resets this
+        # As a follower of the leader of ``_following_term``. An entry is first *verified* to match that leader's log,
+        # then reaches the disk, and only then is *acked*. So ``_acked <= _verified``.
         self._leader_seen_s = -float("inf")  # when the leader's last AppendEntries arrived
-        # --- as a follower of the leader of ``_following_term``
         self._following_term = 0
         self._verified = 0  # the log matches the leader's up to this index
         self._acked = 0  # the last match index that was sent to the leader
@@ -238,6 +240,7 @@ class Consensus:
         self._is_ack_owed = True
 
     def send_round(self) -> None:
+        """Send what is due: a leader's entries, a follower's acknowledgement and read question, and votes."""
         if self.is_leader:
             self._send_as_leader()
         else:
@@ -282,9 +285,9 @@ class Consensus:
         if append is None or append.term != self.core.term or not log.vote_is_durable:
             return
         match = min(self._verified, log.durable_index)
-        if match > self._acked or (self._is_ack_owed and match == self._verified):
-            self._acked = match
-            self._is_ack_owed = match < self._verified
+        is_all_on_disk = match == self._verified
+        if match > self._acked or (self._is_ack_owed and is_all_on_disk):
+            self._acked, self._is_ack_owed = match, not is_all_on_disk
             self._send(self.core.leader, AppendAck(append.term, append.epoch, append.round, match))
 
     # --- connections and members --------------------------------------------------------------
@@ -344,20 +347,19 @@ class Consensus:
             raise TwoLeadersError(f"{leader} leads term {core.term} too")
         if append.term != self._following_term:
             self._start_following(append.term)
-        verdict = check_append(self._log.memory, core.commit_index, append)
-        rows = verdict.rows
-        if rows and not (
-            self._may_truncate(append.term, verdict.prev_index) and self._try_reserve(rows)
-        ):
+        verified, retry_from, prev_index, rows = check_append(
+            self._log.memory, core.commit_index, append
+        )
+        if rows and not (self._may_truncate(append.term, prev_index) and self._try_reserve(rows)):
             # Treat the message as a heartbeat. The leader's next heartbeat finds the gap, so it resends the entries.
-            rows, verdict = (), verdict._replace(verified=0)
-        commit = min(append.commit, verdict.verified)
-        core.receive_append(leader, append.term, verdict.prev_index, rows)
+            rows, verified = (), 0
+        core.receive_append(leader, append.term, prev_index, rows)
         self.update_leadership()
         self._leader_seen_s = self._monotonic()
-        self._commit = max(self._commit, commit)
+        # The leader's commit index counts only for entries that are known to be the leader's (Raft, figure 2).
+        self._commit = max(self._commit, min(append.commit, verified))
         core.raise_commit(self._commit)
-        self._reply_to_append(leader, append, verdict.verified, verdict.next)
+        self._reply_to_append(leader, append, verified, retry_from)
 
     def _start_following(self, term: int) -> None:
         self._following_term = term
@@ -403,7 +405,7 @@ class Consensus:
             return
         if ack.match > self._log.memory.last_index:
             raise TwoLeadersError(f"{peer} acknowledges entry {ack.match}, which is not in the log")
-        self._note_round(peer, ack.round)
+        self._note_reply(peer, ack.round)
         self.replication.on_ack(peer, ack.epoch, ack.match)
         self.core.heard_from(peer)
         progress = self.replication.of(peer)
@@ -415,13 +417,13 @@ class Consensus:
 
     def _on_reject(self, peer: str, reject: AppendReject) -> None:
         if self._is_current_reply(peer, reject.term):
-            self._note_round(peer, reject.round)
+            self._note_reply(peer, reject.round)
             self.replication.on_reject(peer, reject.epoch, reject.next)
             self.core.heard_from(peer)
 
     def _on_heartbeat_ack(self, peer: str, ack: HeartbeatAck) -> None:
         if self._is_current_reply(peer, ack.term):
-            self._note_round(peer, ack.round)
+            self._note_reply(peer, ack.round)
             self.core.heard_from(peer)
 
     def _is_current_reply(self, peer: str, term: int) -> bool:
@@ -429,7 +431,8 @@ class Consensus:
         is_current_term = bool(self.leading_term) and term == self.leading_term == self.core.term
         return is_current_term and self.replication.of(peer) is not None
 
-    def _note_round(self, peer: str, round_: int) -> None:
+    def _note_reply(self, peer: str, round_: int) -> None:
+        """Record that a follower is alive, and which read round it has seen."""
         progress = self.replication.of(peer)
         assert progress is not None
         progress.heard_s = self._monotonic()
@@ -483,11 +486,9 @@ class Consensus:
         self._is_heartbeat_due = True
 
     def ask_vote(self, voter: str, term: int) -> None:
-        """Request a vote once this node's own vote is on disk."""
         self.elections.ask_vote(voter, term)
 
     def grant_vote(self, candidate: str, term: int) -> None:
-        """Send a vote once it is on disk."""
         self.elections.grant(candidate, term)
 
 

@@ -2,6 +2,9 @@
 
 The core knows nothing about tasks, files or the event loop. Its *owner*, ``member.Consensus``, implements
 ``core_api.CoreCallbacks``. ``pysyncobj_overrides`` says which parts of the library are used.
+
+The library reads its clock from a module global, and tests run several nodes in one process. So each method that runs
+the library's code calls ``install_clock`` first.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -38,7 +41,7 @@ _next_append_time: Final[Callable[[Any], float]] = attrgetter(FIELDS["next_appen
 _election_deadline: Final[Callable[[Any], float]] = attrgetter(FIELDS["election_deadline"])
 _noop_index: Final[Callable[[Any], int | None]] = attrgetter(FIELDS["noop_index"])
 _is_transferee: Final[Callable[[Any], bool]] = attrgetter(FIELDS["transfer_in_progress"])
-_receive: Final = getattr(PatchedSyncObj, METHODS["receive"])
+_on_message: Final = getattr(PatchedSyncObj, METHODS["receive"])
 _set_term: Final = getattr(PatchedSyncObj, METHODS["set_term"])
 _set_state: Final = getattr(PatchedSyncObj, METHODS["set_state"])
 
@@ -108,6 +111,8 @@ class RaftCore:
 
         The first row must be new or in conflict, because all entries after ``prev_index`` are replaced.
         """
+        # The library gets no entries: it only learns the term and the leader, and restarts its election timer. It also
+        # decides while this node takes over the leadership, because the old leader must not postpone that election.
         if term != self.term or leader != self.leader or _is_transferee(self._syncobj):
             self._receive(leader, {"type": "append_entries", "term": term, "commit_index": 0})
         else:
@@ -137,7 +142,7 @@ class RaftCore:
 
     def _receive(self, peer: str, message: dict[str, Any]) -> None:
         install_clock(self._monotonic)
-        _receive(self._syncobj, self._nodes.get(peer) or Node(peer), message)
+        _on_message(self._syncobj, self._nodes.get(peer) or Node(peer), message)
 
     # --- elections ----------------------------------------------------------------------------
 

@@ -7,6 +7,9 @@ A read continues when this node has applied the entry at the confirmed index. Al
 event loop share one numbered request, called a *question* here. The leader confirms all pending questions together in
 a *round*: it sends the round's number with AppendEntries, and waits until a majority has echoed that number.
 
+A read is a future, which moves through three lists: ``_new_reads`` until it is in a question, ``_asked`` until that is
+answered, and ``_applying`` until the confirmed index is applied. The leader asks itself, so its reads go the same way.
+
 Each process numbers its questions from a random start. Otherwise a late answer to the node's previous process could
 release new reads at an old index.
 """
@@ -14,13 +17,35 @@ release new reads at an old index.
 import asyncio
 from collections.abc import Callable
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq_cluster.backends.raft.messages import Message, ReadIndexReply, ReadIndexRequest
 
 # A follower repeats an unanswered question after this long, because it may have been lost or reached a former leader.
 RETRY_S: Final = 0.2
 QUESTIONS_MAX: Final = 10_000  # the most questions that a leader queues for its next round
+_THIS_NODE: Final = ""  # stands for the peer in the leader's own questions
+
+
+class _Question(NamedTuple):
+    peer: str
+    number: int
+
+
+class _Round(NamedTuple):
+    number: int
+    commit: int  # the leader's commit index when the round began: the answer to its questions
+    questions: list[_Question]
+
+
+class _AskedReads(NamedTuple):
+    number: int  # of their question
+    reads: list[asyncio.Future[None]]
+
+
+class _ConfirmedReads(NamedTuple):
+    read_index: int
+    reads: list[asyncio.Future[None]]
 
 
 class ReadIndex:
@@ -28,14 +53,16 @@ class ReadIndex:
 
     def __init__(self, send: Callable[[str, Message], bool]) -> None:
         self._send = send
+        # This node's reads.
+        self._new_reads: list[asyncio.Future[None]] = []
+        self._asked: list[_AskedReads] = []  # oldest first
+        self._applying: list[_ConfirmedReads] = []
+        self._last_number = 0  # of this node's last question
+        self._asked_s = 0.0  # when a question was last sent to a leader
+        # As the leader.
         self.round = 0  # the last round begun in this leadership
-        self._new_reads: list[asyncio.Future[None]] = []  # reads that are in no question yet
-        self._asked: list[tuple[int, list[asyncio.Future[None]]]] = []  # (question, reads)
-        self._rounds: list[tuple[int, int, list[tuple[str, int]]]] = []  # (round, index, questions)
-        self._questions: list[tuple[str, int]] = []  # (peer, number), not in a round yet
-        self._applying: list[tuple[int, list[asyncio.Future[None]]]] = []  # (index, reads)
-        self._last_number = 0
-        self._asked_s = 0.0
+        self._questions: list[_Question] = []  # for the next round
+        self._rounds: list[_Round] = []  # not confirmed yet, oldest first
 
     @property
     def is_waiting(self) -> bool:
@@ -58,7 +85,7 @@ class ReadIndex:
     def on_question(self, peer: str, request: ReadIndexRequest) -> None:
         """Queue a follower's question. If the queue is full, drop it; the follower will ask again."""
         if len(self._questions) < QUESTIONS_MAX:
-            self._questions.append((peer, request.number))
+            self._questions.append(_Question(peer, request.number))
 
     # --- at the leader ------------------------------------------------------------------------
 
@@ -70,21 +97,21 @@ class ReadIndex:
         self.round += 1
         if self._new_reads:
             self._last_number += 1
-            self._asked.append((self._last_number, self._new_reads))
-            self._questions.append(("", self._last_number))  # "" stands for this node
+            self._asked.append(_AskedReads(self._last_number, self._new_reads))
+            self._questions.append(_Question(_THIS_NODE, self._last_number))
             self._new_reads = []
-        self._rounds.append((self.round, commit, self._questions))
+        self._rounds.append(_Round(self.round, commit, self._questions))
         self._questions = []
 
     def confirm(self, heard_round: int) -> None:
         """Answer the questions of all rounds up to ``heard_round``, which a majority has acknowledged."""
-        while self._rounds and self._rounds[0][0] <= heard_round:
-            _round, index, questions = self._rounds.pop(0)
-            for peer, number in questions:
-                if peer:
-                    self._send(peer, ReadIndexReply(number, index))
+        while self._rounds and self._rounds[0].number <= heard_round:
+            confirmed = self._rounds.pop(0)
+            for peer, number in confirmed.questions:
+                if peer == _THIS_NODE:
+                    self.on_answer(number, confirmed.commit)
                 else:
-                    self.on_answer(number, index)
+                    self._send(peer, ReadIndexReply(number, confirmed.commit))
 
     def end_leadership(self) -> None:
         """Drop all rounds and the followers' questions. This node's own reads will ask the next leader."""
@@ -96,27 +123,30 @@ class ReadIndex:
     def _requeue_unanswered(self) -> None:
         """Requeue local reads whose question is in no open round, because it was sent to an earlier leader."""
         open_numbers = {
-            number for _, _, asked in self._rounds for peer, number in asked if not peer
+            question.number
+            for round_ in self._rounds
+            for question in round_.questions
+            if question.peer == _THIS_NODE
         }
-        for number, waiting in self._asked:
-            if number not in open_numbers:
-                self._new_reads.extend(waiting)
-        self._asked = [item for item in self._asked if item[0] in open_numbers]
+        for asked in self._asked:
+            if asked.number not in open_numbers:
+                self._new_reads.extend(asked.reads)
+        self._asked = [asked for asked in self._asked if asked.number in open_numbers]
 
     # --- at a follower ------------------------------------------------------------------------
 
     def ask(self, leader: str, now_s: float) -> None:
         """Send the leader one question for all new reads, and for those that have waited ``RETRY_S`` for an answer."""
         if self._asked and now_s - self._asked_s >= RETRY_S:
-            for _, waiting in self._asked:
-                self._new_reads.extend(waiting)
+            for asked in self._asked:
+                self._new_reads.extend(asked.reads)
             self._asked = []
         self._new_reads = [future for future in self._new_reads if not future.done()]
         if not self._new_reads:
             return
         self._last_number += 1
         if self._send(leader, ReadIndexRequest(self._last_number)):
-            self._asked.append((self._last_number, self._new_reads))
+            self._asked.append(_AskedReads(self._last_number, self._new_reads))
             self._asked_s = now_s
             self._new_reads = []
 
@@ -124,9 +154,8 @@ class ReadIndex:
         """Let the reads of all questions up to ``number`` go ahead once ``index`` is applied."""
         if number > self._last_number:
             return  # an earlier process asked that question
-        while self._asked and self._asked[0][0] <= number:
-            _, waiting = self._asked.pop(0)
-            self._applying.append((index, waiting))
+        while self._asked and self._asked[0].number <= number:
+            self._applying.append(_ConfirmedReads(index, self._asked.pop(0).reads))
 
     # --- at both ------------------------------------------------------------------------------
 
@@ -135,19 +164,19 @@ class ReadIndex:
         if not self._applying:
             return
         waiting, self._applying = self._applying, []
-        for index, futures in waiting:
-            if index > applied:
-                self._applying.append((index, futures))
+        for confirmed in waiting:
+            if confirmed.read_index > applied:
+                self._applying.append(confirmed)
                 continue
-            for future in futures:
+            for future in confirmed.reads:
                 if not future.done():
                     future.set_result(None)
 
     def fail(self, error: Exception) -> None:
         """Fail all waiting reads with ``error``, and drop the followers' questions."""
         groups = [self._new_reads]
-        groups += [waiting for _, waiting in self._asked]
-        groups += [waiting for _, waiting in self._applying]
+        groups += [asked.reads for asked in self._asked]
+        groups += [confirmed.reads for confirmed in self._applying]
         for future in chain.from_iterable(groups):
             if not future.done():
                 future.set_exception(error)

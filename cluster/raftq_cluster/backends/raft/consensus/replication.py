@@ -103,7 +103,7 @@ class Replication:
     def begin(self, peers: Iterable[str], is_up: Callable[[str], bool], now_s: float) -> None:
         """Start replicating as a new leader. The leader's no-op entry must already be in the log."""
         self.end()
-        next_index = self._log.memory.last_index
+        next_index = self._log.memory.last_index  # the no-op, which no follower has yet
         self._peers = {peer: Progress(next_index, now_s, is_up=is_up(peer)) for peer in peers}
 
     def end(self) -> None:
@@ -122,6 +122,7 @@ class Replication:
             self._snapshots.forget(peer)
 
     def of(self, peer: str) -> Progress | None:
+        """Return a follower's progress; None if it is no member, or this node does not lead."""
         return self._peers.get(peer)
 
     def any_match_above(self, index: int) -> bool:
@@ -134,8 +135,8 @@ class Replication:
         """
         base = self._log.memory.base_index
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
-        lagging = [peer.match + 1 for peer in live if peer.match >= base and peer.next > base]
-        return min(lagging, default=None)
+        served_from_log = [peer for peer in live if peer.match >= base and peer.next > base]
+        return min([peer.match + 1 for peer in served_from_log], default=None)
 
     def on_up(self, peer: str) -> None:
         """Probe a reconnected peer again, because messages on the old connection may have been lost."""
@@ -158,7 +159,7 @@ class Replication:
         if match > progress.match:
             progress.match = match
             progress.next = max(progress.next, match + 1)
-        if progress.next == progress.match + 1:
+        if progress.next == progress.match + 1:  # nothing is in flight
             progress.sent_bytes = 0
         if epoch == progress.epoch:
             progress.state = REPLICATE
@@ -186,9 +187,12 @@ class Replication:
     ) -> None:
         """Send each connected peer whatever is due: entries, the commit index, a read round or a heartbeat.
 
-        Each append carries the commit index and the read round. If a peer then still lacks one of them, it gets an
-        empty append. A read round is sent at once. A commit index alone, a *notice*, is delayed by up to ``NOTICE_S``,
-        unless the peer's clients wait for an entry.
+        A peer first gets its entries or a heartbeat, which also carry the commit index and the read round. If it then
+        still lacks one of these two, it gets an empty append:
+
+        - for a read round, at once;
+        - for a commit index alone (a *notice*), at once if the peer's clients wait for an entry;
+        - for any other notice, at ``notice_due_s``. All peers share that time, and the engine runs a round then.
         """
         is_notice_due = now_s >= self.notice_due_s
         is_notice_delayed = False
@@ -197,7 +201,7 @@ class Replication:
             if not progress.is_up:
                 continue
             must_send = is_heartbeat or round_ > progress.sent_round
-            if progress.next <= self._log.memory.base_index:
+            if progress.next <= self._log.memory.base_index:  # the entry is no longer in the log
                 progress.state = SNAPSHOT
                 self._snapshots.begin_or_continue(peer, term)
                 if must_send:
@@ -214,7 +218,7 @@ class Replication:
                 is_notice_delayed = True
         if not is_notice_delayed:
             self.notice_due_s = NEVER_S
-        elif self.notice_due_s == NEVER_S:
+        elif self.notice_due_s == NEVER_S:  # later commits do not put the notice off
             self.notice_due_s = now_s + NOTICE_S
 
     def _send_without_position(
