@@ -3,7 +3,10 @@
 The service changes the store by submitting *operations*. The backend writes them to a log, applies them to the state
 machine, and passes one *outcome* per operation to a callback, the *sink*. Queries go through ``read``.
 
-Call all methods from one event loop thread.
+A claim that finds no task can *wait* at the backend. The backend may then put the claim into the entry that inserts a
+task for it, which saves a second entry: the task is *handed* to the claim.
+
+``Backend`` is at the end of the module, after the types that it uses. Call all its methods from one event loop thread.
 """
 
 import sys
@@ -17,6 +20,8 @@ from raftq_cluster.core.outcomes import Outcome, TaskRow
 from raftq_cluster.core.queries import Query, Tasks
 from raftq_cluster.core.snapshots.snapshot import Record
 
+# --- callbacks --------------------------------------------------------------------------------
+
 Sink: TypeAlias = Callable[[int, Sequence[Outcome]], None]
 """Called exactly once with ``(log index, one outcome per operation, in order)``. Must not raise."""
 
@@ -26,6 +31,8 @@ HandedListener: TypeAlias = Callable[[int, int, Claim, Outcome], None]
 Ready: TypeAlias = Mapping[str, int]
 """Queue -> how many of its tasks became claimable."""
 
+
+# --- queries ----------------------------------------------------------------------------------
 
 FIRST_PAGE: Final = "0"
 
@@ -60,6 +67,9 @@ class Answer:
     value: Any
 
 
+# --- status -----------------------------------------------------------------------------------
+
+
 class Load(NamedTuple):
     """How full the state is. Reading it costs almost nothing."""
 
@@ -87,11 +97,12 @@ class MemberStatus(NamedTuple):
 
     id: str
     role: str  # leader, follower, candidate, learner
+    # Its addresses (HOST:PORT) for other members, for HTTP and for the text protocol.
     peer: str
     http: str
     text: str
-    applied: int
-    lag: int
+    applied: int  # the last log index that it has applied
+    lag: int  # how many committed entries it has not applied yet
     last_contact_ms: int  # time since the member was last heard from; -1: never
     version: str
     # "ok"; "off": the clock is too far off for the member to lead; "split": no majority agrees on the time.
@@ -130,6 +141,8 @@ class Status:
     shards: dict[str, str] | None = None  # which queues each shard owns
 
 
+# --- comparing the members' states ------------------------------------------------------------
+
 # The values of ``MemberDigest.state``.
 SAME: Final = "same"
 DIFFERENT: Final = "different"  # from the majority, or from the leader if there is no majority
@@ -151,6 +164,9 @@ class Verification(NamedTuple):
 
     entry: int
     members: tuple[MemberDigest, ...]
+
+
+# --- changes of the cluster -------------------------------------------------------------------
 
 
 class AddMember(NamedTuple):
@@ -210,8 +226,10 @@ MemberChange: TypeAlias = (
 )
 
 
+# --- errors -----------------------------------------------------------------------------------
+
 UNAVAILABLE: Final = "unavailable"  # the operation was certainly not done
-UNKNOWN: Final = "outcome_unknown"
+UNKNOWN: Final = "outcome_unknown"  # the operation may have been done
 
 
 class BackendError(Exception):
@@ -231,7 +249,10 @@ def too_old(node: str, log_format: int) -> str:
     )
 
 
+# --- the protocols ----------------------------------------------------------------------------
+
 WorkersOf: TypeAlias = Callable[[], Sequence[WorkerStatus]]
+"""Returns the workers that this node has seen. The default, ``list``, returns none."""
 
 
 class Incoming(Protocol):

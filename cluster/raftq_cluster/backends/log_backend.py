@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import closing
 from random import Random
+from typing import Final
 
 from raftq_cluster.backends.api import (
     SAME,
@@ -37,9 +38,14 @@ from raftq_cluster.core.outcomes import NotDone, Outcome
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
 
+# ``WaitingClaims`` identifies a claim by its process and its number. Here all claims wait in one process.
+_THIS_PROCESS: Final = 0
+
 
 class LogBackend(ABC):
-    """A ``Backend`` without a log. A subclass adds ``start``, ``stop``, ``submit``, ``status`` and membership.
+    """The part of a ``Backend`` that does not depend on where the log is kept.
+
+    A subclass adds ``start``, ``stop``, ``submit``, ``status`` and membership, and passes each entry to ``_apply``.
 
     Args:
         clock: returns ms since the epoch. If the clock goes back, log time stands still until the clock catches up.
@@ -57,7 +63,7 @@ class LogBackend(ABC):
         self._event_listener: EventListener | None = None
         self._waiting_claims = WaitingClaims()
         self._on_handed: HandedListener | None = None
-        self._is_catching_up = False
+        self._is_catching_up = False  # a call of ``_catch_up`` is scheduled
 
     @abstractmethod
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
@@ -71,7 +77,11 @@ class LogBackend(ABC):
         segments: Sequence[Sequence[Operation]],
         sinks: Sequence[Sink],
     ) -> None:
-        """Apply an entry, then call the sinks and listeners. ``sinks[i]`` gets the outcomes of ``segments[i]``."""
+        """Apply an entry, then call the sinks and listeners.
+
+        A *segment* holds the operations of one ``submit``, and ``sinks[i]`` gets the outcomes of ``segments[i]``.
+        ``sinks`` is empty if no caller at this node waits for the entry.
+        """
         machine = self._machine
         applied = machine.apply(index, now_ms, seed, segments)
         for sink, outcomes in zip(sinks, applied.outcomes, strict=False):
@@ -92,7 +102,7 @@ class LogBackend(ABC):
         taken = self._waiting_claims.take_for(operations, self._machine.queues)
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
-            for ((_, number), claim), outcome in zip(taken, outcomes, strict=True):
+            for ((_process, number), claim), outcome in zip(taken, outcomes, strict=True):
                 if self._on_handed is not None:
                     self._on_handed(index, number, claim, outcome)
 
@@ -140,10 +150,10 @@ class LogBackend(ABC):
         self._ready_listener = listener
 
     def wait(self, number: int, claim: Claim) -> None:
-        self._waiting_claims.add((0, number), claim)  # all claims wait in this process, number 0
+        self._waiting_claims.add((_THIS_PROCESS, number), claim)
 
     def stop_waiting(self, number: int) -> None:
-        self._waiting_claims.remove((0, number))
+        self._waiting_claims.remove((_THIS_PROCESS, number))
 
     def on_handed(self, listener: HandedListener) -> None:
         self._on_handed = listener
