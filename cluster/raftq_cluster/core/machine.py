@@ -47,7 +47,7 @@ from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import MARK_BYTES
+from raftq_cluster.core.tables.idempotency import MARK_BYTES, IdempotencyRecord
 from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
 # The only operations that are allowed during an import.
@@ -127,6 +127,8 @@ class Machine(State):
     groups_max: ClassVar = 500
     handlers: ClassVar[dict[int, Handler]] = _HANDLERS
 
+    # --- entries ---------------------------------------------------------------------------------
+
     def apply(
         self,
         index: int,
@@ -180,20 +182,6 @@ class Machine(State):
         events, self.events = self.events, []
         return ApplyResult(outcomes, ready, wants_digest, events)
 
-    def extend_chain(self, check: int, applied: ApplyResult) -> None:
-        """Add the effects of the last entry to the applied hash. ``check`` is a checksum of the entry's bytes."""
-        self.chain = extend_hash(self, check, applied.outcomes, applied.ready)
-
-    def still_claimable(self, ready: dict[str, int]) -> dict[str, int]:
-        """Return how many of the tasks in ``ready`` are still claimable after the entry's own claims, by queue."""
-        left = {}
-        for name, count in ready.items():
-            queue = self.queues.get(name)
-            claimable = 0 if queue is None else queue.claimable_count(self.now_ms)
-            if claimable:
-                left[name] = min(count, claimable)
-        return left
-
     def begin(self, index: int, now_ms: int, seed: int) -> None:
         """Advance the log time, wake rate-limited groups, enforce ``claims_max``, and end expired tasks."""
         super().begin(index, now_ms, seed)
@@ -204,34 +192,21 @@ class Machine(State):
         if len(self.expiring) > 0 and self.import_progress is None:
             expiry.expire_tasks(self)
 
+    def extend_chain(self, check: int, applied: ApplyResult) -> None:
+        """Add the effects of the last entry to the applied hash. ``check`` is a checksum of the entry's bytes."""
+        self.chain = extend_hash(self, check, applied.outcomes, applied.ready)
+
     def skip_entry(self, index: int, check: int) -> None:
         """Add a log entry that is not for the state machine to the applied hash."""
         self.chain = skip_hash(self.chain, index, check)
 
-    def snapshot(self, chunk_records: int = 200) -> Snapshot:
-        """Start a snapshot of the current state. Entries can be applied while the snapshot is read."""
-        return Snapshot(self, chunk_records)
+    def _announce(self, names: Iterable[str]) -> None:
+        """Report the claimable tasks of these queues to waiting claims."""
+        for name in names:
+            if name in self.queues:
+                self.announce(self.queues[name])
 
-    def digest(self) -> str:
-        """Hash the whole state; see :mod:`raftq_cluster.core.snapshots.digest`."""
-        return digest(self)
-
-    def start_digest(self) -> IncrementalDigest:
-        """Start an incremental digest of the current state. Entries can be applied while it is calculated."""
-        return IncrementalDigest(self)
-
-    def query(self, query: Query, now_ms: int) -> Any:
-        """Answer a query about the state as of the last entry. ``now_ms`` is the current time."""
-        steps = self.query_in_steps(query, now_ms)
-        while True:
-            try:
-                next(steps)
-            except StopIteration as stop:
-                return stop.value
-
-    def query_in_steps(self, query: Query, now_ms: int) -> Generator[None, None, Any]:
-        """Like ``query``, but as a generator that returns the answer. Entries can be applied between its steps."""
-        return reads.answer_in_steps(self, query, now_ms)
+    # --- the operations of an entry --------------------------------------------------------------
 
     def _run_segment(self, segment: Sequence[Any], is_read: bool) -> list[Outcome]:
         """Run the operations of one segment. ``is_read`` is False if no client of this node reads the outcomes."""
@@ -258,39 +233,6 @@ class Machine(State):
                 self.needs_rows = True
         return outcomes
 
-    def answer_without_entry(
-        self, operations: Sequence[Operation], now_ms: int
-    ) -> list[Outcome] | None:
-        """Return the outcomes of operations that change nothing, or None if any of them must be logged.
-
-        This covers claims that find no task, and renewals by callers that hold none of the tasks.
-        """
-        outcomes = []
-        for operation in operations:
-            outcome = self._unlogged_outcome(operation, now_ms)
-            if outcome is None:
-                return None
-            outcomes.append(outcome)
-        return outcomes
-
-    def _unlogged_outcome(self, operation: Any, now_ms: int) -> Outcome | None:
-        """Return the outcome of a claim or renewal that certainly changes nothing, or None."""
-        kind = operation[0]
-        if kind == op.CLAIM:
-            if self.claimable(operation[4], now_ms):  # Claim.queues
-                return None
-        else:
-            renew = operation[4] if kind == op.GUARD else operation
-            if renew[0] != op.RENEW or self.import_progress is not None:
-                return None
-            if not leases.holds_none(self, renew):
-                return None
-        # A known idempotency key must get its stored answer, whatever is in the queues now.
-        key, mark = operation[1], operation[2]
-        if key and self.keys.find(key, mark)[2]:  # the stored record
-            return None
-        return leases.NOTHING if kind == op.CLAIM else self.handlers[kind](self, operation)
-
     def _run_while_importing(self, operation: Any) -> Outcome:
         """Run an operation if it is allowed during an import, and refuse it otherwise."""
         if operation[0] not in _WHILE_IMPORTING:
@@ -301,8 +243,7 @@ class Machine(State):
         """Run an operation that has an idempotency key, or return the stored outcome if the request is a repetition.
 
         ``key`` is "KEY", or since version 2 of the rules "KEY TOKEN", with the name of the caller's access token.
-        ``mark`` is the request's fingerprint; a record stores it with the token's name appended. A record that has
-        expired counts as missing. One with another fingerprint means that the key was reused, which is refused.
+        ``mark`` is the request's fingerprint; a record stores it with the token's name appended.
         """
         key, mark = operation[1], operation[2]
         token = b""
@@ -315,12 +256,7 @@ class Machine(State):
         if record is not None and record.expires_at <= self.now_ms:
             self.keys.forget(key)
         elif record is not None:
-            if record.mark != mark and (self.rules < 2 or record.mark[:MARK_BYTES] != mark):
-                return Refused("idempotency_key_reused", "the key was used for another request")
-            # ``number`` is the kind of the stored outcome. A repeated claim can no longer be withdrawn.
-            if self.rules >= 3 and record.number == CLAIMED:
-                self.keys.note_repeated(key)
-            return self._replay(record.outcome())
+            return self._answer_known_key(key, mark, record)
         refused = self.keys.refusal(operation)
         if refused is not None:
             return refused
@@ -333,8 +269,20 @@ class Machine(State):
             or (type(outcome) is Renewed and not outcome.renewed and self.rules >= 2)
         ):
             return outcome
-        self.keys.add(key, mark + token, self.now_ms, outcome, self.rules >= 2)
+        self.keys.add(key, mark + token, self.now_ms, outcome, is_short=self.rules >= 2)
         return outcome
+
+    def _answer_known_key(self, key: str, mark: bytes, record: IdempotencyRecord) -> Outcome:
+        """Return the stored answer if the request has the fingerprint of the record, and a refusal otherwise."""
+        is_repetition = record.mark == mark or (
+            self.rules >= 2 and record.mark[:MARK_BYTES] == mark
+        )
+        if not is_repetition:
+            return Refused("idempotency_key_reused", "the key was used for another request")
+        # ``number`` is the kind of the stored outcome. A repeated claim can no longer be withdrawn.
+        if self.rules >= 3 and record.number == CLAIMED:
+            self.keys.note_repeated(key)
+        return self._replay(record.outcome())
 
     def _replay(self, outcome: Outcome) -> Outcome:
         """Return the answer to a repeated request, given its stored outcome.
@@ -357,8 +305,112 @@ class Machine(State):
         rows = [task.row()._replace(modified=now_ms) for task in unchanged if task.at > now_ms]
         return ClaimReplayed(tuple(rows))
 
-    def _announce(self, names: Iterable[str]) -> None:
-        """Report the claimable tasks of these queues to waiting claims."""
+    # --- whether an entry is needed --------------------------------------------------------------
+
+    def answer_without_entry(
+        self, operations: Sequence[Operation], now_ms: int
+    ) -> list[Outcome] | None:
+        """Return the outcomes of operations that change nothing, or None if any of them must be logged.
+
+        This covers claims that find no task, and renewals by callers that hold none of the tasks.
+        """
+        outcomes = []
+        for operation in operations:
+            outcome = self._unlogged_outcome(operation, now_ms)
+            if outcome is None:
+                return None
+            outcomes.append(outcome)
+        return outcomes
+
+    def _unlogged_outcome(self, operation: Any, now_ms: int) -> Outcome | None:
+        """Return the outcome of a claim that finds no task or of a renewal that renews none. Otherwise return None."""
+        kind = operation[0]
+        if kind == op.CLAIM:
+            if self.claimable(operation[4], now_ms):  # Claim.queues
+                return None
+        else:
+            renew = operation[4] if kind == op.GUARD else operation  # Restricted.operation
+            if renew[0] != op.RENEW or self.import_progress is not None:
+                return None
+            if not leases.holds_none(self, renew):
+                return None
+        # A known idempotency key must get its stored answer, whatever is in the queues now.
+        key, mark = operation[1], operation[2]
+        if key:
+            _, _, record = self.keys.find(key, mark)
+            if record is not None:
+                return None
+        return leases.NOTHING if kind == op.CLAIM else self.handlers[kind](self, operation)
+
+    def claimable(self, names: Iterable[str], now_ms: int) -> bool:
+        """Return False if a claim on these queues would certainly find nothing and not be refused."""
+        if self.import_progress is not None:
+            return True
         for name in names:
-            if name in self.queues:
-                self.announce(self.queues[name])
+            queue = self.queues.get(name)
+            if queue is not None and queue.claimable_count(now_ms):
+                return True
+        return self.due(now_ms)
+
+    def still_claimable(self, ready: dict[str, int]) -> dict[str, int]:
+        """Return how many of the tasks in ``ready`` are still claimable after the entry's own claims, by queue."""
+        left = {}
+        for name, count in ready.items():
+            queue = self.queues.get(name)
+            claimable = 0 if queue is None else queue.claimable_count(self.now_ms)
+            if claimable:
+                left[name] = min(count, claimable)
+        return left
+
+    def due(self, now_ms: int) -> bool:
+        """Return whether the next entry may have pending work: due timers, ended links, changed settings or rates."""
+        return (
+            bool(self.links.ended or self.outdated or self.tokens.unsettled)
+            or self.timers.is_due(now_ms)
+            or self.expiring.is_due(now_ms)
+            or self.tokens.resting.is_due(now_ms)
+        )
+
+    def is_behind(self) -> bool:
+        """Return whether the last entry left work undone, so that the leader must log another entry."""
+        is_resuming = self.grace.is_interrupted and self.timers.next_due_ms() is not None
+        is_behind = is_resuming or self.due(self.now_ms) or self.tokens.waiting.is_due(self.now_ms)
+        return self.import_progress is None and is_behind
+
+    def next_due_ms(self) -> int | None:
+        """Return the earliest log time at which a task may become claimable without an operation, or None."""
+        tokens = self.tokens
+        times = (self.timers.next_due_ms(), tokens.waiting.next_ms(), tokens.resting.next_ms())
+        return min([ms for ms in times if ms is not None], default=None)
+
+    # --- reads -----------------------------------------------------------------------------------
+
+    def query(self, query: Query, now_ms: int) -> Any:
+        """Answer a query about the state as of the last entry. ``now_ms`` is the current time."""
+        steps = self.query_in_steps(query, now_ms)
+        while True:
+            try:
+                next(steps)
+            except StopIteration as stop:
+                return stop.value
+
+    def query_in_steps(self, query: Query, now_ms: int) -> Generator[None, None, Any]:
+        """Like ``query``, but as a generator that returns the answer. Entries can be applied between its steps."""
+        return reads.answer_in_steps(self, query, now_ms)
+
+    def usage(self) -> tuple[int, int, int, int]:
+        """Return the number of tasks, the bytes of values, errors and docs, the number of keys, and the keys' bytes."""
+        value_bytes = self.value_bytes + self.docs.size_bytes
+        return len(self.tasks), value_bytes, len(self.keys), self.keys.size_bytes
+
+    def snapshot(self, chunk_records: int = 200) -> Snapshot:
+        """Start a snapshot of the current state. Entries can be applied while the snapshot is read."""
+        return Snapshot(self, chunk_records)
+
+    def digest(self) -> str:
+        """Hash the whole state; see :mod:`raftq_cluster.core.snapshots.digest`."""
+        return digest(self)
+
+    def start_digest(self) -> IncrementalDigest:
+        """Start an incremental digest of the current state. Entries can be applied while it is calculated."""
+        return IncrementalDigest(self)

@@ -1,4 +1,4 @@
-"""The outcomes of operations, as immutable data.
+"""The outcomes of operations and the rows that queries return, as immutable data.
 
 Rows are copies as of the operation. A later operation in the same log entry may already have changed the task. A
 refusal is an outcome too, not an exception.

@@ -2,12 +2,13 @@
 
 Every task is either *ready*, in its queue's ready list, or *waiting* in the timers for its arrival time or the end of
 its lease. To change a task, a handler calls ``unlink`` to take it out of there, and then ``place`` or ``hold``. Before
-a task or queue changes, ``save`` copies its old version for the snapshots in progress.
+a task or queue changes, ``save`` copies its old version for the snapshots in progress. Frequent callers first test
+``self.copies is not None``, only to save that call.
 
 ``task.work.claimant and task.version`` tests for a lease: at version 0, the claimant only shows who inserted the task.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
@@ -35,7 +36,8 @@ from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 from raftq_cluster.core.tables.timers import Timers
 
 ARRIVALS_MAX: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
-MOVED_MAX: Final = 600  # replaces ARRIVALS_MAX if tasks may have to move to error queues
+# Replaces ARRIVALS_MAX if a queue has ``claims_max``, because moving a task to its error queue is slower.
+MOVED_MAX: Final = 600
 SORTED_MAX: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
 
 
@@ -47,43 +49,56 @@ class State:
     """The whole state as of log index ``index`` and log time ``now_ms``."""
 
     def __init__(self) -> None:
+        # The position in the log.
         self.rules = NEWEST  # the version of the rules in force; see ``core.rules``
         self.index = self.now_ms = 0
-        self.seq = 0  # insertion number of the last inserted task
-        self.epoch = 0  # number of the last snapshot that was started
-        self.value_bytes = 0
         self.chain = 0  # the applied hash; see ``hash_chain``
-        self.touched: list[int] = []  # what this entry has changed, for the applied hash
+        self.grace = LeaseGrace()  # extends leases after an outage
+
+        # Tasks, and the indexes of them that the methods of this class keep up to date.
         self.tasks: dict[str, Task] = {}
+        self.seq = 0  # insertion number of the last inserted task
+        self.value_bytes = 0  # the size of all tasks' values, errors and links
+        self.first_versions = FirstVersions()  # where versions start if a task id is reused
+        self.timers = Timers()  # all waiting tasks
+        self.expiring = Deadlines()  # ready tasks that expire unless they are claimed in time
+        self.links = JobLinks()  # which tasks wait for which
+        self.failures = FailureTable()  # counts by error of the tasks that an error has moved
+        self.retried_failures = FailureTable()  # the same for tasks that will be tried again
+
+        # Queues and their settings.
         self.queues = ByName[Queue]()  # only queues that have tasks
         self.numbered_queues = NumberedQueues()  # integer id counters of empty queues
-        self.failures = FailureTable()
-        self.retried_failures = FailureTable()  # the same for tasks that will be tried again
         self.gc_index = GcIndex()  # queues with ``gc=`` in their names
+        self.tokens = RateLimits()  # rate tokens of queues and groups, not access tokens
         self.settings = SettingsTable()
         # Changed pattern -> name of the first queue that may still have old settings; see ``handlers/queue_settings``.
         self.outdated: dict[str, str] = {}
+
+        # Tables that are independent of tasks, and that keep themselves consistent.
         self.keys = IdempotencyTable()
         self.docs = DocStore()
-        self.first_versions = FirstVersions()  # where versions start if a task id is reused
-        self.links = JobLinks()
-        self.tokens = RateLimits()  # rate tokens of queues and groups, not access tokens
-        self.timers = Timers()
-        self.expiring = Deadlines()  # ready tasks that expire unless they are claimed in time
-        self.grace = LeaseGrace()
-        self.prng = Prng()
-        self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
+
+        # Imports. ``handlers/state_import`` sets these fields.
         self.import_progress: ImportProgress | None = None  # None unless an import is in progress
         self.imported = ""  # id of the file whose import was finished last
-        self.sorts_left = 0  # what is left of ``SORTED_MAX`` for this entry
         self.freeing: Iterator[None] | None = None  # frees discarded tables, one step per entry
-        self._ready: dict[str, int] = {}  # queue -> tasks that this entry has made claimable
-        self.events: list[Raw] = []  # events of the current entry
-        self.wants_digest = False  # whether the current entry contains a ``Verify``
+
+        # Snapshots in progress. ``Snapshot`` sets these fields, and they differ between nodes.
+        self.epoch = 0  # number of the last snapshot that was started
+        self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
+
+        # The entry that is being applied. These fields start anew with each entry, so no snapshot has them.
+        self.prng = Prng()
+        self.sorts_left = 0  # what is left of ``SORTED_MAX``
+        self.touched: list[int] = []  # what the entry has changed, for the applied hash
+        self.events: list[Raw] = []
+        self._ready: dict[str, int] = {}  # queue -> tasks that the entry has made claimable
+        self.wants_digest = False  # whether the entry contains a ``Verify``
         # False: no client of this node reads the outcome of this operation, so its tasks need not be copied into it.
         self.needs_rows = True
 
-    # --- one entry ----------------------------------------------------------------------------
+    # --- the start and the effects of an entry ---------------------------------------------------
 
     def begin(self, index: int, now_ms: int, seed: int) -> None:
         """Start an entry and advance the log time: leases and idempotency keys expire, and delayed tasks arrive."""
@@ -96,12 +111,13 @@ class State:
         if self.grace.is_interrupted:
             self.grace.resume(last_ms, self.now_ms)
         limit = MOVED_MAX if self.settings.has_claims_max else ARRIVALS_MAX
+        # Each of these tasks is a delayed one that arrives, or a held one whose lease ends.
         for task in self.timers.arrivals(self.now_ms, limit):
             if self.copies is not None:
                 self.save_queue(task.queue)
             kind = ARRIVED
             if task.work.claimant and task.version:
-                if self._has_grace(task):
+                if self._has_grace(task):  # the lease goes on; see ``lease_grace``
                     self.save(task)
                     task.at = self.grace.until_ms
                     self.timers.add(task)
@@ -110,6 +126,7 @@ class State:
                 kind = EXPIRED
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
             self._make_ready(task)
+        # Queues that have waited for a rate token are claimable again.
         if self.has_limits() and self.import_progress is None:
             for name in self.tokens.take_due_queues(self.now_ms):
                 self._ready[name] = self.queues[name].claimable_count(self.now_ms)
@@ -133,6 +150,11 @@ class State:
         if self.freeing is not None and next(self.freeing, True):
             self.freeing = None
 
+    def announce(self, queue: Queue) -> None:
+        """Report a queue's claimable tasks in the entry's effects, so that waiting claims are woken."""
+        if count := queue.claimable_count(self.now_ms):
+            self._ready[queue.name] = count
+
     def take_effects(self) -> dict[str, int]:
         """Return how many tasks became claimable since the last call, by queue."""
         ready, self._ready = self._ready, {}
@@ -150,7 +172,7 @@ class State:
                     ready[name] = count
                 self.tokens.watch(queue, self.now_ms)
 
-    # --- moves --------------------------------------------------------------------------------
+    # --- tasks -----------------------------------------------------------------------------------
 
     def insert(self, insert: Insert, claimant: str) -> Task:
         """Create a task and add it to its queue. The caller has checked that the id is unused.
@@ -196,21 +218,6 @@ class State:
             self.timers.add(task)
         return task
 
-    def place(self, task: Task) -> None:
-        """Make an unlinked task ready or waiting, depending on its arrival time."""
-        if task.at <= self.now_ms:
-            self._make_ready(task)
-            return
-        if task.work.claimant:
-            task.queue.count_held(task, 1)
-        self.timers.add(task)
-
-    def hold(self, task: Task, lease_ms: int) -> None:
-        """Start a lease on an unlinked task that already has its claimant."""
-        task.at = self.now_ms + lease_ms
-        task.queue.count_held(task, 1)
-        self.timers.add(task)
-
     def lease(self, queue: Queue, claimant: str, lease_ms: int, serial: bool) -> Task:
         """Claim the next ready task of a queue. The queue must have a claimable task."""
         if self.copies is not None:
@@ -249,10 +256,6 @@ class State:
         self.timers.add(task)
         return task
 
-    def failure_table_for(self, task: Task) -> FailureTable:
-        """Return the table that counts a task's error: ``failures`` or ``retried_failures``."""
-        return self.failures if task.traits.origin else self.retried_failures
-
     def unlink(self, task: Task) -> None:
         """Remove a task from the ready list or the timers, so that it can be changed and placed again."""
         self.touched.append(task.seq)
@@ -265,6 +268,27 @@ class State:
         else:
             task.queue.drop_ready(task)
 
+    def place(self, task: Task) -> None:
+        """Make an unlinked task ready or waiting, depending on its arrival time."""
+        if task.at <= self.now_ms:
+            self._make_ready(task)
+            return
+        if task.work.claimant:
+            task.queue.count_held(task, 1)
+        self.timers.add(task)
+
+    def hold(self, task: Task, lease_ms: int) -> None:
+        """Start a lease on an unlinked task that already has its claimant."""
+        task.at = self.now_ms + lease_ms
+        task.queue.count_held(task, 1)
+        self.timers.add(task)
+
+    def _make_ready(self, task: Task) -> None:
+        queue = task.queue
+        queue.add_ready(task)
+        if not queue.paused:
+            self._ready[queue.name] = self._ready.get(queue.name, 0) + 1
+
     def delete(self, task: Task, claimant: str) -> None:
         """Delete a task. The event is ``DONE`` if the claimant is the task's holder, and ``DELETED`` otherwise."""
         if self.copies is not None:
@@ -272,16 +296,16 @@ class State:
         queue = task.queue
         if task.traits.err or task.traits.origin:
             self.failure_table_for(task).remove(task)
-        is_held = task.work.claimant and task.version
+        has_lease = task.work.claimant and task.version  # it may have expired
         kind = TASK_DELETED
         if " " in claimant:  # "HOLDER BY": the event names BY; see ``Modify``
             claimant = claimant.rpartition(" ")[2]
-        elif is_held and task.work.claimant == (claimant or ANONYMOUS):
+        elif has_lease and task.work.claimant == (claimant or ANONYMOUS):
             kind = DONE
         self.events.append((kind, queue.name, task.id, task.version, claimant))
         if task.pos <= WAITING:
             self.timers.remove(task)
-            if is_held:
+            if has_lease:
                 queue.held -= 1
                 if task.traits.group:  # ``count_held`` inlined, to save a call
                     queue.use_groups().hold(task.traits.group, -1)
@@ -314,6 +338,61 @@ class State:
         self.value_bytes -= len(task.value) + len(task.traits.err)
         self.leave_queue(task)
 
+    def reset_claims(self, task: Task) -> None:
+        """Reset a task's counts of claims and expired leases to 0."""
+        self.save(task)
+        work = task.work
+        if work is not NO_WORK:
+            task.queue.count_claims(work.claims, 0)
+            work.claims = work.expired_leases = 0
+
+    def add_links(self, task: Task) -> None:
+        """Register a task as a follower of the tasks that it waits for."""
+        self.links.add(task)
+        self.value_bytes += LINK_BYTES * len(task.traits.after or ())
+
+    def drop_links(self, task: Task) -> None:
+        """Remove all links to the tasks that a task waits for. The caller must have called ``save``."""
+        after, task.traits.after = task.traits.after or (), None
+        for id_ in after:
+            self.links.remove(id_, task)
+            self.links.lost_follower.append(id_)
+        self.value_bytes -= LINK_BYTES * len(after)
+
+    def failure_table_for(self, task: Task) -> FailureTable:
+        """Return the table that counts a task's error: ``failures`` or ``retried_failures``."""
+        return self.failures if task.traits.origin else self.retried_failures
+
+    # --- queues ----------------------------------------------------------------------------------
+
+    def queue_for(
+        self, name: str, made_by_taskq: bool = False, effective: SettingsRow | None = None
+    ) -> Queue:
+        """Return a queue, creating it if needed. ``effective`` overrides the settings of a new queue."""
+        queue = self.queues.get(name)
+        if queue is None:
+            next_serial, made_by_taskq = self.numbered_queues.take(name, made_by_taskq)
+            effective = effective or self.settings.resolve(name)
+            queue = Queue(name, made_by_taskq, effective, self.epoch, self.expiring)
+            queue.next_serial = next_serial
+            self.queues[name] = queue
+            if queue.rate is not None:
+                self.tokens.resume_queue(queue)
+            if queue.collected_from is not None:
+                self.gc_index.add(name, queue.collected_from)
+        return queue
+
+    def enter_queue(self, task: Task, name: str) -> None:
+        """Add a task that has left its queue to another queue. The caller clears the task's integer id."""
+        queue = self.queue_for(name)
+        self.save_queue(queue)
+        queue.size += 1
+        if task.traits.group:
+            self.tokens.prepare_group(queue, task.traits.group)
+        task.queue = queue
+        if task.work.claims:
+            queue.count_claims(0, task.work.claims)
+
     def leave_queue(self, task: Task) -> None:
         """Remove an unlinked task from its queue's counts, and delete the queue if it is now empty."""
         queue = task.queue
@@ -338,37 +417,22 @@ class State:
         if queue.collected_from is not None:
             self.gc_index.remove(queue.name, queue.collected_from)
 
-    def enter_queue(self, task: Task, name: str) -> None:
-        """Add a task that has left its queue to another queue. The caller clears the task's integer id."""
-        queue = self.queue_for(name)
+    def follow_settings(self, queue: Queue) -> None:
+        """Apply the current settings to a queue, if they have changed."""
+        if (effective := self.settings.resolve(queue.name)) == queue.effective:
+            return
         self.save_queue(queue)
-        queue.size += 1
-        if task.traits.group:
-            self.tokens.prepare_group(queue, task.traits.group)
-        task.queue = queue
-        if task.work.claims:
-            queue.count_claims(0, task.work.claims)
+        before = queue.claimable_count(self.now_ms)
+        queue.apply_settings(effective)
+        if (count := queue.claimable_count(self.now_ms)) > before:
+            self._ready[queue.name] = count
+        self.tokens.watch(queue, self.now_ms)
 
-    def reset_claims(self, task: Task) -> None:
-        """Reset a task's counts of claims and expired leases to 0."""
-        self.save(task)
-        work = task.work
-        if work is not NO_WORK:
-            task.queue.count_claims(work.claims, 0)
-            work.claims = work.expired_leases = 0
+    def has_limits(self) -> bool:
+        """Return whether a queue may have limits. An outdated queue may still have some that the settings have lost."""
+        return self.settings.has_limits or bool(self.outdated)
 
-    def add_links(self, task: Task) -> None:
-        """Register a task as a follower of the tasks that it waits for."""
-        self.links.add(task)
-        self.value_bytes += LINK_BYTES * len(task.traits.after or ())
-
-    def drop_links(self, task: Task) -> None:
-        """Remove all links to the tasks that a task waits for. The caller must have called ``save``."""
-        after, task.traits.after = task.traits.after or (), None
-        for id_ in after:
-            self.links.remove(id_, task)
-            self.links.lost_follower.append(id_)
-        self.value_bytes -= LINK_BYTES * len(after)
+    # --- snapshots and memory --------------------------------------------------------------------
 
     def save(self, task: Task) -> None:
         """Copy a task and its queue for the snapshots in progress. Call this before changing the task."""
@@ -382,77 +446,6 @@ class State:
     def set_snapshot_copies(self, copies: CopyOnWrite | None) -> None:
         """Set the copy-on-write store of the newest snapshot in progress; None if there is no such snapshot."""
         self.copies = self.docs.copies = self.keys.copies = copies
-
-    # --- queues -------------------------------------------------------------------------------
-
-    def queue_for(
-        self, name: str, made_by_taskq: bool = False, effective: SettingsRow | None = None
-    ) -> Queue:
-        """Return a queue, creating it if needed. ``effective`` overrides the settings of a new queue."""
-        queue = self.queues.get(name)
-        if queue is None:
-            next_serial, made_by_taskq = self.numbered_queues.take(name, made_by_taskq)
-            effective = effective or self.settings.resolve(name)
-            queue = Queue(name, made_by_taskq, effective, self.epoch, self.expiring)
-            queue.next_serial = next_serial
-            self.queues[name] = queue
-            if queue.rate is not None:
-                self.tokens.resume_queue(queue)
-            if queue.collected_from is not None:
-                self.gc_index.add(name, queue.collected_from)
-        return queue
-
-    def follow_settings(self, queue: Queue) -> None:
-        """Apply the current settings to a queue, if they have changed."""
-        if (effective := self.settings.resolve(queue.name)) == queue.effective:
-            return
-        self.save_queue(queue)
-        before = queue.claimable_count(self.now_ms)
-        queue.apply_settings(effective)
-        if (count := queue.claimable_count(self.now_ms)) > before:
-            self._ready[queue.name] = count
-        self.tokens.watch(queue, self.now_ms)
-
-    def claimable(self, names: Iterable[str], now_ms: int) -> bool:
-        """Return False if a claim on these queues would certainly find nothing and not be refused."""
-        if self.import_progress is not None:
-            return True
-        for name in names:
-            queue = self.queues.get(name)
-            if queue is not None and queue.claimable_count(now_ms):
-                return True
-        return self.due(now_ms)
-
-    def due(self, now_ms: int) -> bool:
-        """Return whether the next entry may have pending work: due timers, ended links, changed settings or rates."""
-        return (
-            bool(self.links.ended or self.outdated or self.tokens.unsettled)
-            or self.timers.is_due(now_ms)
-            or self.expiring.is_due(now_ms)
-            or self.tokens.resting.is_due(now_ms)
-        )
-
-    def is_behind(self) -> bool:
-        """Return whether the last entry left work undone, so that the leader must log another entry."""
-        is_resuming = self.grace.is_interrupted and self.timers.next_due_ms() is not None
-        is_behind = is_resuming or self.due(self.now_ms) or self.tokens.waiting.is_due(self.now_ms)
-        return self.import_progress is None and is_behind
-
-    def next_due_ms(self) -> int | None:
-        """Return the earliest log time at which a task may become claimable without an operation, or None."""
-        tokens = self.tokens
-        times = (self.timers.next_due_ms(), tokens.waiting.next_ms(), tokens.resting.next_ms())
-        return min([ms for ms in times if ms is not None], default=None)
-
-    def usage(self) -> tuple[int, int, int, int]:
-        """Return the number of tasks, the bytes of values, errors and docs, the number of keys, and the keys' bytes."""
-        value_bytes = self.value_bytes + self.docs.size_bytes
-        return len(self.tasks), value_bytes, len(self.keys), self.keys.size_bytes
-
-    def announce(self, queue: Queue) -> None:
-        """Report a queue's claimable tasks in the entry's effects, so that waiting claims are woken."""
-        if count := queue.claimable_count(self.now_ms):
-            self._ready[queue.name] = count
 
     def free_memory(self) -> None:
         """Free all data in small steps, so that other threads can run in between. The state is unusable afterwards.
@@ -480,13 +473,3 @@ class State:
         """Free the tasks of a dropped state. In the compiled build, the garbage collector cannot."""
         if self.tasks:
             self.free_memory()
-
-    def has_limits(self) -> bool:
-        """Return whether a queue may have limits. An outdated queue may still have some that the settings have lost."""
-        return self.settings.has_limits or bool(self.outdated)
-
-    def _make_ready(self, task: Task) -> None:
-        queue = task.queue
-        queue.add_ready(task)
-        if not queue.paused:
-            self._ready[queue.name] = self._ready.get(queue.name, 0) + 1

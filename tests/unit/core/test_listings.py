@@ -219,7 +219,7 @@ def rest_of(listing: Generator[None, None, Any]) -> Any:
 
 def test_a_long_listing_has_all_tasks_that_are_there_all_the_time() -> None:
     table = TaskTable()
-    for number in range(3 * reads.TASKS_MIN):
+    for number in range(3 * reads.TASK_BATCH_MIN):
         table.insert("/a", f"{number:03d}", arrival=op.DELAY, ms=1_000 if number == 150 else 9_000)
     table.insert("/a", "held")
     table.claim_one("/a", lease_ms=600_000)

@@ -36,7 +36,11 @@ class Need(NamedTuple):
 def hidden_tasks(
     state: State, grants: Grants, modify: op.Modify | op.Transact
 ) -> set[str] | Refused:
-    """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole modification."""
+    """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole modification.
+
+    A part with a hidden task causes no refusal, because that would reveal the task. For a move, this relies on
+    ``needs_of`` yielding the need on the source queue before those on the destination.
+    """
     hidden: set[str] = set()
     refused = _refuse_guessable_ids(grants, _awaited_ids(modify)) if state.rules >= 2 else None
     tasks = state.tasks
@@ -76,7 +80,8 @@ def forbidden(right: int, queue: str) -> Refused:
 
 def can_see_lease_task(state: State, grants: Grants, claim: op.ClaimDocs) -> bool:
     """Return False if a ``ClaimDocs`` takes its lease from a task that is hidden from the caller."""
-    task = state.tasks.get(claim[6][0])  # the id in ClaimDocs.task
+    task_id, _, _ = claim[6]  # ClaimDocs.task
+    task = state.tasks.get(task_id)
     return task is None or allows(grants, READ, task.queue.name)
 
 
@@ -102,16 +107,25 @@ def needs_of(
     rules: int,
     value_of: Callable[[str], bytes] = lambda _id: b"",
 ) -> Iterator[Need]:
-    """Yield the rights that a modification needs. ``queue_of`` returns a task's queue, or "" if it is missing."""
+    """Yield the rights that a modification needs. A part whose task is missing needs none, because it fails anyway.
+
+    Args:
+        modify: the modification.
+        queue_of: returns the queue of the task with an id, or "" if the task is missing.
+        rules: the version of the rules in force.
+        value_of: returns the stored value of a task. Without it, only the values in ``modify`` are checked for steps.
+    """
     _, _, _, _, inserts, changes, deletes, depends = modify[:8]
-    insert_right = right_to_insert if rules >= 3 else lambda _queue: MAY_INSERT
+    # Whether adding a question, or a value with recorded steps, needs ``change``. ``core.rights`` has the reasons.
+    protects_jobs = rules >= 3
     for insert in inserts:
-        queue, id_, value = insert[0], insert[1], insert[4]
-        yield Need(id_, insert_right(queue), queue, is_source=False)
-        if rules >= 3 and has_steps(value):
+        queue, id_, _, _, value = insert[:5]
+        right = right_to_insert(queue) if protects_jobs else MAY_INSERT
+        yield Need(id_, right, queue, is_source=False)
+        if protects_jobs and has_steps(value):
             yield Need(id_, MAY_CHANGE, queue, is_source=False)
     for change in changes:
-        id_, target = change[0], change[2]
+        id_, _, target, _, _, new_value = change[:6]
         queue = queue_of(id_)
         if not queue:
             continue
@@ -119,23 +133,25 @@ def needs_of(
             yield Need(id_, MAY_CHANGE, queue, is_source=True)
         else:  # a move needs the rights of a delete and of an insert
             yield Need(id_, MAY_DELETE, queue, is_source=True)
-            yield Need(id_, insert_right(target), target, is_source=False)
-            if rules >= 3 and has_steps(_moved_value(change, queue, value_of)):
+            right = right_to_insert(target) if protects_jobs else MAY_INSERT
+            yield Need(id_, right, target, is_source=False)
+            if protects_jobs and _move_brings_steps(queue, target, value_of(id_), new_value):
                 yield Need(id_, MAY_CHANGE, target, is_source=False)
-    awaited = [(id_, 0) for id_ in _awaited_ids(modify)]
-    for targets, right in ((deletes, MAY_DELETE), (depends, READ), (awaited, READ)):
-        for id_, _ in targets:
-            if queue := queue_of(id_):
-                yield Need(id_, right, queue, is_source=True)
+    # The other parts each need one right on the queue in which their task is.
+    others = [(deleted, MAY_DELETE) for deleted, _ in deletes]
+    others += [(depended_on, READ) for depended_on, _ in depends]
+    others += [(awaited, READ) for awaited in _awaited_ids(modify)]
+    for id_, right in others:
+        if queue := queue_of(id_):
+            yield Need(id_, right, queue, is_source=True)
 
 
-def _moved_value(change: op.Change, queue: str, value_of: Callable[[str], bytes]) -> bytes:
-    """Return the value that a move brings into its target queue, to be checked for job steps.
+def _move_brings_steps(queue: str, target: str, value: bytes, new_value: bytes | None) -> bool:
+    """Return whether a move from ``queue`` brings recorded steps of a job into ``target``.
 
-    The result is empty if a task moves to or from its own error queue without a new value, because that adds no steps.
+    An unchanged value that moves to or from the queue's own error queue does not count, because its steps are not new.
     """
-    id_, target, value = change[0], change[2] or "", change[5]
-    if value is not None:
-        return value
+    if new_value is not None:
+        return has_steps(new_value)
     involves_error_queue = target + ERRORS == queue or target == queue + ERRORS
-    return b"" if involves_error_queue else value_of(id_)
+    return not involves_error_queue and has_steps(value)

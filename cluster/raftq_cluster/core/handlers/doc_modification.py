@@ -35,11 +35,11 @@ _RELEASED: Final = 0  # the lease end of a set that no part asks to hold
 class Plan(NamedTuple):
     """The changes to make, and the rows for the answer."""
 
-    inserted: list[tuple[str, Doc]]
+    inserted: list[tuple[str, Doc]]  # each doc with its namespace
     changed: list[tuple[str, Doc]]
     deleted: list[op.DocTarget]
-    locks: dict[SetName, Lock]
-    leased: list[SetRow]
+    locks: dict[SetName, Lock]  # the new lock of each set that is written
+    leased: list[SetRow]  # one row for each ``SetLease``
 
     def rows(self) -> tuple[tuple[DocRow, ...], tuple[DocRow, ...], tuple[SetRow, ...]]:
         """Return the rows for the answer: inserted docs, changed docs, and one set for each lease."""
@@ -56,7 +56,7 @@ def are_distinct(parts: op.DocParts) -> bool:
     docs += [(namespace, id_) for namespace, id_, *_ in changes]
     docs += [(namespace, id_) for namespace, id_, *_ in deletes]
     docs += [(namespace, id_) for namespace, id_, *_ in depends if id_]
-    sets = [(target[0], target[3]) for target in depends if not target[1]]  # namespace and key
+    sets = [(namespace, key) for namespace, id_, _, key in depends if not id_]
     sets += [(namespace, key) for namespace, key, *_ in leases]
     return len(set(docs)) == len(docs) and len(set(sets)) == len(sets)
 
@@ -68,15 +68,17 @@ def failures(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) ->
     for position, insert in enumerate(inserts):
         checker.insert(position, insert)
     for position, change in enumerate(changes):
-        checker.doc(DOC_CHANGE, position, op.DocTarget(*change[:3]))
+        namespace, id_, version = change[:3]
+        checker.doc(DOC_CHANGE, position, namespace, id_, version)
     for position, target in enumerate(deletes):
-        checker.doc(DOC_DELETE, position, target)
+        namespace, id_, version, _ = target
+        checker.doc(DOC_DELETE, position, namespace, id_, version)
     for position, target in enumerate(depends):
-        namespace, id_, version = target[:3]
+        namespace, id_, version, key = target
         if id_:
-            checker.doc(DOC_DEPEND, position, target)
-        else:  # the part names a set, by DocTarget.key
-            checker.lock(DOC_DEPEND, position, namespace, target[3], version)
+            checker.doc(DOC_DEPEND, position, namespace, id_, version)
+        else:  # the part names a set
+            checker.lock(DOC_DEPEND, position, namespace, key, version)
     for position, lease in enumerate(leases):
         namespace, key, version = lease[:3]
         checker.lock(DOC_LEASE, position, namespace, key, version)
@@ -101,9 +103,8 @@ class _PartChecker:
         elif doc_set is not None:
             self._check_holder(DOC_INSERT, position, doc_set, id_)
 
-    def doc(self, part: str, position: int, target: op.DocTarget) -> None:
+    def doc(self, part: str, position: int, namespace: str, id_: str, version: int) -> None:
         """Check that a doc exists, and check the lock of its set like ``lock``."""
-        namespace, id_, version = target[:3]
         doc = self._store.find(namespace, id_)
         if doc is None:
             self._fail(part, position, (namespace, ""), id_, MISSING)
@@ -136,7 +137,11 @@ class _PartChecker:
     def _fail(
         self, part: str, position: int, name: SetName, id_: str, reason: str, version: int = -1
     ) -> None:
-        self.failed.append(FailedDoc(part, position, id_, reason, version, "", 0, *name))
+        namespace, key = name
+        failure = FailedDoc(
+            part, position, id_, reason, version, claimant="", until=0, namespace=namespace, key=key
+        )
+        self.failed.append(failure)
 
 
 def claimed_failure(part: str, position: int, doc_set: DocSet, id_: str) -> FailedDoc:
@@ -149,40 +154,62 @@ def claimed_failure(part: str, position: int, doc_set: DocSet, id_: str) -> Fail
 def plan(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) -> Plan:
     """Calculate the effect of parts that have passed ``failures``, without changing anything."""
     inserts, changes, deletes, _, leases = parts
-    until: dict[SetName, int] = {}  # each set that is written -> the end of its lease
-    added: dict[SetName, int] = {}  # each set that is written -> the change in its number of docs
-
-    def write(name: SetName, arrival: int, ms: int, docs_added: int = 0) -> None:
-        until[name] = max(until.get(name, _RELEASED), _lease_end_ms(arrival, ms, now_ms))
-        added[name] = added.get(name, 0) + docs_added
-
+    writes = _SetWrites(store, claimant, now_ms)
     inserted = []
     for namespace, key, secondary_key, id_, arrival, ms, value, kind in inserts:
         inserted.append((namespace, Doc(id_, key, secondary_key, value, kind, now_ms, now_ms)))
-        write((namespace, key), arrival, ms, docs_added=1)
+        writes.add((namespace, key), arrival, ms, docs_added=1)
     changed = []
     for namespace, id_, _, arrival, ms, new_value, kind in changes:
         doc = _existing_doc(store, namespace, id_)._replace(modified=now_ms)
         if new_value is not None:
             doc = doc._replace(value=new_value, kind=kind)
         changed.append((namespace, doc))
-        write((namespace, doc.key), arrival, ms)
+        writes.add((namespace, doc.key), arrival, ms)
     for namespace, id_, *_ in deletes:
-        write((namespace, _existing_doc(store, namespace, id_).key), op.KEEP, 0, docs_added=-1)
+        doc = _existing_doc(store, namespace, id_)
+        writes.add((namespace, doc.key), op.KEEP, ms=0, docs_added=-1)
     for namespace, key, _, arrival, ms in leases:
-        write((namespace, key), arrival, ms)
-    locks = {
-        name: _lock_after_write(store, name, claimant, end_ms, now_ms)
-        for name, end_ms in until.items()
-    }
-    leased = []
-    for namespace, key, *_ in leases:
-        doc_set = store.set_of(namespace, key)
+        writes.add((namespace, key), arrival, ms)
+    leased = [writes.new_row(namespace, key) for namespace, key, *_ in leases]
+    return Plan(inserted, changed, list(deletes), writes.new_locks(), leased)
+
+
+class _SetWrites:
+    """Sums up what the parts of one operation do to each set, and calculates the resulting locks."""
+
+    def __init__(self, store: DocStore, claimant: str, now_ms: int) -> None:
+        self._store = store
+        self._claimant = claimant
+        self._now_ms = now_ms
+        self._until_ms: dict[SetName, int] = {}  # the end of the longest lease that a part asks for
+        self._docs_added: dict[SetName, int] = {}
+
+    def add(self, name: SetName, arrival: int, ms: int, docs_added: int = 0) -> None:
+        """Record a part that writes a set. ``arrival`` and ``ms`` give the lease that the part asks for."""
+        end_ms = _lease_end_ms(arrival, ms, self._now_ms)
+        self._until_ms[name] = max(self._until_ms.get(name, _RELEASED), end_ms)
+        self._docs_added[name] = self._docs_added.get(name, 0) + docs_added
+
+    def new_locks(self) -> dict[SetName, Lock]:
+        return {name: self._new_lock(name) for name in self._until_ms}
+
+    def new_row(self, namespace: str, key: str) -> SetRow:
+        """Return the row that an existing set has after the operation."""
+        doc_set = self._store.set_of(namespace, key)
         assert doc_set is not None
-        version, holder, at, _ = locks[namespace, key]
-        count = doc_set.count() + added[namespace, key]
-        leased.append(SetRow(namespace, key, version, holder, at, count))
-    return Plan(inserted, changed, list(deletes), locks, leased)
+        version, holder, at, _ = self._new_lock((namespace, key))
+        count = doc_set.count() + self._docs_added[namespace, key]
+        return SetRow(namespace, key, version, holder, at, count)
+
+    def _new_lock(self, name: SetName) -> Lock:
+        """Return a set's lock at its next version: held until its lease ends, or released if that time has passed."""
+        doc_set = self._store.set_of(*name)
+        version = self._store.first_version if doc_set is None else doc_set.lock.version + 1
+        until_ms, now_ms = self._until_ms[name], self._now_ms
+        if until_ms > now_ms:
+            return Lock(version, self._claimant, at=until_ms, modified=now_ms)
+        return Lock(version, claimant="", at=now_ms, modified=now_ms)
 
 
 def change_hash(planned: Plan) -> list[int]:
@@ -222,14 +249,3 @@ def _lease_end_ms(arrival: int, ms: int, now_ms: int) -> int:
     if arrival == op.LEASE:
         return now_ms + ms
     return ms if arrival == dialect.HOLD_UNTIL else _RELEASED
-
-
-def _lock_after_write(
-    store: DocStore, name: SetName, claimant: str, until: int, now_ms: int
-) -> Lock:
-    """Return a set's lock at its next version: held until ``until``, or released if that time has passed."""
-    doc_set = store.set_of(*name)
-    version = store.first_version if doc_set is None else doc_set.lock.version + 1
-    if until > now_ms:
-        return Lock(version, claimant, until, now_ms)
-    return Lock(version, "", now_ms, now_ms)

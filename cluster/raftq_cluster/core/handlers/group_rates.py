@@ -2,7 +2,7 @@
 
 Each group has a token bucket (``tables/rates``), whose state is in ``State.tokens``. A group without a token *rests*:
 its tasks cannot be claimed until the next token is available. To *settle* a group is to decide whether it rests, from
-its used tokens, the settings and the log time.
+its used tokens, the settings and the log time. A group's *key* is "QUEUE GROUP"; the names contain no spaces.
 
 If very many groups get a token or a new rate at the same time, each log entry settles only some of them. A snapshot has
 a ``LATE`` record for each group that is still to be settled.
@@ -46,7 +46,8 @@ def spend(state: State, queue: Queue, group: str) -> None:
 
 def settle(state: State, key: str) -> None:
     """Make a group rest until its next token, or wake it if it has a token."""
-    rate = state.settings.resolve(key.split(" ", 1)[0]).rate_per_group
+    queue_name, _, _ = key.partition(" ")
+    rate = state.settings.resolve(queue_name).rate_per_group
     due_ms = 0 if rate is None else wake_ms(parse_rate(rate), state.tokens.spent_us(key))
     state.tokens.unsettled.pop(key, None)
     _set_resting(state, key, due_ms if due_ms > state.now_ms else 0)
@@ -73,22 +74,32 @@ def settle_all(state: State, excluded: Container[str] = ()) -> None:
 
 
 def restore(state: State, late: Iterable[tuple[str, int, bool]]) -> None:
-    """Rebuild which groups and queues wait for a token, after loading a snapshot. ``late`` is from ``RateLimits.late``."""
-    # The key of a group is "QUEUE GROUP", so a name without a space is that of a queue.
-    due = {name: due_ms for name, due_ms, _ in late}
-    if any(" " not in name and name not in state.queues for name in due):
-        raise MachineError("the snapshot has a token of a queue that it does not have")
-    settle_all(state, due)
+    """Rebuild which groups and queues wait for a token, after loading a snapshot.
+
+    That follows from their used tokens, except for those that the original machine had not processed yet. ``late``
+    lists these, as ``RateLimits.late`` does. They wait as they did there, so that both machines continue alike.
+    """
+    late_groups: dict[str, int] = {}  # key -> the time until which the group rests
+    late_queues: dict[str, int] = {}
+    unsettled: dict[str, None] = {}
+    for name, due_ms, is_unsettled in late:
+        if " " in name:  # the key of a group
+            late_groups[name] = due_ms
+            if is_unsettled:
+                unsettled[name] = None
+        elif name in state.queues:
+            late_queues[name] = due_ms
+        else:
+            raise MachineError("the snapshot has a token of a queue that it does not have")
+    settle_all(state, excluded=late_groups)
     if state.has_limits():
         for queue in state.queues.values():
             state.tokens.watch(queue, state.now_ms)
-    for name, due_ms in due.items():
-        if " " in name:
-            _set_resting(state, name, due_ms)
-        else:
-            state.tokens.set_waiting(name, due_ms)
-    groups = [name for name, _, is_unsettled in late if is_unsettled and " " in name]
-    state.tokens.unsettled = dict.fromkeys(groups)
+    for key, due_ms in late_groups.items():
+        _set_resting(state, key, due_ms)
+    for name, due_ms in late_queues.items():
+        state.tokens.set_waiting(name, due_ms)
+    state.tokens.unsettled = unsettled
 
 
 def mark_unsettled(state: State, pattern: str) -> None:
@@ -110,6 +121,10 @@ def wake(state: State, limit: int) -> dict[str, None]:
 
 
 def _settle_some(state: State, keys: list[str]) -> dict[str, None]:
+    """Settle groups, and return the names of their queues. They are keys of a dict, because a set has no order."""
+    queue_names: dict[str, None] = {}
     for key in keys:
         settle(state, key)
-    return dict.fromkeys([key.split(" ", 1)[0] for key in keys])
+        queue_name, _, _ = key.partition(" ")
+        queue_names[queue_name] = None
+    return queue_names

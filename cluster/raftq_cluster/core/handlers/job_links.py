@@ -11,7 +11,9 @@ for. To keep that true, a task that gets links in a change is renumbered, togeth
 A blocked task keeps its delay in its arrival time, which is ``BLOCKED_FROM_MS`` plus that delay.
 
 Each item of ``links`` is ``(position, ids)``: the task at that position is to wait for the tasks with these ids.
-Positions count the inserted tasks first, then the changed tasks.
+Positions count the inserted tasks first, then the changed tasks. A transaction uses this module in three steps:
+``refusal`` checks the links, ``block_linked_tasks`` sets the arrival times before the tasks are written, and
+``add_links`` links the written tasks. Links that could form a cycle are ignored.
 """
 
 from collections.abc import Container, Sequence
@@ -51,7 +53,8 @@ Links: TypeAlias = Sequence[tuple[int, tuple[str, ...]]]
 
 def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modify:
     """Return the modification with the arrival time of each task that has links moved to the year 9900."""
-    inserts, changes = list(modify[4]), list(modify[5])
+    kind, key, mark, claimant, old_inserts, old_changes, deletes, depends = modify
+    inserts, changes = list(old_inserts), list(old_changes)
     for position, _ in links:
         if position < len(inserts):
             insert = op.Insert(*inserts[position])  # it is a plain tuple, if it was decoded
@@ -62,13 +65,18 @@ def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modif
             at_ms = _blocked_at_ms(change.arrival, change.ms, now_ms)
             # Not ``AT``, because that mode would keep the old links and delay of a task that is blocked already.
             changes[position - len(inserts)] = change._replace(arrival=op.DELAY, ms=at_ms - now_ms)
-    return op.Modify(*modify[:4], inserts, changes, *modify[6:])
+    return op.Modify(kind, key, mark, claimant, inserts, changes, deletes, depends)
 
 
 def _blocked_at_ms(arrival: int, ms: int, now_ms: int) -> int:
     """Return the arrival time of a blocked task: ``BLOCKED_FROM_MS`` plus the delay that the client asks for."""
     delay_ms = ms - now_ms if arrival in (op.AT, dialect.HOLD_UNTIL) else ms
     return BLOCKED_FROM_MS + max(delay_ms, 0)
+
+
+def _unblocked_at_ms(blocked_at_ms: int, now_ms: int) -> int:
+    """Return the arrival time of a blocked task that is unblocked now: now plus its delay."""
+    return now_ms + max(blocked_at_ms - BLOCKED_FROM_MS, 0)
 
 
 def add_links(
@@ -79,25 +87,40 @@ def add_links(
     insert_count = len(inserted)
     for position, ids in links:
         task = state.tasks[rows[position].id]
-        # Links that could form a cycle are ignored: those of an inserted task to itself and to later inserts, and
-        # those of a changed task to itself and to its followers. ``followers`` begins with the task itself.
         if position < insert_count:
-            followers = [task]
-            ignored = {row.id for row in rows[position:insert_count]}
+            _link_inserted(state, task, ids, this_and_later=inserted[position:])
         else:
-            followers = _with_followers(state, task)
-            ignored = {follower.id for follower in followers}
-        after = " ".join(_unfinished_ids(state, ids, ignored))
-        if not after:
-            _unblock(state, task)
-        else:
-            if position >= insert_count:
-                _renumber(state, followers)
-            task.traits = traits_of(task.row()._replace(after=after))
-            state.add_links(task)
-            _move_to_end(state, followers[1:])
+            _link_changed(state, task, ids)
         rows[position] = task.row()
     return tuple(rows[:insert_count]), tuple(rows[insert_count:])
+
+
+def _link_inserted(
+    state: State, task: Task, ids: Sequence[str], this_and_later: Sequence[TaskRow]
+) -> None:
+    """Make an inserted task wait for ``ids``, but not for itself or for the later inserts of its modification."""
+    after = " ".join(_unfinished_ids(state, ids, {row.id for row in this_and_later}))
+    if after:
+        _set_after(state, task, after)
+    else:
+        _unblock(state, task)
+
+
+def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
+    """Make a changed task wait for ``ids``, but not for itself or for its followers."""
+    task_and_followers = _with_followers(state, task)
+    after = " ".join(_unfinished_ids(state, ids, {other.id for other in task_and_followers}))
+    if after:
+        _renumber(state, task_and_followers)
+        _set_after(state, task, after)
+        _move_to_end(state, task_and_followers[1:])
+    else:
+        _unblock(state, task)
+
+
+def _set_after(state: State, task: Task, after: str) -> None:
+    task.traits = traits_of(task.row()._replace(after=after))
+    state.add_links(task)
 
 
 def _with_followers(state: State, task: Task) -> list[Task]:
@@ -159,14 +182,14 @@ def preview(
     insert_count = len(inserted)
     for position, ids in links:
         row = rows[position]
-        # The inserted tasks are not in the state. Those before this task count as unfinished.
-        earlier_inserts = [other.id for other in rows[: min(position, insert_count)]]
-        ignored = {other.id for other in rows[:insert_count]}
-        if position >= insert_count:
+        ignored = {other.id for other in inserted}
+        if position >= insert_count:  # as in ``_link_changed``
             ignored |= {task.id for task in _with_followers(state, state.tasks[row.id])}
+        # The inserted tasks are not in the state yet. Those before this task count as unfinished.
+        earlier_inserts = [other.id for other in inserted[:position]]
         unfinished = {*_unfinished_ids(state, ids, ignored), *earlier_inserts}
         after = " ".join([id_ for id_ in dict.fromkeys(ids) if id_ in unfinished])
-        at = row.at if after else state.now_ms + row.at - BLOCKED_FROM_MS
+        at = row.at if after else _unblocked_at_ms(row.at, state.now_ms)
         rows[position] = row._replace(after=after, at=at)
     return tuple(rows[:insert_count]), tuple(rows[insert_count:])
 
@@ -179,7 +202,7 @@ def without_hidden_links(
     for row in rows:
         after = " ".join([id_ for id_ in row.after.split() if id_ not in hidden])
         looks_unblocked = row.after and not after
-        at = now_ms + row.at - BLOCKED_FROM_MS if looks_unblocked else row.at
+        at = _unblocked_at_ms(row.at, now_ms) if looks_unblocked else row.at
         visible_rows.append(row._replace(after=after, at=at))
     return tuple(visible_rows)
 
@@ -187,20 +210,26 @@ def without_hidden_links(
 def refusal(
     state: State, modify: op.Modify, links: Links, hidden: Container[str]
 ) -> Refused | None:
-    """Return a refusal if a modification's links are invalid, renumber too much, or wait for a ``hidden`` task."""
+    """Return a refusal if a modification's links are invalid or renumber too much.
+
+    Version 1 of the rules also refuses links to ``hidden`` tasks. Later versions allow them; see ``authorization``.
+    """
     positions = {position for position, _ in links}
     can_change = state.rules >= 3  # whether changed tasks can get links, not only inserted ones
-    inserts, changes = modify[4], modify[5]
+    _, _, _, _, inserts, changes, _, _ = modify
     count = len(inserts) + (len(changes) if can_change else 0)
     if len(positions) < len(links) or max(positions, default=-1) >= count:
         return _MISPLACED_CHANGE if can_change else _MISPLACED
     cost = 0
     for position, change in enumerate(changes, len(inserts)):
-        if position in positions and change[0] in state.tasks:  # Change.id
-            cost += sum(map(_renumbering_cost, _with_followers(state, state.tasks[change[0]])))
+        id_ = change[0]
+        if position in positions and id_ in state.tasks:
+            cost += sum(map(_renumbering_cost, _with_followers(state, state.tasks[id_])))
     if cost > RENUMBERED_MAX:
         return _TOO_MANY
-    return _HIDDEN if any(id_ in hidden for _, ids in links for id_ in ids) else None
+    if state.rules < 2 and any(awaited in hidden for _, ids in links for awaited in ids):
+        return _HIDDEN
+    return None
 
 
 def delete_abandoned_questions(state: State) -> None:
@@ -253,9 +282,9 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
 
 
 def _unblock(state: State, task: Task) -> None:
-    """Set the real arrival time of a task that has no links left: now plus its delay."""
+    """Set the real arrival time of a task that has no links left."""
     state.unlink(task)
-    task.at = state.now_ms + max(task.at - BLOCKED_FROM_MS, 0)
+    task.at = _unblocked_at_ms(task.at, state.now_ms)
     due_ms = task.at if task.at > state.now_ms else 0
     state.events.append((RELEASED, task.queue.name, task.id, task.version, "", due_ms))
     state.place(task)

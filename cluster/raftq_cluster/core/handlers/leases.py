@@ -1,4 +1,4 @@
-"""Claim tasks, and renew leases."""
+"""Claim tasks, renew leases, and withdraw the claims of clients that have disconnected."""
 
 from collections.abc import Container, Sequence
 from typing import Final
@@ -27,7 +27,8 @@ from raftq_cluster.core.tables.queue import Queue, Task
 CLAIM_BYTES_MAX: Final = 8 * 2**20
 NOTHING: Final = Claimed(())
 """The outcome of a claim that found no task. Callers test for it by identity."""
-_WITHOUT_ROWS: Final = Claimed(())  # see ``State.needs_rows``
+# The outcome of a successful claim that no client of this node reads; see ``State.needs_rows``.
+_WITHOUT_ROWS: Final = Claimed(())
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
@@ -37,6 +38,7 @@ def claim(state: State, operation: op.Claim) -> Outcome:
     claimant = claimant or ANONYMOUS
     if len(names) == 1 and limit == 1:  # fast path for the most common claim
         queue = state.queues.get(names[0])
+        # ``ages`` is empty exactly if no task is ready, and testing it needs no call.
         if queue is None or queue.paused or not queue.ages:
             return NOTHING
         if not queue.is_limited:
@@ -48,11 +50,12 @@ def claim(state: State, operation: op.Claim) -> Outcome:
     while queues and len(taken) < limit and bytes_left > 0:
         # Choose uniformly among the queues, not among their tasks, so that a long queue does not starve a short one.
         queue = queues[0] if len(queues) == 1 else queues[state.prng.below(len(queues))]
-        taken.append(state.lease(queue, claimant, lease_ms, serial).row())
+        row = state.lease(queue, claimant, lease_ms, serial).row()
+        taken.append(row)
         if queue.is_limited:
             queue.spend_token(state.now_ms)
-            group_rates.spend(state, queue, taken[-1].group)
-        bytes_left -= len(taken[-1].value) + len(taken[-1].err)
+            group_rates.spend(state, queue, row.group)
+        bytes_left -= len(row.value) + len(row.err)
         if not queue.claimable_count(state.now_ms):
             queues.remove(queue)
     return Claimed(tuple(taken)) if taken else NOTHING
@@ -63,7 +66,10 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
 
     If this was a task's first claim, its claim count is reset, because no worker has received the task.
     """
-    key, token, record = state.keys.find(operation[1], b"")
+    # The claim's tasks are in the record of its idempotency key. The record must be that of the same access token,
+    # whose name follows the fingerprint in ``mark``.
+    _, full_key = operation
+    key, token, record = state.keys.find(full_key, mark=b"")
     if record is None or record.mark[MARK_BYTES:] != token:
         return Done()
     outcome = record.outcome()
@@ -106,8 +112,9 @@ def renew(state: State, operation: op.Renew, hidden: Container[str] = ()) -> Out
 
 def holds_none(state: State, operation: op.Renew) -> bool:
     """Return whether the claimant certainly holds none of the tasks. Then a renewal changes nothing."""
-    holder = operation[3] or ANONYMOUS
-    for id_, version in operation[4]:  # Renew.targets
+    _, _, _, claimant, targets, _ = operation
+    holder = claimant or ANONYMOUS
+    for id_, version in targets:
         task = state.tasks.get(id_)
         if task is not None and task.version == version and task.work.claimant == holder:
             return False
@@ -121,6 +128,7 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
         return MISSING
     if task.version != version:
         return VERSION
+    # At version 0 there is no lease, because the claimant only shows who inserted the task.
     if task.work.claimant != claimant or not version:
         return CLAIMED
     if task.is_held():

@@ -6,6 +6,9 @@ and creating an object would slow it down (``scripts/bench``, core).
 
 A task is *held* if it has a claimant, is not ready (``pos <= WAITING``), and its version is above 0. At version 0, the
 claimant only shows who inserted the task. This is ``Task.is_held``, which the checks here inline.
+
+The operation's ``claimant`` is one name, or "HOLDER BY" if the client BY acts for a task's holder, for example to
+cancel the task. Leases are checked against ``holder``, the first name. Events show ``by``, the last name.
 """
 
 from collections.abc import Container, Sequence
@@ -66,11 +69,13 @@ def modify(state: State, operation: op.Modify) -> Outcome:
     _, _, _, claimant, inserts, changes, deletes, depends = operation
     if not changes and not depends:
         if not deletes and len(inserts) == 1:
-            # Positions 0, 1 and 10 are ``queue``, ``id`` and ``is_new_id``. A generated id never names a queue.
-            new = inserts[0]
-            is_valid = new[10] or new[1][:1] != "/" or state.rules < 2 or can_use_id(new[0], new[1])
-            if is_valid and new[1] not in state.tasks and not state.settings.limits_inserts:
-                inserted = state.insert(new, claimant)
+            insert = inserts[0]
+            queue, id_, is_new_id = insert[0], insert[1], insert[10]
+            # A queue can reserve only ids that a client has chosen and that begin with "/"; see ``named_ids``.
+            may_be_reserved = not is_new_id and id_[:1] == "/" and state.rules >= 2
+            is_allowed = not may_be_reserved or can_use_id(queue, id_)
+            if is_allowed and id_ not in state.tasks and not state.settings.limits_inserts:
+                inserted = state.insert(insert, claimant)
                 if not state.needs_rows:
                     return _WITHOUT_ROWS
                 return _new(Modified, ((inserted.row(),), _NO_ROWS))
@@ -113,21 +118,21 @@ def failures(state: State, operation: op.Modify, hidden: Container[str] = ()) ->
     """Return the parts that fail their checks, in the order of the request."""
     _, _, _, claimant, inserts, changes, deletes, depends = operation
     failed: list[FailedPart] = []
-    claimant = claimant.partition(" ")[0] or ANONYMOUS  # the HOLDER of "HOLDER BY"; see ``Modify``
+    holder = claimant.partition(" ")[0] or ANONYMOUS
     if inserts:
         tasks = state.tasks
         for position, insert in enumerate(inserts):
-            if insert[1] in tasks:  # Insert.id
-                version = tasks[insert[1]].version
-                failed.append(FailedPart(INSERT, position, insert[1], EXISTS, version))
+            id_ = insert[1]
+            if id_ in tasks:
+                failed.append(FailedPart(INSERT, position, id_, EXISTS, tasks[id_].version))
     if changes:
-        _check_targets(state, failed, CHANGE, changes, claimant, hidden)
+        _check_targets(state, failed, CHANGE, changes, holder, hidden)
     if deletes:
-        _check_targets(state, failed, DELETE, deletes, claimant, hidden)
+        _check_targets(state, failed, DELETE, deletes, holder, hidden)
     if depends:
-        _check_targets(state, failed, DEPEND, depends, claimant, hidden)
+        _check_targets(state, failed, DEPEND, depends, holder, hidden)
     if changes and not failed and state.settings.has_limits:
-        return queue_limits.failures(state, changes, claimant)
+        return queue_limits.failures(state, changes, holder)
     return failed
 
 
@@ -135,8 +140,8 @@ def commit(state: State, operation: op.Modify) -> Modified:
     """Apply a modification that has passed ``refusal``: first the deletes, then the changes, then the inserts."""
     _, _, _, claimant, inserts, changes, deletes, _ = operation
     tasks = state.tasks
-    for target in deletes:
-        state.delete(tasks[target[0]], claimant)
+    for id_, _ in deletes:
+        state.delete(tasks[id_], claimant)
     if not inserts and not changes:
         return _WITHOUT_ROWS
     changed = _NO_ROWS
@@ -200,7 +205,7 @@ def id_refusal(state: State, operation: op.Modify) -> Refused | None:
     """Return a refusal if an id appears in two parts, or if an inserted id is reserved for another queue."""
     if not _are_distinct(operation):
         return _SAME_ID_TWICE
-    inserts = operation[4] if state.rules >= 2 else ()
+    inserts = operation[4] if state.rules >= 2 else ()  # version 1 of the rules reserves no ids
     for queue, id_, *_ in inserts:
         if not can_use_id(queue, id_):
             detail = f"the id {id_} begins with the name of a queue, and can be inserted only there, not into {queue}"
@@ -225,20 +230,20 @@ def _check_targets(
     failed: list[FailedPart],
     part: str,
     items: Sequence[op.Change | op.Target],
-    claimant: str,
+    holder: str,
     hidden: Container[str],
 ) -> None:
     """Add to ``failed`` each item whose task is missing, has another version, or is held by another client."""
     tasks = state.tasks
     for position, item in enumerate(items):
-        id_ = item[0]
+        id_, version = item[0], item[1]
         task = tasks.get(id_)
         if task is None or id_ in hidden:
             failed.append(FailedPart(part, position, id_, MISSING))
-        elif task.version != item[1]:
+        elif task.version != version:
             failed.append(FailedPart(part, position, id_, VERSION, task.version))
         elif (
-            task.work.claimant != claimant
+            task.work.claimant != holder
             and task.work.claimant
             and task.version
             and task.pos <= WAITING  # held, and not by the caller
@@ -285,19 +290,19 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     Within a queue, a higher attempt is ``RETRIED``, giving up a lease is ``RELEASED``, and the rest is ``CHANGED``.
     """
     to = ""
-    was_held = bool(task.work.claimant and task.version)
+    had_lease = bool(task.work.claimant and task.version)  # it may have expired
     if row.queue != task.queue.name:
         to = row.queue
         if row.origin:
             kind = FAILED
-        elif was_held and is_by_holder:
+        elif had_lease and is_by_holder:
             kind = DONE
         else:
             kind = MOVED
     elif row.attempt > task.traits.attempt:
         kind = RETRIED
     else:
-        kind = RELEASED if was_held and not row.claimant else CHANGED
+        kind = RELEASED if had_lease and not row.claimant else CHANGED
     due_ms = row.at if row.at > now_ms and not row.claimant else 0
     error = first_line(row.err) if kind in _WITH_ERROR else ""
     return (kind, task.queue.name, row.id, row.version, by, due_ms, to, error)
@@ -309,6 +314,7 @@ def _changed_row(row: TaskRow, change: op.Change, claimant: str, now_ms: int) ->
     The arrival mode decides who holds the task: ``KEEP`` changes nothing, ``AT`` and ``DELAY`` release it, and ``LEASE``
     gives it to ``claimant``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the task's links.
     A move to another queue clears the integer id, and sets ``origin`` if it gives an error or else clears it.
+    A change by the task's own claimant resets ``expired_leases``; see ``quarantine``.
     """
     _, _, queue, arrival, ms, value, kind, attempt, priority, err = change
     at = row.at
@@ -324,7 +330,9 @@ def _changed_row(row: TaskRow, change: op.Change, claimant: str, now_ms: int) ->
         at, holder = now_ms + ms, claimant
     elif arrival == dialect.HOLD_UNTIL:
         at, holder = (ms, claimant) if ms > now_ms else (now_ms, "")
-    moved = queue is not None and queue != row.queue
+    serial, origin = row.serial, row.origin
+    if queue is not None and queue != row.queue:
+        serial, origin = 0, row.queue if err else ""
     return TaskRow(
         id=row.id,
         version=row.version + 1,
@@ -339,8 +347,8 @@ def _changed_row(row: TaskRow, change: op.Change, claimant: str, now_ms: int) ->
         err=row.err if err is None else err,
         created=row.created,
         modified=now_ms,
-        serial=0 if moved else row.serial,
-        origin=(row.queue if err else "") if moved else row.origin,
+        serial=serial,
+        origin=origin,
         expired_leases=0 if row.claimant == claimant else row.expired_leases,
         after=row.after if arrival == op.KEEP else "",
         group=row.group,

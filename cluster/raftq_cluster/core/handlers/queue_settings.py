@@ -41,8 +41,8 @@ def configure(state: State, operation: op.Configure) -> Outcome:
 
 def change(state: State, operation: op.ChangeSettings) -> Outcome:
     """Change some settings of a pattern."""
-    fields = operation[3]
-    settings: Any = operation[4]
+    fields = operation[3]  # ChangeSettings.fields
+    settings: Any = operation[4]  # a ``Configure``, as a plain tuple
     new = SettingsRow.of(settings)
     updates = {name: getattr(new, name) for name in fields}
     row = state.settings.get(new.pattern)._replace(**updates)

@@ -1,8 +1,9 @@
 """Answer queries, which change nothing.
 
-Queries that have long answers or scan all queues are generators that yield after each batch, so that they do not block
-the node. Entries can be applied between two batches, so such an answer shows each queue or task as it was when it was
-read.
+``_HANDLERS``, at the end, has a function for each query in ``core.queries``. It gets the state, the query and the
+current time, and returns the answer. If the answer is long or needs a scan of all queues, the function is a generator
+that yields after each batch, so that it does not block the node. Entries can be applied between two batches, so such an
+answer shows each queue or task as it was when it was read.
 """
 
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -36,11 +37,13 @@ from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_lists import DELETED
 
 SCANNED_MAX: Final = 5_000  # queues that are scanned per batch (1 to 2 ms of work)
+ROWS_MAX: Final = 1_000  # rows that are built per batch (about 5 ms of work)
+# Tasks that are scanned per batch. The first batch is about as large as the query's limit, which is enough if most
+# tasks match. Each further batch is twice as large, and the largest takes a few milliseconds.
+TASK_BATCH_MIN: Final = 100
+TASK_BATCH_MAX: Final = 5_000
 LISTED_EXAMPLES: Final = 5  # example ids per error in the answer to ``Failures``
 SEARCHED_MAX: Final = 2_000  # tasks that ``OneFailure`` scans at most to find more examples
-ROWS_MAX: Final = 1_000  # rows that are built per batch (about 5 ms of work)
-# Bounds for the number of tasks that are scanned per batch. The largest batch takes a few milliseconds.
-TASKS_MIN, TASKS_MAX = 100, 5_000
 
 
 def answer_in_steps(state: State, query: queries.Query, now_ms: int) -> Generator[None, None, Any]:
@@ -49,26 +52,12 @@ def answer_in_steps(state: State, query: queries.Query, now_ms: int) -> Generato
     return (yield from answer) if isinstance(answer, Generator) else answer
 
 
-def _queue_batches(state: State) -> Iterator[list[Queue]]:
-    queues = list(state.queues.values())
-    for begin in range(0, len(queues), SCANNED_MAX):
-        yield queues[begin : begin + SCANNED_MAX]
+# --- queues --------------------------------------------------------------------------------------
 
 
 def _queues(state: State, query: queries.Queues, _: int) -> Generator[None, None, list[QueueStats]]:
     names = islice(state.queues.matching(query.prefixes, query.names), query.limit)
     return _queue_rows(state, list(names))
-
-
-def _queue_rows(state: State, names: list[str]) -> Generator[None, None, list[QueueStats]]:
-    """Return the statistics of the named queues, skipping queues that are deleted between batches."""
-    rows: list[QueueStats] = []
-    for begin in range(0, len(names), ROWS_MAX):
-        if begin:
-            yield
-        queues = [state.queues.get(name) for name in names[begin : begin + ROWS_MAX]]
-        rows += [current_stats(state, queue) for queue in queues if queue is not None]
-    return rows
 
 
 def _largest_queues(
@@ -93,7 +82,7 @@ def _stuck_queues(
 
     Each of the two groups is sorted by its oldest ready task. Error queues are left out.
     """
-    oldest: list[tuple[bool, int, str]] = []
+    oldest: list[tuple[bool, int, str]] = []  # (is paused, ready since, name), which sorts that way
     for queues in _queue_batches(state):
         stuck = [
             (queue.paused, at, queue.name)
@@ -107,13 +96,43 @@ def _stuck_queues(
     return (yield from _queue_rows(state, [name for *_, name in oldest]))
 
 
+def _queue_batches(state: State) -> Iterator[list[Queue]]:
+    queues = list(state.queues.values())
+    for begin in range(0, len(queues), SCANNED_MAX):
+        yield queues[begin : begin + SCANNED_MAX]
+
+
+def _queue_rows(state: State, names: list[str]) -> Generator[None, None, list[QueueStats]]:
+    """Return the statistics of the named queues, skipping queues that are deleted between batches."""
+    rows: list[QueueStats] = []
+    for begin in range(0, len(names), ROWS_MAX):
+        if begin:
+            yield
+        queues = [state.queues.get(name) for name in names[begin : begin + ROWS_MAX]]
+        rows += [current_stats(state, queue) for queue in queues if queue is not None]
+    return rows
+
+
+def _group_use(state: State, query: queries.GroupUse, _: int) -> tuple[int, int]:
+    """Return a group's number of claimed tasks (0 if that is not limited), and when its rate allows the next claim."""
+    queue = state.queues.get(query.queue)
+    if queue is None:
+        return 0, 0
+    limit = queue.running_max_per_group
+    claimed = 0 if limit is None else limit - queue.group_room(query.group)
+    return claimed, group_rates.next_claim_at(state, queue, query.group)
+
+
+# --- tasks ---------------------------------------------------------------------------------------
+
+
 def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, list[TaskRow]]:
     """List the tasks of a queue, or those with the given ids. Each row shows the task as of the batch that read it."""
     candidates, limit = _candidate_tasks(state, query), query.limit
     if candidates is None:
         return []
     rows: list[TaskRow] = []
-    batch_size = min(max(limit, TASKS_MIN), TASKS_MAX)
+    batch_size = min(max(limit, TASK_BATCH_MIN), TASK_BATCH_MAX)
     while len(rows) < limit and (batch := list(islice(candidates, batch_size))):
         tasks = [task for task in batch if task is not None and task.pos != DELETED]
         # Filter cheaply first, because most tasks do not match and this is 20 times as fast as ``_matches``.
@@ -123,7 +142,7 @@ def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, 
             tasks = [task for task in tasks if task.work.claimant]
         matching = [task.row() for task in tasks if _matches(task, query)][: limit - len(rows)]
         rows += [row._replace(value=b"") for row in matching] if query.omit_values else matching
-        batch_size = min(2 * batch_size, TASKS_MAX)
+        batch_size = min(2 * batch_size, TASK_BATCH_MAX)
         if len(rows) < limit:
             yield
     return rows
@@ -159,35 +178,7 @@ def _matches(task: Task, query: queries.Tasks) -> bool:
     return not query.claimant or (task.is_held() and task.work.claimant == query.claimant)
 
 
-def _group_use(state: State, query: queries.GroupUse, _: int) -> tuple[int, int]:
-    """Return a group's number of claimed tasks (0 if that is not limited), and when its rate allows the next claim."""
-    queue = state.queues.get(query.queue)
-    if queue is None:
-        return 0, 0
-    limit = queue.running_max_per_group
-    claimed = 0 if limit is None else limit - queue.group_room(query.group)
-    return claimed, group_rates.next_claim_at(state, queue, query.group)
-
-
-def _settings(state: State, _query: queries.AllSettings, _: int) -> list[SettingsRow]:
-    return state.settings.rows()
-
-
-def _time(state: State, _query: queries.Time, now_ms: int) -> int:
-    return max(state.now_ms, now_ms)
-
-
-def dry_run(state: State, query: queries.DryRun, _: int = 0) -> Outcome:
-    """Return the outcome that a modification would have, without changing anything."""
-    modify = query.modify
-    hidden: set[str] | Refused = set()
-    if query.grants is not None:
-        hidden = authorization.hidden_tasks(state, query.grants, modify)
-        if isinstance(hidden, Refused):
-            return hidden
-    if modify[0] == TRANSACT:
-        return transaction.preview(state, modify, hidden)  # type: ignore[arg-type] # it is a Transact
-    return modification.refusal(state, modify, hidden) or modification.preview(state, modify)  # type: ignore[arg-type] # it is a Modify
+# --- docs ----------------------------------------------------------------------------------------
 
 
 def _docs(state: State, query: queries.Docs, _: int) -> Generator[None, None, list[DocRow]]:
@@ -228,6 +219,9 @@ def _namespaces(
             if len(rows) == query.limit:
                 break
     return rows
+
+
+# --- failed tasks --------------------------------------------------------------------------------
 
 
 def _failures(state: State, query: queries.Failures, _: int) -> list[Failure]:
@@ -285,6 +279,30 @@ def _examples(state: State, failure: Failure) -> Iterator[str]:
 
 def _matches_prefixes(failure: Failure, prefixes: tuple[str, ...]) -> bool:
     return failure.queue.startswith(prefixes) or failure.origin.startswith(prefixes)
+
+
+# --- other queries -------------------------------------------------------------------------------
+
+
+def dry_run(state: State, query: queries.DryRun, _: int = 0) -> Outcome:
+    """Return the outcome that a modification would have, without changing anything."""
+    modify = query.modify
+    hidden: set[str] | Refused = set()
+    if query.grants is not None:
+        hidden = authorization.hidden_tasks(state, query.grants, modify)
+        if isinstance(hidden, Refused):
+            return hidden
+    if modify[0] == TRANSACT:
+        return transaction.preview(state, modify, hidden)  # type: ignore[arg-type] # it is a Transact
+    return modification.refusal(state, modify, hidden) or modification.preview(state, modify)  # type: ignore[arg-type] # it is a Modify
+
+
+def _settings(state: State, _query: queries.AllSettings, _: int) -> list[SettingsRow]:
+    return state.settings.rows()
+
+
+def _time(state: State, _query: queries.Time, now_ms: int) -> int:
+    return max(state.now_ms, now_ms)
 
 
 def _digest(state: State, _query: queries.Digest, _: int) -> str:

@@ -1,9 +1,11 @@
-"""The operation ``Transact``, which changes tasks and docs together.
+"""The operation ``Transact``, which changes tasks and docs together, and can make tasks wait for others.
 
-:mod:`raftq_cluster.core.handlers.modification` changes the tasks, :mod:`raftq_cluster.core.handlers.doc_modification`
-the docs.
+A ``Transact`` begins with the fields of a ``Modify``, and ends with ``queues``, ``resets``, ``docs`` and ``links``.
+This module checks all parts first. Then ``modification`` changes the tasks, ``job_links`` adds the links, and
+``doc_modification`` changes the docs.
 """
 
+from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final
 
@@ -29,7 +31,7 @@ def transact(
     refused = _refusal(state, operation, hidden)
     if refused is not None:
         return refused
-    resets, docs, links = operation[9], operation[10], operation[11]
+    *_, resets, docs, links = operation
     planned = doc_modification.plan(state.docs, docs, _holder(operation), state.now_ms)
     for id_ in resets:
         state.reset_claims(state.tasks[id_])
@@ -46,7 +48,7 @@ def transact(
         inserted, changed = modification.commit(state, modify)
     inserted = _with_claimants(inserted, operation)
     for row in inserted:
-        if row.claimant:
+        if row.claimant:  # store the claimant that ``_with_claimants`` has put into the row
             state.tasks[row.id].work = work_of(row)
     doc_modification.apply_plan(state.docs, planned)
     state.touched += doc_modification.change_hash(planned)
@@ -58,7 +60,7 @@ def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> O
     refused = _refusal(state, operation, hidden)
     if refused is not None:
         return refused
-    resets, docs, links = operation[9], operation[10], operation[11]
+    *_, resets, docs, links = operation
     planned = doc_modification.plan(state.docs, docs, _holder(operation), state.now_ms)
     modify = job_links.block_linked_tasks(_task_parts(operation), links, state.now_ms)
     inserted, changed = modification.preview(state, modify)
@@ -75,7 +77,8 @@ def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> O
 
 def _holder(operation: op.Transact) -> str:
     """Return the HOLDER of the claimant, which may have the form "HOLDER BY"."""
-    return operation[3].partition(" ")[0] or ANONYMOUS
+    claimant = operation[3]
+    return claimant.partition(" ")[0] or ANONYMOUS
 
 
 def _with_claimants(rows: tuple[TaskRow, ...], operation: op.Transact) -> tuple[TaskRow, ...]:
@@ -100,29 +103,39 @@ def _task_parts(operation: op.Transact) -> op.Modify:
 
 
 def _refusal(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> Refused | None:
-    """Return a refusal if any part of a transaction is invalid or fails its check, or None."""
-    modify, queues, resets, docs = _task_parts(operation), operation[8], operation[9], operation[10]
+    """Return the first reason to refuse a transaction, or None: it is invalid, parts fail, or a queue is full."""
+    *_, queues, resets, docs, links = operation
+    modify = _task_parts(operation)
+    refused = _invalid(state, modify, resets, docs) or job_links.refusal(
+        state, modify, links, hidden
+    )
+    if refused is not None:
+        return refused
+    # A task counts as missing if it is hidden, or if it is not in the queue that ``queues`` gives for it.
+    missing = {id_ for id_, queue in queues if _is_elsewhere(state, id_, queue)}
+    missing |= hidden
+    failed: list[Failed] = list(modification.failures(state, modify, missing))
+    failed += doc_modification.failures(state.docs, docs, _holder(operation), state.now_ms)
+    if failed:
+        part_count = modification.count_parts(modify) + sum(map(len, docs))
+        return modification.dependency_refusal(failed, part_count)
+    return queue_limits.tasks_max_refusal(state, modify)
+
+
+def _invalid(
+    state: State, modify: op.Modify, resets: Sequence[str], docs: op.DocParts
+) -> Refused | None:
+    """Return a refusal if an id is repeated or reserved, or if ``resets`` names a task that is not changed."""
     refused = modification.id_refusal(state, modify)
     if refused is not None:
         return refused
     if not doc_modification.are_distinct(docs):
         return _SAME_DOC_TWICE
-    changed = {change[0] for change in modify[5]}
-    if any(id_ not in changed for id_ in resets):
+    _, _, _, _, _, changes, _, _ = modify
+    changed_ids = {change[0] for change in changes}
+    if not changed_ids.issuperset(resets):
         return Refused("invalid", "claims are reset of a task that is not changed")
-    forbidden_ids = hidden if state.rules < 2 else frozenset[str]()
-    links = operation[11]
-    bad_links = job_links.refusal(state, modify, links, forbidden_ids)
-    if bad_links is not None:
-        return bad_links
-    elsewhere = {id_ for id_, queue in queues if _is_elsewhere(state, id_, queue)}
-    elsewhere |= hidden
-    failed: list[Failed] = list(modification.failures(state, modify, elsewhere))
-    failed += doc_modification.failures(state.docs, docs, _holder(operation), state.now_ms)
-    if not failed:
-        return queue_limits.tasks_max_refusal(state, modify)
-    part_count = modification.count_parts(modify) + sum(map(len, docs))
-    return modification.dependency_refusal(failed, part_count)
+    return None
 
 
 def _is_elsewhere(state: State, id_: str, queue: str) -> bool:

@@ -14,34 +14,37 @@ from raftq_cluster.core.state import State
 
 def run_restricted(state: State, operation: op.Restricted) -> Outcome:
     """Check the token's rights, and run the wrapped operation if they allow it."""
-    grants = operation[3]
-    inner: Any = operation[4]  # a plain tuple
-    if inner[0] == op.RENEW:
+    _, key, _, grants, wrapped = operation
+    inner: Any = wrapped  # a plain tuple
+    kind = inner[0]
+    if kind == op.RENEW:
         hidden = authorization.hidden_targets(state, grants, inner)
         return hidden if isinstance(hidden, Refused) else leases.renew(state, inner, hidden)
-    if inner[0] == op.CLAIM_DOCS:
+    if kind == op.CLAIM_DOCS:
         is_hidden = not authorization.can_see_lease_task(state, grants, inner)
-        # The outer key has the token's name, for its quota.
-        claim: Any = (inner[0], operation[1], *inner[2:])
+        # Replace the claim's key with the wrapper's, which has the name of the token whose quota is charged.
+        claim: Any = (kind, key, *inner[2:])
         return claim_docs(state, claim, is_hidden=is_hidden)
     hidden = authorization.hidden_tasks(state, grants, inner)
     if isinstance(hidden, Refused):
         return hidden
-    if inner[0] == op.TRANSACT:
+    if kind == op.TRANSACT:
         return transaction.transact(state, inner, hidden)
     return modification.refusal(state, inner, hidden) or modification.commit(state, inner)
 
 
 def run_when_full(state: State, operation: op.WhenFull) -> Outcome:
     """Run the wrapped modification if it does not make the stored data larger, and refuse it otherwise."""
-    _, _, _, (name, limit), wrapped = operation
-    inner: Any = wrapped
+    _, _, _, (limit_name, limit), wrapped = operation
+    inner: Any = wrapped  # a modification, which may be inside a ``Restricted``
+    kind = inner[0]
     modify = op.unwrap(inner)
     if not op.can_grow(modify) or growth_bytes(state, modify) <= 0:
-        return _MODIFICATIONS[inner[0]](state, inner)
-    grants = inner[3] if inner[0] == op.GUARD else None
+        return _MODIFICATIONS[kind](state, inner)
+    # If the modification would be refused for another reason too, answer with that one, as a store with room would.
+    grants = inner[3] if kind == op.GUARD else None  # Restricted.grants
     answer = reads.dry_run(state, DryRun(modify, grants))
-    return answer if isinstance(answer, Refused) else store_full(name, limit)
+    return answer if isinstance(answer, Refused) else store_full(limit_name, limit)
 
 
 _MODIFICATIONS: Final[dict[int, Callable[[State, Any], Outcome]]] = {

@@ -30,16 +30,17 @@ def digest(state: State) -> str:
 
 
 class IncrementalDigest:
-    """Calculates the digest of the state at the moment of its creation, in slices. Iterate over it; it yields nothing.
+    """Calculates the digest of the state at the moment of its creation, one slice for each step of an iteration.
 
     Close it if you do not iterate to the end. ``result`` is "" until it is complete, then 32 hexadecimal digits.
     """
 
     def __init__(self, state: State) -> None:
         self._snapshot = Snapshot(state, 1)
-        self._position = 0  # position of the last ready task within the current queue
-        self._key_position = 0
-        self._docs: Record = ()  # namespace and key of the current set of docs
+        # Where in the snapshot the current record is; see ``_advance``.
+        self._ready_count = 0  # ready tasks of the current queue so far
+        self._key_count = 0  # idempotency keys so far
+        self._set_name: Record = ()  # namespace and key of the current set of docs
         self._total = 0
         self.result = ""
 
@@ -57,6 +58,7 @@ class IncrementalDigest:
                 raise StopIteration
             if record[0] == snapshot.GRACE:  # skipped, so that a restart keeps the digest
                 continue
+            self._advance(record)
             hashed = canonical_bytes(self._hashed_form(record))
             self._total += int.from_bytes(blake2b(hashed, digest_size=_BYTES).digest(), "big")
             size += len(hashed)
@@ -67,25 +69,33 @@ class IncrementalDigest:
         """Close the underlying snapshot. Idempotent."""
         self._snapshot.close()
 
+    def _advance(self, record: Record) -> None:
+        """Count a record, or note the queue or set of docs that it begins."""
+        kind = record[0]
+        if kind == snapshot.QUEUE:
+            self._ready_count = 0
+        elif kind in (snapshot.READY, snapshot.UNSORTED):
+            self._ready_count += 1
+        elif kind == snapshot.KEY:
+            self._key_count += 1
+        elif kind == snapshot.DOC_SET:
+            _, namespace, key = record[:3]
+            self._set_name = (namespace, key)
+
     def _hashed_form(self, record: Record) -> Record:
         """Return a record as it is hashed: with its position or set, and without fields that are not state."""
-        kind = record[0]
+        kind, *fields = record
         if kind in (snapshot.READY, snapshot.UNSORTED):
-            self._position += 1
-            return (kind, self._position, *record[1:])
-        if kind == snapshot.WAITING:
-            return (snapshot.WAITING, 0, *record[1:])
-        if kind == snapshot.QUEUE:
-            self._position = 0
-        elif kind == snapshot.DOC_SET:
-            self._docs = record[1:3]
-        elif kind in (snapshot.DOC, snapshot.LOCKED_BY):
-            return (kind, *self._docs, *record[1:])
-        elif kind == snapshot.KEY:
-            position, self._key_position = self._key_position, self._key_position + 1
-            return (*record, position)
-        elif kind == snapshot.HEAD:
-            return (snapshot.HEAD, *record[2:5])  # index, now_ms and seq
+            return (kind, self._ready_count, *fields)
+        if kind == snapshot.WAITING:  # waiting tasks have no order, so all get the position 0
+            return (kind, 0, *fields)
+        if kind in (snapshot.DOC, snapshot.LOCKED_BY):
+            return (kind, *self._set_name, *fields)
+        if kind == snapshot.KEY:
+            return (kind, *fields, self._key_count - 1)
+        if kind == snapshot.HEAD:
+            _version, index, now_ms, seq, _applied_hash = fields
+            return (kind, index, now_ms, seq)
         return record
 
 

@@ -72,18 +72,23 @@ class RecordLoader:
             raise MachineError("there are too many settings")
 
     def _begin_queue(self, record: Record) -> None:
-        _, name, *numbers = record
-        numbered = self._state.numbered_queues
-        self._queue = existing = self._state.queues.get(name)
-        loaded_numbers = numbered.get(name)
-        if existing is not None:
-            loaded_numbers = (existing.next_serial, existing.made_by_taskq)
-        is_repetition = self._repeats and loaded_numbers == tuple(numbers)
-        if loaded_numbers is not None and not is_repetition:
+        """Make a queue the current one. A queue that was loaded before can only be repeated with the same fields."""
+        _, name, *fields = record
+        earlier_fields = self._loaded_fields(name)
+        is_repetition = self._repeats and earlier_fields == tuple(fields)
+        if earlier_fields is not None and not is_repetition:
             raise MachineError(f"the queue {name!a} stands where it cannot")
-        if existing is None:  # remember it as an empty queue until a task record follows
-            numbered.keep(name, *numbers)
         self._queue_name = name
+        self._queue = self._state.queues.get(name)
+        if self._queue is None:  # remember it as an empty queue until a task record follows
+            self._state.numbered_queues.keep(name, *fields)
+
+    def _loaded_fields(self, name: str) -> tuple[int, bool] | None:
+        """Return ``next_serial`` and ``made_by_taskq`` of a queue with or without tasks; None if it is unknown."""
+        queue = self._state.queues.get(name)
+        if queue is None:
+            return self._state.numbered_queues.get(name)
+        return queue.next_serial, queue.made_by_taskq
 
     def _load_ready(self, record: Record) -> None:
         task = self._create_task(record)
@@ -116,6 +121,12 @@ class RecordLoader:
         if row.serial and (row.serial in queue.serials or row.serial >= queue.next_serial):
             raise MachineError(f"task {row.id!a} has an integer id that it cannot have")
         task = make_task(row, queue, seq, state.epoch)
+        self._add_to_tables(task, row)
+        return task
+
+    def _add_to_tables(self, task: Task, row: TaskRow) -> None:
+        """Add a task to the indexes and counts that are made from tasks, and that a snapshot therefore lacks."""
+        state, queue = self._state, task.queue
         state.tasks[task.id] = task
         state.value_bytes += len(row.value) + len(row.err)
         if row.after:
@@ -127,12 +138,11 @@ class RecordLoader:
             queue.use_groups()
         if row.err or row.origin:
             state.failure_table_for(task).add(task)
-        # An import also indexes the integer ids of unclaimed tasks, so that the check above finds duplicates.
+        # An import also indexes the integer ids of unclaimed tasks, so that ``_create_task`` finds duplicates.
         if row.serial and (row.claims or state.import_progress is not None):
             queue.serials[row.serial] = task
         if row.claims:
             queue.count_claims(0, row.claims)
-        return task
 
     def _begin_set(self, record: Record) -> None:
         _, namespace, key, *lock = record

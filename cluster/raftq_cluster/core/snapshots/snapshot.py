@@ -24,6 +24,7 @@ from raftq_cluster.core.tables.docs import DocSet
 from raftq_cluster.core.tables.first_versions import HASHES
 from raftq_cluster.core.tables.idempotency import Block
 from raftq_cluster.core.tables.queue import Queue, SavedQueue
+from raftq_cluster.core.tables.settings import SettingsRow
 
 Record: TypeAlias = tuple[Any, ...]
 
@@ -55,9 +56,8 @@ GRACE: Final = 17  # after the head, while leases are extended because of an out
 
 # The field types of a SettingsRow. They are read from ``Configure``, because the compiled build drops the annotations
 # of SettingsRow.
-_Setting: Final = GenericAlias(
-    tuple, tuple(get_type_hints(Configure, include_extras=True).values())[3:-1]
-)
+_CONFIGURE_TYPES: Final = get_type_hints(Configure, include_extras=True)
+_Setting: Final = GenericAlias(tuple, tuple(_CONFIGURE_TYPES[name] for name in SettingsRow._fields))
 _Task: TypeAlias = tuple[Positive, TaskRow]  # insertion number and fields
 _ByHash: TypeAlias = tuple[tuple[Annotated[int, Bounds(0, HASHES - 1)], Positive], ...]
 _SizeBytes: TypeAlias = Annotated[int, Bounds(0, 2**31 - 1)]  # their sum must fit into 64 bits
@@ -102,26 +102,33 @@ class Snapshot:
         state.set_snapshot_copies(self._copies)
         self.index = state.index
         self._saved_queues: dict[Queue, SavedQueue] = {}  # read but not yet written
+        self._records = _counted(chain.from_iterable(self._sources(state)))
+
+    def _sources(self, state: State) -> list[Iterable[Record]]:
+        """Return the sources of all records but ``END``, in the order of the snapshot.
+
+        Each table is copied now, as references only, which takes a few milliseconds. That includes the table after the
+        ``in`` of a generator expression, which Python evaluates at once. The records are built later.
+        """
         queues = list(state.queues.values())
-        # Each source copies its table now, as references only, which takes a few milliseconds. Records are built
-        # lazily.
-        self._records = _counted(
-            chain(
-                [(HEAD, VERSION, state.index, state.now_ms, state.seq, state.chain)],
-                import_records(state),
-                ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
-                _first_version_records(state),
-                ((SPENT, *spent) for spent in state.tokens.items()),
-                self._spent_records(queues if state.has_limits() else []),
-                ((LATE, *late) for late in state.tokens.late(state.now_ms)),
-                self._outdated_records(queues, dict(state.outdated)) if state.outdated else [],
-                ((SETTING, *row) for row in state.settings.rows()),
-                self._queue_records(queues),
-                ((QUEUE, *numbered) for numbered in state.numbered_queues.items()),
-                self._doc_records(state.docs.sets()),
-                self._key_records(state.keys.blocks()),
-            )
-        )
+        return [
+            # The machine as a whole.
+            [(HEAD, VERSION, state.index, state.now_ms, state.seq, state.chain)],
+            import_records(state),
+            ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
+            _first_version_records(state),
+            # Rate tokens and settings, which must be known when the queues are created.
+            ((SPENT, *spent) for spent in state.tokens.items()),
+            self._spent_records(queues if state.has_limits() else []),
+            ((LATE, *late) for late in state.tokens.late(state.now_ms)),
+            self._outdated_records(queues, dict(state.outdated)) if state.outdated else [],
+            ((SETTING, *row) for row in state.settings.rows()),
+            # Queues with their tasks, empty queues, docs, and idempotency keys.
+            self._queue_records(queues),
+            ((QUEUE, *numbered) for numbered in state.numbered_queues.items()),
+            self._doc_records(state.docs.sets()),
+            self._key_records(state.keys.blocks()),
+        ]
 
     def __iter__(self) -> "Snapshot":
         return self
@@ -136,6 +143,7 @@ class Snapshot:
     def close(self) -> None:
         """End the snapshot, so that the machine stops saving old versions for it. Idempotent."""
         self._records = iter(())
+        # The stores of the snapshots in progress form a linked list, the newest first. Remove this one from it.
         state, copies = self._state, self._copies
         if state.copies is copies:
             state.set_snapshot_copies(copies.older)
@@ -149,7 +157,9 @@ class Snapshot:
     def _spent_records(self, queues: list[Queue]) -> Iterator[Record]:
         """Yield a ``SPENT`` record for each queue that has used rate tokens."""
         for queue in queues:
-            if queue.spent_us or queue.epoch >= self._copies.epoch:
+            # A queue that has changed since the start may have had used tokens then, even if it has none now.
+            has_changed = queue.epoch >= self._copies.epoch
+            if queue.spent_us or has_changed:
                 spent = self._read_queue(queue).spent
                 if spent is not None:
                     yield (SPENT, *spent)
@@ -160,9 +170,11 @@ class Snapshot:
             yield (FOLLOWING, pattern, since)
         for queue in queues:
             if any(matches(pattern, queue.name) for pattern in outdated):
-                yield (OUTDATED, queue.name, *self._read_queue(queue).effective[1:])
+                _pattern, *settings = self._read_queue(queue).effective
+                yield (OUTDATED, queue.name, *settings)
 
     def _read_queue(self, queue: Queue) -> SavedQueue:
+        """Return a queue as of the start. It is cached, because several sources need it and ``take`` works once."""
         if queue not in self._saved_queues:
             self._saved_queues[queue] = self._copies.take(queue)
         return self._saved_queues[queue]

@@ -1,6 +1,10 @@
 """Copy on write for snapshots: keep the old version of a task, queue, set of docs or block of keys when it changes.
 
-Snapshots are numbered by *epoch*. Each item has an epoch too, which says which snapshots no longer need a copy of it.
+Snapshots are numbered by *epoch*. Each item has an epoch too: the snapshots up to that number have read the item, have
+a copy of it, or are older than the item. Only snapshots with a higher number still read the item itself.
+
+For example, snapshots 4 and 5 are in progress, and a task has epoch 3. Before the task changes, both snapshots get a
+copy, and its epoch becomes 5. Further changes of the task cost nothing.
 """
 
 from typing import Any, Protocol, TypeVar
@@ -9,7 +13,7 @@ Saved_co = TypeVar("Saved_co", covariant=True)
 
 
 class Saveable(Protocol[Saved_co]):
-    """An item that snapshots read. Snapshots up to ``epoch`` have read or saved it, or are older than the item."""
+    """An item that snapshots read."""
 
     epoch: int
 
@@ -36,10 +40,11 @@ class CopyOnWrite:
         self._saved[item] = item.saved()
 
     def take(self, item: Saveable[Saved_co]) -> Saved_co:
-        """Return an item's data as of the start of the snapshot. The item must have existed then."""
+        """Return an item's data as of the start of the snapshot. The item must have existed then. Call this only once."""
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved
+        # Raising the item's epoch ends the copying for older snapshots too, so they get their copies first.
         save_before_change(self.older, item)
         item.epoch = self.epoch
         return item.saved()
