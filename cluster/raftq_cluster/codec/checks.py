@@ -6,12 +6,31 @@ refuses well-formed operations that make no sense.
 
 The checks are generated from the type annotations in ``core``: ``operations``, ``outcomes`` and the table of records in
 ``snapshots.snapshot``. msgspec runs them in 0.1 to 0.3 µs per operation; plain Python takes 1 to 2.3 µs.
+
+The data consists of plain tuples, so ``type_of`` translates each declared type into one that msgspec can check:
+
+    declared                                   checked as
+    a named tuple, such as ``Target``          a tuple with exactly its fields
+    one whose first field is its kind          an array with that number as its *tag*, which selects it in a union
+    one whose last field is ``Rare``           an array that may lack that field, as in log formats below 3
+    ``Rare``                                   an array that may end after any field of ``RareFields``
+    ``Annotated[int, Bounds(…)]`` and so on    the type with that constraint; see ``core.field_types``
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from types import GenericAlias, UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import msgspec
 
@@ -28,45 +47,66 @@ from raftq_cluster.core.tables.stored_outcomes import unpack_outcome
 _KEY_OUTCOME: Final = 5
 
 
+class _Layout(NamedTuple):
+    """The declared fields of a named tuple."""
+
+    tag: int | None  # the number in its first field, if that field is its kind
+    fields: Sequence[Any]  # the types of its other fields
+
+
 @cache
 def type_of(declared: Any) -> Any:
     """Turn the declared type of a field into the one that msgspec checks."""
     if declared == Rare:
-        return _struct_type("RareFields", _declared_fields(RareFields)[1], required=0)
-    if hasattr(declared, "_fields"):
-        tag, fields = _declared_fields(declared)
-        if tag is None and Rare not in fields:
-            return _tuple_type(fields)
-        return _struct_type(declared.__name__, fields, tag, required=len(fields) - (Rare in fields))
+        return _array_type("RareFields", required=(), optional=_layout_of(RareFields).fields)
+    if _is_named_tuple(declared):
+        return _named_tuple_type(declared)
     build = _TYPE_BUILDERS.get(get_origin(declared))
     return declared if build is None else build(get_args(declared))
 
 
-def _declared_fields(declared: Any) -> tuple[int | None, Sequence[Any]]:
-    """Return the tag of a named tuple (its leading kind number, or None) and the types of its other fields."""
-    hints = list(get_type_hints(declared, include_extras=True).values())
-    tag = get_args(hints[0])[1] if hints and get_origin(hints[0]) is Annotated else None
-    return (tag, hints[1:]) if type(tag) is int else (None, hints)
+def _is_named_tuple(declared: Any) -> bool:
+    return hasattr(declared, "_fields")
+
+
+def _layout_of(named_tuple: Any) -> _Layout:
+    hints = list(get_type_hints(named_tuple, include_extras=True).values())
+    if hints and get_origin(hints[0]) is Annotated:
+        _, annotation = get_args(hints[0])
+        if type(annotation) is int:  # as in ``kind: Annotated[int, CLAIM]``
+            return _Layout(tag=annotation, fields=hints[1:])
+    return _Layout(tag=None, fields=hints)
+
+
+def _named_tuple_type(declared: Any) -> Any:
+    tag, fields = _layout_of(declared)
+    if Rare in fields:
+        return _array_type(declared.__name__, required=fields[:-1], optional=fields[-1:], tag=tag)
+    if tag is not None:
+        return _array_type(declared.__name__, required=fields, tag=tag)
+    return _tuple_type(fields)
 
 
 def _tuple_type(items: Iterable[Any]) -> Any:
     return GenericAlias(tuple, tuple(map(type_of, items)))
 
 
-def _struct_type(name: str, fields: Sequence[Any], tag: int | None = None, *, required: int) -> Any:
-    """Build the msgspec type of an array that may end after ``required`` fields. ``tag`` is its first item, if any."""
-    types: list[Any] = [
-        (f"field_{position}", type_of(field)) for position, field in enumerate(fields, 1)
-    ]
-    types[required:] = [(*optional, None) for optional in types[required:]]
+def _array_type(
+    name: str, *, required: Sequence[Any], optional: Sequence[Any] = (), tag: int | None = None
+) -> Any:
+    """Build the msgspec type of an array: the ``tag`` if there is one, the required fields, and the optional ones."""
+    fields = []
+    for position, declared in enumerate((*required, *optional), 1):
+        default = msgspec.NODEFAULT if position <= len(required) else None
+        fields.append((f"field_{position}", type_of(declared), default))
     return msgspec.defstruct(
-        name, types, array_like=True, forbid_unknown_fields=True, gc=False, tag=tag
+        name, fields, array_like=True, forbid_unknown_fields=True, gc=False, tag=tag
     )
 
 
 def _union_type(options: Sequence[Any]) -> Any:
-    arrays = [option for option in options if hasattr(option, "_fields")]
-    if len(arrays) > 1 and _declared_fields(arrays[0])[0] is None:
+    arrays = list(filter(_is_named_tuple, options))
+    if len(arrays) > 1 and _layout_of(arrays[0]).tag is None:
         return tuple[Any, ...]  # msgspec cannot distinguish untagged arrays in a union
     return Union[tuple(map(type_of, options))]  # noqa: UP007 - the members are computed at run time
 
@@ -96,13 +136,9 @@ class _Segment(msgspec.Struct, array_like=True, gc=False):
     operations: list[type_of(op.Proposed)]  # type: ignore[valid-type] # the type is computed at run time
 
 
-def _record_type(number: int, declared: Any) -> Any:
-    fields = get_args(declared) or _declared_fields(declared)[1]
-    return _struct_type(f"Record{number}", fields, number, required=len(fields))
-
-
 _RECORDS: Final = {
-    number: _record_type(number, type_) for number, type_ in snapshot.RECORDS.items()
+    kind: _array_type(f"Record{kind}", required=get_args(declared), tag=kind)
+    for kind, declared in snapshot.RECORDS.items()
 }
 _SNAPSHOT_CHUNK: Final = list[Union[tuple(_RECORDS.values())]]  # type: ignore[misc] # noqa: UP007 - computed at run time
 _EXPORT_CHUNK: Final = list[Union[tuple([_RECORDS[number] for number in EXPORTED])]]  # type: ignore[misc] # noqa: UP007 - computed at run time
