@@ -1,9 +1,9 @@
 """List the tasks of a queue, or those that wait for a task, page by page.
 
 Pages follow the order of insertion, but the state machine keeps no list in that order. So for the first page of a long
-queue, this module builds such a list (``_CachedListing``) over several event loop iterations, and caches it. Later pages use
-the cached list, so their cost does not depend on the queue's length. A task that stays in the queue is on exactly one
-page, even if it is changed meanwhile.
+queue, this module builds such a list (``_CachedListing``) over several event loop iterations, and caches it. Later
+pages use the cached list, so their cost does not depend on the queue's length. A task that stays in the queue is on
+exactly one page, even if it is changed meanwhile.
 """
 
 import asyncio
@@ -25,14 +25,30 @@ CACHED_LISTINGS_MAX: Final = 8  # how many listings are cached at a time
 CACHE_LIFETIME_S: Final = 60.0  # lifetime of a cached listing, which keeps deleted tasks in memory
 _seq: Final = attrgetter("seq")
 
-_Listing: TypeAlias = tuple[str, str]  # queue name, and ``TaskPage.after``
+_Listing: TypeAlias = tuple[str, str]  # the queue's name, and the id of the awaited task or ""
+
+
+class _Cursor(NamedTuple):
+    """Where a listing continues. Clients get it as text, such as "1500-42". Both fields are 0 for the first page."""
+
+    last_seq: int = 0  # insertion number of the last task that earlier pages have examined
+    start_index: int = 0  # the log index at which the listing began
+
+    @classmethod
+    def parse(cls, text: str) -> "_Cursor":
+        """Parse a cursor. Text that does not begin with a number means the first page."""
+        last_seq, _, start_index = text.partition("-")
+        return cls(int(last_seq), int(start_index or 0)) if last_seq.isdecimal() else cls()
+
+    def __str__(self) -> str:
+        return f"{self.last_seq}-{self.start_index}"
 
 
 class _CachedListing(NamedTuple):
     """The tasks of a listing at one log index, in runs that are sorted by insertion."""
 
     machine: Machine
-    as_of: int
+    as_of: int  # the log index
     runs: Sequence[Sequence[Task]]
 
     def is_current(self, machine: Machine, start_index: int) -> bool:
@@ -50,15 +66,17 @@ class TaskPages:
         """Answer a query or a page request from the current state."""
         if not isinstance(question, TaskPage):
             return await _run_in_steps(machine.query_in_steps(question, now_ms))
-        after_seq, start_index = _parse_cursor(question.cursor)
+        cursor = _Cursor.parse(question.cursor)
         listing = (question.query.queue, question.after)
         cached = self._cache.get(listing)
-        is_first_page = after_seq == 0
-        if is_first_page or cached is None or not cached.is_current(machine, start_index):
+        is_first_page = cursor.last_seq == 0
+        if is_first_page or cached is None or not cached.is_current(machine, cursor.start_index):
             cached = await _build_listing(machine, *listing)
-            if sum(map(len, cached.runs)) > TASKS_PER_STEP:
+            if sum(map(len, cached.runs)) > TASKS_PER_STEP:  # a shorter one is quickly built again
                 self._add_to_cache(listing, cached)
-        return _next_page(question, cached, after_seq, start_index or cached.as_of)
+        if not cursor.start_index:
+            cursor = cursor._replace(start_index=cached.as_of)
+        return _next_page(question, cached, cursor)
 
     def _add_to_cache(self, listing: _Listing, cached: _CachedListing) -> None:
         self._cache.pop(listing, None)
@@ -82,16 +100,10 @@ async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
         await asyncio.sleep(0)
 
 
-def _parse_cursor(cursor: str) -> tuple[int, int]:
-    """Parse a cursor: the insertion number after which the page begins, and the log index when the listing began."""
-    after_seq, _, start_index = cursor.partition("-")
-    return (int(after_seq), int(start_index or 0)) if after_seq.isdecimal() else (0, 0)
-
-
-async def _build_listing(machine: Machine, name: str, after: str) -> _CachedListing:
-    """Collect the tasks of the queue ``name``, or the followers of the task ``after``, in insertion order."""
-    if after:
-        followers = list(machine.links.followers.get(after, {}).values())
+async def _build_listing(machine: Machine, name: str, awaited_id: str) -> _CachedListing:
+    """Collect the tasks that wait for ``awaited_id``, or else those of the queue ``name``, in insertion order."""
+    if awaited_id:
+        followers = list(machine.links.followers.get(awaited_id, {}).values())
         return _CachedListing(machine, machine.index, [followers])
     index, queue = machine.index, machine.queues.get(name)
     if queue is None:
@@ -99,7 +111,7 @@ async def _build_listing(machine: Machine, name: str, after: str) -> _CachedList
     if queue.size <= TASKS_PER_STEP:
         return _CachedListing(machine, index, [sorted([*queue.ready, *queue.waiting], key=_seq)])
     # Capture the tasks as they are now, because the queue can change between iterations. For a queue with groups,
-    # copying all tasks is cheaper than capturing the list of every group.
+    # copying all tasks is cheaper than capturing the list of every group. The views also yield None, which is skipped.
     members = (
         chain(queue.ready.marked_view(), queue.waiting.view())
         if queue.groups is None
@@ -113,23 +125,17 @@ async def _build_listing(machine: Machine, name: str, after: str) -> _CachedList
     return _CachedListing(machine, index, runs)
 
 
-def _next_page(
-    page: TaskPage, cached: _CachedListing, after_seq: int, start_index: int
-) -> TaskRows:
+def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskRows:
     """Return the next page of tasks that still exist and match. Examine at most ``TASKS_PER_STEP`` tasks."""
     query = page.query
     rows: list[TaskRow] = []
-    scanned, last_seq = 0, after_seq
-    tasks = merge(*[_tasks_after(run, after_seq) for run in cached.runs], key=_seq)
-    for task in islice(tasks, TASKS_PER_STEP):
-        scanned += 1
-        last_seq = task.seq
+    tasks = merge(*[_tasks_after(run, cursor.last_seq) for run in cached.runs], key=_seq)
+    for examined, task in enumerate(tasks, 1):
         if _matches(task, page):
             rows.append(task.row()._replace(value=b"") if query.omit_values else task.row())
-            if len(rows) == query.limit:
-                break
-    is_last = scanned < TASKS_PER_STEP and len(rows) < query.limit
-    return TaskRows(rows, "" if is_last else f"{last_seq}-{start_index}")
+        if len(rows) == query.limit or examined == TASKS_PER_STEP:
+            return TaskRows(rows, next=str(cursor._replace(last_seq=task.seq)))
+    return TaskRows(rows, next="")
 
 
 def _tasks_after(run: Sequence[Task], after_seq: int) -> Iterator[Task]:

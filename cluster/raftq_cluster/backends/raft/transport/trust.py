@@ -37,7 +37,7 @@ class Trust(NamedTuple):
 
     secret: Secret | None
     uses_tls: bool
-    requires_proof: Callable[[], bool]
+    requires_proof: Callable[[], bool]  # False while members can still run the first version
     check_admission: Callable[[PeerIdentity], str]  # returns why a peer is not a member, or ""
 
     def check(
@@ -48,9 +48,13 @@ class Trust(NamedTuple):
         *,
         is_sealed: bool,
     ) -> str:
-        """Return which proof the peer lacks, if that is still tolerated, or "" if it lacks none.
+        """Return "" if the peer has proved itself, or which proof it lacks if that is still tolerated.
 
-        ``identity`` is the identity that the peer sent, or None if it sent none.
+        Args:
+            node_id: the node that the peer must be.
+            certificate: the peer's verified certificate, if the connection uses TLS.
+            identity: the identity that the peer sent; None if it sent none, so that its membership is not checked.
+            is_sealed: whether the peer has proved that it knows the cluster secret.
 
         Raises:
             PeerError: a required proof is missing, so the peer must not be trusted.
@@ -60,13 +64,16 @@ class Trust(NamedTuple):
             return ""
         if self.requires_proof():
             raise PeerError(missing_proof)
-        if identity is not None and self.check_admission(identity):  # the peer is not a member
+        # The exception for the first version covers only members, so a stranger always needs a proof.
+        is_stranger = identity is not None and self.check_admission(identity) != ""
+        if is_stranger:
             raise PeerError(missing_proof)
         return missing_proof
 
     def _missing_proof(
         self, node_id: str, certificate: Mapping[str, Any], *, is_sealed: bool
     ) -> str:
+        """Describe the missing proof, or return "". Raise for another node's certificate, which is never tolerated."""
         if self.uses_tls and node_id_of(certificate) != node_id:
             if common_name_of(certificate) != node_id:
                 raise PeerError(f"the certificate is not that of node {node_id}")
