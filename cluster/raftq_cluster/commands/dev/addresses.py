@@ -1,4 +1,4 @@
-"""Choose free ports and data directories for the nodes of ``raftqd dev``.
+"""Lay out the nodes of ``raftqd dev``: check the options, and choose each node's ports, data directory and shard.
 
 Sockets that are bound but do not listen reserve the ports as long as ``raftqd dev`` runs. So it notices an occupied
 port before it starts anything, and no other program gets the port of a node that you have killed. Source: socket(7),
@@ -7,7 +7,7 @@ SO_REUSEADDR: of several sockets that are bound to a port, one can listen.
 
 import errno
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,7 +16,8 @@ from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Address
 
 NODES_MAX: Final = 7  # the maximum number of voters in a cluster
-SHARDS_MAX: Final = 2  # enough to demonstrate sharding
+SHARDS: Final = ("main", "mail")  # their names; two are enough to demonstrate sharding
+SHARDS_MAX: Final = len(SHARDS)
 PORT_STEP: Final = 10  # the difference between the ports of one node and the next
 _PROTOCOLS: Final = ("http", "text", "peer")
 _NODE_FILE: Final = "node.toml"  # in the data directory of every node
@@ -49,6 +50,21 @@ class NodeLayout(NamedTuple):
     text: Address
     peer: Address
     data_dir: Path
+
+
+def shard_of(node: NodeLayout, layouts: Sequence[NodeLayout]) -> str:
+    """Return the shard of a node when there are two shards. The first half of the nodes forms the first shard."""
+    return SHARDS[2 * layouts.index(node) // len(layouts)]
+
+
+def nodes_of(shard: str, layouts: Sequence[NodeLayout]) -> list[NodeLayout]:
+    """Return the nodes of one of the two shards."""
+    return [node for node in layouts if shard_of(node, layouts) == shard]
+
+
+def cluster_url(layouts: Sequence[NodeLayout]) -> str:
+    """Return the URL that lists all nodes."""
+    return "raftq://" + ",".join(str(node.text) for node in layouts)
 
 
 def check_options(options: DevOptions) -> None:

@@ -5,26 +5,16 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
-from raftq_cluster.commands.dev.addresses import DevOptions, NodeLayout
+from raftq_cluster.commands.dev.addresses import (
+    SHARDS,
+    DevOptions,
+    NodeLayout,
+    cluster_url,
+    nodes_of,
+)
 
 QUEUE: Final = "emails"
-SHARDS: Final = ("main", "mail")
 _DEFAULT_TEXT: Final = "127.0.0.1:7979"
-
-
-def shard_of(node: NodeLayout, layouts: Sequence[NodeLayout]) -> str:
-    """Return the shard of a node when there are two shards. The first half of the nodes forms the first shard."""
-    return SHARDS[2 * layouts.index(node) // len(layouts)]
-
-
-def nodes_of(shard: str, layouts: Sequence[NodeLayout]) -> list[NodeLayout]:
-    """Return the nodes of one of the two shards."""
-    return [node for node in layouts if shard_of(node, layouts) == shard]
-
-
-def url(layouts: Sequence[NodeLayout]) -> str:
-    """Return the URL that lists all nodes."""
-    return "raftq://" + ",".join(str(node.text) for node in layouts)
 
 
 def welcome_message(
@@ -99,7 +89,7 @@ def _durability(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:
 
 
 def _single_node_steps(layouts: Sequence[NodeLayout]) -> str:
-    flag = "" if str(layouts[0].text) == _DEFAULT_TEXT else f" --url {url(layouts)}"
+    flag = "" if str(layouts[0].text) == _DEFAULT_TEXT else f" --url {cluster_url(layouts)}"
     return "\n".join(f"  {step}{flag}" for step in _steps())
 
 
@@ -114,7 +104,7 @@ def _cluster_steps(
     return "\n".join(
         f"  {step}"
         for step in (
-            f"export RAFTQ_URL={url(layouts)}",
+            f"export RAFTQ_URL={cluster_url(layouts)}",
             *_steps(),
             "raftq cluster",
             f"{kill:<16}  # kills {leader}, which leads now: {consequence}",

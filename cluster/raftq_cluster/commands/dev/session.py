@@ -23,10 +23,14 @@ import click
 from raftq_cluster.auth.cluster_secret import ClusterSecret
 from raftq_cluster.commands.dev import messages
 from raftq_cluster.commands.dev.addresses import (
+    SHARDS,
     DevOptions,
     NodeLayout,
     check_options,
+    cluster_url,
+    nodes_of,
     reserve_ports,
+    shard_of,
 )
 from raftq_cluster.commands.dev.processes import START_TIMEOUT_S, Child
 from raftq_cluster.config import EXIT_ERROR, StartError
@@ -52,6 +56,8 @@ def run_dev(options: DevOptions) -> int:
     """
     check_options(options)
     with _data_folder(options) as folder, reserve_ports(options, folder) as layouts:
+        if options.shards > 1:
+            _write_shards(layouts)
         return asyncio.run(Session(options, layouts).run())
 
 
@@ -95,10 +101,11 @@ class Session:
     def __init__(self, options: DevOptions, layouts: list[NodeLayout]) -> None:
         self._options = options
         self._layouts = layouts
-        self._url = messages.url(layouts)
-        self._nodes = [_node_process(options, layout, layouts) for layout in layouts]
-        if options.shards > 1:
-            _write_shards(layouts)
+        self._url = cluster_url(layouts)
+        if options.processes == 1:
+            self._nodes = [_single_node(options, layouts[0])]
+        else:
+            self._nodes = [_cluster_node(options, layout, layouts) for layout in layouts]
         self._worker = Child(
             "the worker",
             ["raftq.cli", "work", messages.QUEUE, "--handler", _HANDLER, "--url", self._url],
@@ -188,38 +195,44 @@ class Session:
         click.echo(f"{child.name} is back (process {child.pid})")
 
 
-def _node_process(options: DevOptions, layout: NodeLayout, layouts: list[NodeLayout]) -> Child:
-    """Return the child process for one node, not yet started."""
+def _single_node(options: DevOptions, layout: NodeLayout) -> Child:
+    """Return the child process for the only node, not yet started."""
+    command = _node_command(layout, log_level="warning")
+    command += ["--backend", "memory"] if options.memory else ["--data-dir", str(layout.data_dir)]
+    return Child(layout.node_id, command, folder=layout.data_dir, is_node=True)
+
+
+def _cluster_node(options: DevOptions, layout: NodeLayout, layouts: list[NodeLayout]) -> Child:
+    """Return the child process for one of several nodes, not yet started. Create their secret if it is missing."""
+    folder = layout.data_dir.parent
     # Hide the warnings about lost peers, because killing nodes is what the development cluster is for.
-    level = "warning" if len(layouts) == 1 else "error"
-    flags = [
-        "--node-id", layout.node_id, "--log-level", level, "--log-format", "text",
-        "--http", str(layout.http), "--text", str(layout.text), "--peer", str(layout.peer),
-    ]  # fmt: skip
-    if options.memory and len(layouts) == 1:
-        flags += ["--backend", "memory"]
-    else:
-        flags += ["--data-dir", str(layout.data_dir)]
+    command = _node_command(layout, log_level="error")
+    command += ["--data-dir", str(layout.data_dir)]
     peers = layouts
     if options.shards > 1:
-        shard = messages.shard_of(layout, layouts)
-        flags += ["--shards", str(layout.data_dir.parent / _SHARDS_FILE), "--shard", shard]
-        peers = messages.nodes_of(shard, layouts)  # each shard is a cluster of its own
-    if options.processes > 1:
-        members = ",".join(f"{member.node_id}={member.peer}" for member in peers)
-        secret = ClusterSecret("", layout.data_dir.parent, os.environ)
-        secret.value()  # creates the file if it is missing
-        flags += ["--initial-cluster", members, "--cluster-secret-file", str(secret.path)]
-    folder = layout.data_dir if options.processes == 1 else layout.data_dir.parent
-    return Child(layout.node_id, ["raftq_cluster", *flags], folder=folder, is_node=True)
+        shard = shard_of(layout, layouts)
+        command += ["--shards", str(folder / _SHARDS_FILE), "--shard", shard]
+        peers = nodes_of(shard, layouts)  # each shard is a cluster of its own
+    members = ",".join(f"{member.node_id}={member.peer}" for member in peers)
+    secret = ClusterSecret("", folder, os.environ)
+    secret.value()  # creates the file
+    command += ["--initial-cluster", members, "--cluster-secret-file", str(secret.path)]
+    return Child(layout.node_id, command, folder=folder, is_node=True)
+
+
+def _node_command(layout: NodeLayout, *, log_level: str) -> list[str]:
+    """Return the module to run, and the flags that every node gets."""
+    logging = ["--log-level", log_level, "--log-format", "text"]
+    addresses = ["--http", str(layout.http), "--text", str(layout.text), "--peer", str(layout.peer)]
+    return ["raftq_cluster", "--node-id", layout.node_id, *logging, *addresses]
 
 
 def _write_shards(layouts: list[NodeLayout]) -> None:
     """Write the shards file. The second shard owns the sample queue."""
     path = layouts[0].data_dir.parent / _SHARDS_FILE
-    main, mail = messages.SHARDS  # the names of the two shards
-    main_peers = [str(node.peer) for node in messages.nodes_of(main, layouts)]
-    mail_peers = [str(node.peer) for node in messages.nodes_of(mail, layouts)]
+    main, mail = SHARDS
+    main_peers = [str(node.peer) for node in nodes_of(main, layouts)]
+    mail_peers = [str(node.peer) for node in nodes_of(mail, layouts)]
     path.touch(0o600)
     path.write_text(
         f'secret = "{token_hex()}"\n[{main}]\nnodes = {main_peers}\n'
