@@ -2,6 +2,12 @@
 
 Each setting has three names, for example the flag ``--data-dir``, the variable ``RAFTQ_DATA_DIR`` and the key
 ``data-dir`` in ``raftq.toml``. ``loader`` reads the values. Source: docs/operations.md.
+
+The module has three parts: the parsers of values such as addresses, the table ``Settings``, and ``OPTIONS``, which is
+made from that table for the command line and the loader.
+
+A setting's *metavar* is the placeholder that ``--help`` shows. Two metavars also decide how the value is parsed: a SIZE
+can have a suffix, as in "4MiB". A DURATION, such as "10s", is stored in ms, and its names lack the ``_ms`` of its field.
 """
 
 import re
@@ -316,10 +322,10 @@ class Option(NamedTuple):
 
     name: str  # name of the field in ``Settings``
     public_name: str  # name for users: ``drain`` for the field ``drain_ms``
-    type: Any
+    type: Any  # the field's ``Annotated`` type, with its constraints
     default: Any
     help: str
-    metavar: str
+    metavar: str  # such as "FILE"; "" for choices and switches; "MS" only for deprecated names
 
     @property
     def key(self) -> str:
