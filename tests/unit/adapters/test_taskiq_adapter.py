@@ -255,3 +255,14 @@ async def test_a_retry_of_a_scheduled_task_is_sent_although_it_has_its_labels(cl
         await one.find_task("double").kicker().with_labels(**labels).kiq(1)
     assert len(await client.tasks("/taskiq")) == 2
     await one.shutdown()
+
+
+async def test_schedules_beyond_one_page_are_listed(cluster, client, monkeypatch):
+    monkeypatch.setattr(schedules, "PAGE_DOCS", 2)
+    source = RaftqScheduleSource()
+    await source.startup()
+    for id_ in "abcde":
+        call = {"task_name": "double", "args": [], "kwargs": {}, "labels": {}}
+        await source.add_schedule(ScheduledTask(**call, cron="* * * * *", schedule_id=id_))
+    assert [schedule.schedule_id for schedule in await source.get_schedules()] == list("abcde")
+    await source.shutdown()

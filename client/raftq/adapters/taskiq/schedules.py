@@ -16,7 +16,7 @@ from raftq.adapters.taskiq.ticks import LABEL, Tick
 from raftq.docs import DocInsert
 from raftq.errors import DependencyError
 
-SCHEDULES_MAX = 10_000  # the most docs that one request can list
+PAGE_DOCS = 10_000  # the most docs that one request can list
 
 
 class RaftqScheduleSource(Connected, ScheduleSource):
@@ -34,9 +34,17 @@ class RaftqScheduleSource(Connected, ScheduleSource):
         self._path = path
 
     async def get_schedules(self) -> list[ScheduledTask]:
-        """List the schedules. Only the first ``SCHEDULES_MAX`` by id are listed, so any others never run."""
-        docs = await self._require_client().docs(self._path, limit=SCHEDULES_MAX)
-        return [_schedule_of(doc.value) for doc in docs]
+        """List all schedules."""
+        client, start = self._require_client(), ""
+        values: dict[
+            str, object
+        ] = {}  # by key, because each page begins with the last doc of the page before
+        while True:
+            docs = await client.docs(self._path, key_start=start, limit=PAGE_DOCS)
+            values |= {doc.key: doc.value for doc in docs}
+            if len(docs) < PAGE_DOCS:
+                return [_schedule_of(value) for value in values.values()]
+            start = docs[-1].key
 
     async def add_schedule(self, schedule: ScheduledTask) -> None:
         """Store a schedule, replacing any schedule with the same id."""
