@@ -28,6 +28,10 @@ class TimeHistogram(list[int]):
         self[0] += ms * count
         self[1 + bisect_left(BOUNDS_MS, ms)] += count
 
+    def merge(self, other: "TimeHistogram") -> None:
+        """Record all durations of another histogram."""
+        self[:] = map(sum, zip(self, other, strict=True))
+
 
 def exposition(name: str, help_text: str, queues: Mapping[str, Sequence[int]]) -> Iterator[str]:
     """Yield the text of one histogram per queue. It is valid in both the Prometheus and the OpenMetrics format."""

@@ -5,7 +5,7 @@ A task has failed *for good* when it has no attempt left. Errors often begin wit
 version of a worker's code, which is part of the worker's name.
 """
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Final
 
@@ -16,8 +16,9 @@ from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.client_names import place_of, release_of
-from raftq_cluster.service.events.rates import STEP_MS, FailingQueue
-from raftq_cluster.service.events.releases import JUST_BEFORE_MS
+from raftq_cluster.service.events.rates import STEP_MS
+from raftq_cluster.service.events.releases import JUST_BEFORE_MS, Period
+from raftq_cluster.service.events.trends import FailingQueue
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence
 RECONNECT_MS: Final = 30_000  # time that workers need to reconnect to a restarted node
@@ -27,24 +28,16 @@ NEEDS_PER_KIND_MAX: Final = 20  # problems of one kind that are reported
 
 async def error_needs(service: ServiceApi, status: Status, now_ms: int) -> list[Need]:
     """Report errors of tasks that have failed for good, then those of tasks that will be retried; each error once."""
-    final_failures = (await service.read(Failures((), FAILURES_MAX), stale=True)).value
-    retried = (await service.read(Failures((), FAILURES_MAX, retried=True), stale=True)).value
-    failing_queues = service.events().failing()
+    query = Failures(prefixes=(), limit=FAILURES_MAX)
+    failed_for_good = (await service.read(query, stale=True)).value
+    retried = (await service.read(query._replace(retried=True), stale=True)).value
+    statistics = service.events().statistics()
+    failing = statistics.failing()
     suspects = _workers_with_new_code(service.workers(), status, now_ms)
-    # The events still know a release whose workers are no longer listed. Its first worker stands in for it.
-    suspects += [
-        WorkerStatus(
-            name=period.worker,
-            since=period.since,
-            asked_at=period.until,
-            queues=(queue,),
-            ended_at=period.until + STEP_MS,
-        )
-        for queue, period in service.events().new_releases()
-    ]
-    needs = list(_failure_needs(final_failures, failing_queues, suspects, now_ms))
+    suspects += [_stand_in(queue, period) for queue, period in statistics.new_releases()]
+    needs = list(_failure_needs(failed_for_good, failing, suspects, now_ms))
     reported = {(need.queue, need.error) for need in needs}
-    retry_needs = _retry_needs(failing_queues, retried, final_failures, suspects)
+    retry_needs = _retry_needs(failing, retried, failed_for_good, suspects)
     return needs + [need for need in retry_needs if (need.queue, need.error) not in reported]
 
 
@@ -52,27 +45,38 @@ def _workers_with_new_code(
     workers: Sequence[tuple[str, WorkerStatus]], status: Status, now_ms: int
 ) -> list[WorkerStatus]:
     """Return the workers that may run new code, because their release was not already serving the same queues."""
-    # Skip workers that connected just after their node started, because they may only have reconnected.
-    started = {member.id: now_ms - (member.up_ms or now_ms) for member in status.members}
+    node_started = {member.id: now_ms - member.up_ms for member in status.members if member.up_ms}
     ran_until: dict[tuple[str, frozenset[str]], int] = {}  # by release and queues
     new_workers = []
     for node, worker in sorted(workers, key=lambda item: item[1].since):
         release = release_of(worker.name)
         code = release, frozenset(worker.queues)
         is_new = not release or ran_until.get(code, 0) < worker.since - JUST_BEFORE_MS
-        if is_new and worker.since > started.get(node, 0) + RECONNECT_MS:
+        may_have_reconnected = worker.since <= node_started.get(node, 0) + RECONNECT_MS
+        if is_new and not may_have_reconnected:
             new_workers.append(worker)
         ran_until[code] = max(ran_until.get(code, 0), worker.ended_at or now_ms)
     return new_workers
 
 
+def _stand_in(queue: str, period: Period) -> WorkerStatus:
+    """Return a worker that stands for a release, which the events still know when its workers are no longer listed."""
+    return WorkerStatus(
+        name=period.worker,
+        since=period.since,
+        asked_at=period.until,
+        queues=(queue,),
+        ended_at=period.until + STEP_MS,
+    )
+
+
 def _suspect_worker(
-    queue: str, began_at: int, workers: Sequence[WorkerStatus]
+    queue: str, began_at: int, suspects: Sequence[WorkerStatus]
 ) -> WorkerStatus | None:
     """Return the newest worker of a queue that started shortly before its tasks began to fail, as in a deployment."""
     new = [
         worker
-        for worker in workers
+        for worker in suspects
         if 0 <= began_at - worker.since < JUST_BEFORE_MS
         and (worker.ended_at or began_at) >= began_at
         and queue in worker.queues
@@ -98,16 +102,16 @@ def _remedy(suspect: WorkerStatus | None, queue: str, error: str) -> str:
 
 
 def _failure_needs(
-    failures: list[Failure],
+    failed_for_good: list[Failure],
     failing: Sequence[FailingQueue],
-    workers: list[WorkerStatus],
+    suspects: list[WorkerStatus],
     now_ms: int,
 ) -> Iterator[Need]:
     """Report new errors, and old errors that still occur while many attempts in their queue fail."""
     failing_since = {queue.name: queue.since for queue in failing}
     current = [
         failure
-        for failure in failures
+        for failure in failed_for_good
         if failure.queue
         and (
             failure.first > now_ms - NEW_MS
@@ -115,7 +119,7 @@ def _failure_needs(
         )
     ]
     for failure in current[:NEEDS_PER_KIND_MAX]:
-        suspect = _suspect_worker(failure.origin, failure.first, workers)
+        suspect = _suspect_worker(failure.origin, failure.first, suspects)
         yield Need(
             kind="failed",
             what=f"Tasks of {failure.origin} have failed for good",
@@ -133,41 +137,49 @@ def _retry_needs(
     failing: Sequence[FailingQueue],
     retried: Sequence[Failure],
     failed_for_good: Sequence[Failure],
-    workers: Sequence[WorkerStatus],
+    suspects: Sequence[WorkerStatus],
 ) -> Iterator[Need]:
     """Report the queues in which many attempts fail, long before their tasks move to the error queue."""
-    errors: dict[str, Failure] = {}
-    tasks_to_retry = Counter[str]()
-    for failure in retried:  # the most frequent error first
-        errors.setdefault(failure.queue, failure)
-        tasks_to_retry[failure.queue] += failure.tasks
-    for since, name, failed_attempts, all_attempts in failing[:NEEDS_PER_KIND_MAX]:
-        if name not in errors:
-            continue  # no task of this queue waits for a retry any more
-        error = errors[name].error
-        done = all_attempts - failed_attempts  # each successful attempt ends one task
-        failed_tasks = tasks_to_retry[name] + sum(
-            failure.tasks
-            for failure in failed_for_good
-            if failure.origin == name and failure.first >= since
-        )
-        if done:
-            percent = max(1, 100 * failed_tasks // (failed_tasks + done))
-            subject, others = f"{percent} % of the tasks", f"{done} other tasks were done"
-            precision_ms = STEP_MS
-        else:
-            subject, others = "All tasks", "no task was done"
-            precision_ms = 1_000
-        began_at = since + precision_ms - 1  # at the latest, because ``since`` is rounded down
-        suspect = _suspect_worker(name, began_at, workers)
-        yield Need(
-            kind="retried",
-            what=f"{subject} of {name} fail",
-            why=f"{error or 'They have different errors'}. They will be tried again; {others} since then.",
-            before=_suspect_text(suspect, began_at),
-            do=_remedy(suspect, name, error),
-            since=since,
-            tasks=tasks_to_retry[name],
-            queue=name,
-            error=error,
-        )
+    retried_in = defaultdict[str, list[Failure]](list)
+    for failure in retried:
+        retried_in[failure.queue].append(failure)
+    for queue in failing[:NEEDS_PER_KIND_MAX]:
+        if queue.name in retried_in:  # otherwise none of its tasks waits for a retry any more
+            given_up = sum(
+                failure.tasks
+                for failure in failed_for_good
+                if failure.origin == queue.name and failure.first >= queue.since
+            )
+            yield _retry_need(queue, retried_in[queue.name], given_up, suspects)
+
+
+def _retry_need(
+    queue: FailingQueue, retried: Sequence[Failure], given_up: int, suspects: Sequence[WorkerStatus]
+) -> Need:
+    """Report one failing queue. ``given_up`` counts its tasks that have failed for good since it began to fail."""
+    error = retried[0].error  # the most frequent one
+    tasks_to_retry = sum(failure.tasks for failure in retried)
+    done = queue.ended - queue.failed  # each successful attempt ends one task
+    subject = _share_text(tasks_to_retry + given_up, done)
+    others = f"{done} other tasks were done" if done else "no task was done"
+    # ``since`` is rounded down: to a second if all attempts fail, otherwise to a step. Take the latest possible time.
+    began_at = queue.since + (STEP_MS if done else 1_000) - 1
+    suspect = _suspect_worker(queue.name, began_at, suspects)
+    return Need(
+        kind="retried",
+        what=f"{subject} of {queue.name} fail",
+        why=f"{error or 'They have different errors'}. They will be tried again; {others} since then.",
+        before=_suspect_text(suspect, began_at),
+        do=_remedy(suspect, queue.name, error),
+        since=queue.since,
+        tasks=tasks_to_retry,
+        queue=queue.name,
+        error=error,
+    )
+
+
+def _share_text(failed: int, done: int) -> str:
+    if not done:
+        return "All tasks"
+    percent = max(1, 100 * failed // (failed + done))
+    return f"{percent} % of the tasks"

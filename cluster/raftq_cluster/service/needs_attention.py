@@ -18,7 +18,7 @@ from raftq_cluster.core.queries import StuckQueues, Tasks, Time
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.client_names import place_of
 from raftq_cluster.service.error_needs import NEEDS_PER_KIND_MAX, error_needs
-from raftq_cluster.service.events.rates import Pace
+from raftq_cluster.service.events.trends import Pace
 from raftq_cluster.service.node_needs import commit_needs, node_needs
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.unserved_queues import UNSERVED_MS, seen_at, unserved_queues
@@ -94,7 +94,7 @@ async def _late_queue_needs(
     service: ServiceApi, queues: Sequence[QueueStats], now_ms: int
 ) -> list[Need]:
     """Report the queues whose tasks wait too long, or soon will because more are inserted than claimed."""
-    growing = service.events().growing()
+    growing = service.events().statistics().growing()
     late = []
     for queue in queues:
         since = queue.oldest_ready_at or 0

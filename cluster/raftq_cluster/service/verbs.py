@@ -3,6 +3,8 @@
 A *verb* is a kind of request, such as ``claim``. An operation verb has two functions: ``build`` turns the request
 document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
 submit many requests in one batch. A query verb has a coroutine function, ``run``.
+
+The ``run`` functions are here, each named after its verb. ``requests`` has ``build``, and ``responses`` has ``render``.
 """
 
 import asyncio
@@ -110,6 +112,9 @@ async def _dry_run(service: ServiceApi, document: wire.ModifyRequest, fmt: Forma
     return answer.index, responses.render_modify(answer.index, answer.value, fmt)
 
 
+# --- queues and tasks -----------------------------------------------------------------------------
+
+
 async def _queues(service: ServiceApi, document: queues.QueuesRequest, _: Format) -> Result:
     by_size = document.sort == "tasks"
     kind = queries.LargestQueues if by_size else queries.Queues
@@ -124,6 +129,27 @@ async def _queues(service: ServiceApi, document: queues.QueuesRequest, _: Format
 async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) -> Result:
     if not (document.queue or document.id or document.after):
         raise Refusal("invalid", "queue, id or after must be given", field="queue")
+    if document.after:
+        check_id(document.after, "after")
+    index, rows, cursor = await _read_listing(service, document)
+
+    def shows_value(row: TaskRow) -> bool:
+        return not document.omit_values and len(row.value) <= document.value_bytes_max
+
+    check_listing([row for row in rows if shows_value(row)], service.limits)
+    events = service.events()
+
+    def convert_row(row: TaskRow) -> wire.Task:
+        return _listed_task(events, fmt, row, with_value=shows_value(row))
+
+    tasks = await convert_rows(rows, convert_row)
+    return index, wire.TasksReply(tasks=tasks, next=cursor or UNSET)
+
+
+async def _read_listing(
+    service: ServiceApi, document: wire.TasksRequest
+) -> tuple[int, list[TaskRow], str]:
+    """Return the log index, the tasks, and the cursor of the next page; "" if there is none."""
     query = queries.Tasks(
         document.queue,
         document.claimant,
@@ -133,26 +159,14 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
         document.state,
     )
     is_stale = document.consistency == "stale"
-    if document.after:
-        check_id(document.after, "after")
-    # ``after`` is the id of a task, not a position. Like a cursor, it asks for a listing in pages.
+    # ``after`` is not a position: it selects the tasks that wait for that task. They are always listed in pages.
     if (document.cursor or document.after) and not document.id:
         page = TaskPage(query, document.cursor or FIRST_PAGE, document.after)
         answer = await service.read(page, stale=is_stale)
         rows, cursor = answer.value
-    else:
-        answer = await service.read(query, stale=is_stale)
-        rows, cursor = answer.value, ""
-    # Longer values are omitted, so -1 omits all of them.
-    value_bytes_max = -1 if document.omit_values else document.value_bytes_max
-    check_listing([row for row in rows if len(row.value) <= value_bytes_max], service.limits)
-    events = service.events()
-
-    def convert_row(row: TaskRow) -> wire.Task:
-        return _listed_task(events, fmt, row, with_value=len(row.value) <= value_bytes_max)
-
-    tasks = await convert_rows(rows, convert_row)
-    return answer.index, wire.TasksReply(tasks=tasks, next=cursor or UNSET)
+        return answer.index, rows, cursor
+    answer = await service.read(query, stale=is_stale)
+    return answer.index, answer.value, ""
 
 
 def _listed_task(events: EventView, fmt: Format, row: TaskRow, *, with_value: bool) -> wire.Task:
@@ -175,7 +189,7 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
 
 async def _task(service: ServiceApi, document: wire.TaskRequest, fmt: Format) -> Result:
     check_id(document.id)
-    query = queries.Tasks("", "", (document.id,), 1, omit_values=False)
+    query = _one_task(document.id, omit_values=False)
     is_stale = document.consistency == "stale"
     if document.wait_ms:
         answer = await _read_newer(service, query, document, is_stale=is_stale)
@@ -185,19 +199,15 @@ async def _task(service: ServiceApi, document: wire.TaskRequest, fmt: Format) ->
     return answer.index, _listed_task(service.events(), fmt, row, with_value=True)
 
 
+def _one_task(id_: str, *, omit_values: bool) -> queries.Tasks:
+    return queries.Tasks(queue="", claimant="", ids=(id_,), limit=1, omit_values=omit_values)
+
+
 def _only_row(answer: Answer, id_: str) -> TaskRow:
     if not answer.value:
         raise Refusal("task_not_found", f"there is no task {id_}", index=answer.index)
     row: TaskRow = answer.value[0]
     return row
-
-
-async def _reason(service: ServiceApi, document: events.ReasonRequest, _: Format) -> Result:
-    check_id(document.id)
-    query = queries.Tasks("", "", (document.id,), 1, omit_values=True)
-    answer = await service.read(query, stale=document.consistency == "stale")
-    now_ms = (await service.read(queries.Time(), stale=True)).value
-    return answer.index, await reason_of(service, _only_row(answer, document.id), now_ms)
 
 
 async def _read_newer(
@@ -213,12 +223,7 @@ async def _read_newer(
         try:
             answer = await service.read(query, stale=is_stale)
             left_s = deadline - loop.time()
-            # A new version counts only outside the queue ``while_in``. A deleted task has no row, so it counts too.
-            is_newer = all(
-                row.version > document.newer_than and row.queue != document.while_in
-                for row in answer.value
-            )
-            if is_newer or left_s <= 0:
+            if not answer.value or _is_newer(answer.value[0], document) or left_s <= 0:
                 return answer
             await asyncio.wait({change}, timeout=left_s)
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
@@ -226,6 +231,22 @@ async def _read_newer(
             is_stale = document.consistency == "stale" or (change.done() and change.result())
         finally:
             change.cancel()
+
+
+def _is_newer(row: TaskRow, document: wire.TaskRequest) -> bool:
+    """Return whether a task has a new version. One in the queue ``while_in`` does not count."""
+    return row.version > document.newer_than and row.queue != document.while_in
+
+
+async def _reason(service: ServiceApi, document: events.ReasonRequest, _: Format) -> Result:
+    check_id(document.id)
+    query = _one_task(document.id, omit_values=True)
+    answer = await service.read(query, stale=document.consistency == "stale")
+    now_ms = (await service.read(queries.Time(), stale=True)).value
+    return answer.index, await reason_of(service, _only_row(answer, document.id), now_ms)
+
+
+# --- docs -----------------------------------------------------------------------------------------
 
 
 async def _docs(service: ServiceApi, document: docs.DocsRequest, fmt: Format) -> Result:
@@ -253,6 +274,9 @@ async def _namespaces(service: ServiceApi, document: docs.NamespacesRequest, _: 
     return answer.index, docs.NamespacesReply(namespaces=items)
 
 
+# --- events, statistics and problems --------------------------------------------------------------
+
+
 async def _events(service: ServiceApi, document: events.EventsRequest, _: Format) -> Result:
     reply = await service.events().read(document)
     index, _dash, _number = reply.cursor.partition("-")
@@ -267,12 +291,12 @@ async def _history(service: ServiceApi, document: events.HistoryRequest, _: Form
 
 async def _series(service: ServiceApi, document: events.SeriesRequest, _: Format) -> Result:
     view = service.events()
-    return view.index, view.series(document.queue)
+    return view.index, view.statistics().series(document.queue)
 
 
 async def _durations(service: ServiceApi, document: events.DurationsRequest, _: Format) -> Result:
     view = service.events()
-    return view.index, view.durations(document)
+    return view.index, view.statistics().durations(document)
 
 
 async def _failures(service: ServiceApi, document: events.FailuresRequest, _: Format) -> Result:
@@ -299,6 +323,9 @@ async def _workers(service: ServiceApi, document: events.WorkersRequest, _: Form
         for node, worker in service.workers()
     ]
     return service.cluster().index, events.WorkersReply(workers=items)
+
+
+# --- settings and the cluster ---------------------------------------------------------------------
 
 
 async def _settings(
@@ -347,6 +374,9 @@ def _render_configure(index: int, outcome: Outcome, _: Format) -> wire.Reply:
 def _render_forget(index: int, outcome: Outcome, _: Format) -> wire.Reply:
     responses.checked(outcome, index, Done)
     return wire.ForgetReply()
+
+
+# --- the table ------------------------------------------------------------------------------------
 
 
 _CHANGES_OF_MEMBERS: Final[

@@ -132,11 +132,11 @@ async def test_series_and_counts_are_bounded_and_the_total_is_exact(
     node.now_ms += 1_000
     (event,) = (await node.view.read(EventsRequest(after="0", kind=["counts"]))).events
     assert {name: row.inserted for name, row in event.counts.items()} == {"/7": 8, "/6": 7, "": 21}
-    assert sum(node.view.series("").inserted) == 36
-    assert sum(node.view.series("/7").inserted) == 8
-    assert sum(node.view.series("/0").inserted) == 0  # the oldest of too many
+    assert sum(node.view.statistics().series("").inserted) == 36
+    assert sum(node.view.statistics().series("/7").inserted) == 8
+    assert sum(node.view.statistics().series("/0").inserted) == 0  # the oldest of too many
     node.now_ms += 3_600_000
-    assert sum(node.view.series("").inserted) == 0
+    assert sum(node.view.statistics().series("").inserted) == 0
 
 
 async def test_the_series_of_a_caller_adds_up_the_queues_that_it_may_read_each_step_by_itself() -> (
@@ -146,11 +146,11 @@ async def test_the_series_of_a_caller_adds_up_the_queues_that_it_may_read_each_s
     for queue in ("/a/old", "/a/new", "/b"):
         node.entry("t", "u", queue=queue)
         node.now_ms += rates.STEP_MS
-    seen = node.view.restricted((("/a/*", READ),)).series("").inserted
+    seen = node.view.restricted((("/a/*", READ),)).statistics().series("").inserted
     assert (len(seen), seen[-4:]) == (rates.STEPS, [2, 2, 0, 0])
-    assert node.view.series("").inserted[-4:] == [2, 2, 2, 0]
+    assert node.view.statistics().series("").inserted[-4:] == [2, 2, 2, 0]
     node.now_ms += (rates.STEPS - 3) * rates.STEP_MS
-    assert node.view.restricted((("/a/*", READ),)).series("").inserted[:2] == [2, 0]
+    assert node.view.restricted((("/a/*", READ),)).statistics().series("").inserted[:2] == [2, 0]
 
 
 async def test_while_many_read_from_the_beginning_others_are_served_between_small_pieces(

@@ -12,12 +12,8 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import ERROR_CHARS_MAX
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.error_needs import NEW_MS
-from raftq_cluster.service.events.rates import (
-    FAILED_IN_A_ROW_MIN,
-    FAILED_MIN,
-    RECENT_STEPS,
-    STEP_MS,
-)
+from raftq_cluster.service.events.rates import STEP_MS
+from raftq_cluster.service.events.trends import FAILED_IN_A_ROW_MIN, FAILED_MIN, RECENT_STEPS
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.needs_attention import LATE_MS, UNSERVED_MS, needs_of
 from raftq_cluster.service.refusals import Refusal

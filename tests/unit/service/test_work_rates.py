@@ -5,14 +5,16 @@ import pytest
 from raftq.wire.events import OTHERS
 from raftq_cluster.core.events import CLAIMED, CONFIGURED, DONE, INSERTED, RETRIED
 from raftq_cluster.service.events import rates
-from raftq_cluster.service.events.rates import (
-    GROWING_STEPS,
-    RECOVERED_MIN,
-    STEP_MS,
-    Pace,
-    WorkRates,
-)
+from raftq_cluster.service.events.rates import STEP_MS, WorkRates
 from raftq_cluster.service.events.tally import NEW_QUEUES_MAX, QUEUES_MAX
+from raftq_cluster.service.events.trends import (
+    GROWING_STEPS,
+    RECENT_STEPS,
+    RECOVERED_MIN,
+    Pace,
+    failing_queues,
+    growing_queues,
+)
 
 NOW_MS = 1_700_000_000_000
 
@@ -32,7 +34,7 @@ def test_replies_to_ten_thousand_queues_of_a_moment_cost_no_look_at_the_hour_bef
     work.add(NOW_MS, [(INSERTED, f"/reply/{n}", "a", 0, "") for n in range(10_000)], (1, 0))
     work.end_second(NOW_MS + 1_000, (2, 0))
     assert steps <= rates.STEPS  # of the total alone
-    assert len(work._series) == QUEUES_MAX
+    assert len(work.histories) == QUEUES_MAX
     assert sum(work.series(NOW_MS, "", None)[0]) == 10_000
 
 
@@ -75,11 +77,11 @@ def count(work: WorkRates, step: int, **events: int) -> None:
 def test_a_queue_grows_if_more_comes_than_is_claimed_for_most_of_a_minute() -> None:
     work = WorkRates()
     for step in range(GROWING_STEPS):
-        assert work.growing(NOW_MS + step * STEP_MS) == {}
+        assert growing_queues(work, NOW_MS + step * STEP_MS) == {}
         count(work, step, inserted=30, claimed=10)
-    assert work.growing(NOW_MS + GROWING_STEPS * STEP_MS) == {"/q": Pace(120, 40)}
+    assert growing_queues(work, NOW_MS + GROWING_STEPS * STEP_MS) == {"/q": Pace(120, 40)}
     count(work, GROWING_STEPS, inserted=10, claimed=10)
-    assert work.growing(NOW_MS + (GROWING_STEPS + 1) * STEP_MS) == {}
+    assert growing_queues(work, NOW_MS + (GROWING_STEPS + 1) * STEP_MS) == {}
 
 
 def test_many_tasks_that_are_inserted_at_once_are_no_growth() -> None:
@@ -87,27 +89,27 @@ def test_many_tasks_that_are_inserted_at_once_are_no_growth() -> None:
     count(work, 0, inserted=10_000, claimed=10)
     for step in range(1, GROWING_STEPS):
         count(work, step, claimed=10)
-    assert work.growing(NOW_MS + GROWING_STEPS * STEP_MS) == {}
+    assert growing_queues(work, NOW_MS + GROWING_STEPS * STEP_MS) == {}
 
 
 def test_a_queue_whose_bad_release_was_taken_back_fails_no_more() -> None:
     work = WorkRates()
     count(work, 0, done=100, retried=100)
     count(work, 1, done=RECOVERED_MIN - 1)
-    assert [queue.failed for queue in work.failing(NOW_MS + STEP_MS)] == [100]
+    assert [queue.failed for queue in failing_queues(work, NOW_MS + STEP_MS)] == [100]
     count(work, 2, done=1)
-    assert work.failing(NOW_MS + 2 * STEP_MS) == []
+    assert failing_queues(work, NOW_MS + 2 * STEP_MS) == []
 
 
 def test_a_third_that_fails_is_told_within_half_a_minute_also_after_hours_of_good_work() -> None:
     work = WorkRates()
-    for step in range(rates.RECENT_STEPS):
+    for step in range(RECENT_STEPS):
         count(work, step, done=100)
-    began = rates.RECENT_STEPS
+    began = RECENT_STEPS
     count(work, began, done=60, retried=30)
-    assert work.failing(NOW_MS + began * STEP_MS) == []  # it may be over in a moment
+    assert failing_queues(work, NOW_MS + began * STEP_MS) == []  # it may be over in a moment
     count(work, began + 1, done=20, retried=10)
-    (queue,) = work.failing(NOW_MS + (began + 1) * STEP_MS)
+    (queue,) = failing_queues(work, NOW_MS + (began + 1) * STEP_MS)
     assert (queue.failed, queue.ended) == (40, 120)
 
 

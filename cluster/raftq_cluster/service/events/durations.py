@@ -1,7 +1,12 @@
 """Measure how long the tasks of each queue waited and ran: percentiles of the last hour, and histograms for metrics.
 
 Durations are counted in logarithmic buckets, eight for each power of two, so a percentile is accurate to about 6 %.
-They are computed from events, so a run whose claim this node has not seen is not measured.
+
+    duration in ms    0..15    16..31    32..63    64..127    and so on
+    bucket            0..15    16..23    24..31    32..39
+    its width in ms   1        2         4         8
+
+Durations are computed from events, so a run whose claim this node has not seen is not measured.
 """
 
 import sys
@@ -19,7 +24,9 @@ from raftq_cluster.service.events.tally import QUEUES_MAX, QueueTally
 
 QUARTER_MS: Final = 900_000
 QUARTERS: Final = 4
-LONGEST_MS: Final = 2**40 - 1
+LONGEST_MS: Final = 2**40 - 1  # 35 years; a longer duration counts as this
+BUCKETS_PER_DOUBLING: Final = 8
+_KEPT_BITS: Final = BUCKETS_PER_DOUBLING.bit_length()  # the leading bits that select a bucket
 
 
 class _Quarter(NamedTuple):
@@ -43,33 +50,29 @@ class Durations:
         """Add the durations that were tallied for a queue in the second ``at``."""
         if not (tally.waited_ms or tally.ran_ms):
             return
-        if queue == OTHERS:  # it has only histograms, so this quarter is thrown away
-            quarter = _Quarter(0, _empty_buckets(), _empty_buckets())
-        else:
-            quarter = self._current_quarter(at, queue)
-        for histograms, buckets, durations in (
-            (self._waited, quarter.waited, tally.waited_ms),
-            (self._ran, quarter.ran, tally.ran_ms),
-        ):
-            for ms, count in Counter(durations).items():
-                buckets[bucket_of(ms)] += count
-                histograms[queue].add(ms, count)
+        waited, ran = Counter(tally.waited_ms), Counter(tally.ran_ms)
+        for ms, count in waited.items():
+            self._waited[queue].add(ms, count)
+        for ms, count in ran.items():
+            self._ran[queue].add(ms, count)
+        if queue != OTHERS:  # which has no percentiles
+            quarter = _current_quarter(self._track(queue), at)
+            _add_to_buckets(quarter.waited, waited)
+            _add_to_buckets(quarter.ran, ran)
 
-    def _current_quarter(self, at: int, queue: str) -> _Quarter:
+    def _track(self, queue: str) -> deque[_Quarter]:
+        """Return the quarters of a queue, and mark it as recently used. If there are too many queues, forget one."""
         quarters = self._queues.pop(queue, None) or deque(maxlen=QUARTERS)
         self._queues[queue] = quarters
         if len(self._queues) > QUEUES_MAX:
             self._forget(next(iter(self._queues)))
-        if not quarters or quarters[-1].number != at // QUARTER_MS:
-            quarters.append(_Quarter(at // QUARTER_MS, _empty_buckets(), _empty_buckets()))
-        return quarters[-1]
+        return quarters
 
     def _forget(self, queue: str) -> None:
         """Stop tracking a queue separately, and add its histograms to ``OTHERS``."""
         del self._queues[queue]
         for histograms in (self._waited, self._ran):
-            others, removed = histograms[OTHERS], histograms.pop(queue, TimeHistogram())
-            others[:] = map(sum, zip(others, removed, strict=True))
+            histograms[OTHERS].merge(histograms.pop(queue, TimeHistogram()))
 
     def histograms(self) -> tuple[Mapping[str, TimeHistogram], Mapping[str, TimeHistogram]]:
         """Return the histograms of waiting times and of run times for each queue, since this node started."""
@@ -95,18 +98,36 @@ class Durations:
         ]
 
 
+def _current_quarter(quarters: deque[_Quarter], at: int) -> _Quarter:
+    number = at // QUARTER_MS
+    if not quarters or quarters[-1].number != number:
+        quarters.append(_Quarter(number, waited=_empty_buckets(), ran=_empty_buckets()))
+    return quarters[-1]
+
+
+def _add_to_buckets(buckets: "array[int]", durations: Counter[int]) -> None:
+    for ms, count in durations.items():
+        buckets[bucket_of(ms)] += count
+
+
 def bucket_of(ms: int) -> int:
-    """Return the bucket of a duration, which is determined by its bit length and its four highest bits."""
+    """Return the bucket of a duration.
+
+    The duration is halved until it is below 16, and each halving skips 8 buckets. For example, 100 ms are halved 3
+    times, which leaves 12, so their bucket is 3 * 8 + 12 = 36.
+    """
     ms = min(ms, LONGEST_MS)
-    shift = max(0, ms.bit_length() - 4)
-    return (shift << 3) + (ms >> shift)
+    halvings = max(0, ms.bit_length() - _KEPT_BITS)
+    return halvings * BUCKETS_PER_DOUBLING + (ms >> halvings)
 
 
 def middle_of(bucket: int) -> int:
-    """Return the duration in the middle of a bucket, in ms."""
-    shift = max(0, (bucket >> 3) - 1)
-    lowest, width = (bucket - (shift << 3)) << shift, 1 << shift
-    return lowest + width // 2
+    """Return the duration in the middle of a bucket, in ms. Bucket 36 holds 96 to 103 ms, and its middle is 100."""
+    # What halving leaves is 8 to 15, so it accounts for one of the groups of 8 buckets.
+    halvings = max(0, bucket // BUCKETS_PER_DOUBLING - 1)
+    left = bucket - halvings * BUCKETS_PER_DOUBLING
+    width_ms = 1 << halvings
+    return left * width_ms + width_ms // 2
 
 
 BUCKETS: Final = bucket_of(LONGEST_MS) + 1

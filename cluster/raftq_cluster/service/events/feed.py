@@ -16,7 +16,7 @@ from raftq_cluster.service.shares import SharedLimit
 
 RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
 RECHECKS_PER_S_MAX: Final = 200  # limit on these periodic reads, for all watchers together
-_id_of = itemgetter(2)
+_id_of = itemgetter(2)  # ``Event.id`` of a plain tuple
 
 
 class Watches:
@@ -59,7 +59,9 @@ class Watches:
     def wake(self, events: Sequence[Raw]) -> None:
         """Wake the callers that wait for the tasks of these events."""
         waiting = self._waiting
-        for event in compress(events, map(waiting.__contains__, map(_id_of, events))):
+        # Few events are watched. This filter runs in C, so the others cost no step of the interpreter.
+        is_watched = map(waiting.__contains__, map(_id_of, events))
+        for event in compress(events, is_watched):
             kind, id_ = event[0], event[2]
             for future, any_change in waiting[id_].items():
                 if any_change or kind != CHANGED:
@@ -78,7 +80,11 @@ def _finish(future: asyncio.Future[bool], by_event: bool) -> None:
 
 
 class EventFeed:
-    """The :class:`~raftq_cluster.backends.api.EventListener` of a node. Use it from one event loop only."""
+    """The :class:`~raftq_cluster.backends.api.EventListener` of a node. Use it from one event loop only.
+
+    It passes the events to ``window``, which stores them, and to ``rates``, which counts them. Then it wakes two kinds
+    of callers: *readers*, which follow all events and search the window in ``turns``, and ``watches`` of single tasks.
+    """
 
     def __init__(self, readers_limit: SharedLimit) -> None:
         self.window = EventWindow()
@@ -97,7 +103,8 @@ class EventFeed:
         self.watches.wake_all()
 
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
-        self.rates.add(now_ms, events, self.window.end)
+        """Take the events of the log entry ``index``."""
+        self.rates.add(now_ms, events, self.window.end)  # first, because it needs the old ``end``
         if self.rates.finished_second is not None:
             asyncio.get_running_loop().call_soon(self.rates.add_up)
         self.window.add(index, now_ms, events)

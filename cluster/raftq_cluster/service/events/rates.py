@@ -1,10 +1,11 @@
-"""Count the inserted, claimed, done, retried and failed tasks of each queue, and detect failing and growing queues.
+"""Count the inserted, claimed, done, retried and failed tasks of each queue.
 
 The counts are kept for each second of the last minute, for each *step* of 15 s in the last hour (a *series*), and in
-total since the node started. They come from events, so a restarted node recovers them as it replays its log.
+total since the node started. They come from events, so a restarted node recovers them as it replays its log. ``trends``
+finds failing and growing queues in them.
 
-``RETRIED`` is a failed attempt after which the task is tried again, and ``FAILED`` one after which it is not. Both count
-as failed attempts. Times named ``at`` or ``since`` are log times in ms; a step's number is ``at // STEP_MS``.
+Times named ``at`` or ``since`` are log times in ms; a step's number is ``at // STEP_MS``. A *row* is a list with one
+count for each kind of event in ``_COUNTED``.
 """
 
 from array import array
@@ -26,19 +27,9 @@ STEPS: Final = 240  # steps in a series, which makes one hour
 TOTALS_MAX: Final = 1_000  # queues that keep their own totals: those with the most events
 SECONDS_MAX: Final = 60
 BUSIEST: Final = 200  # queues that have their own counts in a ``Second``
-# A queue is failing if this many attempts in a row have failed. One or two failures may be chance.
-FAILED_IN_A_ROW_MIN: Final = 3
-# A queue is also failing if, in the last RECENT_STEPS (five minutes), at least FAILED_MIN attempts and at least
-# FAILED_SHARE_MIN of all attempts have failed. Fewer retries are normal.
-RECENT_STEPS: Final = 20
-FAILED_MIN: Final = 5
-FAILED_SHARE_MIN: Final = 0.1
-# A queue has recovered if this many tasks were done since its last failure, for example after a rollback.
-RECOVERED_MIN: Final = 50
-# A queue must grow for this many steps to be reported, so that a single bulk insert does not count.
-GROWING_STEPS: Final = 3
 _COUNTED: Final = (INSERTED, CLAIMED, DONE, RETRIED, FAILED)  # in the order of ``Counts``
-_ZERO_COUNTS: Final = [0] * len(_COUNTED)
+_ROW_LENGTH: Final = len(_COUNTED)
+_ZERO_COUNTS: Final = [0] * _ROW_LENGTH
 _OFFSETS: Final = {kind: offset for offset, kind in enumerate(_COUNTED)}
 
 
@@ -58,139 +49,91 @@ class _FinishedSecond(NamedTuple):
     queues: dict[str, QueueTally]
 
 
-class FailingQueue(NamedTuple):
-    """A queue in which many attempts fail.
+class Series:
+    """The rows of the last ``STEPS`` steps, one after the other in a ring buffer.
 
-    The failures began at ``since``. Of the ``ended`` attempts since then, or in the last five minutes, ``failed`` have
-    failed. If both numbers are equal, no task has succeeded in that time.
+    A step has the same position in every series, so series can be added up element by element.
     """
 
-    since: int
-    name: str
-    failed: int
-    ended: int
-
-
-class Pace(NamedTuple):
-    """How many tasks are inserted into a queue, and claimed from it, in a minute."""
-
-    inserted: int
-    claimed: int
-
-
-class _Series:
-    """The counts of the last hour, in a ring buffer. A step has the same position in all rings."""
-
-    __slots__ = ("_last", "counts", "failed_attempts", "failing_since", "periods")
+    __slots__ = ("_last", "counts")
 
     def __init__(self, step: int) -> None:
-        self.failed_attempts = 0  # retried attempts since the last success
-        self.failing_since = 0  # the time of the first of those attempts
-        self.periods: list[Period] = []  # when each release of the workers' code served the queue
-        # One flat array: for each step, one count for each kind in ``_COUNTED``.
-        self.counts = array("I", [0]) * (STEPS * len(_COUNTED))
+        self.counts = array("I", [0]) * (STEPS * _ROW_LENGTH)
         self._last = step  # the latest step in the ring
 
     def advance_to(self, step: int) -> None:
-        """Advance the ring to ``step``, and zero the slots that are reused."""
-        width = len(_COUNTED)
+        """Advance the ring to ``step``, and zero the rows that are reused."""
         for missed in range(max(self._last + 1, step - STEPS + 1), step + 1):
-            begin = missed % STEPS * width
-            self.counts[begin : begin + width] = array("I", [0]) * width
+            start = _start_of_row(missed)
+            self.counts[start : start + _ROW_LENGTH] = array("I", [0]) * _ROW_LENGTH
         self._last = max(self._last, step)
 
-    def add(self, step: int, counts: Sequence[int]) -> None:
+    def add(self, step: int, row: Sequence[int]) -> None:
         self.advance_to(step)
-        for offset, count in enumerate(counts, step % STEPS * len(_COUNTED)):
-            self.counts[offset] += count
+        for position, count in enumerate(row, _start_of_row(step)):
+            self.counts[position] += count
 
-    def note_attempts(self, at: int, *, done: int, retried: int) -> None:
-        """Update the number of attempts that have failed since the last success."""
+    def count_at(self, kind: int, step: int) -> int:
+        """Return the number of events of one kind in a step. Advance the series to the present first."""
+        return self.counts[_start_of_row(step) + _OFFSETS[kind]]
+
+
+def _start_of_row(step: int) -> int:
+    return step % STEPS * _ROW_LENGTH
+
+
+class QueueHistory:
+    """What the node remembers about the recent work of one queue."""
+
+    __slots__ = ("failed_in_a_row", "failing_since", "periods", "series")
+
+    def __init__(self, step: int) -> None:
+        self.series = Series(step)
+        self.failed_in_a_row = 0  # retried attempts since the last success
+        self.failing_since = 0  # the time of the first of those attempts
+        self.periods: list[Period] = []  # when each release of the workers' code served the queue
+
+    def add(self, at: int, row: Sequence[int], workers: Iterable[str]) -> None:
+        """Add the counts of the second ``at``, and the workers that were seen in it."""
+        self.series.add(at // STEP_MS, row)
+        self.periods = updated_periods(self.periods, at, workers)
+        _inserted, _claimed, done, retried, _failed = row
         if done:
-            self.failed_attempts = 0
+            self.failed_in_a_row = 0
         elif retried:
-            self.failing_since = self.failing_since if self.failed_attempts else at
-            self.failed_attempts += retried
-
-    def failing(self, name: str, step: int) -> FailingQueue | None:
-        """Return the failure counts if too many attempts fail as of ``step``; otherwise None.
-
-        A queue is failing if its latest attempts have all failed, or if its recent attempts have failed too often and
-        it has not recovered since. The thresholds are at the top of this module.
-        """
-        if self.failed_attempts >= FAILED_IN_A_ROW_MIN:
-            count = self.failed_attempts
-            return FailingQueue(self.failing_since, name, count, count)
-        self.advance_to(step)
-        first_step = self._first_failing_step(step)
-        steps = range(max(first_step, step - RECENT_STEPS + 1), step + 1)
-        done, retried, failed = [
-            sum([self._count_at(kind, past_step) for past_step in steps])
-            for kind in (DONE, RETRIED, FAILED)
-        ]
-        failures = retried + failed
-        attempts = done + retried + failed
-        is_too_recent = first_step == step  # failures only in the current step may be transient
-        if is_too_recent or failures < FAILED_MIN or failures < FAILED_SHARE_MIN * attempts:
-            return None
-        if self._has_recovered(step):
-            return None
-        return FailingQueue(first_step * STEP_MS, name, failures, attempts)
-
-    def _has_recovered(self, step: int) -> bool:
-        done = 0
-        for past_step in range(step, step - RECENT_STEPS, -1):
-            if self._count_at(RETRIED, past_step) or self._count_at(FAILED, past_step):
-                break
-            done += self._count_at(DONE, past_step)
-        return done >= RECOVERED_MIN
-
-    def growing(self, step: int) -> Pace | None:
-        """Return the pace if more tasks were inserted than claimed in each of the last complete steps; else None."""
-        self.advance_to(step)
-        steps = [
-            [self._count_at(kind, past_step) for kind in (INSERTED, CLAIMED)]
-            for past_step in range(step - GROWING_STEPS, step)
-        ]
-        is_shrinking = self._count_at(CLAIMED, step) > self._count_at(INSERTED, step)
-        if is_shrinking or any(inserted <= claimed for inserted, claimed in steps):
-            return None
-        to_per_minute = 60_000 / (GROWING_STEPS * STEP_MS)
-        return Pace(*[round(sum(counts) * to_per_minute) for counts in zip(*steps, strict=True)])
-
-    def _count_at(self, kind: int, step: int) -> int:
-        return self.counts[step % STEPS * len(_COUNTED) + _OFFSETS[kind]]
-
-    def _first_failing_step(self, step: int) -> int:
-        """Return the step in which the current run of failures began. Five minutes without a failure end a run."""
-        first = step
-        for past_step in range(step, step - STEPS, -1):
-            if self._count_at(RETRIED, past_step) or self._count_at(FAILED, past_step):
-                first = past_step
-            elif first - past_step >= RECENT_STEPS:
-                break
-        return first
+            if not self.failed_in_a_row:
+                self.failing_since = at
+            self.failed_in_a_row += retried
 
 
 class WorkRates:
     """Counts the events of all queues.
 
-    Events are first tallied for the current second. When that second is over, ``add_up`` adds the tally to the
-    statistics. With very many queues that takes some milliseconds, so the feed schedules it as a separate callback.
+    A second passes through three stages:
+
+    1. ``add`` counts its events in ``tally``.
+    2. When the second is over, its tally is set aside as ``finished_second``.
+    3. ``add_up`` adds that tally to the statistics. With very many queues this takes some milliseconds, so the feed
+       schedules it as a separate callback.
+
+    On an idle node no entry ends the second. So call ``end_second`` before you read ``seconds``, ``histories`` or
+    ``series``. An argument ``end`` is the cursor after the last event that was counted so far.
     """
 
     def __init__(self) -> None:
+        # The statistics.
         self.seconds: deque[Second] = deque(maxlen=SECONDS_MAX)
-        self.finished_second: _FinishedSecond | None = None  # a second that is still to be added up
-        self._current_second = 0  # the second that is being counted
-        self._total = _Series(0)
-        self._series: dict[str, _Series] = {}  # least recently used first
-        self._totals: dict[str, list[int]] = {}  # since the node began
+        self.histories: dict[str, QueueHistory] = {}  # by queue, least recently used first
+        self._series_of_all = Series(0)
+        self._totals: dict[str, list[int]] = {}  # a row for each queue, since the node started
         self._durations = Durations()
-        self.tally = Tally(self._series)
+        # Events that are not in the statistics yet.
+        self.tally = Tally(self.histories)
+        self._current_second = 0  # the second that ``tally`` counts
+        self.finished_second: _FinishedSecond | None = None
 
     def add(self, now_ms: int, events: Sequence[Raw], end: Cursor) -> None:
-        """Count the events of an entry; ``end`` is the cursor before it."""
+        """Count the events of a log entry."""
         if now_ms // 1_000 != self._current_second:
             self._close_second(end)
             self._current_second = now_ms // 1_000
@@ -203,11 +146,15 @@ class WorkRates:
         self.add_up()
 
     def _close_second(self, end: Cursor) -> None:
-        """Set the tally of the current second aside for ``add_up``. Its cursor is just after ``end``."""
+        """Set the tally aside for ``add_up``, even if its second is not over yet."""
         self.add_up()
         if self.tally.queues:
+            # The counts get the cursor of one more event in the last entry, so that readers get them after its events.
+            index, number = end
             self.finished_second = _FinishedSecond(
-                (end[0], end[1] + 1), self._current_second * 1_000, self.tally.take()
+                cursor=(index, number + 1),
+                at=self._current_second * 1_000,
+                queues=self.tally.take(),
             )
 
     def add_up(self) -> None:
@@ -216,7 +163,7 @@ class WorkRates:
             return
         cursor, at, queues = self.finished_second
         self.finished_second = None
-        rows: dict[str, list[int]] = {}  # queue -> its counts, in the order of ``_COUNTED``
+        rows: dict[str, list[int]] = {}  # by queue
         for queue, tally in queues.items():
             self._durations.add(at, queue, tally)
             row = [tally.counts[kind] for kind in _COUNTED]
@@ -226,19 +173,19 @@ class WorkRates:
         if not rows:
             return
         total = _sum_of_rows(rows.values())
-        self._total.add(at // STEP_MS, total)
-        if len(self._totals) > 2 * TOTALS_MAX:
+        self._series_of_all.add(at // STEP_MS, total)
+        if len(self._totals) > 2 * TOTALS_MAX:  # twice, so that the costly cleanup is rare
             self._forget_smallest()
         self.seconds.append(Second(cursor, at, _counts_of_busiest(rows)))
 
     def durations(self, end: Cursor) -> Durations:
-        """Return the durations, including the current second. ``end`` is the cursor after the last event."""
+        """Return the durations, including the current second."""
         self._close_second(end)
         self.add_up()
         return self._durations
 
     def totals(self, end: Cursor) -> Mapping[str, Sequence[int]]:
-        """Return the counts of each queue since the node started. ``end`` is the cursor after the last event."""
+        """Return the counts of each queue since the node started."""
         self._close_second(end)
         self.add_up()
         return self._totals
@@ -259,54 +206,31 @@ class WorkRates:
         If ``queue`` is "", return the sum over the queues that ``is_visible`` accepts, or over all queues if it is None.
         """
         last = now_ms // STEP_MS
+        histories = self.histories
         if queue:
-            chosen = [self._series[queue]] if queue in self._series else []
+            chosen = [histories[queue].series] if queue in histories else []
         elif is_visible is None:
-            chosen = [self._total]
+            chosen = [self._series_of_all]
         else:
-            chosen = [series for name, series in self._series.items() if is_visible(name)]
+            chosen = [history.series for name, history in histories.items() if is_visible(name)]
         for series in chosen:
             series.advance_to(last)
-        counts = sum_of_arrays([series.counts for series in chosen], STEPS * len(_COUNTED))
+        counts = sum_of_arrays([series.counts for series in chosen], STEPS * _ROW_LENGTH)
         # Rotate the ring so that it begins with the oldest step, which follows the latest.
-        oldest = (last + 1) % STEPS * len(_COUNTED)
+        oldest = _start_of_row(last + 1)
         counts = counts[oldest:] + counts[:oldest]
-        return [counts[kind :: len(_COUNTED)].tolist() for kind in range(len(_COUNTED))]
-
-    def failing(self, now_ms: int) -> list[FailingQueue]:
-        """Return the queues in which too many attempts fail; those that began to fail most recently come first."""
-        step = now_ms // STEP_MS
-        queues = [series.failing(name, step) for name, series in self._series.items()]
-        return sorted(filter(None, queues), reverse=True)
-
-    def growing(self, now_ms: int) -> dict[str, Pace]:
-        """Return the pace of each queue that has grown throughout the last ``GROWING_STEPS`` steps."""
-        step = now_ms // STEP_MS
-        paces = {name: series.growing(step) for name, series in self._series.items()}
-        return {name: pace for name, pace in paces.items() if pace}
-
-    def new_releases(self) -> list[tuple[str, Period]]:
-        """Return ``(queue, period)`` for each release that has taken over a queue from another release."""
-        return [
-            (name, period)
-            for name, series in self._series.items()
-            for period in series.periods
-            if period.is_change
-        ]
+        return [counts[offset::_ROW_LENGTH].tolist() for offset in range(_ROW_LENGTH)]
 
     def _add_to_queue(self, at: int, queue: str, row: list[int], workers: Iterable[str]) -> None:
         self._totals[queue] = list(map(add, self._totals.get(queue, _ZERO_COUNTS), row))
         if queue == OTHERS:
             return
-        step = at // STEP_MS
         # Remove and insert again, so that this queue becomes the most recently used.
-        series = self._series.pop(queue, None) or _Series(step)
-        self._series[queue] = series
-        series.add(step, row)
-        series.periods = updated_periods(series.periods, at, workers)
-        series.note_attempts(at, done=row[_OFFSETS[DONE]], retried=row[_OFFSETS[RETRIED]])
-        if len(self._series) > QUEUES_MAX:
-            del self._series[next(iter(self._series))]
+        history = self.histories.pop(queue, None) or QueueHistory(at // STEP_MS)
+        self.histories[queue] = history
+        history.add(at, row, workers)
+        if len(self.histories) > QUEUES_MAX:
+            del self.histories[next(iter(self.histories))]
 
 
 def _counts_of_busiest(rows: dict[str, list[int]]) -> dict[str, Counts]:

@@ -14,16 +14,25 @@ BURST_S: Final = 1.0  # burst allowance: the CPU share of this many seconds can 
 class ReaderTurns:
     """Gives one reader at a time its turn. Between two turns, other requests are served.
 
-    Only one reader of each owner (token) competes for the next turn, so that many readers of one owner do not delay
-    the other owners.
+    A reader passes up to four locks. Each lock lets one reader of a group go on, so that a large group does not delay
+    the other readers:
+
+    1. of the readers of one owner (token) that are far behind,
+    2. of all readers that are far behind,
+    3. of the readers of one owner,
+    4. of all readers. The holder of this lock searches.
+
+    A reader that is up to date skips the first two.
     """
 
     def __init__(self) -> None:
-        self._by_owner: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._behind_by_owner: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self._searching = asyncio.Lock()
         self._behind = asyncio.Lock()
-        self._used_until = 0.0  # the CPU share is used up until this time of the event loop
+        self._by_owner: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._searching = asyncio.Lock()
+        # The CPU share is used up until this time of the event loop. A turn of 1 ms moves it on by 10 ms. While it is
+        # more than BURST_S in the future, readers pause.
+        self._used_until = 0.0
         self._is_closed = False
 
     def close(self) -> None:
@@ -32,7 +41,7 @@ class ReaderTurns:
 
     @asynccontextmanager
     async def wait_for_turn(self, owner: str, *, is_behind: bool) -> AsyncIterator[None]:
-        """Wait for a turn. Of the readers that are far behind, only one at a time competes with the others."""
+        """Wait for a turn, which lasts until the context exits."""
         async with (
             self._behind_by_owner[owner] if is_behind else nullcontext(),
             self._behind if is_behind else nullcontext(),

@@ -24,7 +24,10 @@ class Period(NamedTuple):
 
 
 def updated_periods(periods: list[Period], at: int, workers: Iterable[str]) -> list[Period]:
-    """Return a queue's periods, updated with the workers that claimed or failed tasks in the second ``at``."""
+    """Return a queue's periods, updated with the workers that claimed or failed tasks in the second ``at``.
+
+    Use the result in place of ``periods``, which this function changes too.
+    """
     recent = {  # release -> position of its current period
         release_of(period.worker): position
         for position, period in enumerate(periods)

@@ -15,9 +15,10 @@ from raftq_cluster.core import events as ev
 QUEUES_MAX: Final = 1_000  # queues with their own statistics; the least recently used is evicted
 NEW_QUEUES_MAX: Final = 100  # new queues admitted each second once QUEUES_MAX is reached
 CLAIMED_MAX: Final = 100_000  # running tasks whose claim time is remembered
-_KINDS: Final = ev.RESUMED + 1
-_ATTEMPTS: Final = frozenset({ev.DONE, ev.RETRIED, ev.FAILED})
-_ENDS: Final = _ATTEMPTS | {ev.MOVED, ev.RELEASED, ev.DELETED, ev.COLLECTED}
+_KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
+# The events that end a claim. Only those that end an attempt tell how long the task ran.
+_ENDS_ATTEMPT: Final = frozenset({ev.DONE, ev.RETRIED, ev.FAILED})
+_ENDS_CLAIM: Final = _ENDS_ATTEMPT | {ev.MOVED, ev.RELEASED, ev.DELETED, ev.COLLECTED}
 
 
 class QueueTally:
@@ -26,10 +27,12 @@ class QueueTally:
     __slots__ = ("counts", "ran_ms", "waited_ms", "workers")
 
     def __init__(self) -> None:
-        self.counts = [0] * _KINDS
+        self.counts = [0] * _KIND_COUNT  # indexed by kind
         self.waited_ms: list[int] = []
         self.ran_ms: list[int] = []
-        self.workers: dict[str, None] = {}  # in the order of their first events
+        # An ordered set of the workers that claimed a task or failed one, for ``releases``. A failure counts because
+        # it can come long after the claim, and its release must be known at that time to be suspected.
+        self.workers: dict[str, None] = {}
 
 
 class Tally:
@@ -44,22 +47,25 @@ class Tally:
     def add(self, now_ms: int, events: Sequence[ev.Raw]) -> None:
         """Count the events of an entry."""
         queues, claimed_at = self.queues, self.claimed_at
-        for event in events:  # indexed for speed: 0 kind, 1 queue, 2 id, 4 by, 5 ms
-            tally = queues.get(event[1])
+        for event in events:  # plain tuples of varying length, with the fields of ``ev.Event``
+            kind, queue = event[0], event[1]
+            tally = queues.get(queue)
             if tally is None:
-                tally = self._add_queue(event[1])
-            kind: int = event[0]
+                tally = self._add_queue(queue)
             tally.counts[kind] += 1
             if kind == ev.CLAIMED:
-                claimed_at[event[2]] = now_ms
-                tally.waited_ms.append(event[5])
-                tally.workers[event[4]] = None
-            elif kind in _ENDS:
-                began_ms = claimed_at.pop(event[2], None)
-                if began_ms is not None and kind in _ATTEMPTS:
+                id_, worker, waited_ms = event[2], event[4], event[5]
+                claimed_at[id_] = now_ms
+                tally.waited_ms.append(waited_ms)
+                tally.workers[worker] = None
+            elif kind in _ENDS_CLAIM:
+                id_ = event[2]
+                began_ms = claimed_at.pop(id_, None)
+                if began_ms is not None and kind in _ENDS_ATTEMPT:
                     tally.ran_ms.append(now_ms - began_ms)
                     if kind != ev.DONE:
-                        tally.workers[event[4]] = None
+                        worker = event[4]
+                        tally.workers[worker] = None
         if len(claimed_at) > CLAIMED_MAX:
             for id_ in list(islice(claimed_at, len(claimed_at) - CLAIMED_MAX)):
                 del claimed_at[id_]

@@ -15,25 +15,13 @@ from typing import Final, NamedTuple, TypeAlias, get_args
 
 from msgspec import msgpack
 
-from raftq.wire.events import (
-    OTHERS,
-    DurationsReply,
-    DurationsRequest,
-    Event,
-    EventsReply,
-    EventsRequest,
-    HistoryReply,
-    Kind,
-    SeriesReply,
-)
+from raftq.wire.events import OTHERS, Event, EventsReply, EventsRequest, HistoryReply, Kind
 from raftq_cluster.core import events as ev
-from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.rights import EVERYWHERE, READ, Grants, allows, covers, overlaps
 from raftq_cluster.service.events.feed import EventFeed
-from raftq_cluster.service.events.rates import STEP_MS, FailingQueue, Pace
-from raftq_cluster.service.events.releases import Period
+from raftq_cluster.service.events.statistics_view import StatisticsView
 from raftq_cluster.service.events.window import Cursor, Entry, mask_of
-from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.shares import NO_TOKEN
 
 EVENTS_GONE: Final = "events_gone"
@@ -48,6 +36,14 @@ SCANS_MAX: Final = 50  # turns after which a search by time gives up
 _SETTINGS: Final = frozenset({ev.CONFIGURED, ev.PAUSED, ev.RESUMED})
 
 _EventsWithCursors: TypeAlias = list[tuple[Cursor, Event]]
+
+
+class _Scan(NamedTuple):
+    """The result of one turn of a search."""
+
+    found: _EventsWithCursors
+    cursor: Cursor  # where the next turn begins
+    is_end: bool  # whether the search has reached the end of the window
 
 
 class EventFilter(NamedTuple):
@@ -118,13 +114,16 @@ class EventView:
         """Return the view for a client with these rights."""
         return EventView(self._feed, self._now_ms, self._latest_index, grants, owner)
 
+    def statistics(self) -> StatisticsView:
+        """Return the counts and durations that this client may see."""
+        return StatisticsView(self._feed, self._now_ms, self._grants)
+
     def begin(self, after: str) -> Cursor:
         """Parse a request's cursor. "" means after the newest event, and index 0 means before the oldest."""
         window = self._feed.window
         if not after:
             return window.end
-        index, _, number = after.partition("-")
-        return (int(index), int(number or 0)) if int(index) else window.since
+        return _parse_cursor(after) or window.since
 
     async def read(self, request: EventsRequest) -> EventsReply:
         """Return the matching events as soon as there are any, or none after ``wait_ms``.
@@ -133,11 +132,8 @@ class EventView:
             Refusal: ``events_gone``; ``too_busy``.
         """
         event_filter, cursor = filter_of(request), self.begin(request.after)
-        if cursor[0] > self.index and cursor[0] > await self._latest_index():
-            why = f"the log does not reach {cursor_text(cursor)}: the cursor belongs to another cluster"
-            raise Refusal(EVENTS_GONE, why, index=self.index)
-        # "" and index 0 name no position (see ``begin``).
-        has_cursor = int(request.after.partition("-")[0] or 0) > 0
+        await self._refuse_if_beyond_log(cursor)
+        has_cursor = _parse_cursor(request.after) is not None
         poll_s = COUNTS_POLL_S if event_filter.has_kind(COUNTS) else math.inf
         loop = asyncio.get_running_loop()
         deadline = loop.time() + request.wait_ms / 1_000
@@ -160,6 +156,13 @@ class EventView:
                     await asyncio.wait({new_events}, timeout=min(deadline - now, poll_s))
             finally:
                 new_events.cancel()
+
+    async def _refuse_if_beyond_log(self, cursor: Cursor) -> None:
+        index, _number = cursor
+        # This node may only lag behind, so ask the leader before refusing.
+        if index > self.index and index > await self._latest_index():
+            why = f"the log does not reach {cursor_text(cursor)}: the cursor belongs to another cluster"
+            raise Refusal(EVENTS_GONE, why, index=self.index)
 
     async def history(self, id_: str) -> HistoryReply:
         """Return the events of one task that this node still has."""
@@ -212,99 +215,46 @@ class EventView:
             found += [event for position, event in events if position <= end]
         return found
 
-    def series(self, queue: str) -> SeriesReply:
-        """Return the counts of the last hour for a queue, or with "" for all queues that the client may read.
-
-        Raises:
-            Refusal: ``forbidden``.
-        """
-        if queue and not self._may_read(queue):
-            raise refusal_of(forbidden(READ, queue), self.index)
-        now_ms = self._now_ms()
-        rates = self._feed.rates
-        rates.end_second(now_ms, self._feed.window.end)
-        is_visible = None if self._grants is None else self._may_read
-        inserted, claimed, done, retried, failed = rates.series(now_ms, queue, is_visible)
-        return SeriesReply(
-            step_ms=STEP_MS,
-            end=(now_ms // STEP_MS + 1) * STEP_MS,
-            inserted=inserted,
-            claimed=claimed,
-            done=done,
-            retried=retried,
-            failed=failed,
-        )
-
-    def failing(self) -> list[FailingQueue]:
-        """Return the queues in which too many attempts fail."""
-        now_ms = self._now_ms()
-        self._feed.rates.end_second(now_ms, self._feed.window.end)
-        return [queue for queue in self._feed.rates.failing(now_ms) if self._may_read(queue.name)]
-
-    def growing(self) -> dict[str, Pace]:
-        """Return the queues that have been growing for at least 45 s, each with its pace."""
-        now_ms = self._now_ms()
-        self._feed.rates.end_second(now_ms, self._feed.window.end)
-        paces = self._feed.rates.growing(now_ms)
-        return {name: pace for name, pace in paces.items() if self._may_read(name)}
-
-    def new_releases(self) -> list[tuple[str, Period]]:
-        """Return ``(queue, period)`` for each release that has taken over a queue from another release."""
-        self._feed.rates.end_second(self._now_ms(), self._feed.window.end)
-        return [
-            (queue, period)
-            for queue, period in self._feed.rates.new_releases()
-            if self._may_read(queue)
-        ]
-
     def claimed_at(self, id_: str) -> int:
         """Return when a task was claimed; 0 if unknown. The caller must check the right to read the task."""
         return self._feed.rates.tally.claimed_at.get(id_, 0)
 
-    def durations(self, request: DurationsRequest) -> DurationsReply:
-        """Return percentiles of how long the tasks of the requested queues waited and ran."""
-        prefixes, names = tuple(request.prefix), frozenset(request.exact)
-
-        def is_wanted(queue: str) -> bool:
-            is_named = not (prefixes or names) or queue in names or queue.startswith(prefixes)
-            return is_named and self._may_read(queue)
-
-        durations = self._feed.rates.durations(self._feed.window.end)
-        return DurationsReply(queues=durations.report(self._now_ms(), is_wanted, request.limit))
-
-    def _scan(
-        self, begin: Cursor, event_filter: EventFilter, limit: int
-    ) -> tuple[_EventsWithCursors, Cursor, bool]:
-        """Scan for one turn. Return the events found, the next cursor, and whether the scan reached the end."""
+    def _scan(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
+        """Search for one turn. ``limit`` does not apply to ``counts`` events."""
         window = self._feed.window
         if begin < window.since:
             known_from = cursor_text(window.since)
             why = f"events up to {known_from} are not kept any more: read the current tasks, and continue from there"
             raise Refusal(EVENTS_GONE, why, index=self.index)
-        found: _EventsWithCursors = []
+        scan = self._scan_window(begin, event_filter, limit)
+        return self._with_counts(scan, begin) if event_filter.has_kind(COUNTS) else scan
+
+    def _scan_window(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
+        """Collect events until there are ``limit``, or ``SCAN_BYTES`` are decoded, or the entries run out."""
+        window = self._feed.window
         entries, scanned_to = window.after(begin, event_filter.kinds, event_filter.text)
-        cursor = begin
-        read_bytes = 0
-        # Collect one event more than ``limit``, to learn whether the reader must continue after the last one it gets.
+        found: _EventsWithCursors = []
+        decoded_to, decoded_bytes = begin, 0
         for entry in entries:
-            if read_bytes > SCAN_BYTES or len(found) > limit:
-                break
-            read_bytes += len(entry.data)
+            if decoded_bytes > SCAN_BYTES:
+                return _Scan(found, decoded_to, is_end=False)
             matching = self._matching_events(entry, begin, event_filter)
-            found += islice(matching, limit + 1 - len(found))
-            cursor = (entry.log_index, entry.last)
-        else:
-            cursor = scanned_to  # also pass the entries that the filter has skipped
-        is_end = cursor >= window.end
-        if len(found) > limit:
-            del found[limit:]
-            cursor, is_end = found[-1][0], False
-        if event_filter.has_kind(COUNTS):
-            # ``counts`` events are not in the window. Merge them in by cursor; ``limit`` does not apply to them.
-            found += self._count_events(begin, None if is_end else cursor)
-            found.sort(key=itemgetter(0))
-            cursor = max(cursor, found[-1][0]) if found else cursor
-        return found, cursor, is_end
+            found += islice(matching, limit - len(found))
+            if next(matching, None) is not None:  # it does not fit, so the next turn must find it
+                last_cursor, _event = found[-1]
+                return _Scan(found, last_cursor, is_end=False)
+            decoded_to = (entry.log_index, entry.last)
+            decoded_bytes += len(entry.data)
+        return _Scan(found, scanned_to, is_end=scanned_to >= window.end)
+
+    def _with_counts(self, scan: _Scan, begin: Cursor) -> _Scan:
+        """Merge the ``counts`` events of the scanned range into a scan, in the order of their cursors."""
+        counts = self._count_events(begin, None if scan.is_end else scan.cursor)
+        if not counts:
+            return scan
+        found = sorted(scan.found + counts, key=itemgetter(0))
+        last_cursor, _event = found[-1]
+        return _Scan(found, max(scan.cursor, last_cursor), scan.is_end)
 
     def _matching_events(
         self, entry: Entry, begin: Cursor, event_filter: EventFilter
@@ -369,6 +319,12 @@ def _document(position: Cursor, at: int, event: ev.Event) -> Event:
         to=to,
         error=error,
     )
+
+
+def _parse_cursor(text: str) -> Cursor | None:
+    """Parse "INDEX-NUMBER" or "INDEX". Return None for "" and for index 0, which name no position."""
+    index, _, number = text.partition("-")
+    return (int(index), int(number or 0)) if int(index or 0) else None
 
 
 def cursor_text(cursor: Cursor) -> str:

@@ -17,8 +17,8 @@ from raftq_cluster.core.events import Event, Raw
 WINDOW_BYTES: Final = 16 * 2**20
 # Estimated memory overhead of each entry, in addition to its encoded events.
 ENTRY_BYTES: Final = 200
-# One call of ``after`` scans 1/PIECES of the entries, so it scans fewer if they are large. It scans at least PIECE_MIN
-# and at most PIECE_MAX entries, which takes about a millisecond.
+# One call of ``after`` scans a *piece* of the window, which takes about a millisecond. A piece is 1/PIECES of the
+# entries, so it has fewer entries if they are large. It has at least PIECE_MIN and at most PIECE_MAX.
 PIECE_MIN: Final = 100
 PIECE_MAX: Final = 1_000
 PIECES: Final = 32
@@ -26,8 +26,9 @@ PIECES: Final = 32
 DROPPED_PART: Final = 16
 
 Cursor: TypeAlias = tuple[int, int]
-_END: Final = float("inf")
-_kind_of = itemgetter(0)
+_kind_of = itemgetter(0)  # of an event
+_cursor_of = itemgetter(0, 1)  # of an entry: the cursor after its last event
+_time_of = itemgetter(2)  # of an entry
 _encode = msgpack.Encoder().encode
 _decode = msgpack.Decoder(list[Event]).decode
 
@@ -60,13 +61,13 @@ class EventWindow:
         self._bytes_max = WINDOW_BYTES
         self._bytes = 0
         # Plain tuples instead of ``Entry``, because the garbage collector stops tracking plain tuples of simple values.
-        # The first two fields of an entry are the cursor after its last event.
         self._entries: list[tuple[int, int, int, int, bytes]] = []
         self.since: Cursor = (0, 0)
         self.since_ms = 0
 
     @property
     def end(self) -> Cursor:
+        """The cursor after the newest event, which is ``(log_index, last)`` of the newest entry."""
         return self._entries[-1][:2] if self._entries else self.since
 
     def restart(self, index: int, now_ms: int) -> None:
@@ -93,24 +94,27 @@ class EventWindow:
         piece = self._entries[begin : begin + count]
         # entry[3] is ``Entry.kinds``, and entry[4] is ``Entry.data``.
         matching = [entry for entry in piece if entry[3] & kinds and text in entry[4]]
-        return map(Entry._make, matching), piece[-1][:2] if piece else cursor
+        scanned_to = _cursor_of(piece[-1]) if piece else cursor
+        return map(Entry._make, matching), scanned_to
 
     def begin_at(self, at: int) -> Cursor:
         """Return the cursor before the first event at log time ``at`` or later."""
-        position = bisect_left(self._entries, at, key=itemgetter(2))
-        return self._entries[position - 1][:2] if position else self.since
+        position = bisect_left(self._entries, at, key=_time_of)
+        return _cursor_of(self._entries[position - 1]) if position else self.since
 
     def count_after(self, cursor: Cursor) -> int:
         """Return the number of entries that have events after a cursor."""
         return len(self._entries) - self._position_after(cursor)
 
     def _position_after(self, cursor: Cursor) -> int:
-        return bisect_right(self._entries, (*cursor, _END))
+        """Return the position in ``_entries`` of the first entry that has events after a cursor."""
+        return bisect_right(self._entries, cursor, key=_cursor_of)
 
     def _drop_oldest(self) -> None:
         count, target_bytes = 0, self._bytes_max - self._bytes_max // DROPPED_PART
         while self._bytes > target_bytes:
-            self._bytes -= len(self._entries[count][-1]) + ENTRY_BYTES
+            _index, _last, _at, _kinds, data = self._entries[count]
+            self._bytes -= len(data) + ENTRY_BYTES
             count += 1
         last = Entry._make(self._entries[count - 1])
         self.since, self.since_ms = (last.log_index, last.last), last.at

@@ -1,0 +1,84 @@
+"""Read the statistics that are made from events, as one client may see them: only of queues that it may read."""
+
+from collections.abc import Callable
+
+from raftq.wire.events import DurationsReply, DurationsRequest, SeriesReply
+from raftq_cluster.core.handlers.authorization import forbidden
+from raftq_cluster.core.rights import READ, Grants, allows
+from raftq_cluster.service.events.feed import EventFeed
+from raftq_cluster.service.events.rates import STEP_MS, WorkRates
+from raftq_cluster.service.events.releases import Period
+from raftq_cluster.service.events.trends import FailingQueue, Pace, failing_queues, growing_queues
+from raftq_cluster.service.refusals import refusal_of
+
+
+class StatisticsView:
+    """The statistics as one client sees them. ``EventView.statistics`` makes it, and has the same arguments."""
+
+    def __init__(self, feed: EventFeed, now_ms: Callable[[], int], grants: Grants | None) -> None:
+        self._feed = feed
+        self._now_ms = now_ms
+        self._grants = grants
+
+    def series(self, queue: str) -> SeriesReply:
+        """Return the counts of the last hour for a queue, or with "" for all queues that the client may read.
+
+        Raises:
+            Refusal: ``forbidden``.
+        """
+        if queue and not self._may_read(queue):
+            index, _number = self._feed.window.end
+            raise refusal_of(forbidden(READ, queue), index)
+        now_ms = self._now_ms()
+        is_visible = None if self._grants is None else self._may_read
+        rates = self._rates_at(now_ms)
+        inserted, claimed, done, retried, failed = rates.series(now_ms, queue, is_visible)
+        return SeriesReply(
+            step_ms=STEP_MS,
+            end=(now_ms // STEP_MS + 1) * STEP_MS,
+            inserted=inserted,
+            claimed=claimed,
+            done=done,
+            retried=retried,
+            failed=failed,
+        )
+
+    def failing(self) -> list[FailingQueue]:
+        """Return the queues in which too many attempts fail."""
+        now_ms = self._now_ms()
+        queues = failing_queues(self._rates_at(now_ms), now_ms)
+        return [queue for queue in queues if self._may_read(queue.name)]
+
+    def growing(self) -> dict[str, Pace]:
+        """Return the queues that have been growing for at least 45 s, each with its pace."""
+        now_ms = self._now_ms()
+        paces = growing_queues(self._rates_at(now_ms), now_ms)
+        return {name: pace for name, pace in paces.items() if self._may_read(name)}
+
+    def new_releases(self) -> list[tuple[str, Period]]:
+        """Return ``(queue, period)`` for each release that has taken over a queue from another release."""
+        return [
+            (queue, period)
+            for queue, history in self._rates_at(self._now_ms()).histories.items()
+            for period in history.periods
+            if period.is_change and self._may_read(queue)
+        ]
+
+    def durations(self, request: DurationsRequest) -> DurationsReply:
+        """Return percentiles of how long the tasks of the requested queues waited and ran."""
+        prefixes, names = tuple(request.prefix), frozenset(request.exact)
+
+        def is_wanted(queue: str) -> bool:
+            is_named = not (prefixes or names) or queue in names or queue.startswith(prefixes)
+            return is_named and self._may_read(queue)
+
+        durations = self._feed.rates.durations(self._feed.window.end)
+        return DurationsReply(queues=durations.report(self._now_ms(), is_wanted, request.limit))
+
+    def _rates_at(self, now_ms: int) -> WorkRates:
+        """Return the rates with every second that is over by ``now_ms``, even if no log entry has followed it."""
+        self._feed.rates.end_second(now_ms, self._feed.window.end)
+        return self._feed.rates
+
+    def _may_read(self, queue: str) -> bool:
+        return self._grants is None or allows(self._grants, READ, queue)
