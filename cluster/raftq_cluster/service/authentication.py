@@ -33,11 +33,11 @@ _REMOVED_DETAIL: Final = "this token is not known any more"
 
 
 class Admission(NamedTuple):
-    """The service with the rights of a token. It is valid until the tokens file changes, see ``generation``."""
+    """The service with the rights of a token. It is valid until the tokens file changes."""
 
     service: ServiceApi
-    digest: str
-    generation: int
+    digest: str  # the hash of the token, by which its rights are looked up again
+    generation: int  # ``Authenticator.generation`` when the rights were looked up
 
 
 class Authenticator:
@@ -47,7 +47,8 @@ class Authenticator:
         service: the service with all rights.
         tokens: the tokens file; None: every client has all rights.
         any_host: accept any ``Host`` header if there are no tokens; see ``servers/http/authentication``.
-        restricted: makes the service for a token, from the arguments of :class:`AuthorizedService`.
+        restricted: makes the service for a token, from the arguments of :class:`AuthorizedService`. A node with a policy
+            agent passes a function that makes a ``PolicyService``.
     """
 
     def __init__(
@@ -60,16 +61,16 @@ class Authenticator:
     ) -> None:
         self.service = service
         self.any_host = any_host
+        self.is_open = tokens is None
+        """Whether clients need no token."""
+        self.without_token: ServiceApi = service if tokens is None else Unauthenticated(service)
+        """The service for clients that have sent no token."""
         self.refused = 0
         """How many tokens were invalid."""
         self._tokens = tokens
         self._restricted = restricted
-        self.is_open = tokens is None
-        """Whether clients need no token."""
         self._waits = AuthorizedWaits(service)
-        self._admissions: dict[str, Admission] = {}  # by the hash of their token
-        self.without_token: ServiceApi = service if tokens is None else Unauthenticated(service)
-        """The service for clients that have sent no token."""
+        self._admissions: dict[str, Admission] = {}  # a cache, by the hash of the token
         if tokens is not None:
             tokens.on_change(self._recheck)
 
@@ -97,6 +98,20 @@ class Authenticator:
             admission = self._admissions[digest] = self._new_admission(principal, digest)
         return admission
 
+    def renew(self, admission: Admission) -> Admission | None:
+        """Return an admission with the token's present rights, or None if the token was removed."""
+        tokens = self._tokens
+        if tokens is None or admission.generation == tokens.generation:
+            return admission
+        principal = tokens.find(admission.digest)
+        if principal is None:
+            return None
+        return self._new_admission(principal, admission.digest)
+
+    def _new_admission(self, principal: Principal, digest: str) -> Admission:
+        service = self._restricted(self.service, principal, digest=digest, waits=self._waits)
+        return Admission(service, digest, self.generation)
+
     def providers(self) -> list[sign_in.Provider]:
         """Return the providers with whose accounts people can sign in on the web page."""
         return [] if self._tokens is None else sign_in.providers(self._tokens.signed)
@@ -122,22 +137,8 @@ class Authenticator:
             self.refused += 1
             raise Refusal(UNAUTHENTICATED, str(error)) from None
 
-    def renew(self, admission: Admission) -> Admission | None:
-        """Return an admission with the token's present rights, or None if the token was removed."""
-        tokens = self._tokens
-        if tokens is None or admission.generation == tokens.generation:
-            return admission
-        principal = tokens.find(admission.digest)
-        if principal is None:
-            return None
-        return self._new_admission(principal, admission.digest)
-
-    def _new_admission(self, principal: Principal, digest: str) -> Admission:
-        service = self._restricted(self.service, principal, digest=digest, waits=self._waits)
-        return Admission(service, digest, self.generation)
-
     def _recheck(self) -> None:
-        """End the waiting claims of tokens that have lost the right to claim."""
+        """After a change of the tokens, end the waiting claims of those that have lost the right to claim."""
         self._admissions.clear()
         self._waits.recheck(self._refusal_for_claim)
 

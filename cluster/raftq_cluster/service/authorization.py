@@ -5,9 +5,9 @@ them. Queries are checked here, and their answers are filtered. Source: ``docs/s
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq_cluster.auth.tokens import Principal
@@ -22,7 +22,6 @@ from raftq_cluster.backends.api import (
     WorkerStatus,
 )
 from raftq_cluster.backends.sinks import submitted
-from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, rights
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Claim, Operation
@@ -31,8 +30,10 @@ from raftq_cluster.core.rights import EVERYWHERE, Grants, allows, covers, overla
 from raftq_cluster.service.authorized_waits import AuthorizedWaits
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.facade import Service, cancel_nothing
-from raftq_cluster.service.operation_rights import CHECKS, Caller, has_everywhere
+from raftq_cluster.service.operation_rights import AUTHORIZERS, Caller, key_suffix_of
 from raftq_cluster.service.refusals import refusal_of
+
+_KEY_SUFFIX_FORMAT: Final = 2  # since this log format, idempotency keys end with the token's name
 
 
 class AuthorizedService:
@@ -67,6 +68,19 @@ class AuthorizedService:
         self._digest = digest
         self._waits = AuthorizedWaits(service) if waits is None else waits
 
+    # --- operations ---------------------------------------------------------------------------
+
+    def checked(self, operation: Operation) -> Operation | Refused:
+        """Check the token's rights. Return the operation in its form for the log, or a refusal."""
+        kind = operation[0]
+        authorize = AUTHORIZERS.get(kind)
+        if authorize is None:
+            return Refused("forbidden", "clients cannot send this operation")
+        # The suffix is set here and not in ``__init__``, because the log format can be raised at any time.
+        if not self._caller.key_suffix and self._service.log_format() >= _KEY_SUFFIX_FORMAT:
+            self._caller = self._caller._replace(key_suffix=key_suffix_of(self.principal))
+        return authorize(self._caller, operation)
+
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit the permitted operations. The others get a refusal as their outcome."""
         self.submit_checked([self.checked(operation) for operation in operations], sink)
@@ -86,6 +100,25 @@ class AuthorizedService:
         else:
             on_outcomes(self._service.status().index, ())
 
+    async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
+        index, outcomes = await submitted(self.submit, operations)
+        return index, list(map(self._without_hidden_values, outcomes))
+
+    def _without_hidden_values(self, outcome: Outcome) -> Outcome:
+        """Remove the values of changed tasks that the token may neither read nor claim."""
+        if not isinstance(outcome, Transacted) or not outcome.changed:
+            return outcome
+        return outcome._replace(
+            changed=tuple(
+                row if self._may_see_value(row) else row._replace(value=b"")
+                for row in outcome.changed
+            )
+        )
+
+    def _may_see_value(self, row: TaskRow) -> bool:
+        grants, queue = self._grants, row.queue
+        return allows(grants, rights.READ, queue) or allows(grants, rights.CLAIM, queue)
+
     def claim(self, claim: Claim, wait_ms: int, sink: Sink) -> Callable[[], None]:
         """Claim and wait for a task, if the token may claim from all the queues."""
         checked = self.checked(claim)
@@ -95,10 +128,6 @@ class AuthorizedService:
         assert isinstance(checked, Claim)
         return self._waits.begin(self.owner, self._digest, checked, wait_ms, sink)
 
-    async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
-        index, outcomes = await submitted(self.submit, operations)
-        return index, list(map(self._without_hidden_values, outcomes))
-
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
         checked = self.checked(claim)
         if isinstance(checked, Refused):
@@ -107,97 +136,49 @@ class AuthorizedService:
         begin = partial(self._waits.begin, self.owner, self._digest, checked, wait_ms)
         return await self._service.await_claim(checked, begin)
 
+    # --- queries and events -------------------------------------------------------------------
+
     async def read(self, query: Question, *, stale: bool = False) -> Answer:
         """Answer a query, leaving out what the token may not read.
 
         Raises:
             Refusal: ``forbidden``, or what :meth:`Service.read` raises.
         """
-        readers: dict[type, Callable[..., Awaitable[Answer]]] = {
-            queries.Tasks: self._read_tasks,
-            TaskPage: self._read_page,
-            queries.Queues: self._read_names,
-            queries.LargestQueues: self._read_names,
-            queries.Namespaces: self._read_names,
-            queries.DryRun: self._read_dry_run,
-        }
-        if type(query) in readers:
-            return await readers[type(query)](query, stale=stale)
-        if isinstance(query, queries.Docs):
-            self._require(rights.READ, query.namespace)
-        if isinstance(query, queries.GroupUse):
-            self._require(rights.READ, query.queue)
-        reads_everywhere = covers(self._grants, rights.READ, EVERYWHERE)
-        if isinstance(query, queries.Failures | queries.OneFailure) and not reads_everywhere:
-            query = query._replace(grants=self._grants)
-        if isinstance(query, queries.Digest):
-            self._require(rights.ADMIN, EVERYWHERE)
-        answer = await self._read(query, stale=stale)
-        rows = answer.value
-        if isinstance(query, queries.StuckQueues):
-            rows = [row for row in rows if allows(self._grants, rights.READ, row.name)]
-        if isinstance(query, queries.AllSettings):
-            needed = rights.READ | rights.ADMIN  # an admin must see the settings to change them
-            rows = [row for row in rows if overlaps(self._grants, needed, row.pattern)]
-        return Answer(answer.index, rows)
+        match query:
+            case queries.Tasks():
+                return await self._read_tasks(query, stale=stale)
+            case TaskPage():
+                return await self._read_page(query, stale=stale)
+            case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
+                return await self._read_names(query, stale=stale)
+            case queries.DryRun():
+                return await self._read_dry_run(query, stale=stale)
+        answer = await self._read(self._authorized_query(query), stale=stale)
+        return Answer(answer.index, self._visible_part(query, answer.value))
 
-    def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
-        """Return a future as :meth:`Service.next_change` does. It needs no right, because it carries no task data."""
-        return self._service.next_change(id_, self.owner, any_change=any_change)
+    def _authorized_query(self, query: Question) -> Question:
+        """Refuse a query for which the token lacks a right, or add the token's grants if the query filters by them."""
+        match query:
+            case queries.Docs():
+                self._require(rights.READ, query.namespace)
+            case queries.GroupUse():
+                self._require(rights.READ, query.queue)
+            case queries.Digest():
+                self._require(rights.ADMIN, EVERYWHERE)
+            case queries.Failures() | queries.OneFailure():
+                if not covers(self._grants, rights.READ, EVERYWHERE):
+                    return query._replace(grants=self._grants)
+        return query
 
-    def events(self) -> EventView:
-        """Return a view of the recent events in the queues that the token may read."""
-        return self._service.events().restricted(self._grants, self.owner)
-
-    def workers(self) -> list[tuple[str, WorkerStatus]]:
-        """Return the workers of the queues that the token may read, without their other queues."""
-        visible = []
-        for node, worker in self._service.workers():
-            queues = [name for name in worker.queues if allows(self._grants, rights.READ, name)]
-            if queues:
-                visible.append((node, worker._replace(queues=tuple(queues))))
-        return visible
-
-    async def change_members(self, change: MemberChange) -> None:
-        """Change the members; needs admin everywhere. Raises as :meth:`read`."""
-        self._require(rights.ADMIN, EVERYWHERE)
-        await self._service.change_members(change)
-
-    async def can_commit(self) -> bool:
-        return await self._service.can_commit()
-
-    async def verify(self, entry: int) -> Verification:
-        """Compare the states of all nodes; needs admin everywhere. Raises as :meth:`read`."""
-        self._require(rights.ADMIN, EVERYWHERE)
-        return await self._service.verify(entry)
-
-    def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:
-        """Export the whole state as a file; needs admin everywhere. Raises as :meth:`read`."""
-        self._require(rights.ADMIN, EVERYWHERE)
-        return self._service.export(stale=stale, owner=self.owner)
-
-    async def import_state(
-        self, chunks: AsyncIterator[bytes], *, is_paused: bool = False, replaces: bool = False
-    ) -> ImportReply:
-        """Import the state from an export file; needs admin everywhere. Raises as :meth:`read`."""
-        self._require(rights.ADMIN, EVERYWHERE)
-        return await self._service.import_state(chunks, is_paused=is_paused, replaces=replaces)
-
-    async def abandon_import(self) -> AbandonReply:
-        """Drop an unfinished import; needs admin everywhere. Raises as :meth:`read`."""
-        self._require(rights.ADMIN, EVERYWHERE)
-        return await self._service.abandon_import()
-
-    def cluster(self) -> Status:
-        """Return the status of the cluster. Any valid token may see it."""
-        return self._service.cluster()
-
-    def require_overview(self) -> None:
-        """Raise ``forbidden`` unless the token has read or admin everywhere, because metrics cover all queues."""
-        if not covers(self._grants, rights.ADMIN, EVERYWHERE):
-            self._require(rights.READ, EVERYWHERE)
-
-    # --- inside -------------------------------------------------------------------------------
+    def _visible_part(self, query: Question, value: Any) -> Any:
+        """Return the answer to a query without the rows that the token may not see."""
+        match query:
+            case queries.StuckQueues():
+                return [row for row in value if allows(self._grants, rights.READ, row.name)]
+            case queries.AllSettings():
+                either = rights.READ | rights.ADMIN  # an admin must see the settings to change them
+                return [row for row in value if overlaps(self._grants, either, row.pattern)]
+        return value
 
     async def _read_tasks(self, query: queries.Tasks, *, stale: bool) -> Answer:
         if covers(self._grants, rights.READ, EVERYWHERE):
@@ -242,36 +223,67 @@ class AuthorizedService:
             return Answer(self._service.status().index, checked)
         return await self._read(query._replace(grants=self._grants), stale=stale)
 
-    def _without_hidden_values(self, outcome: Outcome) -> Outcome:
-        """Remove the values of changed tasks that the token may neither read nor claim."""
-        if not isinstance(outcome, Transacted) or not outcome.changed:
-            return outcome
-        return outcome._replace(
-            changed=tuple(
-                row if self._may_see_value(row) else row._replace(value=b"")
-                for row in outcome.changed
-            )
-        )
+    def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
+        """Return a future as :meth:`Service.next_change` does. It needs no right, because it carries no task data."""
+        return self._service.next_change(id_, self.owner, any_change=any_change)
 
-    def _may_see_value(self, row: TaskRow) -> bool:
-        grants, queue = self._grants, row.queue
-        return allows(grants, rights.READ, queue) or allows(grants, rights.CLAIM, queue)
+    def events(self) -> EventView:
+        """Return a view of the recent events in the queues that the token may read."""
+        return self._service.events().restricted(self._grants, self.owner)
+
+    def workers(self) -> list[tuple[str, WorkerStatus]]:
+        """Return the workers of the queues that the token may read, without their other queues."""
+        visible = []
+        for node, worker in self._service.workers():
+            queues = [name for name in worker.queues if allows(self._grants, rights.READ, name)]
+            if queues:
+                visible.append((node, worker._replace(queues=tuple(queues))))
+        return visible
+
+    # --- status and administration ------------------------------------------------------------
+
+    def cluster(self) -> Status:
+        """Return the status of the cluster. Any valid token may see it."""
+        return self._service.cluster()
+
+    async def can_commit(self) -> bool:
+        return await self._service.can_commit()
+
+    def require_overview(self) -> None:
+        """Raise ``forbidden`` unless the token has read or admin everywhere, because metrics cover all queues."""
+        if not covers(self._grants, rights.ADMIN, EVERYWHERE):
+            self._require(rights.READ, EVERYWHERE)
+
+    async def change_members(self, change: MemberChange) -> None:
+        """Change the members; needs admin everywhere. Raises as :meth:`read`."""
+        self._require(rights.ADMIN, EVERYWHERE)
+        await self._service.change_members(change)
+
+    async def verify(self, entry: int) -> Verification:
+        """Compare the states of all nodes; needs admin everywhere. Raises as :meth:`read`."""
+        self._require(rights.ADMIN, EVERYWHERE)
+        return await self._service.verify(entry)
+
+    def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:
+        """Export the whole state as a file; needs admin everywhere. Raises as :meth:`read`."""
+        self._require(rights.ADMIN, EVERYWHERE)
+        return self._service.export(stale=stale, owner=self.owner)
+
+    async def import_state(
+        self, chunks: AsyncIterator[bytes], *, is_paused: bool = False, replaces: bool = False
+    ) -> ImportReply:
+        """Import the state from an export file; needs admin everywhere. Raises as :meth:`read`."""
+        self._require(rights.ADMIN, EVERYWHERE)
+        return await self._service.import_state(chunks, is_paused=is_paused, replaces=replaces)
+
+    async def abandon_import(self) -> AbandonReply:
+        """Drop an unfinished import; needs admin everywhere. Raises as :meth:`read`."""
+        self._require(rights.ADMIN, EVERYWHERE)
+        return await self._service.abandon_import()
 
     def _require(self, right: int, pattern: str) -> None:
         if not covers(self._grants, right, pattern):
             raise refusal_of(forbidden(right, pattern), self._service.status().index)
-
-    def checked(self, operation: Operation) -> Operation | Refused:
-        """Check the token's rights. Return the operation in its form for the log, or a refusal."""
-        check = CHECKS.get(operation[0])
-        if check is None:
-            return Refused("forbidden", "clients cannot send this operation")
-        # Idempotency keys end with the token's name since log format 2.
-        if not self._caller.key_suffix and self._service.log_format() >= 2:
-            has_all = has_everywhere(self._grants, rights.ALL)
-            name = f"{op.UNLIMITED if has_all else ''}{self.principal.name}"
-            self._caller = self._caller._replace(key_suffix=f" {name}")
-        return check(self._caller, operation)
 
 
 def readable(query: queries.Queues, grants: Grants) -> queries.Queues | None:
@@ -292,6 +304,11 @@ def readable(query: queries.Queues, grants: Grants) -> queries.Queues | None:
 
 def _narrower(first: str, second: str) -> str:
     """Return the intersection of two patterns, which is the narrower one; "" if they do not overlap."""
-    if covers(((first, rights.READ),), rights.READ, second):
+    if _includes(first, second):
         return second
-    return first if covers(((second, rights.READ),), rights.READ, first) else ""
+    return first if _includes(second, first) else ""
+
+
+def _includes(outer: str, inner: str) -> bool:
+    """Return whether the pattern ``outer`` matches all that ``inner`` matches, so that a grant on it would cover it."""
+    return covers([(outer, rights.READ)], rights.READ, inner)

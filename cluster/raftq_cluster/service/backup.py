@@ -27,7 +27,7 @@ from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportParts
-from raftq_cluster.core.snapshots.snapshot import VERSION, Record
+from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.service.names import (
     check_claimant,
     check_doc_key,
@@ -40,6 +40,7 @@ from raftq_cluster.service.names import (
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.version import VERSION as RAFTQ_VERSION
 
+_FILE_FORMAT: Final = 1  # the version of the file's frames; the records in them have their own
 _ID_BYTES: Final = 16
 _EXPORT_ID: Final = re.compile(r"[0-9a-f]{32}")
 # The largest counter (version, number of claims, insertion number) that a file may contain. It is half of what a
@@ -77,11 +78,11 @@ async def export_file(backend: Backend, *, stale: bool = False) -> AsyncIterator
 
 
 def _header(backend: Backend, head: Record) -> Header:
-    _, version, index, now_ms, seq, _ = head
+    _kind, records_version, index, now_ms, seq, _chain = head
     status = backend.status()
     return Header(
-        format=1,
-        records=version,
+        format=_FILE_FORMAT,
+        records=records_version,
         id=secrets.token_hex(_ID_BYTES),
         made_at=now_ms,
         version=RAFTQ_VERSION,
@@ -127,12 +128,12 @@ class IncomingFile:
         """
         frame = await self._read_frame()
         if frame is None:
-            self._check_complete()
+            self._check_complete()  # always raises here, because the file has no footer
         assert isinstance(frame, Header), "a file begins with its header"
-        if frame.records != VERSION:
+        if frame.records != snapshot.VERSION:
             raise _bad_request(
                 f"the file holds records of version {frame.records} (written by raftq"
-                f" {frame.version}), and this version of raftq reads version {VERSION}"
+                f" {frame.version}), and this version of raftq reads version {snapshot.VERSION}"
             )
         if not _EXPORT_ID.fullmatch(frame.id):
             raise _bad_request("the file has an invalid export id")
@@ -184,8 +185,7 @@ def _decode_part(part: Part) -> list[Record]:
         _check_length(records)
         check_records(records)
         for record in records:
-            _check_names(record)
-            _check_counts(record)
+            _check_record(record)
     except CodecError as error:
         raise Refusal("invalid", f"part {part.number} of the file: {error}") from error
     except Refusal as error:
@@ -198,48 +198,43 @@ def _check_length(records: Sequence[Any]) -> None:
         raise Refusal("invalid", f"{len(records)} records are too many for one part")
 
 
-def _check_counts(record: Sequence[Any]) -> None:
-    """Refuse a record with a counter above ``COUNT_MAX``."""
+def _check_record(record: Sequence[Any]) -> None:
+    """Refuse a record with a name that would be invalid in a request, or with a counter above ``COUNT_MAX``."""
     kind = record[0]
-    counts: tuple[int, ...] = ()
     if kind in (snapshot.READY, snapshot.WAITING):
         _, insertion_number, fields = record
-        task = TaskRow(*fields)
-        counts = (insertion_number, task.version, task.claims)
-    elif kind == snapshot.QUEUE:
-        _, _name, next_serial, *_ = record
-        counts = (next_serial,)
-    elif kind == snapshot.DOC_SET:
-        _, _namespace, _key, version, *_ = record
-        counts = (version,)
-    if max(counts, default=0) > COUNT_MAX:
-        raise Refusal("invalid", "a counter is too large")
-
-
-def _check_names(record: Sequence[Any]) -> None:
-    """Refuse a record with a name that would be invalid in a request."""
-    kind = record[0]
-    if kind in (snapshot.READY, snapshot.WAITING):
-        _, _insertion_number, fields = record
         task = TaskRow(*fields)
         check_id(task.id)
         if task.claimant:
             check_claimant(task.claimant)
         check_group(task.group)
-    elif kind in (snapshot.QUEUE, snapshot.SPENT):
-        check_queue(record[1])
+        _check_counters(insertion_number, task.version, task.claims)
+    elif kind == snapshot.QUEUE:
+        _, queue, next_serial, *_ = record
+        check_queue(queue)
+        _check_counters(next_serial)
+    elif kind == snapshot.SPENT:
+        _, queue, *_ = record
+        check_queue(queue)
     elif kind == snapshot.DOC_SET:
-        _, namespace, key, _version, claimant, *_ = record
+        _, namespace, key, version, claimant, *_ = record
         check_namespace(namespace)
         check_doc_key(key)
         if claimant:
             check_claimant(claimant)
+        _check_counters(version)
     elif kind == snapshot.DOC:
         _, id_, secondary_key, *_ = record
         check_id(id_)
         check_doc_key(secondary_key, "secondary_key")
     elif kind == snapshot.KEY:
-        check_key(record[1])
+        _, key, *_ = record
+        check_key(key)
+
+
+def _check_counters(*counters: int) -> None:
+    if max(counters) > COUNT_MAX:
+        raise Refusal("invalid", "a counter is too large")
 
 
 def _bad_request(detail: str) -> Refusal:

@@ -22,23 +22,23 @@ def doc_parts_of(document: wire.ModifyRequest, limits: Limits, fmt: Format) -> o
         Refusal: ``invalid`` or ``too_large``.
     """
     return op.DocParts(
-        [
+        inserts=[
             _insert_of(insert, f"doc_inserts[{position}]", limits, fmt)
             for position, insert in enumerate(document.doc_inserts)
         ],
-        [
+        changes=[
             _change_of(change, f"doc_changes[{position}]", limits, fmt)
             for position, change in enumerate(document.doc_changes)
         ],
-        [
+        deletes=[
             _target_of(target, f"doc_deletes[{position}]")
             for position, target in enumerate(document.doc_deletes)
         ],
-        [
+        depends=[
             _depend_of(depend, f"doc_depends[{position}]")
             for position, depend in enumerate(document.doc_depends)
         ],
-        [
+        leases=[
             _lease_of(lease, f"doc_leases[{position}]")
             for position, lease in enumerate(document.doc_leases)
         ],
@@ -58,30 +58,36 @@ def _insert_of(document: wire.DocInsert, path: str, limits: Limits, fmt: Format)
     if id_ is not None:
         check_id(id_, f"{path}.id")
     value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
-    arrival = op.LEASE if document.lease_ms else op.KEEP
     return op.DocInsert(
-        document.namespace,
-        document.key,
-        document.secondary_key,
-        id_ or "",
-        arrival,
-        document.lease_ms,
-        value or b"",
-        kind,
+        namespace=document.namespace,
+        key=document.key,
+        secondary_key=document.secondary_key,
+        id=id_ or "",  # "": ``requests.with_ids`` generates one
+        arrival=_arrival_of(document.lease_ms),
+        ms=document.lease_ms,
+        value=value or b"",
+        kind=kind,
     )
 
 
 def _change_of(document: wire.DocChange, path: str, limits: Limits, fmt: Format) -> op.DocChange:
     target = _target_of(document, path)
     value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
-    arrival = op.LEASE if document.lease_ms else op.KEEP
-    return op.DocChange(*target[:3], arrival, document.lease_ms, value, kind)
+    return op.DocChange(
+        namespace=target.namespace,
+        id=target.id,
+        version=target.version,
+        arrival=_arrival_of(document.lease_ms),
+        ms=document.lease_ms,
+        value=value,
+        kind=kind,
+    )
 
 
 def _target_of(document: wire.DocTarget | wire.DocChange, path: str) -> op.DocTarget:
     check_namespace(document.namespace, f"{path}.namespace")
     check_id(document.id, f"{path}.id")
-    return op.DocTarget(document.namespace, document.id, document.version, "")
+    return op.DocTarget(document.namespace, document.id, document.version)
 
 
 def _depend_of(document: wire.DocDepend, path: str) -> op.DocTarget:
@@ -91,12 +97,17 @@ def _depend_of(document: wire.DocDepend, path: str) -> op.DocTarget:
     check_set(document.namespace, key or "", path)
     if id_ is not None:
         check_id(id_, f"{path}.id")
-    return op.DocTarget(document.namespace, id_ or "", document.version, key or "")
+    return op.DocTarget(document.namespace, id=id_ or "", version=document.version, key=key or "")
 
 
 def _lease_of(document: wire.DocLease, path: str) -> op.SetLease:
     check_set(document.namespace, document.key, path)
-    arrival = op.LEASE if document.lease_ms else op.KEEP
+    arrival = _arrival_of(document.lease_ms)
     return op.SetLease(
-        document.namespace, document.key, document.version, arrival, document.lease_ms
+        document.namespace, document.key, document.version, arrival, ms=document.lease_ms
     )
+
+
+def _arrival_of(lease_ms: int) -> int:
+    """Return ``LEASE`` if a part asks to hold its set of docs afterwards, otherwise ``KEEP``; see ``op.DocParts``."""
+    return op.LEASE if lease_ms else op.KEEP

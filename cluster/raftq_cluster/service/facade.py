@@ -1,21 +1,16 @@
 """The class ``Service``, which every server calls.
 
-``submit`` takes many operations at once and creates no future, coroutine or timer for them. ``run``, ``wait_claim`` and
-``read`` are for callers that can await.
+Its sections submit operations, let claims wait, answer queries, report the node's status, pass administrative requests to
+the backend, and keep a full node from growing. ``submit`` takes many operations at once and creates no future,
+coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
+
+An *owner* is the name of a client's token (see ``shares``). Rights are checked before a request gets here.
 """
 
 import asyncio
 import logging
 import sys
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, TypeVar
@@ -34,21 +29,9 @@ from raftq_cluster.backends.api import (
     WorkerStatus,
 )
 from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.growth import TASK_BYTES
-from raftq_cluster.core.operations import (
-    WHEN_FULL,
-    Claim,
-    Forget,
-    Modify,
-    Operation,
-    Restricted,
-    Tick,
-    Transact,
-    WhenFull,
-    can_grow,
-    is_new_work,
-    without_rare_fields,
-)
+from raftq_cluster.core.operations import Claim, Forget, Operation, is_new_work, without_rare_fields
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
 from raftq_cluster.core.queries import AllSettings, Tasks, Time
 from raftq_cluster.core.rules import CHANGES, NEWEST
@@ -63,7 +46,9 @@ from raftq_cluster.service.shares import NO_TOKEN, Shares
 from raftq_cluster.service.waiters import Waiters
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
-QUICK_READ_IDS_MAX: Final = 16
+QUICK_READ_IDS_MAX: Final = 16  # a query for more tasks counts as slow
+_RARE_FIELDS_FORMAT: Final = 3  # the first log format that can hold an insert's ``RareFields``
+_IMPORT_OPTIONS_FORMAT: Final = 3  # the first in which an import can pause queues or replace data
 STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
@@ -96,12 +81,12 @@ class Service:
         self._waiters = Waiters(backend, self.submit, self.shares.waiters)
         self._feed = EventFeed(self.shares.readers)
         self.collector: Final = Collector(backend)
-        self.warning_sources: list[Callable[[], Iterable[str]]] = []
+        self.warning_sources: list[Callable[[], Iterable[str]]] = []  # for ``cluster``
         self._stopping = False
         self._next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
         self._next_format_check_s = 0.0  # when the cached ``_log_format`` expires
         self._log_format = 0
-        self._last_test_write_s = float("-inf")
+        self._last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
         self._http = ""  # the address of this node's HTTP server
         self._text = ""  # the address of its server for the text protocol
 
@@ -130,15 +115,13 @@ class Service:
         self._feed.watches.wake_all()
         self._feed.close()
 
-    def end_waits(self) -> None:
-        """End all waiting claims with an empty result."""
-        self._waiters.answer_all()
-
     async def stop(self) -> None:
         """Drain, then stop the backend. Idempotent."""
         self.drain()
         await self.collector.stop()
         await self._backend.stop()
+
+    # --- operations ---------------------------------------------------------------------------
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit operations in order. ``sink(index, outcomes)`` is called exactly once.
@@ -153,14 +136,30 @@ class Service:
         if self._stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
-        # Logs before format 3 cannot hold an insert's ``RareFields``. The first comparison only saves a call.
-        if self._log_format < NEWEST and self.log_format() < 3:
+        # The first comparison only saves a call.
+        if self._log_format < NEWEST and self.log_format() < _RARE_FIELDS_FORMAT:
             operations = list(map(without_rare_fields, operations))
         full = self._refusal_if_full()
         if full is None:
             self._backend.submit(operations, sink)
         else:
             self._submit_when_full(operations, sink, full)
+
+    def run(self, operations: Sequence[Operation]) -> asyncio.Future[tuple[int, Sequence[Outcome]]]:
+        """Submit operations in order, and return a future of the log index and their outcomes."""
+        return submitted(self.submit, operations)
+
+    def log_format(self) -> int:
+        """Return the log format in force. It is cached for a second, because asking costs as much as an operation."""
+        if (
+            self._log_format < NEWEST
+            and (now_s := asyncio.get_running_loop().time()) >= self._next_format_check_s
+        ):
+            self._next_format_check_s = now_s + 1
+            self._log_format = self._backend.status().log_format
+        return self._log_format
+
+    # --- waiting claims -----------------------------------------------------------------------
 
     def claim(
         self,
@@ -184,32 +183,14 @@ class Service:
             return cancel_nothing
         return self._waiters.add(claim, wait_ms, sink, owner, only_watches=only_watches)
 
-    def run(self, operations: Sequence[Operation]) -> asyncio.Future[tuple[int, Sequence[Outcome]]]:
-        """Submit operations in order, and return a future of the log index and their outcomes."""
-        return submitted(self.submit, operations)
-
-    async def can_commit(self) -> bool:
-        """Return whether the cluster can commit a write now, by submitting a tick. Success is cached for a second."""
-        now_s = asyncio.get_running_loop().time()
-        if now_s - self._last_test_write_s > TEST_WRITE_CACHE_S:
-            try:
-                async with asyncio.timeout(TEST_WRITE_TIMEOUT_S):
-                    _, (outcome,) = await self.run([Tick()])
-            except TimeoutError:
-                return False
-            if isinstance(outcome, NotDone):
-                return False
-            self._last_test_write_s = now_s
-        return True
-
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
-        """Claim as :meth:`claim` does, and return the log index and the outcome. Cancellation ends the wait."""
+        """Claim as :meth:`claim` does, and return the log index and outcome. Cancellation releases any tasks."""
         return await self.await_claim(claim, partial(self.claim, claim, wait_ms))
 
     async def await_claim(
         self, claim: Claim, begin: Callable[[Sink], Callable[[], None]]
     ) -> tuple[int, Outcome]:
-        """Start a waiting claim with ``begin(sink)`` and await it. On cancellation, release any tasks that it got."""
+        """Like :meth:`wait_claim`, but ``begin(sink)`` starts the wait, so that the caller can wrap :meth:`claim`."""
         future = asyncio.get_running_loop().create_future()
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
@@ -232,9 +213,15 @@ class Service:
         """Release the tasks that were claimed for a caller that is gone."""
         self._waiters.give_back(claim, outcome)
 
-    async def wait_for_turn(self) -> None:
-        """Wait for a turn to do work that blocks the event loop for some milliseconds."""
-        await self.shares.turns.wait_for_turn(self.owner)
+    def end_waits(self) -> None:
+        """End all waiting claims with an empty result."""
+        self._waiters.answer_all()
+
+    def check_due(self) -> None:
+        """Submit a tick if a delayed task is due and a claim waits. For tests that have their own clock."""
+        self._waiters.check_due()
+
+    # --- queries and events -------------------------------------------------------------------
 
     async def read(self, query: Question, *, stale: bool = False, owner: str = NO_TOKEN) -> Answer:
         """Answer a query. Each owner can run only a few slow queries at a time; further ones wait.
@@ -253,6 +240,10 @@ class Service:
                 return await self._backend.read(query, stale=True)
         except BackendError as error:
             raise Refusal(error.code, error.detail) from error
+
+    async def wait_for_turn(self) -> None:
+        """Wait for a turn to do work that blocks the event loop for some milliseconds."""
+        await self.shares.turns.wait_for_turn(self.owner)
 
     def next_change(
         self, id_: str, owner: str = NO_TOKEN, *, any_change: bool = True
@@ -283,14 +274,6 @@ class Service:
             raise refusal_of(STOPPING, self._backend.status().index)
         return EventView(self._feed, self._backend.now_ms, self._latest_index)
 
-    def durations(self) -> tuple[Mapping[str, Sequence[int]], Mapping[str, Sequence[int]]]:
-        """Return two histograms for each queue, for metrics: how long its tasks waited, and how long they ran."""
-        return self._feed.rates.durations(self._feed.window.end).histograms()
-
-    def event_counts(self) -> Mapping[str, Sequence[int]]:
-        """Return the event counts of each queue since this node started, for metrics."""
-        return self._feed.rates.totals(self._feed.window.end)
-
     async def _latest_index(self) -> int:
         """Return the current log index. If no leader confirms it, return a number above every index."""
         try:
@@ -298,19 +281,11 @@ class Service:
         except Refusal:
             return sys.maxsize
 
+    # --- status and metrics -------------------------------------------------------------------
+
     def status(self) -> Status:
         """Return the backend's status: the cluster as this node sees it."""
         return self._backend.status()
-
-    def log_format(self) -> int:
-        """Return the log format in force. It is cached for a second, because asking costs as much as an operation."""
-        if (
-            self._log_format < NEWEST
-            and (now_s := asyncio.get_running_loop().time()) >= self._next_format_check_s
-        ):
-            self._next_format_check_s = now_s + 1
-            self._log_format = self._backend.status().log_format
-        return self._log_format
 
     def cluster(self) -> Status:
         """Return :meth:`status` with this node's addresses, workers and warnings added."""
@@ -332,7 +307,7 @@ class Service:
             warnings.insert(0, f"new tasks are refused: {full.detail}")
         for source in self.warning_sources:
             warnings += source()
-        notes = tuple(_upgrade_notes(status.log_format))
+        notes = _upgrade_notes(status.log_format)
         return replace(status, members=members, warnings=tuple(warnings), notes=notes)
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
@@ -342,6 +317,38 @@ class Service:
             for worker in member.workers:
                 node_of.setdefault(worker, "" if worker.ended_at else member.id)
         return [(node, worker) for worker, node in node_of.items()]
+
+    async def can_commit(self) -> bool:
+        """Return whether the cluster can commit a write now, by submitting a tick. Success is cached for a second."""
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._last_test_write_s > TEST_WRITE_CACHE_S:
+            try:
+                async with asyncio.timeout(TEST_WRITE_TIMEOUT_S):
+                    _, (outcome,) = await self.run([op.Tick()])
+            except TimeoutError:
+                return False
+            if isinstance(outcome, NotDone):
+                return False
+            self._last_test_write_s = now_s
+        return True
+
+    def load(self) -> Load:
+        """Return how many tasks and bytes are stored, and how much disk space is free."""
+        return self._backend.load()
+
+    def waiting(self) -> int:
+        """Count the claims that wait at this node."""
+        return len(self._waiters)
+
+    def durations(self) -> tuple[Mapping[str, Sequence[int]], Mapping[str, Sequence[int]]]:
+        """Return two histograms for each queue, for metrics: how long its tasks waited, and how long they ran."""
+        return self._feed.rates.durations(self._feed.window.end).histograms()
+
+    def event_counts(self) -> Mapping[str, Sequence[int]]:
+        """Return the event counts of each queue since this node started, for metrics."""
+        return self._feed.rates.totals(self._feed.window.end)
+
+    # --- administration -----------------------------------------------------------------------
 
     async def change_members(self, change: MemberChange) -> None:
         """Change the members or the leader of the cluster, and return when that is done.
@@ -387,7 +394,7 @@ class Service:
             Refusal: ``bad_request``, ``invalid``: the file is damaged or invalid; ``import_refused``;
                 ``store_full``; ``unavailable``; ``outcome_unknown``.
         """
-        if (is_paused or replaces) and self.log_format() < 3:
+        if (is_paused or replaces) and self.log_format() < _IMPORT_OPTIONS_FORMAT:
             raise Refusal("invalid", "--paused and --replace work after raftq cluster upgrade")
         # Imported late, because raftq.testing uses this module where msgpack may not be installed.
         from raftq_cluster.service.backup import IncomingFile  # noqa: PLC0415
@@ -407,6 +414,14 @@ class Service:
         await self._call_backend(self._backend.abandon_import())
         return AbandonReply()
 
+    def _check_room(self) -> None:
+        """Raise a ``Refusal`` if an import must not continue, because the node is full or stopping."""
+        full = self._refusal_if_full()
+        if full is not None:
+            raise refusal_of(full, self._backend.status().index)
+        if self._stopping:
+            raise refusal_of(STOPPING, self._backend.status().index)
+
     async def _call_backend(self, call: Awaitable[_Answer]) -> _Answer:
         """Await a call of the backend, and turn its ``BackendError`` into a ``Refusal``."""
         try:
@@ -414,20 +429,11 @@ class Service:
         except BackendError as error:
             raise Refusal(error.code, error.detail, index=self._backend.status().index) from error
 
-    def is_full(self) -> bool:  # a full node refuses new tasks
+    # --- a full node --------------------------------------------------------------------------
+
+    def is_full(self) -> bool:
+        """Return whether this node refuses new tasks."""
         return self._refusal_if_full() is not None
-
-    def load(self) -> Load:
-        """Return how many tasks and bytes are stored, and how much disk space is free."""
-        return self._backend.load()
-
-    def waiting(self) -> int:
-        """Count the claims that wait at this node."""
-        return len(self._waiters)
-
-    def check_due(self) -> None:
-        """Submit a tick if a delayed task is due and a claim waits. For tests that have their own clock."""
-        self._waiters.check_due()
 
     def _refusal_if_full(self) -> Refused | None:
         """Return the refusal for new tasks if a storage limit is reached; None if there is room."""
@@ -438,14 +444,6 @@ class Service:
             full = store_full("disk_free_bytes_min", limits.disk_free_bytes_min)
             return full._replace(detail=f"the disk is nearly full: {full.detail}")
         return None
-
-    def _check_room(self) -> None:
-        """Raise a ``Refusal`` if an import must not continue, because the node is full or stopping."""
-        full = self._refusal_if_full()
-        if full is not None:
-            raise refusal_of(full, self._backend.status().index)
-        if self._stopping:
-            raise refusal_of(STOPPING, self._backend.status().index)
 
     def _submit_when_full(
         self, operations: Sequence[Operation], sink: Sink, refused: Refused
@@ -477,23 +475,24 @@ def _takes_long(query: Question) -> bool:
 
 def _forbid_growth(operation: Operation, limit: tuple[str, int]) -> Operation:
     """Wrap a modification so that the state machine refuses it if it would make the stored data larger."""
-    if not isinstance(operation, Modify | Transact | Restricted) or not can_grow(operation):
+    if not isinstance(operation, op.Modify | op.Transact | op.Restricted) or not op.can_grow(
+        operation
+    ):
         return operation
     bare = operation._replace(key="", mark=b"")  # the wrapper carries key and mark
-    return WhenFull(WHEN_FULL, operation.key, operation.mark, limit, bare)
+    return op.WhenFull(op.WHEN_FULL, operation.key, operation.mark, limit, bare)
 
 
 def cancel_nothing(**_: bool) -> None:
     """Do nothing. This is the cancel function of a claim that was answered at once."""
 
 
-def _upgrade_notes(log_format: int) -> Iterator[str]:
-    """Yield a note that lists the features that stay off until an operator raises the log format."""
+def _upgrade_notes(log_format: int) -> tuple[str, ...]:
+    """Return a note that lists the features that stay off until an operator raises the log format."""
     changes = [
         change
         for number, descriptions in CHANGES.items()
         if number > log_format
         for change in descriptions
     ]
-    if changes:
-        yield f"off until you run 'raftq cluster upgrade': {' '.join(changes)}"
+    return (f"off until you run 'raftq cluster upgrade': {' '.join(changes)}",) if changes else ()

@@ -90,7 +90,7 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
 
 async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()) -> list[TaskRow]:
     """Read tasks of a queue, skipping those with large values. Return [] if the caller may not read the queue."""
-    query = Tasks(queue, "", ids, len(ids) or OTHERS_MAX, omit_values=False)
+    query = Tasks(queue, claimant="", ids=ids, limit=len(ids) or OTHERS_MAX, omit_values=False)
     try:
         rows: list[TaskRow] = (await service.read(query, stale=True)).value
     except Refusal as refusal:
@@ -121,7 +121,10 @@ def _traits(row: TaskRow) -> Iterator[Trait]:
 
 
 def _shared_traits(failed: Sequence[Traits], others: Sequence[Traits]) -> Iterator[SharedTrait]:
-    """Yield the traits that at least half of the failed tasks have, and other tasks significantly less often."""
+    """Yield the traits that at least half of the failed tasks have, and other tasks significantly less often.
+
+    If there are no other tasks to compare with, the first condition is enough.
+    """
     if len(failed) < TASKS_MIN:
         return
     among_others = _count(others)

@@ -18,7 +18,8 @@ Converted = TypeVar("Converted")
 
 ROWS_AT_ONCE: Final = 1_000
 PIECE_BYTES: Final = 256 * 1024
-_EMPTY_LIST: Final[dict[Format, bytes]] = {"json": b":[]", "msgpack": b"\x90"}
+_EMPTY_LIST: Final[dict[Format, bytes]] = {"json": b":[]", "msgpack": b"\x90"}  # after its key
+_SEPARATOR: Final[dict[Format, bytes]] = {"json": b",", "msgpack": b""}  # between two items
 
 
 async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted]) -> list[Converted]:
@@ -79,20 +80,28 @@ def _long_list_field(reply: Reply) -> str:
 def _encode_pieces(reply: Reply, name: str, fmt: Format) -> Iterator[tuple[bytes, int]]:
     """Yield each encoded piece with the number of list items encoded so far."""
     items = getattr(reply, name)
-    # Encode the reply with an empty list, to get the bytes before and after the list.
-    key = encode(name, fmt)
-    without_items = encode(replace(reply, **{name: []}), fmt)
-    before, _, after = without_items.partition(key + _EMPTY_LIST[fmt])
-    is_json = fmt == "json"
-    # To get the header of a MessagePack array, encode that many Nones, and cut off their one byte each.
-    list_header = b":[" if is_json else encode([None] * len(items), fmt)[: -len(items)]
-    portion = [before + key + list_header + encode(items[0], fmt)]
+    opening, closing = _around_items(reply, name, fmt)
+    separator = _SEPARATOR[fmt]
+    portion = [opening + encode(items[0], fmt)]
     size = len(portion[0])
     for number, item in enumerate(items[1:], 1):
         if size > PIECE_BYTES or not number % ROWS_AT_ONCE:
             yield b"".join(portion), number
             portion, size = [], 0
         text = encode(item, fmt)
-        portion.append(b"," + text if is_json else text)
+        portion.append(separator + text)
         size += len(text)
-    yield b"".join([*portion, b"]" if is_json else b"", after]), len(items)
+    yield b"".join([*portion, closing]), len(items)
+
+
+def _around_items(reply: Reply, name: str, fmt: Format) -> tuple[bytes, bytes]:
+    """Return the encoded reply up to the first item of its list ``name``, and from after the last item."""
+    key = encode(name, fmt)
+    without_items = encode(replace(reply, **{name: []}), fmt)
+    before, _, after = without_items.partition(key + _EMPTY_LIST[fmt])
+    if fmt == "json":
+        return before + key + b":[", b"]" + after
+    # A MessagePack array begins with its length. To get that header, encode as many Nones, and cut off their byte each.
+    count = len(getattr(reply, name))
+    header = encode([None] * count, fmt)[:-count]
+    return before + key + header, after

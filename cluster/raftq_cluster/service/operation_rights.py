@@ -1,11 +1,13 @@
-"""Check whether a token may submit an operation, and bind the operation to that token. Pure.
+"""Authorize an operation: refuse it if a token lacks a right, or else rewrite it for the log in that token's name. Pure.
 
 The queues and namespaces that an operation names are checked here. But only the state machine knows the queue of an
-existing task. So changes, deletes, depends and renewals are wrapped in a *guard* (``op.Restricted``), which carries the
-token's rights into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags
-behind therefore cannot be used to evade the check.
+existing task. So changes, deletes, depends and renewals are wrapped in ``op.Restricted``, which carries the token's
+rights into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags behind
+therefore cannot be used to evade the check.
 
-An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request.
+An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request. In the log, ``key`` has
+the form "KEY TOKEN", which is how the state machine learns the token's name (see ``core.operations``). Without an
+idempotency key it stays "", except in a claim of docs, where it becomes " TOKEN".
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -35,7 +37,13 @@ class Caller(NamedTuple):
 
     name: str
     grants: Grants  # pairs of a queue pattern and a bit mask of rights
-    key_suffix: str = ""  # appended to its idempotency keys (see ``core.operations``)
+    key_suffix: str = ""  # " TOKEN"; "" while the log format has no names in keys
+
+
+def key_suffix_of(principal: Principal) -> str:
+    """Return the suffix of a token's keys. A token with all rights is marked as exempt from the quotas of tokens."""
+    prefix = op.UNLIMITED if _has_everywhere(principal.grants, rights.ALL) else ""
+    return f" {prefix}{principal.name}"
 
 
 def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | None:
@@ -51,17 +59,18 @@ def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | N
         right = rights.right_to_insert(insert.queue)
         if not allows(grants, right, insert.queue):
             return forbidden(right, insert.queue)
+        # Workers trust the recorded steps of a job, so a client that may only insert must not forge them.
         if rights.has_steps(insert.value) and not allows(grants, rights.CHANGE, insert.queue):
             return forbidden(rights.CHANGE, insert.queue)
     return None
 
 
-def _check_claim(caller: Caller, claim: op.Claim) -> Operation | Refused:
+def _authorize_claim(caller: Caller, claim: op.Claim) -> Operation | Refused:
     return claim_refusal(caller, claim) or _with_token_key(caller, claim)
 
 
-def _check_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
-    """Check the inserts. Leave the other parts to a guard, unless the token has their rights in every queue."""
+def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
+    """Check the inserts. Leave the other parts to the state machine, unless the token has their rights everywhere."""
     refused = _insert_refusal(caller.grants, modify.inserts)
     if refused is not None:
         return refused
@@ -72,13 +81,17 @@ def _check_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
         needed |= rights.DELETE
     if modify.depends:
         needed |= rights.READ
-    if needed and not has_everywhere(caller.grants, needed):
-        return _with_rights_guard(caller, modify)
+    if needed and not _has_everywhere(caller.grants, needed):
+        return _restricted(caller, modify)
     return _with_token_key(caller, modify)
 
 
-def _check_transact(caller: Caller, transact: op.Transact) -> Operation | Refused:
-    """Check the inserts and the docs. Leave the parts that name existing tasks to a guard."""
+def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Refused:
+    """Check the inserts and the docs. Leave the parts that name existing tasks to the state machine.
+
+    Unlike a ``Modify``, a transaction with such parts is wrapped even if the token has their rights everywhere. That
+    shortcut only saves work, and most modifications are not transactions.
+    """
     refused = _insert_refusal(caller.grants, transact.inserts)
     if refused is not None:
         return refused
@@ -86,7 +99,7 @@ def _check_transact(caller: Caller, transact: op.Transact) -> Operation | Refuse
         if not allows(caller.grants, right, namespace):
             return forbidden(right, namespace)
     if transact.changes or transact.deletes or transact.depends or transact.links:
-        return _with_rights_guard(caller, transact)
+        return _restricted(caller, transact)
     return _with_token_key(caller, transact)
 
 
@@ -103,72 +116,75 @@ def doc_needs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
             yield right, part.namespace
 
 
-def _check_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Refused:
+def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Refused:
     for doc_set in claim.sets:
         if not allows(caller.grants, rights.CLAIM, doc_set.namespace):
             return forbidden(rights.CLAIM, doc_set.namespace)
     task_id, _version, _queue = claim.task
     checked: Any
     # A claim that names a task needs the right to read that task, whose queue only the state machine knows.
-    if task_id and not has_everywhere(caller.grants, rights.READ):
-        checked = _with_rights_guard(caller, claim)
+    if task_id and not _has_everywhere(caller.grants, rights.READ):
+        checked = _restricted(caller, claim)
     else:
         checked = _with_token_key(caller, claim)
-    # Add the token's name even without an idempotency key, because locks on empty sets count against the token's share.
-    named: Operation = checked if claim.key else checked._replace(key=caller.key_suffix)
-    return named
+    if not claim.key:
+        # The state machine needs the token's name anyway, because locks on empty sets count against the token's quota.
+        checked = checked._replace(key=caller.key_suffix)
+    return checked  # type: ignore[no-any-return] # a ClaimDocs or a Restricted
 
 
-def _check_renew(caller: Caller, renew: op.Renew) -> Operation | Refused:
-    if has_everywhere(caller.grants, rights.CLAIM):
+def _authorize_renew(caller: Caller, renew: op.Renew) -> Operation | Refused:
+    if _has_everywhere(caller.grants, rights.CLAIM):
         return _with_token_key(caller, renew)
-    return _with_rights_guard(caller, renew)
+    return _restricted(caller, renew)
 
 
-def _check_settle(caller: Caller, settle: dialect.Settle) -> Operation | Refused:
+def _authorize_settle(caller: Caller, settle: dialect.Settle) -> Operation | Refused:
     right = RIGHT_TO_SETTLE[settle.action]
     if not allows(caller.grants, right, settle.queue):
         return forbidden(right, settle.queue)
     return _with_token_key(caller, settle)
 
 
-def _check_configure(caller: Caller, configure: op.Configure) -> Operation | Refused:
+def _authorize_configure(caller: Caller, configure: op.Configure) -> Operation | Refused:
+    """Check the pattern. If the request names no author (``claimant``), the token is the author."""
     if not covers(caller.grants, rights.ADMIN, configure.pattern):
         return forbidden(rights.ADMIN, configure.pattern)
     return _with_token_key(caller, configure._replace(claimant=configure.claimant or caller.name))
 
 
-def _check_change_settings(caller: Caller, change: Any) -> Operation | Refused:
-    settings = _check_configure(caller, change.settings)
+def _authorize_change_settings(caller: Caller, change: Any) -> Operation | Refused:
+    settings = _authorize_configure(caller, change.settings)
     if isinstance(settings, Refused):
         return settings
     return _with_token_key(caller, change._replace(settings=settings))
 
 
-def _check_forget(caller: Caller, forget: op.Forget) -> Operation | Refused:
+def _authorize_forget(caller: Caller, forget: op.Forget) -> Operation | Refused:
+    """Limit the operation to the token's own keys, for which it needs no right."""
     return op.Forget(op.FORGET, tuple([key + caller.key_suffix for key in forget.keys]))
 
 
-CHECKS: Final[dict[int, Callable[[Caller, Any], Operation | Refused]]] = {
-    op.CLAIM: _check_claim,
-    op.MODIFY: _check_modify,
-    op.RENEW: _check_renew,
-    dialect.SETTLE: _check_settle,
-    op.CONFIGURE: _check_configure,
-    op.CHANGE_SETTINGS: _check_change_settings,
-    op.FORGET: _check_forget,
-    op.TRANSACT: _check_transact,
-    op.CLAIM_DOCS: _check_claim_docs,
+AUTHORIZERS: Final[dict[int, Callable[[Caller, Any], Operation | Refused]]] = {
+    op.CLAIM: _authorize_claim,
+    op.MODIFY: _authorize_modify,
+    op.RENEW: _authorize_renew,
+    dialect.SETTLE: _authorize_settle,
+    op.CONFIGURE: _authorize_configure,
+    op.CHANGE_SETTINGS: _authorize_change_settings,
+    op.FORGET: _authorize_forget,
+    op.TRANSACT: _authorize_transact,
+    op.CLAIM_DOCS: _authorize_claim_docs,
 }
 """For each kind of operation that clients may send, a function that returns it ready for the log, or a refusal."""
 
 
-def has_everywhere(grants: Grants, wanted: int) -> bool:
+def _has_everywhere(grants: Grants, wanted: int) -> bool:
     """Return whether the grants have all rights of the bit mask ``wanted`` in every queue."""
     return all(covers(grants, right, EVERYWHERE) for right in rights.NAMES if right & wanted)
 
 
-def _with_rights_guard(caller: Caller, operation: Any) -> op.Restricted:
+def _restricted(caller: Caller, operation: Any) -> op.Restricted:
     """Wrap an operation with the token's rights, so that the state machine checks them."""
     bare = operation._replace(key="", mark=b"")  # the wrapper carries key and mark
     key, mark = _token_key_and_mark(caller, operation) if operation.key else ("", b"")

@@ -6,6 +6,8 @@ with exactly these rights in addition to the token's own. :mod:`raftq_cluster.se
 check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
 
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
+
+In this module, a ``Need`` is one right on one queue pattern or namespace.
 """
 
 import asyncio
@@ -21,13 +23,14 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.authorization import needs_of
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
-from raftq_cluster.core.outcomes import Claimed, Outcome, Refused
+from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.rights import CLAIM, READ, Grants, covers
 from raftq_cluster.service.authorization import AuthorizedService
 from raftq_cluster.service.authorized_waits import AuthorizedWaits
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.operation_rights import RIGHT_TO_SETTLE, doc_needs
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
 # After a refusal, the agent is asked about each missing right separately, unless more than this many are missing.
@@ -61,6 +64,7 @@ class PolicyService(AuthorizedService):
         self._reader = AuthorizedService(service, principal)  # has the rights of the last read
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
+        """Submit operations from an asyncio task, because the agent's answer must be awaited."""
         self._start_task(self._submit(operations, sink))
 
     def claim(self, claim: Claim, wait_ms: int, sink: Sink) -> Callable[[], None]:
@@ -83,12 +87,13 @@ class PolicyService(AuthorizedService):
         return await service.run(operations)
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
+        """Wait in parts of ``WAIT_MS``, so that the wait ends when the agent no longer allows the claim."""
         while True:
             part_ms = min(wait_ms, WAIT_MS)
             service = await self._service_for(claim)
             index, outcome = await service.wait_claim(claim, part_ms)
             wait_ms -= part_ms
-            if not wait_ms or outcome != Claimed(()):
+            if not wait_ms or outcome != NO_TASKS:
                 return index, outcome
 
     async def read(self, query: Question, *, stale: bool = False) -> Answer:
@@ -137,20 +142,24 @@ class PolicyService(AuthorizedService):
         return AuthorizedService(self._service, principal, digest=self._digest, waits=self._waits)
 
     async def _granted_rights(self, claimant: str, missing: Sequence[Need]) -> Grants:
-        """Return the rights that the agent grants.
-
-        If it refuses the whole set, ask about each right, so that the client's error names one that is really missing.
-        """
+        """Return the rights that the agent grants."""
         if await self._ask_agent(claimant, missing):
             return _grants_of(missing)
         if len(missing) > SEPARATE_CHECKS_MAX:
             return ()
-        # The error may give details only about queues that the client may read.
+        return await self._rights_granted_alone(claimant, missing)
+
+    async def _rights_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
+        """After the agent has refused a set of rights, ask about each, and return those that it allows.
+
+        The request still lacks a right. But with the others granted, its error names one that is really missing.
+        """
+        # Also ask about reading, because the error may give details only about queues that the client may read.
         reads = [need._replace(right=READ) for need in missing]
         allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
         refused = _grants_of(need for need in missing if need not in allowed)
         if not refused:
-            return ()  # the agent refuses only their combination
+            return ()  # the agent refuses only their combination, so granting each would evade it
         # A grant covers both a queue and a namespace of that name, so drop it if the agent has refused either.
         return [grant for grant in _grants_of(allowed) if grant not in refused]
 
@@ -162,9 +171,11 @@ class PolicyService(AuthorizedService):
 
     async def _queues_of(self, ids: Sequence[str]) -> Mapping[str, str]:
         """Return the queue of each task. For a missing task with an id such as "/mail:7", use the queue in the id."""
-        queues = {id_: queue for id_ in ids for queue in list(queues_in(id_))[:1]}
+        queues = {id_: queue for id_ in ids if (queue := next(queues_in(id_), ""))}
         if ids:
-            query = queries.Tasks("", "", tuple(ids), len(ids), omit_values=True)
+            query = queries.Tasks(
+                queue="", claimant="", ids=tuple(ids), limit=len(ids), omit_values=True
+            )
             rows = (await self._service.read(query, owner=self.owner)).value
             queues.update((row.id, row.queue) for row in rows)
         return queues
@@ -186,11 +197,11 @@ def _tasks_in(request: Any) -> Sequence[str]:
     match request:
         case op.Modify() | op.Transact():
             parts: Sequence[Any] = (*request.changes, *request.deletes, *request.depends)
-            named = [part[0] for part in parts]  # each part starts with a task id
+            named = [id_ for id_, *_ in parts]
             links = request.links if isinstance(request, op.Transact) else ()
-            return named + [id_ for _, ids in links for id_ in ids]
+            return named + [id_ for _position, ids in links for id_ in ids]
         case op.Renew():
-            return [id_ for id_, _ in request.targets]
+            return [id_ for id_, _version in request.targets]
         case op.ClaimDocs(task=(id_, _, _)) if id_:
             return [id_]
         case queries.Tasks(queue=""):
@@ -203,7 +214,7 @@ def _needs(request: Any, queues: Mapping[str, str], log_format: int) -> Iterator
     match request:
         case op.Modify() | op.Transact():
             task_needs = needs_of(request, lambda id_: queues.get(id_, ""), log_format)
-            for _, right, queue, _ in task_needs:
+            for _id, right, queue, _is_source in task_needs:
                 yield Need(right, queue)
             for right, namespace in doc_needs(getattr(request, "docs", op.DocParts())):
                 yield Need(right, namespace, is_namespace=True)

@@ -78,7 +78,11 @@ def claim_of(service: Builder, document: wire.ClaimRequest, fmt: Format) -> op.C
 def modify_of(
     service: Builder, document: wire.ModifyRequest, fmt: Format
 ) -> op.Modify | op.Transact:
-    """Build a modification. Raises as :func:`claim_of`."""
+    """Build a ``Modify``, or a ``Transact`` if the request has docs, links or resets. Raises as :func:`claim_of`.
+
+    A repeated request must get the same mark at every node. So the mark is computed from a *draft* of the operation,
+    which lacks the ids that this node generates. It also lacks ``by``, which nodes of earlier versions leave out.
+    """
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
     link_count = 0  # a link makes one task wait for another (``after``)
@@ -88,8 +92,7 @@ def modify_of(
         link_count += len(change.after)
     _check_parts(document, link_count + doc_part_count, limits)
     claimant = _claimant_field_of(document)
-    # Compute the mark before generating ids, because a retry through another node would generate different ids.
-    new_id = _no_id if key else service.new_id
+    new_id = _no_id if key else service.new_id  # without a key, there is no mark to wait for
     inserts = [
         _insert_of(insert, f"inserts[{position}]", limits, fmt, new_id)
         for position, insert in enumerate(document.inserts)
@@ -100,22 +103,39 @@ def modify_of(
     ]
     deletes, depends = _targets(document.deletes, "deletes"), _targets(document.depends, "depends")
     other_parts = (changes, deletes, depends)
-    # The mark omits ``by``, as in earlier versions, so that a retry through an older node has the same mark.
-    marked_claimant = document.claimant if key else claimant
-    modify = _new(op.Modify, (op.MODIFY, key, b"", marked_claimant, inserts, *other_parts))
     resets = [change.id for change in document.changes if change.reset_claims]
-    if resets or link_count or doc_part_count:
-        # Only a ``Transact`` can carry these. It begins with the fields of a ``Modify``; ``()`` is its ``queues``.
-        all_links = _links_of(document.inserts) + _links_of_changes(service, document)
-        transact = op.Transact(*modify, (), resets, doc_parts_of(document, limits, fmt), all_links)
-        transact = transact._replace(kind=op.TRANSACT)
-        mark = mark_of(key, transact)
-        return with_ids(service, transact._replace(claimant=claimant, mark=mark))
-    if not key:
-        return modify
-    mark = mark_of(key, modify)
+    is_transact = resets or link_count or doc_part_count
+    if not key and not is_transact:
+        return _new(op.Modify, (op.MODIFY, key, b"", claimant, inserts, *other_parts))
+    draft = _new(op.Modify, (op.MODIFY, key, b"", document.claimant, inserts, *other_parts))
+    if is_transact:
+        transact = _as_transact(service, document, fmt, draft, resets)
+        return with_ids(service, transact._replace(claimant=claimant, mark=mark_of(key, transact)))
+    mark = mark_of(key, draft)
     inserts = _inserts_with_ids(service, inserts)
     return _new(op.Modify, (op.MODIFY, key, mark, claimant, inserts, *other_parts))
+
+
+def _as_transact(
+    service: Builder, document: wire.ModifyRequest, fmt: Format, draft: op.Modify, resets: list[str]
+) -> op.Transact:
+    """Extend a ``Modify`` by the parts of its request that only a ``Transact`` can carry."""
+    links = _links_of(document.inserts) + _links_of_changes(service, document)
+    doc_parts = doc_parts_of(document, service.limits, fmt)
+    return op.Transact(
+        kind=op.TRANSACT,
+        key=draft.key,
+        mark=draft.mark,
+        claimant=draft.claimant,
+        inserts=draft.inserts,
+        changes=draft.changes,
+        deletes=draft.deletes,
+        depends=draft.depends,
+        queues=(),
+        resets=resets,
+        docs=doc_parts,
+        links=links,
+    )
 
 
 def _claimant_field_of(document: wire.ModifyRequest) -> str:
@@ -155,7 +175,7 @@ def claim_docs_of(service: Builder, document: docs.ClaimDocsRequest, fmt: Format
     check_claimant(document.claimant)
     for item in document.sets:
         check_set(item.namespace, item.key, "sets")
-    task = ("", 0, "")  # the id "" means that the claim names no task
+    task = ("", 0, "")  # id, version and queue; the id "" means that the claim names no task
     if not isinstance(document.task, UnsetType):
         check_id(document.task.id, "task.id")
         task = (document.task.id, document.task.version, "")

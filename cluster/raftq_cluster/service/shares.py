@@ -179,4 +179,4 @@ class Shares:
         self.turns = Turns()
         """The turns of slow queries and dry runs."""
         self.change_turns = Turns()
-        """The turns of modifications with many parts."""
+        """The turns of modifications with many parts, and of long batches of the text protocol."""

@@ -1,4 +1,12 @@
-"""Find the queues that have lost all their workers."""
+"""Find the queues that have lost all their workers.
+
+A queue is *unserved* if all of this is true:
+
+1. It has had workers.
+2. None of them has asked for tasks for ``UNSERVED_MS``.
+3. If it has claimed tasks, their workers have ended.
+4. None of its workers is busy with a task of another queue.
+"""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -27,23 +35,29 @@ async def unserved_queues(
     for worker in workers:
         for name in worker.queues:
             served_by[name].append(worker)
-    busy: dict[str, bool] = {}
-    unserved: dict[QueueStats, WorkerStatus] = {}
-    for queue in queues:
-        queue_workers = served_by.get(queue.name, [])
-        if not queue_workers:
-            continue
-        last = max(queue_workers, key=seen_at)
-        if seen_at(last) > now_ms - UNSERVED_MS:
-            continue
-        if queue.claimed and not await _is_abandoned(service, queue, queue_workers):
-            continue
-        for worker in queue_workers:
-            if not worker.ended_at and worker.name not in busy:
-                busy[worker.name] = await _holds_tasks(service, worker)
-        if not any(busy.get(worker.name) for worker in queue_workers):
-            unserved[queue] = last
-    return unserved
+    holds_tasks: dict[
+        str, bool
+    ] = {}  # a cache by worker name, because a worker can serve many queues
+
+    async def is_any_busy(candidates: Sequence[WorkerStatus]) -> bool:
+        for worker in candidates:
+            if not worker.ended_at and worker.name not in holds_tasks:
+                holds_tasks[worker.name] = await _holds_tasks(service, worker)
+        return any(holds_tasks.get(worker.name) for worker in candidates)
+
+    async def is_unserved(queue: QueueStats, its_workers: Sequence[WorkerStatus]) -> bool:
+        return (
+            bool(its_workers)
+            and all(seen_at(worker) <= now_ms - UNSERVED_MS for worker in its_workers)
+            and (not queue.claimed or await _is_abandoned(service, queue, its_workers))
+            and not await is_any_busy(its_workers)
+        )
+
+    return {
+        queue: max(served_by[queue.name], key=seen_at)
+        for queue in queues
+        if await is_unserved(queue, served_by[queue.name])
+    }
 
 
 async def _is_abandoned(
@@ -63,7 +77,7 @@ def seen_at(worker: WorkerStatus) -> int:
 async def _holds_tasks(service: ServiceApi, worker: WorkerStatus) -> bool:
     """Return whether a worker holds a task in any of its queues."""
     for name in worker.queues:
-        query = Tasks(name, worker.name, (), 1, omit_values=True)
+        query = Tasks(name, claimant=worker.name, ids=(), limit=1, omit_values=True)
         if (await service.read(query, stale=True)).value:
             return True
     return False
@@ -71,6 +85,8 @@ async def _holds_tasks(service: ServiceApi, worker: WorkerStatus) -> bool:
 
 async def claimed_tasks(service: ServiceApi, queue: QueueStats) -> list[TaskRow]:
     """Read the claimed tasks of a queue, without their values."""
-    claimed = Tasks(queue.name, "", (), CLAIMED_TASKS_MAX, omit_values=True, state="claimed")
+    claimed = Tasks(
+        queue.name, claimant="", ids=(), limit=CLAIMED_TASKS_MAX, omit_values=True, state="claimed"
+    )
     rows: list[TaskRow] = (await service.read(claimed, stale=True)).value
     return rows

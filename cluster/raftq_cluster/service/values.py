@@ -62,6 +62,7 @@ def value_of(
 
 def check_err(err: str, limits: Limits, path: str = "") -> None:
     """Refuse an error text that is too long. Raises as :func:`check_value`."""
+    # A character has at most 4 bytes, so a short text need not be encoded.
     if len(err) * 4 > limits.err_bytes_max and len(err.encode()) > limits.err_bytes_max:
         what, field = "the error text is too long", f"{path}.err".removeprefix(".")
         raise over_limit("too_large", what, "err_bytes_max", limits.err_bytes_max, field)

@@ -18,6 +18,9 @@ A waiter that *only watches* never submits its claim. When it is woken, it ends 
 caller decides whether to claim (see ``shards/waiting``). A caller that leaves the task there gives ``WOKEN`` back, which
 wakes the next waiter.
 
+A delayed task, or one whose lease has expired, becomes ready only when a log entry advances the log time. So while
+claims wait, one timer is set for the next such time, and submits an empty operation, a *tick*.
+
 ``workers`` tracks the clients that wait here.
 """
 
@@ -40,6 +43,7 @@ NO_TASKS: Final = Claimed(())
 WOKEN: Final = NotDone("unavailable", "a task may be ready: claim again")
 # A claim with the limit 0 waits under this name, which no queue can have, so that no task wakes it.
 NO_QUEUE: Final = ""
+_WITHDRAW_FORMAT: Final = 3  # the first log format that has ``op.Withdraw``
 
 
 class _Waiter:
@@ -49,17 +53,20 @@ class _Waiter:
     )  # fmt: skip
 
     def __init__(self, claim: op.Claim, sink: Sink, order: int, owner: str, wait: Wait) -> None:
+        # Fixed by ``Waiters.add``.
         self.claim = claim
         self.wait = wait  # its record in ``Workers``
         self.owner = owner  # the owner in the shared limit on waiters
-        self.sink: Sink | None = sink  # None after the answer, or after cancellation
         self.order = order  # sequence number; the smallest is served first
         self.only_watches = False
-        self.in_flight = False  # the claim is submitted, and its outcome is pending
-        self.woken_by: list[str] = []  # the queues whose new tasks woke this waiter
-        self.ended = False  # timed out or cancelled, so it must not wait again
-        self.submitted_at = 0  # the value of ``Waiters._ready_calls`` when the claim was submitted
         self.timer: asyncio.TimerHandle  # ends the wait
+        # The latest attempt to claim.
+        self.in_flight = False  # the claim is submitted, and its outcome is pending
+        self.submitted_at = 0  # the value of ``Waiters._ready_calls`` when the claim was submitted
+        self.woken_by: list[str] = []  # the queues whose new tasks woke this waiter
+        # The end. A waiter that ends with its claim in flight is removed only when the outcome arrives.
+        self.ended = False  # timed out or cancelled, so it must not wait again
+        self.sink: Sink | None = sink  # None after the answer, or after cancellation
 
 
 class Waiters:
@@ -75,12 +82,14 @@ class Waiters:
         self._backend = backend
         self._limit = limit
         self._submit = submit
+        # The waiters.
         self._by_queue: dict[str, dict[int, _Waiter]] = {}  # queue -> ``order`` -> waiter
         self._by_key: dict[str, set[_Waiter]] = {}  # by idempotency key
-        # queue -> value of ``_ready_calls`` at its last arrival
-        self._arrivals: dict[str, int] = {}
-        self._ready_calls = 0  # counts the calls of ``on_ready``, to order arrivals and claims
         self._last_order = 0  # the sequence number of the newest waiter
+        # A logical clock, which tells whether a task arrived after a claim was submitted.
+        self._ready_calls = 0  # counts the calls of ``on_ready``
+        self._arrivals: dict[str, int] = {}  # queue -> that count at its last arrival
+        # Ticks. While one is in flight, no timer is set.
         self._due_timer: asyncio.TimerHandle | None = None
         self._due_ms: int | None = None  # the log time for which the timer is set
         self._ticked_ms: int | None = None  # the due time of the tick in flight, if any
@@ -142,20 +151,22 @@ class Waiters:
         self.schedule_tick()
 
     def on_handed(self, index: int, order: int, claim: op.Claim, outcome: Outcome) -> None:
-        """Handle the outcome of a waiting claim that the backend put into the log entry that inserted its task."""
+        """Handle the outcome of a waiting claim that the backend put into the log entry that inserted its task.
+
+        If the waiter is idle, this is its outcome. If it is gone or its own claim is in flight, the tasks are released.
+        The exception is a claim in flight with an idempotency key, because that claim gets these same tasks.
+        """
         waiter = self._by_queue.get(claim.queues[0], {}).get(order)
         if waiter is not None and not waiter.in_flight:
             waiter.submitted_at = self._ready_calls
             self._on_outcome(waiter, index, outcome)
         elif waiter is None or not claim.key:
-            # The waiter is gone, or its own claim is in flight. If that claim has an idempotency key, it gets these
-            # same tasks, so they are not released.
             self.give_back(claim, outcome)
 
-    def schedule_tick(self, late_ms: int = 0) -> None:
+    def schedule_tick(self, overdue_delay_ms: int = 0) -> None:
         """If claims are waiting, set a timer for the next arrival time, at which a tick advances the log time.
 
-        ``late_ms`` is the delay of the timer if that time has already passed.
+        If that time has already passed, the timer fires after ``overdue_delay_ms``.
         """
         needs_timer = self._by_queue and self._ticked_ms is None
         due_ms = self._backend.next_due_ms() if needs_timer else None
@@ -168,7 +179,7 @@ class Waiters:
         if due_ms is not None:
             delay_ms = due_ms - self._backend.now_ms()
             loop = asyncio.get_running_loop()
-            delay_ms = delay_ms if delay_ms > 0 else late_ms
+            delay_ms = delay_ms if delay_ms > 0 else overdue_delay_ms
             self._due_timer = loop.call_later(delay_ms / 1000, self.check_due)
 
     def check_due(self) -> None:
@@ -189,7 +200,7 @@ class Waiters:
                 self.workers.note_withdrawal(waiter.claim.claimant, waiter.wait)
                 self._time_out(waiter)
                 is_idle = not (waiter.in_flight or waiter.only_watches)
-                if is_idle and self._backend.status().log_format >= 3:
+                if is_idle and self._backend.status().log_format >= _WITHDRAW_FORMAT:
                     # A log entry in flight may already claim a task for this waiter. Withdraw the claim now, because
                     # its task cannot be released once the key is deleted.
                     self._backend.submit([op.Withdraw(op.WITHDRAW, key)], discard_outcomes)
@@ -205,7 +216,7 @@ class Waiters:
 
     def give_back(self, claim: op.Claim, outcome: Outcome) -> None:
         """Release the tasks claimed for a caller that is gone, unless it has received them by repeating the claim."""
-        if outcome == WOKEN:
+        if outcome == WOKEN:  # a watcher that does not claim passes the wake-up on
             self._wake(claim.queues)
         elif release := release_operations(claim, outcome, self._backend.status().log_format):
             self._backend.submit(release, discard_outcomes)
@@ -334,7 +345,7 @@ def release_operations(claim: op.Claim, outcome: Outcome, log_format: int) -> li
     """Return the operations that release the tasks that a claim got; [] if it got none."""
     if not _is_fresh_claim(outcome) or not outcome.tasks:
         return []
-    if claim.key and log_format >= 3:
+    if claim.key and log_format >= _WITHDRAW_FORMAT:
         return [op.Withdraw(op.WITHDRAW, claim.key)]
     # Keep each task in its queue (None), and make it ready after a delay of 0.
     changes = [op.Change(row.id, row.version, None, op.DELAY, 0) for row in outcome.tasks]

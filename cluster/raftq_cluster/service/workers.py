@@ -26,7 +26,7 @@ NAMES_MAX: Final = 5_000
 
 
 class Wait:
-    """A claim that waits for tasks, or has waited."""
+    """A claim that waits for tasks, or has waited. ``Waiters`` sets ``ended_ms`` when it removes the claim."""
 
     __slots__ = ("ended_ms", "is_busy", "queues")
 
@@ -37,12 +37,14 @@ class Wait:
 
 
 class _Worker:
+    """What this node knows about one worker. The end of a wait does not end the worker, because it may claim again."""
+
     __slots__ = ("ended_ms", "since_ms", "waits")
 
     def __init__(self, since_ms: int) -> None:
-        self.since_ms = since_ms
+        self.since_ms = since_ms  # when it was first seen
         self.waits: list[Wait] = []  # newest first; one for each list of queues and ``is_busy``
-        self.ended_ms = 0
+        self.ended_ms = 0  # when it withdrew its last claim; 0 until then, as in ``WorkerStatus``
 
 
 class Workers:
@@ -97,7 +99,9 @@ class Workers:
         ended = [status for status in self._remote_workers() if status.ended_at > cutoff_ms]
         listed = []
         queue_names = 0
-        for status in dict.fromkeys([*self._local_statuses(), *ended]):
+        # Other nodes repeat each other's ended workers, and those of this node.
+        without_duplicates = dict.fromkeys([*self._local_statuses(), *ended])
+        for status in without_duplicates:
             queue_names += len(status.queues)
             if queue_names > NAMES_MAX:
                 break
@@ -110,8 +114,13 @@ class Workers:
             cutoff_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
             recent = [wait for wait in worker.waits if (wait.ended_ms or now_ms) >= cutoff_ms]
             if recent:
+                # A claim that still waits is asking now.
                 asked_ms = max(wait.ended_ms or now_ms for wait in recent)
                 queues = tuple(dict.fromkeys(chain.from_iterable(wait.queues for wait in recent)))
                 yield WorkerStatus(
-                    name or ANONYMOUS, worker.since_ms, asked_ms, queues, worker.ended_ms
+                    name=name or ANONYMOUS,
+                    since=worker.since_ms,
+                    asked_at=asked_ms,
+                    queues=queues,
+                    ended_at=worker.ended_ms,
                 )
