@@ -12,6 +12,10 @@ A connection is in one of four states:
 
 A request is *pending* after it is parsed, and *in flight* from its start until its reply. The *owner* of a connection is
 the name of its client's token. Its buffered bytes count against that owner's share of the node (``service.shares``).
+
+A batch is *long* if starting it takes more than ``LONG_BATCH_S`` of CPU time. So that it does not delay other clients,
+the connection then makes smaller batches, keeps fewer requests in flight, and starts them in the turns of
+``shares.change_turns``. The first batch that is not long restores the normal size.
 """
 
 import asyncio
@@ -73,45 +77,49 @@ class Connection(asyncio.Protocol):
         limits: ConnectionLimits[Timeouts],
         acked_ends: AckedEnds,
     ) -> None:
-        self.address = ""
-        self.owner: str | None = None
+        service = authenticator.service
+        self._loop = asyncio.get_running_loop()
         self._limits = limits
-        shares = authenticator.service.shares
-        self._shares = shares
-        # bytes of unanswered requests
-        self._received = Holding(shares.received_unauthenticated, NO_TOKEN)
-        # bytes of replies that the client has not read
-        self._unread = Holding(shares.unread, NO_TOKEN)
+        self._shares = shares = service.shares
         self._session = Session(authenticator, self._send, self._assign_owner)
-        self._parser = RequestParser(authenticator.service.limits.body_bytes_max)
+        self._transport: asyncio.Transport  # set by ``connection_made``
+        self._state = _State.LOST
+
+        # The client, which ``limits`` sets, and the bytes that count against its share.
+        self.address = ""
+        self.owner: str | None = None  # None while the client has yet to send a token
+        self._received = Holding(shares.received_unauthenticated, NO_TOKEN)  # unanswered requests
+        self._unread = Holding(shares.unread, NO_TOKEN)  # replies that the client has not read
+
+        # Reading.
+        self._parser = RequestParser(service.limits.body_bytes_max)
+        self._is_reading = True
+        self._has_received_eof = False
         self._detects_go_client = acked_ends == "auto"
         if acked_ends == "space":
             self._session.ack_ending.text = replies.SPACE
-        self._loop = asyncio.get_running_loop()
-        rate = authenticator.service.limits.text_rate_max
-        self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
-        self._transport: asyncio.Transport
-        self._state = _State.LOST
-        self._pending: list[Request] = []  # parsed, but not started yet
+
+        # Starting requests.
+        self._pending: list[Request] = []
         self._pending_bytes = 0
-        # Requests in the next batch. Below BATCH_REQUESTS_MAX only if the last batch took longer than LONG_BATCH_S.
-        self._batch_max = BATCH_REQUESTS_MAX
-        # While a long batch is in flight: the owner for which it counts in ``change_turns``.
-        self._long_batch_owner: str | None = None
+        self._is_start_scheduled = False  # a callback will start pending requests
+        rate = service.limits.text_rate_max
+        self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
+        self._batch_max = BATCH_REQUESTS_MAX  # less only if the last batch was long
+        self._long_batch_owner: str | None = None  # set while a long batch is in flight
+
+        # Writing.
         self._outbox: deque[Iterator[list[bytes]]] = deque()  # replies that are not written yet
-        # True while a batch is being started, so that its immediate replies go out in one write.
-        self._is_corked = False
-        self._final_response = b""
-        self._is_start_scheduled = False
-        self._is_reading = True
         self._is_writable = True
-        self._has_received_eof = False
-        self._unread_bytes = 0  # size of the write buffer at the last sweep
-        self._incomplete_bytes = 0  # size of the incomplete request at the last sweep
-        # The client's deadlines, in the time of the event loop.
-        self._deadline_s = 0.0  # to read more replies, or to close a lingering connection
+        self._is_corked = False  # while a batch starts, so its immediate replies need one write
+        self._final_response = b""  # the error to write before closing, if any
+
+        # For ``sweep``: what it saw last time, and the client's deadlines in the time of the event loop.
+        self._swept_unread_bytes = 0
+        self._swept_incomplete_bytes = 0
         self._token_deadline_s = 0.0  # to send a token
         self._request_deadline_s = 0.0  # to send more of a large request
+        self._abort_deadline_s = 0.0  # to read more replies or, once all are read, to close
 
     # --- asyncio.Protocol ---------------------------------------------------------------------
 
@@ -195,15 +203,17 @@ class Connection(asyncio.Protocol):
             self._end_with(replies.error(NO_RID, timeout))
             self._proceed()
             return
-        if unread_bytes and (not self._unread_bytes or unread_bytes < self._unread_bytes):
+        if unread_bytes and (
+            not self._swept_unread_bytes or unread_bytes < self._swept_unread_bytes
+        ):
             # Replies have begun to pile up, or the client has read some since the last sweep.
-            self._deadline_s = now_s + self._limits.timeouts.unread_s
-        elif self._unread_bytes and not unread_bytes:
+            self._abort_deadline_s = now_s + self._limits.timeouts.unread_s
+        elif self._swept_unread_bytes and not unread_bytes:
             # The write buffer has just emptied. If the connection lingers, its time to close starts again.
-            self._deadline_s = now_s + self._limits.timeouts.linger_s
-        elif now_s >= self._deadline_s and (unread_bytes or self._state is _State.LINGERING):
+            self._abort_deadline_s = now_s + self._limits.timeouts.linger_s
+        elif now_s >= self._abort_deadline_s and (unread_bytes or self._state is _State.LINGERING):
             self.abort()
-        self._unread_bytes = unread_bytes
+        self._swept_unread_bytes = unread_bytes
 
     def end(self) -> None:
         """Stop reading, and close once all requests are answered."""
@@ -227,8 +237,8 @@ class Connection(asyncio.Protocol):
 
     def _start_batch(self, requests: list[Request], size_bytes: int) -> None:
         """Start requests as one batch. If that takes too much CPU time, make the next batches smaller."""
-        # If one read is split into several batches, ``size_bytes`` is 0 for all but the first. So the time is also
-        # measured whenever the previous batch was long.
+        # Reading the CPU clock is costly, so only large requests are timed. If one read is split into several batches,
+        # ``size_bytes`` is 0 for all but the first. So a batch is also timed whenever the previous one was long.
         is_large = size_bytes >= LARGE_BYTES * len(requests)
         may_be_long = is_large or self._batch_max < BATCH_REQUESTS_MAX
         began_s = thread_time() if may_be_long else 0.0
@@ -319,25 +329,30 @@ class Connection(asyncio.Protocol):
     # --- flow ---------------------------------------------------------------------------------
 
     def _proceed(self) -> None:
-        """Take the next step after any change of state: start pending requests, pause or resume reading, or close."""
+        """Take the next step. Call this after every change; it does nothing if nothing is due.
+
+        It updates what the connection holds of the shared limits. Then it schedules pending requests, or closes an
+        ending connection that has answered everything. Otherwise it reads if, and only if, new requests could start.
+        """
         if self._state in (_State.LINGERING, _State.LOST):
             return
         refused = self._count_received()
-        if refused is not None and not (self._pending or self._session.in_flight):
+        in_flight = self._session.in_flight
+        if refused is not None and not (self._pending or in_flight):
             # Waiting would not help, because this connection has no request whose reply would free memory.
             self._end_with(replies.error(NO_RID, refusal_of(refused)))
-        if not self._session.in_flight:
+        if not in_flight:
             self._end_long_batch()
-        may_begin = (
+        in_flight_max = (
+            IN_FLIGHT_MAX if self._long_batch_owner is None else IN_FLIGHT_AFTER_LONG_MAX
+        )
+        may_start = (
             self._is_writable
-            and (
-                self._long_batch_owner is None or self._session.in_flight < IN_FLIGHT_AFTER_LONG_MAX
-            )
-            and self._session.in_flight < IN_FLIGHT_MAX
+            and in_flight < in_flight_max
             and self._session.in_flight_bytes < IN_FLIGHT_BYTES_MAX
         )
         if self._pending:
-            if may_begin and not self._is_start_scheduled:
+            if may_start and not self._is_start_scheduled:
                 self._is_start_scheduled = True
                 if self._batch_max < BATCH_REQUESTS_MAX:
                     # The last batch was long, so take turns with the other clients that send slow requests.
@@ -348,7 +363,7 @@ class Connection(asyncio.Protocol):
             self._close_gracefully()
             return
         is_open = self._state is _State.OPEN
-        self._set_reading(is_open and may_begin and refused is None and not self._pending)
+        self._set_reading(is_open and may_start and refused is None and not self._pending)
 
     def _set_reading(self, is_reading: bool) -> None:
         is_closing = self._has_received_eof or self._transport.is_closing()
@@ -366,7 +381,7 @@ class Connection(asyncio.Protocol):
         the node shuts down only its sending side, and discards input until the client closes or ``linger_s`` passes.
         """
         self._state = _State.LINGERING
-        self._deadline_s = self._loop.time() + self._limits.timeouts.linger_s
+        self._abort_deadline_s = self._loop.time() + self._limits.timeouts.linger_s
         if self._final_response:
             self._write(self._final_response)
         if self._has_received_eof or not self._transport.can_write_eof():
@@ -431,9 +446,9 @@ class Connection(asyncio.Protocol):
             return Refusal("unauthenticated", what)
         incomplete_bytes = self._parser.held_bytes
         # While the node does not read, the client is not to blame for the lack of progress.
-        has_progressed = incomplete_bytes != self._incomplete_bytes or not self._is_reading
+        has_progressed = incomplete_bytes != self._swept_incomplete_bytes or not self._is_reading
         if has_progressed or incomplete_bytes < COUNTED_BYTES:
-            self._incomplete_bytes = incomplete_bytes
+            self._swept_incomplete_bytes = incomplete_bytes
             self._request_deadline_s = now_s + timeouts.unsent_s
         elif now_s >= self._request_deadline_s:
             what = f"no more of the request arrived within {timeouts.unsent_s:g} s"

@@ -4,10 +4,17 @@ Finds where a request begins and ends, its request id (rid), verb, words and bod
 If it cannot find the next request, the stream is *broken*. Source: ``docs/text-protocol.md``.
 
 A *counted* request (``enq``, ``call``) declares the length of its body, which may contain line ends. Its *head* is all
-that comes before the body. Every other request ends with its line.
+that comes before the body. Every other request ends with its line, by LF or CRLF.
 
-The result does not depend on how the stream was cut into pieces. Between two pieces, the parser stores at most one
-incomplete request.
+    7 enq /mail 5 hello    ->  (b"enq", b"7", b"/mail", b"hello")    the head is "7 enq /mail 5 "
+    8 ack /mail 41         ->  (b"ack", b"8", b"/mail", b"41")
+
+The result does not depend on how the stream was cut into pieces. Between two pieces, the parser is in one of four states:
+
+- It is between two requests, and has stored nothing.
+- It *buffers* the start of one request.
+- It *skips* a body that is too large. It stores nothing, except the CR of a line end whose LF is still to come.
+- The stream is broken, and the parser ignores all further bytes.
 """
 
 import re
@@ -43,7 +50,7 @@ SKIPPED_BYTES_MAX: Final = 64 * 1024 * 1024
 _RID_MAX: Final = 2**64 - 1
 _RID_DIGITS_MAX: Final = len(str(_RID_MAX))
 _LENGTH_DIGITS_MAX: Final = 18  # a LEN with more digits is refused without being converted
-_ZERO: Final = 0x30
+_ZERO: Final = ord("0")
 _NUL: Final = b"\x00"
 _CR: Final = b"\r"
 _ACK: Final = b"ack"
@@ -62,6 +69,7 @@ _VERB = re.compile(rb"(?:(enq|deq|ack)(?:.|$)|([a-z]+)(?: |$))")
 # Groups: RID, "enq", "call", NAME, the sign of LEN, the digits of LEN.
 # The pattern is unambiguous, so that input that does not match cannot cause excessive backtracking.
 _COUNTED_HEAD = re.compile(rb"(\d+) (?:(enq).|(call) )([^ ]*) ([+-]?)(\d+) ")
+_LEN_GROUP: Final = 6
 
 
 class _BrokenStreamError(Exception):
@@ -110,11 +118,13 @@ class RequestParser:
         """The number of buffered bytes of an incomplete request."""
         self._body_bytes_max = body_bytes_max
         self._line_bytes_max = min(LINE_BYTES_MAX, body_bytes_max)
+        # While buffering: the pieces, and the size below which parsing them again is useless (0 if unknown).
         self._buffered: list[bytes] = []
-        self._wanted_bytes = 0  # the buffered request needs at least this many bytes
-        self._skipped: _Head | None = None  # the request whose body is being skipped
+        self._wanted_bytes = 0
+        # While skipping: the head of the request, and how many bytes of its body are still to come.
+        self._skipped: _Head | None = None
         self._skip_bytes = 0
-        self._last_verb = b""
+        self._last_verb = b""  # of the last request that ``feed`` has returned
         self._is_broken = False
 
     def feed(self, data: bytes) -> list[Request]:
@@ -124,10 +134,10 @@ class RequestParser:
             return requests
         try:
             if self._skipped is not None:
-                following = self._skip(self._skipped, data)
-                if following is None:
+                after_body = self._skip(self._skipped, data)
+                if after_body is None:
                     return requests
-                data = following
+                data = after_body
             if self._buffered:
                 self._buffered.append(data)
                 self.held_bytes += len(data)
@@ -199,11 +209,12 @@ class RequestParser:
         if len(text) < head.end:
             return text
         # Report an oversized body before a missing line end, as happens when the request arrives in pieces.
-        if head.length > self._body_bytes_max:
+        is_too_large = head.length > self._body_bytes_max
+        if is_too_large:
             requests.append(_too_large(head))
         if text[head.end :] not in (b"", _CR):
             raise _no_line_end(head)
-        if head.length <= self._body_bytes_max:
+        if not is_too_large:
             requests.append((head.verb, head.rid, head.name, text[head.start : head.end]))
         return b""
 
@@ -217,33 +228,37 @@ class RequestParser:
                 raise self._too_long(rest)
             self._buffer(rest, wanted_bytes=0)
             return
-        if head.length > self._body_bytes_max:
+        is_too_large = head.length > self._body_bytes_max
+        if is_too_large:
             requests.append(_too_large(head))
+        # The line feed has not arrived yet, so only the CR of a CRLF may follow the body.
+        after_body = rest[head.end :]
+        if after_body not in (b"", _CR):
+            raise _no_line_end(head)
+        if is_too_large:
             self._skipped = head
             self._skip_bytes = max(0, head.end - len(rest))
-        # The line feed has not arrived yet, so only the CR of a CRLF may follow the body.
-        beyond = rest[head.end :]
-        if beyond not in (b"", _CR):
-            raise _no_line_end(head)
-        if self._skipped is None:
-            self._buffer(rest, wanted_bytes=head.end + 1 + len(beyond))
-        elif beyond:  # of a skipped request, ``_skip`` needs only the CR
-            self._buffer(beyond, wanted_bytes=0)
+            if after_body:
+                self._buffer(_CR, wanted_bytes=0)
+        else:
+            line_end = b"\r\n" if after_body else b"\n"
+            self._buffer(rest, wanted_bytes=head.end + len(line_end))
 
     def _skip(self, head: _Head, data: bytes) -> bytes | None:
         """Discard the rest of an oversized body. Return the bytes after its line end; None until that arrives."""
         dropped = min(self._skip_bytes, len(data))
         self._skip_bytes -= dropped
-        data = b"".join(self._buffered) + data[dropped:]
+        after_body = b"".join(self._buffered) + data[dropped:]  # the buffer has at most a CR
         self._clear_buffer()
-        if data in (b"", _CR):
-            if data:
-                self._buffer(data, wanted_bytes=0)
+        if not after_body:
+            return None
+        if after_body == _CR:
+            self._buffer(_CR, wanted_bytes=0)
             return None
         for line_end in (b"\n", b"\r\n"):
-            if data.startswith(line_end):
+            if after_body.startswith(line_end):
                 self._skipped = None
-                return data[len(line_end) :]
+                return after_body[len(line_end) :]
         raise _no_line_end(head)
 
     def _parse_head(self, text: bytes) -> _Head | None:
@@ -254,7 +269,7 @@ class RequestParser:
         if not text[:1].isdigit():
             raise _BrokenStreamError(NO_RID, b"a request starts with its id, a number")
         match = _COUNTED_HEAD.match(text)
-        if match is None or not match[6].lstrip(b"0"):  # group 6 is LEN
+        if match is None or not match[_LEN_GROUP].lstrip(b"0"):
             return None
         if match.end() > self._line_bytes_max:
             raise self._too_long(text)
@@ -267,7 +282,7 @@ class RequestParser:
         counted = _COUNTED_HEAD.match(line)
         line = line.removesuffix(_CR)
         if counted is not None:  # LEN is 0, so the body is the rest of the line
-            digits, enq, call, name = counted.group(1, 2, 3, 4)
+            digits, enq, call, name, _sign, _length = counted.groups()
             return enq or call, _canonical_rid(digits), name, line[counted.end() :]
         rid_match = _RID.match(line)
         if rid_match is None:
@@ -280,7 +295,7 @@ class RequestParser:
                 rid, _USAGE_ERRORS.get(verb, b"unknown verb; RID help lists all verbs")
             )
         words = line[verb_match.end() :]
-        if verb == _DEQ:
+        if verb == _DEQ:  # its queue is the whole rest of the line
             return verb, rid, words, b""
         name, _, rest = words.partition(b" ")
         return verb, rid, name, rest

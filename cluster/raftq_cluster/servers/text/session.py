@@ -51,14 +51,18 @@ class Session:
         assign_owner: Callable[[str | None], Refused | None],
     ) -> None:
         self.ack_ending = AckFormat()
+        # For the connection's flow control. It reads the counts, and sets ``is_paused``.
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.is_paused = False  # True while the client is not reading; no queries start then
+        # The client's rights. ``_switch_admission`` changes ``_service`` and ``_admission`` together.
         self._authenticator = authenticator
         self._service = authenticator.without_token
         self._admission: Admission | None = None  # None until the client has sent a valid token
+        # The callbacks of the connection.
         self._send = send
         self._assign_owner = assign_owner
+        # What ``abandon`` must end. Submitted operations are not listed, because they cannot be cancelled.
         self._unread: set[Holding] = set()  # byte counts of query replies not yet written
         self._waits: set[_WaitingClaim] = set()
         self._queued_queries: deque[Query] = deque()
@@ -95,7 +99,7 @@ class Session:
                 return batch.final_response
             self._authenticate(*batch.auth_request)
             if batch.operations:
-                size_bytes = 0  # counted already
+                size_bytes = 0  # the first batch with operations carries the size of all requests
 
     def _start_batch(self, batch: Batch, requests: Sequence[Request], size_bytes: int) -> None:
         if batch.replies:
@@ -106,7 +110,7 @@ class Session:
             shards = self._service.shards
             for part in (batch,) if shards is None else batch.split_by_shard(shards, requests):
                 self._service.submit(part.operations, partial(self._on_outcomes, part, size_bytes))
-                size_bytes = 0  # counted with the first part
+                size_bytes = 0  # the first part gives all bytes back when it is answered
         for wait in batch.waits:
             self._start_wait(wait)
         for query in batch.queries:
@@ -218,6 +222,7 @@ class Session:
             self.start_queries()
 
     def _new_unread(self) -> Holding:
+        """Return the count for one query's reply. ``_drain`` reduces it as the reply is written."""
         unread = Holding(self._authenticator.service.shares.unread, self._service.owner)
         self._unread.add(unread)
         return unread
