@@ -1,31 +1,31 @@
-"""The class ``App``: the jobs of an application, its client, and the code that runs around each job."""
+"""The class ``App``: the jobs of an application, its client, and the code that runs around each job.
+
+An app registers functions and finds their jobs. :mod:`raftq.jobs.functions` enqueues the jobs, and
+:mod:`raftq.jobs.worker_setup` makes the worker that runs them.
+"""
 
 import os
-import re
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import tzinfo
 from functools import partial
 from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
 from math import inf
-from typing import Any, ClassVar, Final, ParamSpec, TypeAlias, TypeVar, get_args, overload
+from typing import Any, ClassVar, Final, ParamSpec, TypeAlias, TypeVar, overload
 
 from raftq.client import AsyncClient
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.arguments import decode_custom, encode_custom
 from raftq.jobs.batch import Batch, current_batch
 from raftq.jobs.current import check_may_wait, defer_if_same_key
-from raftq.jobs.functions import AsyncFunction, JobFunction, JobRules, SyncFunction
+from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
 from raftq.jobs.handles import Job, not_kept
 from raftq.jobs.inline import InlineRunner, inlined
 from raftq.jobs.job_state import (
     QUEUE_OF_JOBS_BYTES_MAX,
     State,
-    after_failure,
-    replacement,
-    silent_ends,
 )
 from raftq.jobs.listing import JobPage, id_from_url, page_of_jobs, queues_for_state
 from raftq.jobs.migration_hints import (
@@ -35,17 +35,17 @@ from raftq.jobs.migration_hints import (
     reject_unknown_options,
 )
 from raftq.jobs.resources import AsyncResource, Resource
-from raftq.jobs.runs import Middleware, handler_of, is_async_middleware
-from raftq.jobs.schedule_tasks import ScheduleRunner, schedules_queue
+from raftq.jobs.rules import JobRules, check_limits, exceptions_of, schedule_of
+from raftq.jobs.runs import Middleware, is_async_middleware
+from raftq.jobs.schedule_tasks import schedules_queue
 from raftq.jobs.schedules import Schedule
-from raftq.jobs.stored_code import StoredCode
+from raftq.jobs.worker_setup import worker_of
 from raftq.old_names import renamed
 from raftq.page_calls import FIRST
 from raftq.sync_client import Client
 from raftq.tasks import Insert
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN
 from raftq.worker.handlers import is_async_function
 from raftq.worker.worker import MAX_ATTEMPTS, Worker
 
@@ -121,14 +121,15 @@ class App(HintsForeignNames):
         self.middlewares: list[Middleware] = []
         self.around_enqueue: AroundEnqueue = _untraced
         """A tracing hook. It gets a job and its insert, and returns a context manager that wraps the enqueue."""
-        self.inline_runner: InlineRunner | None = None
+        self.inline_runner: InlineRunner | None = None  # set within ``inline()``
         self.patience_s = inf
         """An upper limit for the timeout of ``Job.result``. Tests lower it, so that they fail fast."""
         self.check_may_wait = check_may_wait
+        """For ``Job.result``, whose module cannot import this function without a cycle."""
         self.nodes = url
         """The ``url`` argument. None means ``RAFTQ_URL``, or a node on this machine."""
         self._timeout_s = duration_s(timeout)
-        self._lock = threading.RLock()
+        self._lock = threading.RLock()  # so that only one thread creates the client
         self._client = url if isinstance(url, Client) else None
 
     @property
@@ -144,11 +145,7 @@ class App(HintsForeignNames):
     def client(self, client: Client) -> None:
         self._client = client
 
-    def follow(self, client: Client) -> None:
-        """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
-        with self._lock:
-            if self._client is None and self.nodes is None:
-                self._client = client
+    # --- define jobs ----------------------------------------------------------------------------
 
     @overload
     def job(  # type: ignore[overload-overlap]
@@ -239,34 +236,30 @@ class App(HintsForeignNames):
         timezone: str | tzinfo = "UTC",
         external: bool = False,
     ) -> JobFunction[..., Any]:
+        """Check the options of :meth:`job`, and register the function under its queue."""
         queue = self._new_queue(function, name or getattr(function, "__name__", ""))
-        _check_limits(queue, (running_max, running_max_per_group), (rate, rate_per_group), order)
+        check_limits(queue, (running_max, running_max_per_group), (rate, rate_per_group), order)
         function_class = AsyncFunction if is_async_function(function) else SyncFunction
         rules = JobRules(
             attempts=attempts,
             backoff_s=None if backoff is None else duration_s(backoff),
-            retry_on=_exceptions_of(retry_on),
+            retry_on=exceptions_of(retry_on),
             expires_ms=None if expires is None else duration_ms(expires),
-            timeout_s=None if timeout is None else duration_s(timeout) or None,
+            timeout_s=None if timeout is None else duration_s(timeout) or None,  # 0: no limit
             keep_ms=None if keep is None else duration_ms(keep),
             running_max=running_max,
             rate=rate,
             running_max_per_group=running_max_per_group,
             rate_per_group=rate_per_group,
             order=order,
-            schedule=_schedule_of(schedule, timezone),
+            schedule=schedule_of(schedule, timezone),
             is_external=external,
         )
         job_function: JobFunction[..., Any] = function_class(self, function, queue, rules)
         if keep is not None:
             job_function.arguments.check_result()
         if rules.schedule is not None:
-            try:
-                job_function.arguments.encode((), {}, encode_custom, decode_custom)
-            except TypeError as error:
-                raise TypeError(
-                    f"{error}. A schedule gives no arguments: write a job without parameters that calls {job_function.name}"
-                ) from None
+            _check_needs_no_arguments(job_function)
         self.functions[queue] = job_function
         return job_function
 
@@ -306,6 +299,12 @@ class App(HintsForeignNames):
         _check_generator(function, "resource")
         return Resource(function)
 
+    # --- enqueue and run jobs -------------------------------------------------------------------
+
+    def worker(self, *others: "App", **options: Any) -> Worker:
+        """Return a worker for the jobs of this app and of ``others``. ``options`` go to :class:`~raftq.Worker`."""
+        return worker_of([self, *others], **options)
+
     def batch(self) -> Batch:
         """Collect the jobs that you enqueue in a ``with`` or ``async with`` block, and send them with few requests.
 
@@ -324,12 +323,7 @@ class App(HintsForeignNames):
         with inlined(self):
             yield
 
-    def try_defer(self, job: Job[Any], insert: Insert) -> bool:
-        """Defer a job to the end of the running job with its key, or to the open batch. Return whether it was."""
-        if self.inline_runner is None and defer_if_same_key(job, insert):
-            return True
-        batch = current_batch.get()
-        return batch is not None and batch.add(job, insert)
+    # --- find jobs ------------------------------------------------------------------------------
 
     def jobs(self, state: State | None = None) -> Iterator[Job[Any]]:
         """Iterate over the jobs of the app, or over those in one state.
@@ -373,6 +367,33 @@ class App(HintsForeignNames):
         message = f"{self.path} has no job {id_!r}: it is over and not kept, or was never enqueued"
         raise await not_kept(client, id_, self.functions, message)
 
+    def _job_queues(self, state: State | None) -> list[tuple[JobFunction[..., Any], str]]:
+        """Return each queue that can hold jobs in ``state``, together with its function."""
+        return [
+            (function, queue)
+            for function in self.functions.values()
+            for queue in queues_for_state(function.queue, state)
+        ]
+
+    # --- for the other modules of this package --------------------------------------------------
+
+    def follow(self, client: Client) -> None:
+        """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
+        with self._lock:
+            if self._client is None and self.nodes is None:
+                self._client = client
+
+    def new_id(self) -> str:
+        """Return a random id, for a job without a key."""
+        return os.urandom(_ID_BYTES).hex()
+
+    def try_defer(self, job: Job[Any], insert: Insert) -> bool:
+        """Return True if the job will be enqueued later: when the running job with its key ends, or the open batch."""
+        if self.inline_runner is None and defer_if_same_key(job, insert):
+            return True
+        batch = current_batch.get()
+        return batch is not None and batch.add(job, insert)
+
     def ask(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """Run ``start(client)`` and return its result. Within :meth:`inline`, it uses the in-memory cluster."""
         runner = self.inline_runner
@@ -383,27 +404,14 @@ class App(HintsForeignNames):
         runner = self.inline_runner
         return await self.client.arun(start) if runner is None else runner.run_sync(start)
 
-    def _job_queues(self, state: State | None) -> list[tuple[JobFunction[..., Any], str]]:
-        return [
-            (function, queue)
-            for function in self.functions.values()
-            for queue in queues_for_state(function.queue, state)
-        ]
 
-    def new_id(self) -> str:
-        """Return a random id, for a job without a key."""
-        return os.urandom(_ID_BYTES).hex()
-
-    def worker(self, *others: "App", **options: Any) -> Worker:
-        """Return a worker for the jobs of this app and of ``others``. ``options`` go to :class:`~raftq.Worker`."""
-        return worker_of([self, *others], **options)
-
-
-def _exceptions_of(retry_on: object) -> tuple[type[Exception], ...]:
-    kinds = tuple(retry_on) if isinstance(retry_on, Collection) else (retry_on,)
-    if not all(isinstance(kind, type) and issubclass(kind, BaseException) for kind in kinds):
-        raise TypeError(f"retry_on= is an exception class, or several in a tuple, not {retry_on!r}")
-    return kinds
+def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:
+    try:
+        function.arguments.encode((), {}, encode_custom, decode_custom)
+    except TypeError as error:
+        raise TypeError(
+            f"{error}. A schedule gives no arguments: write a job without parameters that calls {function.name}"
+        ) from None
 
 
 def _check_generator(function: Callable[..., Any], kind: str) -> None:
@@ -411,90 +419,7 @@ def _check_generator(function: Callable[..., Any], kind: str) -> None:
         raise TypeError(f"a {kind} is a def or async def with one yield")
 
 
-def _schedule_of(schedule: Duration | Schedule, timezone: str | tzinfo) -> Schedule | None:
-    if not isinstance(schedule, Schedule):
-        return None if schedule in ("", None) else Schedule(schedule, timezone)
-    if timezone != "UTC":
-        raise ValueError("give the time zone to raftq.Schedule(…), not to @app.job")
-    return schedule
-
-
-def _check_limits(
-    queue: str, running: Sequence[int | None], rates: Sequence[str | None], order: Order | None
-) -> None:
-    if order is not None and order not in get_args(Order):
-        raise ValueError(f"{queue}: order= is one of {', '.join(get_args(Order))}")
-    for limit in running:
-        if limit is not None and not (isinstance(limit, int) and limit >= 1):
-            raise ValueError(
-                f"{queue}: running_max= and running_max_per_group= must be integers of 1 or more"
-            )
-    for rate in rates:
-        if rate is not None and not re.match(RATE_PATTERN, str(rate)):
-            raise ValueError(f"{queue}: {INVALID_RATE_MESSAGE}")
-
-
 def _fetch_page(
     queue: str, state: State | None, cursor: str, client: AsyncClient
 ) -> Coroutine[Any, Any, JobPage]:
     return page_of_jobs(client, queue, state, cursor)
-
-
-def _functions_of(apps: Sequence[App]) -> dict[str, JobFunction[..., Any]]:
-    """Map each queue to its function. Raise ValueError if two apps with the same path define the same job."""
-    functions: dict[str, JobFunction[..., Any]] = {}
-    for app in apps:
-        for function in app.functions.values():
-            if (first := functions.setdefault(function.queue, function)) is not function:
-                raise ValueError(
-                    f"there are two jobs {function.queue}, in {first.__module__} and {function.__module__}: give one"
-                    " of them another name="
-                )
-    return functions
-
-
-def worker_of(
-    apps: Sequence[App], *, client: AsyncClient | Client | str | None = None, **options: Any
-) -> Worker:
-    """Make a worker for the functions of some apps.
-
-    Args:
-        apps: the apps; at least one of their functions must not be ``external``.
-        client: the cluster to claim from. Default: the client of the first app.
-        options: passed to :class:`~raftq.Worker`.
-
-    Raises:
-        InvalidRequest: there is no function to run.
-        ValueError: two apps have a job with the same queue.
-    """
-    if isinstance(client, Client):
-        for app in apps:
-            app.follow(client)
-    all_functions = _functions_of(apps)
-    schedules = ScheduleRunner(all_functions)
-    runnable = [
-        (app, function)
-        for app in apps
-        for function in app.functions.values()
-        if not function.rules.is_external
-    ]
-    queues = [function.queue for _, function in runnable]
-    schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps) if queues else ()
-    worker = Worker(client or apps[0].client, *queues, *schedule_queues, **options)
-    for queue in schedule_queues:
-        worker.handle(queue, schedules.run_due, attempts=0)
-    stored_code = StoredCode(all_functions, schedules)
-    worker.at_start, worker.background = stored_code.write, stored_code.keep_updated
-    for app, function in runnable:
-        worker.handle(
-            function.queue,
-            handler_of(function, app.middlewares),
-            attempts=function.rules.attempts,
-            backoff=function.rules.backoff_s,
-            retry_on=function.rules.retry_on,
-            failed_value=after_failure,
-            expired_leases=silent_ends,
-            replacement=partial(replacement, queue=function.queue, keep_ms=function.rules.keep_ms),
-            timeout=function.rules.timeout_s,
-        )
-    return worker

@@ -2,6 +2,12 @@
 
 Any program can write and read such an object: ``{"to": "ada@example.org"}``. The field ``#`` is reserved for the
 *header*, which holds raftq's own data about the job.
+
+A value has three forms: the *original*, its *encoded* form in JSON types, and the *decoded* copy that a worker gets.
+Encoding includes a trial decoding, so that the caller gets an error if the copy would differ from the original.
+
+Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
+once more at the first use.
 """
 
 import inspect
@@ -22,7 +28,8 @@ from raftq.values import to_plain
 
 HEADER: Final = "#"
 ZONES: Final = "zones"  # the header field with the time zones of datetime arguments
-_RESULT: Final = "result"
+_RESULT: Final = "result"  # the name of a result in errors, and in the paths of its time zones
+_SECRET_REPR: Final = re.compile(r"Secret\w*\(b?'\*")  # pydantic's SecretStr('**********')
 _VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
 _VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
 _POSITIONAL_OR_KEYWORD: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
@@ -35,7 +42,11 @@ DecodeHook: TypeAlias = Callable[[Any, Any], Any]
 
 
 class Result:
-    """Encodes and decodes the results of one function, by its return type hint."""
+    """Encodes and decodes the results of one function, by its return type hint. A step needs no more than this."""
+
+    # Set by _read_hints.
+    _result_type: Any
+    _unresolved: set[str]  # the parameters, and "return", whose hints name an unknown type
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
@@ -43,6 +54,7 @@ class Result:
         self._read_hints()
 
     def _read_hints(self) -> dict[str, Any]:
+        """Set the fields that depend on the type hints. Return the hints, for the same method of ``Arguments``."""
         hints, self._unresolved = _hints_of(self._function)
         self._result_type = _decodable_type(hints.get("return", Any))
         return hints
@@ -85,8 +97,15 @@ class Arguments(Result):
         ValueError: the function is a built-in one without a signature.
     """
 
+    _types: dict[str, Any]  # the type to decode each parameter as; set by _read_hints
+
     def __init__(self, function: Callable[..., Any]) -> None:
         self._signature = signature_of(function)
+        parameters = self._signature.parameters
+        self._allowed_keys = {HEADER, *parameters}
+        is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
+        # For the fast path of _bind. None if a parameter is positional-only, keyword-only, *args or **kwargs.
+        self._plain_names = set(parameters) if is_plain else None
         super().__init__(function)
 
     def _read_hints(self) -> dict[str, Any]:
@@ -95,16 +114,16 @@ class Arguments(Result):
             name: _type_of(parameter, hints.get(name, Any))
             for name, parameter in self._signature.parameters.items()
         }
-        kinds = {parameter.kind for parameter in self._signature.parameters.values()}
-        # For the fast path of _bind. None if a parameter is positional-only, keyword-only, *args or **kwargs.
-        self._plain_names = self._types.keys() if kinds <= {_POSITIONAL_OR_KEYWORD} else None
-        self._allowed_keys = {HEADER, *self._types}
         for name, type_ in self._types.items():
             _check_hint(type_, name)
         return hints
 
     def encode(
-        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], write: EncodeHook, read: DecodeHook
+        self,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        encode_hook: EncodeHook,
+        decode_hook: DecodeHook,
     ) -> dict[str, Any]:
         """Return the arguments of a call by name, as JSON types.
 
@@ -116,23 +135,30 @@ class Arguments(Result):
             bound = self._bind(args, kwargs)
         except TypeError as error:
             raise TypeError(f"{error}{self._hint_for_mismatch(kwargs)}") from None
-        document = {name: encode(value, name, write) for name, value in bound.items()}
+        document = {name: encode(value, name, encode_hook) for name, value in bound.items()}
         for name in self._unresolved & document.keys():
             _check_needs_no_hint(name, bound[name], document[name])
+        if zones := self._check_round_trip(bound, document, decode_hook):
+            document[HEADER] = {ZONES: zones}
+        return document
+
+    def _check_round_trip(
+        self, originals: dict[str, Any], document: dict[str, Any], decode_hook: DecodeHook
+    ) -> Zones:
+        """Raise TypeError unless a worker would decode ``document`` as ``originals``. Return the time zones in them."""
         zones: Zones = {}
-        for name, value in document.items():  # check that a worker decodes the same values
-            original = bound[name]
-            decoded = value
-            if type(value) is not self._types[name]:
-                decoded = decode(value, self._types[name], name, read)
+        for name, encoded in document.items():
+            original = originals[name]
+            if type(encoded) is self._types[name]:  # fast path, such as a str for the hint str
+                decoded = encoded
+            else:
+                decoded = decode(encoded, self._types[name], name, decode_hook)
                 if isinstance(decoded, bytes) and isinstance(original, str):
                     # The worker would read the text as Base64.
                     raise TypeError(f"{name}: Expected `bytes`, got `str`")
-            if decoded is not original and not _is_unchanged(original, value, decoded):
+            if decoded is not original and not _is_unchanged(original, encoded, decoded):
                 compare(original, decoded, [name], zones)
-        if zones:
-            document[HEADER] = {ZONES: zones}
-        return document
+        return zones
 
     def _hint_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
         """Return the likely reason why a call does not match the signature, to append to the error; or ""."""
@@ -144,14 +170,15 @@ class Arguments(Result):
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""
         bound = {**dict(zip(self._types, args, strict=False)), **kwargs}
+        # Fast path: each parameter has exactly one argument. ``bind`` takes five times as long.
         if len(bound) == len(args) + len(kwargs) and bound.keys() == self._plain_names:
-            return bound  # fast path; ``bind`` takes five times as long
+            return bound
         try:
             return self._signature.bind(*args, **kwargs).arguments
         except TypeError as error:
             raise TypeError(f"{error}; expected one of: {', '.join(self._types)}") from None
 
-    def decode(self, document: object, read: DecodeHook) -> tuple[list[Any], dict[str, Any]]:
+    def decode(self, document: object, decode_hook: DecodeHook) -> tuple[list[Any], dict[str, Any]]:
         """Decode the positional and keyword arguments from the value of a job.
 
         Raises:
@@ -169,7 +196,7 @@ class Arguments(Result):
         zones = _zones_in(document.get(HEADER))
         for name, parameter in self._signature.parameters.items():
             if name in document:
-                value = decode(document[name], self._types[name], name, read)
+                value = decode(document[name], self._types[name], name, decode_hook)
                 value = with_zones(value, name, zones) if zones else value
             elif parameter.default is not parameter.empty:
                 value = parameter.default
@@ -203,7 +230,8 @@ def encode_custom(value: Any) -> Any:
         raise TypeError(f"{error}; use its id, a string or a dataclass instead") from None
     # These options make the output readable by model_validate.
     dumped = value.model_dump(mode="json", by_alias=True, round_trip=True)
-    if "*****" in str(dumped) and re.search(r"Secret\w*\(b?'\*", str(value.model_dump())):
+    # A secret is written as stars. So may be an ordinary string, but only a secret has the repr of one.
+    if "*****" in str(dumped) and _SECRET_REPR.search(str(value.model_dump())):
         raise TypeError(
             "pydantic writes only stars for a secret; pass what its get_secret_value() returns"
         )
@@ -221,26 +249,26 @@ def decode_custom(type_: Any, value: Any) -> Any:
     raise TypeError(f"a {type_} cannot be read from JSON")
 
 
-def encode(value: object, name: str, write: EncodeHook = encode_custom) -> Any:
+def encode(value: object, name: str, hook: EncodeHook = encode_custom) -> Any:
     """Convert a value to JSON types: dataclasses, structs and pydantic models to dicts, paths and dates to strings.
 
     Raises:
         TypeError: the value cannot be encoded.
     """
     try:
-        return msgspec.to_builtins(value, str_keys=True, enc_hook=write)
+        return msgspec.to_builtins(value, str_keys=True, enc_hook=hook)
     except (TypeError, ValueError) as error:
         raise TypeError(f"{name} cannot be written as JSON: {error}") from error
 
 
-def decode(value: object, type_: Any, name: str, read: DecodeHook = decode_custom) -> Any:
+def decode(value: object, type_: Any, name: str, hook: DecodeHook = decode_custom) -> Any:
     """Convert the output of :func:`encode` to ``type_``.
 
     Raises:
         TypeError: the value does not match the type.
     """
     try:
-        return msgspec.convert(value, type_, str_keys=True, dec_hook=read)
+        return msgspec.convert(value, type_, str_keys=True, dec_hook=hook)
     except NameError as error:
         raise TypeError(
             f"{name}: {error}; import the types of fields outside of `if TYPE_CHECKING:`"
@@ -264,11 +292,9 @@ def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
         )
 
 
-def _is_unchanged(original: Any, document: Any, decoded: Any) -> bool:
+def _is_unchanged(original: Any, encoded: Any, decoded: Any) -> bool:
     """Return whether a list or dict is equal in all three forms. This is a fast path around ``compare``."""
-    return (
-        type(original) in {dict, list} and bool(document == original) and bool(document == decoded)
-    )
+    return type(original) in {dict, list} and bool(encoded == original) and bool(encoded == decoded)
 
 
 def _zones_in(header: object) -> Zones:
@@ -283,13 +309,13 @@ def _zones_in(header: object) -> Zones:
 def _check_hint(type_: Any, name: str) -> None:
     """Refuse a type hint that cannot be decoded, such as ``str | UUID``, where both types are JSON strings."""
     try:
-        msgspec.convert(None, type_)
+        msgspec.convert(None, type_)  # any value will do, because msgspec checks the type first
     except (msgspec.ValidationError, NameError):  # usable, or its class is defined later
         return
     except TypeError as error:
-        _, _, union = str(error).partition(" - type ")
         if not str(error).startswith("Type unions"):
             raise TypeError(f"{name}: {error}") from None
+        _, _, union = str(error).partition(" - type ")  # "… - type `str | UUID` is not supported"
         raise TypeError(
             f"{name}: a worker cannot tell the types of {union.removesuffix(' is not supported')} apart when it reads JSON;"
             " write one of them as the type hint"
@@ -319,6 +345,7 @@ def _hints_of(function: Callable[..., Any]) -> tuple[dict[str, Any], set[str]]:
         if isinstance(hint, type):  # fast path, because each step reads its function's hints
             resolved[name] = hint
             continue
+        # Resolve each hint separately, because get_type_hints fails as a whole if one of them is unknown.
         with suppress(NameError, TypeError, AttributeError):
             holder: Any = SimpleNamespace(__annotations__={name: hint})
             resolved |= get_type_hints(holder, getattr(function, "__globals__", {}))

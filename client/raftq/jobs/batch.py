@@ -1,4 +1,9 @@
-"""Enqueue many jobs in few requests."""
+"""Enqueue many jobs in few requests.
+
+``Batch`` collects the jobs of a ``with`` block, and ``_Unsent`` sends them at its end. Each request is atomic, but the
+batch is not. If a request fails when some jobs may be enqueued already, repeating the block would run those twice. So
+the caller gets ``PartlyEnqueued``, which holds the ``_Unsent`` and continues where it has stopped.
+"""
 
 import threading
 from collections import Counter
@@ -30,9 +35,9 @@ class Batch:
 
     def __init__(self, app: "App") -> None:
         self._app = app
-        self._prepared: list[PreparedJob] | None = None
-        self._lock = threading.Lock()
-        self._outer: Batch | None = None
+        self._prepared: list[PreparedJob] | None = None  # None outside the ``with`` block
+        self._lock = threading.Lock()  # for _prepared, because several threads can add jobs
+        self._outer: Batch | None = None  # the batch whose block contains this one
         self._token: Token[Batch | None] | None = None
 
     def __enter__(self) -> None:
@@ -46,9 +51,10 @@ class Batch:
         That happens if the job is for another cluster, or comes from a task or thread that has outlived the block.
         """
         app = job.function.app
-        if app.inline_runner is not self._app.inline_runner or (
-            app is not self._app and app.client.destination != self._app.client.destination
-        ):
+        is_same_cluster = app.inline_runner is self._app.inline_runner and (
+            app is self._app or app.client.destination == self._app.client.destination
+        )
+        if not is_same_cluster:
             return self._outer is not None and self._outer.add(job, insert)
         with self._lock:
             if self._prepared is None:
@@ -138,7 +144,7 @@ class _Unsent:
         self._client = client
         self._requests = _split_into_requests(prepared)
         self._idempotency_key = ""  # for the next request; set after an unknown outcome
-        self._is_partly_sent = False  # true if some jobs are enqueued, or may be
+        self._is_partly_sent = False  # some jobs are enqueued, or may be; never reset
         # The jobs whose keys are taken. Each of them is sent separately.
         self._conflicting: list[PreparedJob] = []
 
@@ -169,8 +175,10 @@ class _Unsent:
                 else:
                     await self._send_request(client, self._requests[0])
         except RaftqError as error:
-            has_more = len(self._conflicting) + len(self._requests) > 1
-            if len(self.jobs) < self.total or (has_more and isinstance(error, OutcomeUnknown)):
+            has_sent_some = len(self.jobs) < self.total
+            # If one request had all jobs, its unknown outcome is that of the batch, and is raised as it is.
+            is_only_request = len(self._conflicting) + len(self._requests) <= 1
+            if has_sent_some or (isinstance(error, OutcomeUnknown) and not is_only_request):
                 self._is_partly_sent = True
             if not self._is_partly_sent:
                 raise
@@ -231,7 +239,8 @@ def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: TooBusy) -> Non
     if error.limit_name != "tasks_max" or error.limit is None:
         return
     for queue, jobs in Counter([insert.queue for _, insert in prepared]).items():
-        if jobs > error.limit and error.detail.endswith(f" {queue}"):
+        is_full_queue = error.detail.endswith(f" {queue}")  # only the error's text names the queue
+        if is_full_queue and jobs > error.limit:
             refusal = TooLarge(
                 f"the queue {queue} can have {error.limit:,} tasks at most (tasks_max), and {jobs:,} jobs were to be enqueued"
                 " together: use smaller batches, or raise the limit"

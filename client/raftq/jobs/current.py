@@ -1,4 +1,8 @@
-"""The class ``CurrentJob``: a running function's access to its job, its steps and its follow-up jobs."""
+"""The class ``CurrentJob``: a running function's access to its job, its steps and its follow-up jobs.
+
+A run changes its job in two ways. Header fields, such as the note and the steps, are written while the function runs.
+Follow-ups and other changes are only collected, and become part of the *final commit*, which finishes the job.
+"""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextvars import ContextVar
@@ -28,8 +32,9 @@ from raftq.worker.retry_policy import (
 )
 
 if TYPE_CHECKING:
-    from raftq.jobs.functions import JobFunction, JobRules
+    from raftq.jobs.functions import JobFunction
     from raftq.jobs.handles import Job
+    from raftq.jobs.rules import JobRules
     from raftq.jobs.steps import Steps
 
 P = ParamSpec("P")
@@ -76,10 +81,13 @@ class CurrentJob(HintsForeignNames):
         self._context = context
         self.enqueued: set[str] = set()
         """The ids of the jobs that this run has enqueued, up to ``ENQUEUED_IDS_MAX``."""
+        self._base_value: dict[str, Any] | None = None  # the cache of value_with
+        # For the final commit: what ``then`` and ``also`` have collected, and its size.
         self._follow_ups: list[tuple[Job[Any], Insert]] = []
         self._modifications: list[Modification] = []
         self._size = EndSize()
-        self._base_value: dict[str, Any] | None = None
+
+    # --- the state of the job -------------------------------------------------------------------
 
     @property
     def created(self) -> datetime:
@@ -94,6 +102,62 @@ class CurrentJob(HintsForeignNames):
         ``key`` has the same ``id``.
         """
         return job_state.unique_id(self.task)
+
+    @property
+    def note(self) -> Any:
+        """The job's progress: a number, a text, or other JSON of up to 300 bytes. None if there is no note.
+
+        You can set it as often as you like. Others see the last note of each second, in
+        ``job.status().note`` and ``raftq get``. If the job runs again, it starts with the last
+        note.
+
+        Raises:
+            TypeError: the note cannot be expressed in JSON.
+            ValueError: the note has more than 300 bytes. Use docs for more.
+        """
+        return self.header.get(job_state.NOTE)
+
+    @note.setter
+    def note(self, note: object) -> None:
+        encoded = encode(note, "note")
+        size_bytes = len(msgspec.json.encode(encoded))
+        if size_bytes > NOTE_BYTES_MAX:
+            raise ValueError(f"the note has {size_bytes} bytes; it may have {NOTE_BYTES_MAX}")
+        self.store(job_state.NOTE, encoded)
+
+    @property
+    def trace_context(self) -> dict[str, str]:
+        """The W3C trace context of the program that enqueued the job, if it traces its jobs."""
+        names = job_state.TRACE_CONTEXT
+        return {name: str(self.header[name]) for name in names if name in self.header}
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the function should stop: the job was cancelled, it has timed out, or its lease is lost.
+
+        An ``async def`` function is cancelled instead, and in a ``def`` function an exception is raised.
+        """
+        return self._context.lost.is_set()
+
+    @property
+    def is_worker_stopping(self) -> bool:
+        """Whether the worker is stopping, as in a deploy. The job then has ``--drain`` to finish (default 20 s).
+
+        A long job can save its progress and raise ``Later("0s")``, so that another worker continues it.
+        """
+        return self._context.is_worker_stopping
+
+    def is_final(self, error: BaseException, *others: "JobRules") -> bool:
+        """Whether the job moves to the error queue after this error, and does not run again. For middlewares."""
+        reason = only_error(error)
+        if isinstance(reason, Later | StopWorker | FatalWorker):
+            return False
+        # A step that calls a job function passes that function's rules as ``others``.
+        all_rules = (self._function.rules, *others)
+        is_inline = self._function.app.inline_runner is not None  # then nothing is retried
+        return is_inline or any(rules.is_final(reason, self.attempt) for rules in all_rules)
+
+    # --- steps ----------------------------------------------------------------------------------
 
     def step(self, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call a function once. Its result is stored before this returns, and later runs get the stored result.
@@ -154,27 +218,29 @@ class CurrentJob(HintsForeignNames):
         """The same as :meth:`wait_for`, for ``async def`` jobs."""
         return await self.steps.wait_for(name, timeout)
 
-    @property
-    def note(self) -> Any:
-        """The job's progress: a number, a text, or other JSON of up to 300 bytes. None if there is no note.
+    # --- changes at the end of the job ----------------------------------------------------------
 
-        You can set it as often as you like. Others see the last note of each second, in
-        ``job.status().note`` and ``raftq get``. If the job runs again, it starts with the last
-        note.
+    def then(self, function: "JobFunction[P, R]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]":
+        """Enqueue a follow-up job when this job finishes. If this job fails, the follow-up is not enqueued.
+
+        If the follow-up has the key of this job, this job runs again instead of being kept as finished.
 
         Raises:
-            TypeError: the note cannot be expressed in JSON.
-            ValueError: the note has more than 300 bytes. Use docs for more.
+            TypeError: the arguments do not fit the function, or cannot be expressed in JSON.
+            Reject: the follow-ups and other changes at the end of this job exceed 999 items or 3 MiB.
         """
-        return self.header.get(job_state.NOTE)
+        job, insert = function.prepare(args, kwargs)
+        with function.app.around_enqueue(job, insert):
+            self.add(job, insert)
+        return job
 
-    @note.setter
-    def note(self, note: object) -> None:
-        encoded = encode(note, "note")
-        size_bytes = len(msgspec.json.encode(encoded))
-        if size_bytes > NOTE_BYTES_MAX:
-            raise ValueError(f"the note has {size_bytes} bytes; it may have {NOTE_BYTES_MAX}")
-        self.store(job_state.NOTE, encoded)
+    def also(self, parts: Modification) -> None:
+        """Change tasks or docs atomically with the end of this job. Raises ``Reject`` like :meth:`then`."""
+        parts = with_lists(parts)
+        self._add_to_size(parts)
+        self._modifications.append(parts)
+
+    # --- for the worker, the steps and the adapters ---------------------------------------------
 
     def store(self, name: str, value: object) -> None:
         """Store a field in the job's header, where the next run finds it. For adapters.
@@ -197,61 +263,10 @@ class CurrentJob(HintsForeignNames):
             self._base_value = None  # the cached value may count the expired leases
             self.task = msgspec.structs.replace(self.task, attempt=0, expired_leases=0)
 
-    @property
-    def trace_context(self) -> dict[str, str]:
-        """The W3C trace context of the program that enqueued the job, if it traces its jobs."""
-        names = job_state.TRACE_CONTEXT
-        return {name: str(self.header[name]) for name in names if name in self.header}
-
-    @property
-    def is_cancelled(self) -> bool:
-        """Whether the function should stop: the job was cancelled, it has timed out, or its lease is lost.
-
-        An ``async def`` function is cancelled instead, and in a ``def`` function an exception is raised.
-        """
-        return self._context.lost.is_set()
-
-    @property
-    def is_worker_stopping(self) -> bool:
-        """Whether the worker is stopping, as in a deploy. The job then has ``--drain`` to finish (default 20 s).
-
-        A long job can save its progress and raise ``Later("0s")``, so that another worker continues it.
-        """
-        return self._context.is_worker_stopping
-
-    def is_final(self, error: BaseException, *others: "JobRules") -> bool:
-        """Whether the job moves to the error queue after this error, and does not run again. For middlewares."""
-        reason = only_error(error)
-        if isinstance(reason, Later | StopWorker | FatalWorker):
-            return False
-        all_rules = (self._function.rules, *others)
-        is_inline = self._function.app.inline_runner is not None
-        return is_inline or any(rules.is_final(reason, self.attempt) for rules in all_rules)
-
-    def then(self, function: "JobFunction[P, R]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]":
-        """Enqueue a follow-up job when this job finishes. If this job fails, the follow-up is not enqueued.
-
-        If the follow-up has the key of this job, this job runs again instead of being kept as finished.
-
-        Raises:
-            TypeError: the arguments do not fit the function, or cannot be expressed in JSON.
-            Reject: the follow-ups and other changes at the end of this job exceed 999 items or 3 MiB.
-        """
-        job, insert = function.prepare(args, kwargs)
-        with function.app.around_enqueue(job, insert):
-            self.add(job, insert)
-        return job
-
     def add(self, job: "Job[Any]", insert: Insert) -> None:
         """Add a prepared job as a follow-up. Raises ``Reject`` like :meth:`then`."""
         self._add_to_size(Modification(inserts=[insert]))
         self._follow_ups.append((job, insert))
-
-    def also(self, parts: Modification) -> None:
-        """Change tasks or docs atomically with the end of this job. Raises ``Reject`` like :meth:`then`."""
-        parts = with_lists(parts)
-        self._add_to_size(parts)
-        self._modifications.append(parts)
 
     def _add_to_size(self, parts: Modification) -> None:
         """Refuse now what the node would refuse when the work is done."""
@@ -263,17 +278,21 @@ class CurrentJob(HintsForeignNames):
     def final_commit(self, kept: Change | None) -> Modification | None:
         """Return the modification that finishes the job, or None if the task only has to be deleted.
 
-        ``kept`` is the change that moves the task to the done queue, if the job is kept.
+        ``kept`` is the change that moves the task to the done queue, if the job is kept. If the commit has follow-ups,
+        this also tells the worker what to do when their keys are taken.
         """
         if kept is None and not self._follow_ups and not self._modifications:
             return None
-        inserts = [insert for _, insert in self._follow_ups]
-        # A follow-up with this job's own key cannot be inserted, because its id is taken. It reuses the task.
-        for rerun in [insert for insert in inserts if insert.id == self.id]:
-            inserts.remove(rerun)
-            kept = job_state.reuse_for_new_job(self.task, rerun)
-        own_changes = Modification(inserts=inserts, changes=[] if kept is None else [kept])
-        modifications = [own_changes, *self._modifications]
+        own_change = kept
+        inserts = []
+        for _, insert in self._follow_ups:
+            if insert.id == self.id:  # this job's own key: the id is taken, so reuse the task
+                own_change = job_state.reuse_for_new_job(self.task, insert)
+            else:
+                inserts.append(insert)
+        own = Modification(inserts=inserts, changes=[] if own_change is None else [own_change])
+        modifications = [own, *self._modifications]
+        # Each field of a Modification is a list of parts. Concatenate the lists, field by field.
         merged_fields = {
             field.name: [part for each in modifications for part in getattr(each, field.name)]
             for field in fields(Modification)
@@ -345,8 +364,11 @@ def check_may_wait(job: "Job[Any]", *, is_over: bool = False) -> None:
     Raises:
         Reject: the caller is a job that may not wait for ``job``.
     """
-    current = current_job_or_none()
-    if current and (not is_over or (job.is_new and job.id in current.enqueued)):
+    current: CurrentJob | None = current_job_or_none()
+    if current is None:
+        return
+    is_own_job = job.is_new and job.id in current.enqueued
+    if is_own_job or not is_over:
         raise Reject(
             f"the job {current.name} cannot wait for {job}, because it would occupy a slot that the other job may need:"
             f" pass {job.function.name}.enqueue(…) as an argument to the job that needs its result,"

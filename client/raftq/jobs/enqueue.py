@@ -19,8 +19,8 @@ TRIES_MAX: Final = 50
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
     """Insert the task of a job. If an existing job has the same key, keep that job and do not enqueue the new one.
 
-    There are two exceptions: the existing job has failed or was cancelled, or ``job.is_rerun`` is true. Then the new
-    job replaces it, or runs after it if it is still running.
+    There are two exceptions: the existing job has failed, waits for a retry or was cancelled; or ``job.is_rerun`` is
+    true. Then the new job replaces it, or runs after it if it is still running.
 
     Raises:
         DependencyError: the id belongs to a task that is not a job of this function, or that the token may not read.

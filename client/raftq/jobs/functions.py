@@ -1,13 +1,27 @@
-"""The functions that ``@app.job`` makes, and how they are enqueued."""
+"""The functions that ``@app.job`` makes, and how they are enqueued.
+
+``prepare`` turns a call into the insert of a task. ``enqueue`` then sends that insert to a node, unless a batch, the
+running job, an inline runner or the caller's transaction takes it. The id of the task is random, or is made from the
+job's key, so that the cluster refuses a second job with this key.
+"""
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
 from datetime import datetime
 from functools import update_wrapper
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, ParamSpec, Self, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Final,
+    Generic,
+    ParamSpec,
+    Self,
+    TypedDict,
+    TypeVar,
+)
 
 from raftq.errors import MisuseError
 from raftq.failed_tasks import error_queue
@@ -24,13 +38,10 @@ from raftq.jobs.migration_hints import (
     HintsForeignNames,
     reject_unknown_options,
 )
-from raftq.jobs.schedules import Schedule
+from raftq.jobs.rules import JobRules
 from raftq.postgres import insert as insert_in_transaction
 from raftq.tasks import Insert
-from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
-from raftq.worker.execution import WorkTimeoutError
-from raftq.worker.retry_policy import MoveError, RetryError
 
 if TYPE_CHECKING:
     from raftq.jobs.app import App
@@ -44,41 +55,25 @@ AFTER_MAX: Final = 999  # a node accepts 1,000 tasks in one request, including t
 _DIGEST_CHARS: Final = 20
 _NAME_CHARS: Final = 31
 _NAME_BYTES: Final = ID_BYTES_MAX - len(":") - _DIGEST_CHARS
-_SCHEDULE: Final = "schedule"
+_SCHEDULE: Final = "schedule"  # the key of the task that stores a function's schedule
 
 is_worker_loading: Final = ContextVar("raftq_is_worker_loading", default=False)
 """True while a worker imports the modules that define its jobs."""
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
-class JobRules:
-    """The options of ``@app.job``. None means that the option is not set."""
+class _Options(TypedDict, total=False):
+    """The arguments of :meth:`JobFunction.options`, converted. An option that is not set is missing."""
 
-    attempts: int
-    backoff_s: float | None
-    retry_on: tuple[type[Exception], ...]
-    expires_ms: int | None
-    timeout_s: float | None
-    keep_ms: int | None
-    running_max: int | None
-    rate: str | None
-    running_max_per_group: int | None
-    rate_per_group: str | None
-    order: Order | None
-    schedule: Schedule | None
-    is_external: bool
-
-    def __post_init__(self) -> None:
-        """Check the type now, because a string, say from the environment, would crash the worker at a failure."""
-        if not isinstance(self.attempts, int):
-            raise TypeError(f"attempts= is a whole number, 0 for no limit, not {self.attempts!r}")
-
-    def is_final(self, error: BaseException | None, attempt: int) -> bool:
-        """Return whether a job is not retried after this error. ``attempt`` is the number of earlier failures."""
-        retryable = (RetryError, WorkTimeoutError, *self.retry_on)
-        if isinstance(error, MoveError) or not isinstance(error, retryable):
-            return True
-        return 0 < self.attempts <= attempt + 1
+    key: str
+    rerun: bool
+    delay_s: float
+    at_ms: int  # since the epoch
+    after: list[str]  # the ids of jobs
+    priority: int
+    group: str
+    keep_ms: int
+    expires_ms: int
+    connection: Any
 
 
 class JobFunction(HintsForeignNames, Generic[P, R_co]):
@@ -90,7 +85,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
     __wrapped__: Callable[..., Any]
 
     def __init__(
-        self, app: "App", function: Callable[..., Any], queue: str, rules: "JobRules"
+        self, app: "App", function: Callable[..., Any], queue: str, rules: JobRules
     ) -> None:
         update_wrapper(self, function)  # type: ignore[arg-type] # the subclasses are callable
         self.app = app
@@ -100,7 +95,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         self.rules = rules
         self.arguments = Arguments(function)
         self.name = queue.rpartition("/")[2]
-        self._options: dict[str, Any] = {}  # set by options(), for the jobs that this copy enqueues
+        self._options: _Options = {}  # set by options(), for the jobs that this copy enqueues
 
     def __repr__(self) -> str:
         return f"JobFunction({self.queue!r})"
@@ -108,6 +103,8 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
     def __reduce__(self) -> str:
         """Pickle by name, like an ordinary function, so that ``multiprocessing`` can pass it to other processes."""
         return self.__qualname__
+
+    # --- enqueue --------------------------------------------------------------------------------
 
     @reject_unknown_options("options", CALL_OPTIONS)
     def options(  # noqa: PLR0913 - one keyword for each option
@@ -154,8 +151,8 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         options = {
             "key": key,
             "rerun": rerun or None,
-            "delay": None if delay is None else duration_s(delay),
-            "at": None if at is None else round(at.timestamp() * 1_000),
+            "delay_s": None if delay is None else duration_s(delay),
+            "at_ms": None if at is None else round(at.timestamp() * 1_000),
             "after": [job.id for job in after] or None,
             "connection": connection,
             "priority": priority or None,
@@ -163,126 +160,20 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
             "keep_ms": None if keep is None else duration_ms(keep),
             "expires_ms": None if expires is None else duration_ms(expires),
         }
-        return self._with_options(
-            {name: value for name, value in options.items() if value is not None}
-        )
+        set_options: Any = {name: value for name, value in options.items() if value is not None}
+        return self._with_options(set_options)
 
-    def _with_options(self, options: dict[str, Any]) -> Self:
+    def _with_options(self, options: _Options) -> Self:
         """Return a copy with these options added. A new ``at`` replaces ``delay`` and ``after``, and vice versa."""
-        copy = object.__new__(type(self))
+        copy = object.__new__(type(self))  # without __init__, which reads the type hints
         vars(copy).update(vars(self))
         copy._options = self._options | options
-        if "at" in options:
-            copy._options.pop("delay", None)
+        if "at_ms" in options:
+            copy._options.pop("delay_s", None)
             copy._options.pop("after", None)
-        elif "delay" in options or "after" in options:
-            copy._options.pop("at", None)
+        elif "delay_s" in options or "after" in options:
+            copy._options.pop("at_ms", None)
         return copy
-
-    def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
-        """Return a handle for the job with this key, or with the id that ``enqueue`` returned. Sends no request."""
-        if id is not None and key is None:
-            return Job(self, id_from_url(self.app.path, id))
-        if key is not None and id is None:
-            return Job(self, self.id_of(key))
-        raise TypeError("a job has either a key or an id: job(KEY) or job(id=…)")
-
-    def prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
-        """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
-        if is_worker_loading.get():
-            raise MisuseError(
-                f"each worker that loads this module would enqueue {self.name} again: move the call into a function, or"
-                ' below `if __name__ == "__main__":`'
-            )
-        parents: dict[str, Job[Any]] = {}  # the jobs among the arguments, by id
-        hinted: set[str] = set()  # ids of the parents for which a type hint says Job
-
-        def encode_hook(argument: Any) -> Any:
-            if not isinstance(argument, Job):
-                return encode_custom(argument)
-            parents[argument.id] = argument
-            return reference(argument)
-
-        def decode_hook(type_: Any, argument: Any) -> Any:
-            if not is_job(type_):
-                return decode_custom(type_, argument)
-            if not (isinstance(argument, dict) and argument.get(JOB) in parents):
-                raise TypeError("it takes a job, as enqueue returns it")
-            hinted.add(argument[JOB])
-            return parents[argument[JOB]]
-
-        # encode decodes each argument again as a check, so it calls both hooks.
-        value = self.arguments.encode(args, kwargs, encode_hook, decode_hook)
-        if unhinted := parents.keys() - hinted:
-            raise TypeError(
-                f"{parents[min(unhinted)]} is an argument of {self.name}, whose type hints do not mention a job: write"
-                " raftq.Job[…] there, or pass the result"
-            )
-        options = self._options
-        after = list(dict.fromkeys([*parents, *options.get("after", ())]))
-        _check_dependency_count(after)
-        if header := self._header(parents, is_blocked=bool(after)):
-            value[HEADER] = value.get(HEADER, {}) | header
-        key = options.get("key")
-        id_ = self.app.new_id() if key is None else self.id_of(key)
-        insert = Insert(
-            self.queue,
-            value,
-            id=id_,
-            at=options.get("at"),
-            delay=options.get("delay"),
-            priority=options.get("priority", 0),
-            group=options.get("group", ""),
-            after=after,
-            **self._expiry(),
-        )
-        return Job(self, id_, is_rerun=self._check_rerun(is_blocked=bool(after))), insert
-
-    def _check_rerun(self, *, is_blocked: bool) -> bool:
-        """Return whether ``rerun`` is set. Raise ValueError if it conflicts with other options."""
-        if not self._options.get("rerun"):
-            return False
-        if self._options.get("key") is None:
-            raise ValueError("rerun= is for jobs with a key=")
-        if self.rules.is_external:
-            raise ValueError("rerun= is for jobs that workers of raftq run")
-        if is_blocked or self._options.get("connection") is not None:
-            raise ValueError(
-                "a job with rerun= cannot wait for others, nor be part of your own transaction"
-            )
-        return True
-
-    def keep_ms(self) -> int | None:
-        """Return how long a job with these options is kept when it has finished; None if it is deleted at once."""
-        keep_ms: int | None = self._options.get("keep_ms")
-        return self.rules.keep_ms if keep_ms is None else keep_ms
-
-    def _expires_ms(self) -> int:
-        expires_ms: int = self._options.get("expires_ms") or self.rules.expires_ms or 0
-        return expires_ms
-
-    def _expiry(self) -> dict[str, Any]:
-        """Return the insert's fields that make the cluster cancel the job if no worker starts it in time."""
-        if not (expires_ms := self._expires_ms()):
-            return {}
-        return {"expires": expires_ms / 1_000, "keep": (self.keep_ms() or 0) / 1_000}
-
-    def _header(self, parents: Iterable[str], *, is_blocked: bool) -> dict[str, Any]:
-        """Return the header of a new job. ``parents`` are the ids of the jobs among its arguments."""
-        options = self._options
-        header: dict[str, Any] = {}
-        if parents := list(parents):
-            header[job_state.JOBS] = parents
-        if options.get("keep_ms") is not None:
-            header[job_state.KEEP_MS] = options["keep_ms"]
-        # The cluster cannot expire a job below log format 3, or one inserted in the caller's transaction. For these
-        # cases, the worker checks this deadline.
-        expires_ms = self._expires_ms()
-        if expires_ms and not is_blocked:  # the due time of a blocked job is not known yet
-            delay_s = options.get("delay", 0)
-            due_ms = options.get("at") or self.app.client.clock.time_ms() + duration_ms(delay_s)
-            header[job_state.BEGIN_BY] = due_ms + expires_ms
-        return header
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """Enqueue a job. When the call returns, a majority of the nodes has the job on disk.
@@ -336,6 +227,125 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
             priority=insert.priority,
             group=insert.group,
         )
+
+    # --- the task of a new job ------------------------------------------------------------------
+
+    def prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Job[R_co], Insert]:
+        """Encode a call. Return the handle of the job and the insert for its task, without sending anything."""
+        if is_worker_loading.get():
+            raise MisuseError(
+                f"each worker that loads this module would enqueue {self.name} again: move the call into a function, or"
+                ' below `if __name__ == "__main__":`'
+            )
+        options = self._options
+        value, parents = self._encode_arguments(args, kwargs)
+        after = list(dict.fromkeys([*parents, *options.get("after", ())]))  # without duplicates
+        is_blocked = bool(after)
+        if is_blocked:
+            _check_dependency_count(after)
+        if header := self._header(parents, is_blocked=is_blocked):
+            value[HEADER] = value.get(HEADER, {}) | header
+        key = options.get("key")
+        id_ = self.app.new_id() if key is None else self.id_of(key)
+        insert = Insert(
+            self.queue,
+            value,
+            id=id_,
+            at=options.get("at_ms"),
+            delay=options.get("delay_s"),
+            priority=options.get("priority", 0),
+            group=options.get("group", ""),
+            after=after,
+            **self._expiry(),
+        )
+        is_rerun = bool(options.get("rerun"))
+        if is_rerun:
+            self._check_rerun(is_blocked=is_blocked)
+        return Job(self, id_, is_rerun=is_rerun), insert
+
+    def _encode_arguments(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> tuple[dict[str, Any], list[str]]:
+        """Return the arguments as the value of a task, and the ids of the *parents*: the jobs among the arguments.
+
+        A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
+        decodes each argument again as a check, so the first hook sees all parents, and the second those with that hint.
+        """
+        parents: dict[str, Job[Any]] = {}  # by id
+        hinted: set[str] = set()
+
+        def encode_hook(argument: Any) -> Any:
+            if not isinstance(argument, Job):
+                return encode_custom(argument)
+            parents[argument.id] = argument
+            return reference(argument)
+
+        def decode_hook(type_: Any, argument: Any) -> Any:
+            if not is_job(type_):
+                return decode_custom(type_, argument)
+            if not (isinstance(argument, dict) and argument.get(JOB) in parents):
+                raise TypeError("it takes a job, as enqueue returns it")
+            hinted.add(argument[JOB])
+            return parents[argument[JOB]]
+
+        value = self.arguments.encode(args, kwargs, encode_hook, decode_hook)
+        if unhinted := parents.keys() - hinted:
+            raise TypeError(
+                f"{parents[min(unhinted)]} is an argument of {self.name}, whose type hints do not mention a job: write"
+                " raftq.Job[…] there, or pass the result"
+            )
+        return value, list(parents)
+
+    def _check_rerun(self, *, is_blocked: bool) -> None:
+        """Raise ValueError if ``rerun=True`` conflicts with other options."""
+        if self._options.get("key") is None:
+            raise ValueError("rerun= is for jobs with a key=")
+        if self.rules.is_external:
+            raise ValueError("rerun= is for jobs that workers of raftq run")
+        if is_blocked or self._options.get("connection") is not None:
+            raise ValueError(
+                "a job with rerun= cannot wait for others, nor be part of your own transaction"
+            )
+
+    def keep_ms(self) -> int | None:
+        """Return how long a job with these options is kept when it has finished; None if it is deleted at once."""
+        return self._options.get("keep_ms", self.rules.keep_ms)
+
+    def _expires_ms(self) -> int:
+        return self._options.get("expires_ms") or self.rules.expires_ms or 0
+
+    def _expiry(self) -> dict[str, Any]:
+        """Return the insert's fields that make the cluster cancel the job if no worker starts it in time."""
+        if not (expires_ms := self._expires_ms()):
+            return {}
+        return {"expires": expires_ms / 1_000, "keep": (self.keep_ms() or 0) / 1_000}
+
+    def _header(self, parents: list[str], *, is_blocked: bool) -> dict[str, Any]:
+        """Return the header of a new job. ``parents`` are the ids of the jobs among its arguments."""
+        options = self._options
+        header: dict[str, Any] = {}
+        if parents:
+            header[job_state.JOBS] = parents
+        if "keep_ms" in options:
+            header[job_state.KEEP_MS] = options["keep_ms"]
+        # The cluster cannot expire a job below log format 3, or one inserted in the caller's transaction. For these
+        # cases, the worker checks this deadline.
+        expires_ms = self._expires_ms()
+        if expires_ms and not is_blocked:  # the due time of a blocked job is not known yet
+            delay_s = options.get("delay_s", 0)
+            due_ms = options.get("at_ms") or self.app.client.clock.time_ms() + duration_ms(delay_s)
+            header[job_state.BEGIN_BY] = due_ms + expires_ms
+        return header
+
+    # --- keys and ids ---------------------------------------------------------------------------
+
+    def job(self, key: str | None = None, *, id: str | None = None) -> Job[R_co]:  # noqa: A002 - the field's name
+        """Return a handle for the job with this key, or with the id that ``enqueue`` returned. Sends no request."""
+        if id is not None and key is None:
+            return Job(self, id_from_url(self.app.path, id))
+        if key is not None and id is None:
+            return Job(self, self.id_of(key))
+        raise TypeError("a job has either a key or an id: job(KEY) or job(id=…)")
 
     def id_of(self, key: str) -> str:
         """Return the task id for a key. It depends on the queue too, because ids are unique across all queues.

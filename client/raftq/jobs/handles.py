@@ -1,4 +1,8 @@
-"""The class ``Job``: read the state and the result of a job, cancel it, or run it again."""
+"""The class ``Job``: read the state and the result of a job, cancel it, or run it again.
+
+Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``_blocking`` and
+``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users.
+"""
 
 import asyncio
 import re
@@ -45,6 +49,7 @@ R_co = TypeVar("R_co", covariant=True)
 
 WAIT_S: Final = 20  # how long one request waits for a job to change
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
+# Matches QUEUE:KEY if the key looks like a random id. Then someone has probably written job(ID) for job(id=ID).
 _KEY_LIKE_AN_ID: Final = re.compile(r"/.*:[0-9a-f]{20}$")
 
 
@@ -145,19 +150,21 @@ class Job(HintsForeignNames, Generic[R_co]):
             Reject: you call this inside another job, which must not wait. Pass this job to it as an argument instead.
             NotKept: the result was not stored: the function needs ``keep=``.
         """
-        app = self.function.app
+        app, queue = self.function.app, self.function.queue
         task = None
         if app.inline_runner is not None:
             app.inline_runner.check_may_wait(self)
             task = await self._fetch_task(client)
-            if not self._is_over(task):  # inline, waiting would change nothing
+            self._check_result_possible(task)
+            if not job_state.is_over(task, queue):  # inline, waiting would change nothing
                 raise await self._timeout_error(client, task)
             return self._decode_result(job_state.header_of(task))
         try:
             async with asyncio.timeout(min(duration_s(timeout), app.patience_s)):
                 while True:
                     task = await self._wait_for_change(client, task)
-                    is_over = self._is_over(task)
+                    self._check_result_possible(task)
+                    is_over = job_state.is_over(task, queue)
                     app.check_may_wait(self, is_over=is_over)
                     if is_over:
                         return self._decode_result(job_state.header_of(task))
@@ -234,6 +241,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             client, partial(self._fetch_task, client), self.function.queue, name, value
         )
 
+    # The public methods.
     asend = _awaitable(_send)
     send = _blocking(_send)
     aresult = _awaitable(_result)
@@ -247,8 +255,8 @@ class Job(HintsForeignNames, Generic[R_co]):
     arequeue = _awaitable(_requeue)
     requeue = _blocking(_requeue)
 
-    def _is_over(self, task: Task) -> bool:
-        """Return whether the job has finished or was cancelled.
+    def _check_result_possible(self, task: Task) -> None:
+        """Check that waiting for the job can yield a result.
 
         Raises:
             JobFailed: the job is in the error queue.
@@ -259,7 +267,6 @@ class Job(HintsForeignNames, Generic[R_co]):
         header = job_state.header_of(task)
         if header.get(job_state.KEEP_MS, self.function.rules.keep_ms) is None:
             raise NotKept(f"the result of {self} is not kept; {KEEP_HINT}")
-        return job_state.is_over(task, self.function.queue)
 
     def _decode_result(self, header: Mapping[str, Any]) -> R_co:
         if header.get(job_state.CANCELLED):
@@ -301,7 +308,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         return TimeoutError(f"{self} is not over yet: {why}")
 
     async def _fetch_task(self, client: AsyncClient, **wait_options: Any) -> Task:
-        """Read the job's task. If there is none, raise ``NotKept`` with the likely reason."""
+        """Read the job's task. Raise ``NotKept`` if there is none, or if the id is that of an unrelated task."""
         try:
             task = await client.task(self.id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge) as error:  # the id is untrusted input
@@ -310,9 +317,13 @@ class Job(HintsForeignNames, Generic[R_co]):
                 raise InvalidRequest(
                     f"the node is too old to wait for {self}, which has steps; upgrade the nodes"
                 ) from error
-        else:
-            if task.queue in queues_for_state(self.function.queue, None):
-                return task
+            raise self._missing_error() from None
+        if task.queue not in queues_for_state(self.function.queue, None):
+            raise self._missing_error()
+        return task
+
+    def _missing_error(self) -> NotKept:
+        """Return the error for a job that has no task, with the likely reason."""
         if self.is_in_batch:
             why = "the jobs of a batch are enqueued at the end of its block, unless that raises an exception"
         elif self.function.rules.keep_ms is None:
@@ -321,7 +332,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             why = "no such job is waiting, running or kept"
         if _KEY_LIKE_AN_ID.search(self.id):
             why += f". To find a job by its id, write {self.function.name}.job(id=…)"
-        raise NotKept(f"there is no {self}: {why}")
+        return NotKept(f"there is no {self}: {why}")
 
     async def _end(self, client: AsyncClient, header: dict[str, object]) -> bool:
         """Cancel or finish the job: keep it with these header fields, or delete it. Return False if it was over."""

@@ -59,6 +59,7 @@ class InlineRunner:
         self.apps: list[App] = []
         self._queue = MemoryQueue()
         self._enqueued_in: dict[str, CurrentJob | None] = {}
+        """For the id of each job, the run that has enqueued it; None if the test itself has."""
 
     def run_sync(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """Run ``operation(client)`` on the in-memory cluster. It never suspends, so no event loop is needed."""
@@ -93,30 +94,16 @@ class InlineRunner:
         waiting = list(ids)
         while waiting:
             if execution := self._claim(waiting.pop(0)):
-                with execution:
-                    outcome = execution.contextvars.run(execution.call)
-                    if isinstance(outcome, Coroutine):
-                        outcome = execution.contextvars.run(
-                            self._run_coroutine, execution.await_with_timeout(outcome)
-                        )
-                    execution.commit = outcome
-                waiting += execution.next_ids
+                waiting += execution.run()
 
     async def arun_ready(self, ids: Sequence[str]) -> None:
         """The same as :meth:`run_ready`, in the running event loop."""
         waiting = list(ids)
         while waiting:
             if execution := self._claim(waiting.pop(0)):
-                with execution:
-                    outcome = execution.contextvars.run(execution.call)
-                    if isinstance(outcome, Coroutine):
-                        outcome = await asyncio.create_task(
-                            execution.await_with_timeout(outcome), context=execution.contextvars
-                        )
-                    execution.commit = outcome
-                waiting += execution.next_ids
+                waiting += await execution.arun()
 
-    def _run_coroutine(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run_coroutine(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the client's event loop, or in a new one if the calling job is blocking that loop."""
 
         async def run(_client: AsyncClient) -> T:
@@ -217,20 +204,41 @@ def inlined(app: "App") -> Iterator[None]:
 
 
 class _Execution:
-    """One run of a job. The outcome is stored when its ``with`` block exits."""
+    """One run of a claimed job. This class does what a worker would do, but makes no second attempt."""
 
     def __init__(self, runner: InlineRunner, function: JobFunction[..., Any], task: Task) -> None:
-        self.commit: Modification | None = None
-        self.next_ids: list[str] = []
-        """The ids of the jobs that may have become ready through this run."""
         self._runner = runner
         self._function = function
-        self._task = replace(task, modified=0)  # so that inline jobs never expire
-        self._handler_context = Context(self._task, self._write)
-        self.contextvars = with_own_sentry_scopes(copy_context())
+        self._task = _never_expiring(task)  # as this run has last written it
+        self._handler_context = Context(self._task, wake_writer=self._write)
+        self._contextvars = with_own_sentry_scopes(copy_context())
         self._timeout_s = function.rules.timeout_s
+        self._commit: Modification | None = None  # what the handler has returned
+        self._next_ids: list[str] = []  # the jobs that may have become ready through this run
 
-    def call(self) -> Any:
+    def run(self) -> list[str]:
+        """Run the job, and store its outcome. Return the ids of the jobs that may have become ready."""
+        with self:
+            outcome = self._contextvars.run(self._call)
+            if isinstance(outcome, Coroutine):
+                outcome = self._contextvars.run(
+                    self._runner.run_coroutine, self._await_with_timeout(outcome)
+                )
+            self._commit = outcome
+        return self._next_ids
+
+    async def arun(self) -> list[str]:
+        """The same as :meth:`run`, in the running event loop."""
+        with self:
+            outcome = self._contextvars.run(self._call)
+            if isinstance(outcome, Coroutine):
+                outcome = await asyncio.create_task(
+                    self._await_with_timeout(outcome), context=self._contextvars
+                )
+            self._commit = outcome
+        return self._next_ids
+
+    def _call(self) -> Any:
         """Call the job's handler. Return its commit, or a coroutine if the job is an ``async def``."""
         call: Any = handler_of(self._function, self._function.app.middlewares)
         if self._timeout_s is None:
@@ -244,15 +252,8 @@ class _Execution:
         finally:
             timer.cancel()
 
-    def _write(self) -> None:
-        """Write the task's value if a step is waiting for that."""
-        if pending_stores := len(self._handler_context.stores):
-            task = self._runner.change(self._task.change(value=self._handler_context.latest_value))
-            self._task = replace(task, modified=0)
-            self._handler_context.resolve_stores(pending_stores)
-
-    async def await_with_timeout(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Await the coroutine that :meth:`call` has returned, with the job's timeout."""
+    async def _await_with_timeout(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await the coroutine that ``_call`` has returned, with the job's timeout."""
         if self._timeout_s is None:
             return await coroutine
         work = asyncio.ensure_future(coroutine)
@@ -263,13 +264,21 @@ class _Execution:
         finally:
             timer.cancel()
 
+    def _write(self) -> None:
+        """Write the task's value if a step is waiting for that."""
+        if pending_stores := len(self._handler_context.stores):
+            task = self._runner.change(self._task.change(value=self._handler_context.latest_value))
+            self._task = _never_expiring(task)
+            self._handler_context.resolve_stores(pending_stores)
+
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> bool:
+        """Store the outcome: the job has finished, has to wait, or has failed. Only a failure is raised to the caller."""
         task, value, error = self._task, self._handler_context.latest_value, only_error(exc)
         if error is None:
-            self._store_success(self.commit or Modification())
+            self._store_success(self._commit or Modification())
         elif isinstance(error, Later):
             value = value if error.value is UNSET else error.value
             self._store(task.change(delay=error.delay_ms / 1_000, value=value))
@@ -291,31 +300,41 @@ class _Execution:
         (task,) = self._runner.run_sync(lambda client: client.tasks(id=self._task.id))
         changes = [task.change(after=waits.after)]
         self._runner.run_sync(lambda client: client.modify(changes=changes, inserts=waits.inserts))
-        self.next_ids += waits.after
+        self._next_ids += waits.after
 
     def _store_success(self, commit: Modification) -> None:
         """Store a successful run, and queue its follow-ups and the jobs that waited for it."""
         dependents = self._runner.dependents(self._task.id)
         own_change = next((change for change in commit.changes if change.id == self._task.id), None)
         if self._store(own_change):
-            self.next_ids += self._runner.enqueue_follow_ups(commit.inserts)
-        self.next_ids += dependents
+            self._next_ids += self._runner.enqueue_follow_ups(commit.inserts)
+        self._next_ids += dependents
 
     def _store(self, change: Change | None) -> bool:
-        """Change or delete the job's task. Return False if the job was cancelled meanwhile, which drops its result."""
+        """Apply ``change`` to the job's task, or delete the task if it is None. Return False if the job was cancelled.
+
+        If the job was cancelled while it ran, or enqueued again with the same key, that wins over ``change``.
+        """
         newest = self._runner.find_task(self._task.id) or self._task
-        # Set if the job was cancelled while it ran, or enqueued again with the same key. That wins over ``change``.
         override = replacement(newest, self._function.queue, self._function.rules.keep_ms)
-        if override is not None:
-            change = override.change
-            self.next_ids.append(newest.id)
-        # If the task was deleted or changed in another way, the result is dropped, as a worker would drop it.
+        if override is None:
+            if change is not None:  # it may be from before a step wrote the task
+                change = dataclasses.replace(change, version=self._task.version)
+            self._change_or_delete(self._task, change)
+            return True
+        self._next_ids.append(newest.id)
+        self._change_or_delete(newest, override.change)
+        return not override.is_cancelled
+
+    def _change_or_delete(self, task: Task, change: Change | None) -> None:
+        # If the task was deleted or changed in another way, the outcome is dropped, as a worker would drop it.
         with suppress(DependencyError):
             if change is None:
-                to_delete = self._task if override is None else newest
-                self._runner.run_sync(lambda client: client.delete(to_delete))
-            elif override is None:
-                self._runner.change(dataclasses.replace(change, version=self._task.version))
+                self._runner.run_sync(lambda client: client.delete(task))
             else:
                 self._runner.change(change)
-        return override is None or not override.is_cancelled
+
+
+def _never_expiring(task: Task) -> Task:
+    """Return the task as if it were claimed at time 0, which is before any deadline that ``expires=`` sets."""
+    return replace(task, modified=0)

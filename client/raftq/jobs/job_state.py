@@ -6,6 +6,14 @@ the *header*, which holds everything else, such as the result.
 
 A *silent end* is a run whose lease expired without a commit, for example because its worker crashed. A job is *unfit*
 if its arguments or steps do not match a worker's code (:mod:`raftq.jobs.changed_code`).
+
+A job that runs cannot just be moved or replaced, because it must keep its key until its function has ended. So another
+client only leaves a request in the header, and :func:`replacement` tells the worker what to commit instead of the result:
+
+- :func:`cancel_running` sets ``CANCELLED``. The worker stops the function, and ends the job.
+- :func:`request_rerun` stores new arguments, and sets ``AGAIN`` to the number of the run, which is ``task.claims``. The
+  worker lets the function end, and then makes the job ready again. If the worker dies, the next claim has another
+  number, so that claim is the rerun. If the run was cancelled before, ``STOP`` takes the place of ``CANCELLED``.
 """
 
 from collections.abc import Mapping
@@ -29,62 +37,38 @@ DONE_SUFFIX: Final = "/done/gc=0"
 QUEUE_OF_JOBS_BYTES_MAX: Final = QUEUE_BYTES_MAX - len(DONE_SUFFIX)
 # Marks the queues of questions. ``raftq_cluster.core.patterns`` has the same text.
 QUESTION: Final = "/ask="
-RESULT: Final = "result"
-RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
-CANCELLED: Final = "cancelled"
-KEEP_MS: Final = "keep_ms"
+_UNIQUE_BYTES: Final = 16
+
+# Header fields that are set when the job is enqueued.
+KEEP_MS: Final = "keep_ms"  # overrides the ``keep`` of the function
 JOBS: Final = "jobs"  # the ids of the jobs among the arguments
 BEGIN_BY: Final = "begin_by"  # start deadline, in ms since the epoch by the enqueuer's clock
-NOTE: Final = "note"  # the progress note
-STEPS: Final = "steps"  # the results of the steps that are done
 LIFE: Final = "life"  # how many earlier jobs with the same key have used this task
 # The W3C trace context of the program that enqueued the job, if it traces its jobs.
 TRACE_CONTEXT: Final = ("traceparent", "tracestate")
-# Earlier silent ends in a row. The count is kept here because each write of the value resets expired_leases.
-SILENT_ENDS: Final = "silent_ends"
+
+# Header fields with the job's progress and outcome.
+NOTE: Final = "note"  # the progress note
+STEPS: Final = "steps"  # the results of the steps that are done
+RESULT: Final = "result"
+RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
+CANCELLED: Final = "cancelled"
+
+# Header fields about a single run. A run that writes the value removes those of earlier runs.
+SILENT_ENDS: Final = "silent_ends"  # earlier ones in a row, because a write resets expired_leases
 UNFIT_SINCE: Final = "unfit_since"  # since when the job has been unfit, in ms since the epoch
-# A request to run the job again, with the stored arguments. The value is task.claims of the run in progress.
-AGAIN: Final = "again"
-STOP: Final = "stop"  # a claim number like AGAIN: that run is cancelled, but not the next one
+AGAIN: Final = "again"  # the number of the run after which the job runs again
+STOP: Final = "stop"  # the number of a run that is cancelled, although the job runs again
 RUN_AT: Final = "run_at"  # when the run that AGAIN requests is due, in ms since the epoch
-_UNIQUE_BYTES: Final = 16
 _PER_RUN_FIELDS: Final = (SILENT_ENDS, UNFIT_SINCE, AGAIN, STOP, RUN_AT)
+
+
+# --- the state of a job -------------------------------------------------------------------------
 
 
 def done_queue(queue: str) -> str:
     """Return the name of the done queue for a function's queue."""
     return queue + DONE_SUFFIX
-
-
-def with_result(arguments: Arguments, result: object) -> dict[str, Any]:
-    """Return the header fields that store a result. Raise TypeError if the result could not be decoded again."""
-    encoded, zones = arguments.encode_result(result)
-    return {RESULT: encoded} | ({RESULT_ZONES: zones} if zones else {})
-
-
-def header_of(task: Task) -> dict[str, Any]:
-    """Return the header of a job. If the cluster has expired the job, the header marks it as cancelled."""
-    header = header_of_value(task.value)
-    if task.expires_ms and task.queue.endswith(DONE_SUFFIX) and RESULT not in header:
-        return {**header, CANCELLED: True}  # the cluster does not write into values
-    return header
-
-
-def header_of_value(value: object) -> dict[str, Any]:
-    """Return the header in a job's value, or an empty dict."""
-    header = value.get(HEADER, {}) if isinstance(value, dict) else {}
-    return header if isinstance(header, dict) else {}
-
-
-def unique_id(task: Task) -> str:
-    """Return an id that is the same for all runs of a job, and different for the next job with the same key."""
-    text = f"{task.id}\n{task.created}\n{header_of(task).get(LIFE, 0)}"
-    return blake2b(text.encode(), digest_size=_UNIQUE_BYTES).hexdigest()
-
-
-def is_over(task: Task, queue: str) -> bool:
-    """Return whether a job has finished or was cancelled."""
-    return task.queue == done_queue(queue) or bool(header_of(task).get(CANCELLED))
 
 
 def state_of(task: Task, queue: str, now_ms: int) -> State:
@@ -103,11 +87,70 @@ def state_of(task: Task, queue: str, now_ms: int) -> State:
     return "running" if task.claimant and task.version else "scheduled"
 
 
-def move_to_done(task: Task, queue: str, keep_ms: int, **header: object) -> Change:
-    """Return the change that moves a job to the done queue for ``keep_ms``, with ``header`` added to its header."""
-    value = task.value if isinstance(task.value, dict) else {}
-    value = {**value, HEADER: {**_without(header_of(task), *_PER_RUN_FIELDS), **header}}
-    return task.change(queue=done_queue(queue), delay=keep_ms / 1_000, value=value, err="")
+def is_over(task: Task, queue: str) -> bool:
+    """Return whether a job has finished or was cancelled."""
+    return task.queue == done_queue(queue) or bool(header_of(task).get(CANCELLED))
+
+
+def is_held(task: Task, queue: str, now_ms: int) -> bool:
+    """Return whether a worker holds the lease of a job, even if the job was cancelled."""
+    is_claimed = bool(task.claimant and task.version) and task.at > now_ms
+    return task.queue == queue and is_claimed and not task.after
+
+
+def has_failed(task: Task) -> bool:
+    """Return whether a job has the error of a failed run. Being unfit does not count as a failure."""
+    return bool(task.err) and not task.err.endswith(OTHER_CODE)
+
+
+def has_begun(task: Task) -> bool:
+    """Return whether a worker has started the job before this claim. Claims that found it unfit do not count."""
+    return task.claims > 1 and UNFIT_SINCE not in header_of(task)
+
+
+def unique_id(task: Task) -> str:
+    """Return an id that is the same for all runs of a job, and different for the next job with the same key."""
+    text = f"{task.id}\n{task.created}\n{header_of(task).get(LIFE, 0)}"
+    return blake2b(text.encode(), digest_size=_UNIQUE_BYTES).hexdigest()
+
+
+# --- the header ---------------------------------------------------------------------------------
+
+
+def header_of(task: Task) -> dict[str, Any]:
+    """Return the header of a job. If the cluster has expired the job, the header marks it as cancelled."""
+    header = header_of_value(task.value)
+    if task.expires_ms and task.queue.endswith(DONE_SUFFIX) and RESULT not in header:
+        return {**header, CANCELLED: True}  # the cluster does not write into values
+    return header
+
+
+def header_of_value(value: object) -> dict[str, Any]:
+    """Return the header in a job's value, or an empty dict."""
+    header = value.get(HEADER, {}) if isinstance(value, dict) else {}
+    return header if isinstance(header, dict) else {}
+
+
+def without_steps(value: object) -> object:
+    """Return the value of a task without the steps of its job, if it has some."""
+    header = header_of_value(value)
+    return _with_header(value, _without(header, STEPS)) if STEPS in header else value
+
+
+def _with_header(value: object, header: dict[str, Any]) -> dict[str, Any]:
+    """Return the value of a job with another header."""
+    arguments = value if isinstance(value, dict) else {}
+    without_header = {
+        name: field_value for name, field_value in arguments.items() if name != HEADER
+    }
+    return without_header | ({HEADER: header} if header else {})
+
+
+def _without(header: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: field_value for name, field_value in header.items() if name not in names}
+
+
+# --- what a run writes --------------------------------------------------------------------------
 
 
 def base_value(task: Task) -> dict[str, Any]:
@@ -116,6 +159,35 @@ def base_value(task: Task) -> dict[str, Any]:
     if ends := silent_ends(task):
         header[SILENT_ENDS] = ends
     return {**task.value, HEADER: header}
+
+
+def silent_ends(task: Task) -> int:
+    """Return how many runs in a row have ended with an expired lease, which suggests that their workers crashed."""
+    if not task.expired_leases:  # the last run committed, or the job was requeued since
+        return 0
+    earlier: int = header_of(task).get(SILENT_ENDS, 0)
+    return task.expired_leases + earlier
+
+
+def with_result(arguments: Arguments, result: object) -> dict[str, Any]:
+    """Return the header fields that store a result. Raise TypeError if the result could not be decoded again."""
+    encoded, zones = arguments.encode_result(result)
+    return {RESULT: encoded} | ({RESULT_ZONES: zones} if zones else {})
+
+
+def move_to_done(task: Task, queue: str, keep_ms: int, **header: object) -> Change:
+    """Return the change that moves a job to the done queue for ``keep_ms``, with ``header`` added to its header."""
+    value = task.value if isinstance(task.value, dict) else {}
+    value = {**value, HEADER: {**_without(header_of(task), *_PER_RUN_FIELDS), **header}}
+    return task.change(queue=done_queue(queue), delay=keep_ms / 1_000, value=value, err="")
+
+
+def after_failure(task: Task) -> object:
+    """Return the value for a failed job, without its start deadline and per-run fields; UNSET if it has none."""
+    header = header_of(task)
+    if header.keys().isdisjoint({BEGIN_BY, *_PER_RUN_FIELDS}):
+        return UNSET
+    return {**task.value, HEADER: _without(header, BEGIN_BY, *_PER_RUN_FIELDS)}
 
 
 def unfit_ms(task: Task) -> int:
@@ -132,58 +204,7 @@ def unfit_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
     return {**task.value, HEADER: {UNFIT_SINCE: task.modified, **header, **fields}}
 
 
-def has_begun(task: Task) -> bool:
-    """Return whether a worker has started the job before this claim."""
-    return task.claims > 1 and UNFIT_SINCE not in header_of(task)
-
-
-def silent_ends(task: Task) -> int:
-    """Return how many runs in a row have ended with an expired lease, which suggests that their workers crashed."""
-    if not task.expired_leases:  # the last run committed, or the job was requeued since
-        return 0
-    earlier: int = header_of(task).get(SILENT_ENDS, 0)
-    return task.expired_leases + earlier
-
-
-def after_failure(task: Task) -> object:
-    """Return the value for a failed job, without its start deadline and per-run fields; UNSET if it has none."""
-    header = header_of(task)
-    if header.keys().isdisjoint({BEGIN_BY, *_PER_RUN_FIELDS}):
-        return UNSET
-    return {**task.value, HEADER: _without(header, BEGIN_BY, *_PER_RUN_FIELDS)}
-
-
-def reuse_for_new_job(task: Task, job: Insert) -> Change:
-    """Return the change that reuses a task for a new job with the same key."""
-    return task.change(
-        queue=job.queue,
-        delay=None if job.at is not None else job.delay or 0,
-        at=job.at,
-        value=value_for_reuse(task, job.value),
-        attempt=0,
-        priority=job.priority,
-        err="",
-        reset_claims=True,
-    )
-
-
-def value_for_reuse(task: Task, value: object) -> dict[str, Any]:
-    """Return the value for a new job that reuses ``task``. ``LIFE`` is incremented to tell the two jobs apart."""
-    before = header_of(task)
-    # A pending rerun has incremented LIFE already.
-    increment = 0 if before.get(AGAIN) == task.claims else 1
-    return _with_header(value, header_of_value(value) | {LIFE: before.get(LIFE, 0) + increment})
-
-
-def has_failed(task: Task) -> bool:
-    """Return whether a job has the error of a failed run. Being unfit does not count as a failure."""
-    return bool(task.err) and not task.err.endswith(OTHER_CODE)
-
-
-def is_held(task: Task, queue: str, now_ms: int) -> bool:
-    """Return whether a worker holds the lease of a job, even if the job was cancelled."""
-    is_claimed = bool(task.claimant and task.version) and task.at > now_ms
-    return task.queue == queue and is_claimed and not task.after
+# --- cancel a job, or run it again --------------------------------------------------------------
 
 
 def cancel_running(task: Task) -> Change:
@@ -233,23 +254,26 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
     return Replacement(change=change, is_cancelled=header.get(STOP) == task.claims)
 
 
-def _with_header(value: object, header: dict[str, Any]) -> dict[str, Any]:
-    """Return the value of a job with another header."""
-    arguments = value if isinstance(value, dict) else {}
-    without_header = {
-        name: field_value for name, field_value in arguments.items() if name != HEADER
-    }
-    return without_header | ({HEADER: header} if header else {})
+def reuse_for_new_job(task: Task, job: Insert) -> Change:
+    """Return the change that reuses a task for a new job with the same key."""
+    return task.change(
+        queue=job.queue,
+        delay=None if job.at is not None else job.delay or 0,
+        at=job.at,
+        value=value_for_reuse(task, job.value),
+        attempt=0,
+        priority=job.priority,
+        err="",
+        reset_claims=True,
+    )
 
 
-def without_steps(value: object) -> object:
-    """Return the value of a task without the steps of its job, if it has some."""
-    header = header_of_value(value)
-    return _with_header(value, _without(header, STEPS)) if STEPS in header else value
-
-
-def _without(header: dict[str, Any], *names: str) -> dict[str, Any]:
-    return {name: field_value for name, field_value in header.items() if name not in names}
+def value_for_reuse(task: Task, value: object) -> dict[str, Any]:
+    """Return the value for a new job that reuses ``task``. ``LIFE`` is incremented to tell the two jobs apart."""
+    before = header_of(task)
+    # A pending rerun has incremented LIFE already.
+    increment = 0 if before.get(AGAIN) == task.claims else 1
+    return _with_header(value, header_of_value(value) | {LIFE: before.get(LIFE, 0) + increment})
 
 
 def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Change | None:
@@ -258,22 +282,26 @@ def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Ch
     If ``step`` is given, the job resumes at that step, counted from 1. Otherwise a failed job resumes after its last
     stored step, and a finished or cancelled job starts from the beginning.
     """
-    is_cancelled = bool(header_of(task).get(CANCELLED))
-    # A job in its own queue is left alone, unless it was cancelled or waits for a retry (an error and no claimant).
-    is_in_use = task.queue == queue and not is_cancelled and (task.claimant or not task.err)
-    if is_in_use and step is None:
+    has_ended = is_over(task, queue)
+    waits_for_retry = task.err and not task.claimant
+    if task.queue == queue and not has_ended and not waits_for_retry and step is None:
         return None
     value = task.value
     if isinstance(value, dict):
-        is_restart = is_cancelled or task.queue == done_queue(queue)
-        outcome_fields = (RESULT, RESULT_ZONES, CANCELLED, NOTE) if is_restart else ()
-        header = _without(header_of(task), BEGIN_BY, *_PER_RUN_FIELDS, *outcome_fields)
-        if STEPS in header and (is_restart or step is not None):
-            steps_kept = max(step or 1, 1) - 1
-            header[STEPS] = header[STEPS][:steps_kept]
-        value = _with_header(value, header)
+        value = _with_header(value, _requeued_header(task, step, has_ended=has_ended))
     if is_held(task, queue, now_ms):  # its function has not ended yet
         return request_rerun(task, value)
     if value == task.value:  # omit an unchanged value, because writing steps needs a permission
         value = UNSET
     return task.change(queue=queue, delay=0, value=value, attempt=0, err="")
+
+
+def _requeued_header(task: Task, step: int | None, *, has_ended: bool) -> dict[str, Any]:
+    """Return the header without what earlier runs have left in it, except the steps that are not to be repeated."""
+    header = _without(header_of(task), BEGIN_BY, *_PER_RUN_FIELDS)
+    if has_ended:
+        header = _without(header, RESULT, RESULT_ZONES, CANCELLED, NOTE)
+    if STEPS in header and (has_ended or step is not None):
+        first_repeated = max(step or 1, 1)
+        header[STEPS] = header[STEPS][: first_repeated - 1]
+    return header

@@ -1,4 +1,4 @@
-"""Write the limits of functions, such as ``running_max=``, and their order into the settings of their queues."""
+"""Write the limits of functions, such as ``running_max=``, and their ``order=`` into the settings of their queues."""
 
 import logging
 from collections.abc import Iterable
@@ -29,13 +29,13 @@ async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[...
     except Denied:
         if any(wanted.values()):
             raise
-        return
+        return  # with nothing to set, the settings were read only for a warning, so the worker needs no right
     for queue, limits in wanted.items():
         row = rows.get(queue, Settings(pattern=queue))
         current = {name: value for name, value in asdict(row).items() if value is not UNSET}
         del current["pattern"]
         _warn_about_extra_limits(queue, current, limits)
-        if current | limits != current:
+        if any(current.get(name) != value for name, value in limits.items()):
             try:
                 await client.configure(queue, **limits)
             except Denied as error:

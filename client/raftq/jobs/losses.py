@@ -3,6 +3,12 @@
 Values are decoded by their type hints, so a ``Dog`` passed as ``animal: Animal`` would lose the fields that only dogs
 have. A model can also omit fields, or format them for display. Such values are refused. JSON stores only the UTC offset
 of a time, so the names of time zones are recorded separately and restored after decoding.
+
+A type hint may also convert a value on purpose, such as a string to a ``UUID``. So if the copy is of another kind than
+the original, and the two cannot be compared part by part, the value is accepted.
+
+A *record* is an object with named fields: a dataclass, an attrs class, a msgspec struct or a pydantic model. Records
+are recognised by the attributes of their classes, because attrs and pydantic may not be installed.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -35,7 +41,7 @@ def compare(original: Any, decoded: Any, path: list[str | int], zones: Zones) ->
         raise TypeError(f"{_format_path(path)} would be lost")
     if original is None:
         raise _changed_error(original, decoded, path)
-    cls: Any = type(original)
+    cls: Any = type(original)  # Any, because mypy does not see that a class is hashable
     _comparison_of(cls)(original, decoded, path, zones)
 
 
@@ -67,10 +73,6 @@ def _compare_scalars(original: Any, decoded: Any, path: list[str | int], _zones:
         raise _changed_error(original, decoded, path)
 
 
-def _changed_error(original: Any, decoded: Any, path: list[str | int]) -> TypeError:
-    return TypeError(f"{_format_path(path)}: {original!r:.100} would arrive as {decoded!r:.100}")
-
-
 def _compare_lists(original: Any, decoded: Any, path: list[str | int], zones: Zones) -> None:
     if not isinstance(decoded, list | tuple):
         return
@@ -94,13 +96,13 @@ def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zo
 
 
 def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: Zones) -> None:
-    """Compare a dataclass, a struct or a model."""
+    """Compare a record with its copy: a record of the same class, or a dict if there is no type hint."""
     fields = _fields_of(original) or {}
-    if isinstance(decoded, dict):  # no type hint says what it is
+    if isinstance(decoded, dict):
         if not hasattr(original, "model_validate"):  # not a pydantic model
             _check_private_fields(original, decoded, path)
             return
-        with suppress(ValueError):
+        with suppress(ValueError):  # compare with the model that the function could make of it
             decoded = type(original).model_validate(decoded)
     decoded_fields = _fields_of(decoded)
     if decoded_fields is None:
@@ -125,21 +127,6 @@ def _check_private_fields(original: Any, decoded: dict[str, Any], path: list[str
             raise TypeError(f"{_format_path(path)}: {name} of {class_name} would be lost")
 
 
-def _compare_mapping_with_record(
-    original: Mapping[Any, Any], decoded: Any, path: list[str | int], zones: Zones
-) -> None:
-    decoded_fields = _fields_of(decoded)
-    if decoded_fields is None:
-        return
-    for key in map(str, original):
-        if key not in _names_of(decoded):
-            class_name = _class_of(decoded).__name__
-            raise TypeError(f"{_format_path(path)}: {class_name} has no field {key}")
-    for key, value in original.items():
-        if _fields_of(decoded_fields.get(key)):  # validators may change other values on purpose
-            compare(value, decoded_fields[key], [*path, key], zones)
-
-
 def _compare_mappings(
     original: Mapping[Any, Any], decoded: Any, path: list[str | int], zones: Zones
 ) -> None:
@@ -161,23 +148,74 @@ def _compare_mappings(
         raise _changed_error(original, decoded, path)
 
 
+def _compare_mapping_with_record(
+    original: Mapping[Any, Any], decoded: Any, path: list[str | int], zones: Zones
+) -> None:
+    """Compare a mapping with the record that its type hint has made of it. Each key must name a field."""
+    decoded_fields = _fields_of(decoded)
+    if decoded_fields is None:
+        return
+    for key in map(str, original):
+        if key not in _names_of(decoded):
+            class_name = _class_of(decoded).__name__
+            raise TypeError(f"{_format_path(path)}: {class_name} has no field {key}")
+    for key, value in original.items():
+        if _fields_of(decoded_fields.get(key)):  # validators may change other values on purpose
+            compare(value, decoded_fields[key], [*path, key], zones)
+
+
+def _compare_times(
+    original: datetime | time, decoded: Any, path: list[str | int], zones: Zones
+) -> None:
+    """Compare two times, and record the named time zone of ``original`` if ``decoded`` has lost it."""
+    if not isinstance(decoded, datetime | time):
+        return
+    if _comparison_key(original) != _comparison_key(decoded):
+        raise _changed_error(original, decoded, path)
+    # zoneinfo has the name in ``key``, pytz in ``zone``.
+    name = getattr(original.tzinfo, "key", None) or getattr(original.tzinfo, "zone", None) or ""
+    if name not in _IGNORED_ZONES and original.tzinfo is not decoded.tzinfo:
+        zones.setdefault(name, []).append(path)
+
+
+def _comparison_key(moment: datetime | time) -> object:
+    """Return a comparison key for a time. In the repeated hour at the end of DST, ``==`` across zones is false."""
+    if isinstance(moment, time):
+        return moment.replace(tzinfo=None)
+    return moment if moment.utcoffset() is None else moment - _EPOCH
+
+
+def _changed_error(original: Any, decoded: Any, path: list[str | int]) -> TypeError:
+    return TypeError(f"{_format_path(path)}: {original!r:.100} would arrive as {decoded!r:.100}")
+
+
+def _format_path(path: list[str | int]) -> str:
+    first, *rest = path
+    steps = [f"[{step}]" if isinstance(step, int) else f".{step}" for step in rest]
+    return f"{first}{''.join(steps)}"
+
+
+# --- the fields of records ----------------------------------------------------------------------
+
+
 def _fields_of(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a dataclass, attrs class, struct or pydantic model, or None for any other value."""
+    """Return the fields of a record by name, or None for any other value."""
     cls: Any = type(value)
     names = _field_names(cls)
     if names is None:
         return None
     fields = {name: getattr(value, name, None) for name in names}
-    for attribute in ("model_extra", "__pydantic_private__"):
+    for attribute in ("model_extra", "__pydantic_private__"):  # pydantic keeps these apart
         fields |= getattr(value, attribute, None) or {}
     return fields
 
 
 @lru_cache(CLASSES_CACHED_MAX)
 def _field_names(cls: Any) -> tuple[str, ...] | None:
-    if hasattr(cls, "model_fields") and hasattr(cls, "model_validate"):
+    """Return the names of the fields to compare, or None if ``cls`` is not a class of records."""
+    if hasattr(cls, "model_fields") and hasattr(cls, "model_validate"):  # pydantic
         return tuple(cls.model_fields)
-    if hasattr(cls, "__struct_fields__"):
+    if hasattr(cls, "__struct_fields__"):  # msgspec
         return tuple(cls.__struct_fields__)
     dataclass_fields = getattr(cls, "__dataclass_fields__", {}).values()
     fields = dataclass_fields or getattr(cls, "__attrs_attrs__", None)
@@ -192,13 +230,16 @@ def _is_compared(field: Any) -> bool:
 
 
 def _names_of(decoded: Any) -> Iterator[str]:
-    """Yield the field names of an object, both the Python names and the JSON aliases."""
+    """Yield each key that may stand for a field of a record: the Python names and the JSON aliases."""
     cls = type(decoded)
     yield from _fields_of(decoded) or ()
+    yield from getattr(cls, "__dataclass_fields__", ())  # also those that are not compared
+    # msgspec: renamed fields, and the field that names the class in a tagged union.
     yield from getattr(cls, "__struct_encode_fields__", ())
-    yield from getattr(cls, "__dataclass_fields__", ())
+    struct_config = getattr(cls, "__struct_config__", None)
+    yield str(getattr(struct_config, "tag_field", None))
+    # pydantic: computed fields and aliases.
     yield from getattr(cls, "model_computed_fields", ())
-    yield str(getattr(getattr(cls, "__struct_config__", None), "tag_field", None))
     for field in getattr(cls, "model_fields", {}).values():
         yield from map(str, filter(None, (field.alias, field.validation_alias)))
 
@@ -210,30 +251,7 @@ def _class_of(value: Any) -> type[Any]:
     return cls
 
 
-def _compare_times(
-    original: datetime | time, decoded: Any, path: list[str | int], zones: Zones
-) -> None:
-    """Compare two times, and record the named time zone of ``original`` if ``decoded`` has lost it."""
-    if not isinstance(decoded, datetime | time):
-        return
-    if _comparison_key(original) != _comparison_key(decoded):
-        raise _changed_error(original, decoded, path)
-    name = getattr(original.tzinfo, "key", None) or getattr(original.tzinfo, "zone", None) or ""
-    if name not in _IGNORED_ZONES and original.tzinfo is not decoded.tzinfo:
-        zones.setdefault(name, []).append(path)
-
-
-def _comparison_key(moment: datetime | time) -> object:
-    """Return a comparison key for a time. In the repeated hour at the end of DST, ``==`` across zones is false."""
-    if isinstance(moment, time):
-        return moment.replace(tzinfo=None)
-    return moment if moment.utcoffset() is None else moment - _EPOCH
-
-
-def _format_path(path: list[str | int]) -> str:
-    first, *rest = path
-    steps = [f"[{step}]" if isinstance(step, int) else f".{step}" for step in rest]
-    return f"{first}{''.join(steps)}"
+# --- restore time zones -------------------------------------------------------------------------
 
 
 def with_zones(value: Any, name: str, zones: Zones) -> Any:

@@ -5,6 +5,9 @@ wait for an approval. The job is blocked until that task ends. An answer moves t
 ``/shop/order/ask=approval;gc=0``. A task in that queue counts as ended, so the node unblocks the job. The node deletes
 an unanswered question at its timeout, or when no job waits for it any more.
 
+``gc=`` is not a flag but a time, in seconds since 1970, from which the node deletes the queue's tasks when they become
+ready. Both times have passed, so both queues are emptied. They differ because only ``gc=0`` marks a task as ended.
+
 An answer that arrives before its question is inserted with the question's id. Task ids are unique, so whichever comes
 second finds the other, and each question has only one answer.
 """
@@ -81,7 +84,8 @@ async def send(
     for _ in range(TRIES_MAX):
         job = await find()
         step = step_of(job, name)
-        if job_state.is_over(job, queue) or (step and not step.get("until")):
+        is_answered = step is not None and not step.get("until")  # the step no longer waits
+        if is_answered or job_state.is_over(job, queue):
             return False
         id_ = question_id(job_state.unique_id(job), name)
         existing = await client.tasks(id=id_)
@@ -101,17 +105,19 @@ async def send(
     raise DependencyError(f"the job {job.id} has changed during each of {TRIES_MAX} tries")
 
 
-async def close(client: AsyncClient, question: list[Task], id_: str, queue: str) -> list[Task]:
+async def close(client: AsyncClient, question: Task | None, id_: str, answered: str) -> Task:
     """Store None as the answer to a timed-out question, so that a late answer is refused. Return the stored task.
+
+    ``question`` is the open question, or None if it has no task. ``answered`` is its :func:`answered_queue`.
 
     Raises:
         DependencyError: an answer has just arrived.
     """
     value, delay = {ANSWER: None}, KEPT_MS / 1_000
-    if question:
-        change = question[0].change(queue=queue, value=value, delay=delay)
-        return (await client.modify(changes=[change])).changed
-    return (await client.modify(inserts=[Insert(queue, value, id=id_, delay=delay)])).inserted
+    if question is None:
+        return await client.put(answered, value, id=id_, delay=delay)
+    change = question.change(queue=answered, value=value, delay=delay)
+    return (await client.modify(changes=[change])).changed[0]
 
 
 def step_of(job: Task, name: str) -> dict[str, Any] | None:

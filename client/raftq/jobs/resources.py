@@ -24,6 +24,7 @@ class Resource(Generic[T]):
     def __call__(self) -> T:
         """Return the resource, and open it on the first call."""
         with self._lock:
+            # A forked process opens its own, because it cannot share a connection with its parent.
             if self._opened is None or self._opened[0] != os.getpid():
                 stack = ExitStack()
                 self._opened = (os.getpid(), stack.enter_context(self._open()))
@@ -76,7 +77,8 @@ class AsyncResource(Generic[T]):
                 with suppress(asyncio.CancelledError):
                     await asyncio.Event().wait()
                 if holder := asyncio.current_task():
-                    # Otherwise Python 3.13 would cancel the cleanup code after a task group.
+                    # The task still counts as cancelling. From Python 3.13 on, a TaskGroup in the resource's cleanup
+                    # code could pass that cancellation on, and so interrupt the rest of the cleanup.
                     holder.uncancel()
         except Exception as error:
             if opened.done():  # the error came after the opening; let the event loop log it

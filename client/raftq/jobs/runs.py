@@ -1,4 +1,13 @@
-"""How a worker runs a job: decode the arguments, run the middleware and the function, and commit the result."""
+"""How a worker runs a job: decode the arguments, run the middleware and the function, and commit the result.
+
+:func:`handler_of` puts the stages in order, once for ``def`` and once for ``async def``. Each is a method of ``_Run``:
+
+1. ``commit_instead`` ends the run at once if the job has expired, or is not due yet.
+2. ``around`` enters the middlewares. They see each error of the stages 3 and 4.
+3. ``arguments`` decodes the arguments. Then the function runs, inside ``Steps``.
+4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
+5. ``final_commit`` returns the modification that the worker sends to finish the job.
+"""
 
 import asyncio
 import logging
@@ -163,6 +172,7 @@ class _Run:
 
 @contextmanager
 def _around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None]:
+    """Run the ``def`` middlewares around the block, the first one outermost."""
     failure: Exception | None = None
     with ExitStack() as stack:
         for middleware in middlewares:

@@ -3,6 +3,12 @@
 The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task becomes ready when the next run is due.
 The worker that claims it inserts the job and sets the time of the next run, in one modification. So each run has
 exactly one job, whatever fails. If runs were missed because no worker was there, one job makes up for all of them.
+
+A schedule that comes from ``@app.job`` is written by the workers whose code is current (:mod:`raftq.jobs.stored_code`).
+They keep its state, such as a pause. If the code no longer has the schedule, it is deleted after a week:
+
+- If the function still exists, its workers set ``unused_since``, and no more jobs are enqueued.
+- If the function is gone too, the only sign is that no worker ever claims the last job.
 """
 
 import asyncio
@@ -10,7 +16,7 @@ import secrets
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
@@ -32,6 +38,10 @@ SCHEDULES: Final = "/schedules"
 # A schedule that no worker's code has any more is deleted after this time. The delay is needed because during a deploy
 # only some workers have the schedule.
 UNUSED_LIFETIME_MS: Final = 7 * DAY_MS
+_JOB_ID_BYTES: Final = 10
+
+_Run: TypeAlias = Literal["new job", "skip"] | Task
+"""What to do for a run that is due. A task is the last job, which is to be retried now instead of a new one."""
 
 
 class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -67,12 +77,16 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
             overlap=self.overlap,
         )
 
+    def is_active(self) -> bool:
+        """Return whether a run is planned, and the schedule is neither paused nor removed from the code."""
+        return self.due is not None and not self.paused and self.unused_since is None
+
     def with_next_due(self, now_ms: int) -> "ScheduleTask":
         """Return a copy with ``due`` set to the first run after ``now_ms``, which is the cluster's time."""
         return replace(self, due=self.parse().next_ms(now_ms, self.queue))
 
     def value(self) -> dict[str, Any]:
-        """Return the schedule as the value of a task."""
+        """Return the schedule as the value of a task. Defaults are omitted, except the time zone."""
         return {"timezone": self.timezone, **msgspec.to_builtins(self)}
 
     def job(self, id_: str) -> Insert:
@@ -111,6 +125,7 @@ class ScheduleRunner:
 
     def __init__(self, functions: Mapping[str, "JobFunction[..., Any]"]) -> None:
         self._functions = functions  # by queue
+        # Handlers get no client. So ``write``, which a worker calls before its first claim, leaves its own here.
         self._client: AsyncClient | None = None
 
     async def write(
@@ -133,7 +148,13 @@ class ScheduleRunner:
                 await _store_schedule(client, function, id_, task, now_ms)
 
     async def run_due(self, task: Task) -> Modification:
-        """Handle a due schedule: return the modification that inserts its job and sets the time of the next run."""
+        """Handle a due schedule: return the modification that inserts its job and sets the time of the next run.
+
+        If the job of the last run is not over yet, this run may get no job of its own.
+
+        Raises:
+            MoveError: the schedule is invalid, so its task belongs in the error queue.
+        """
         try:
             schedule = read_schedule(task)
         except InvalidRequest as error:
@@ -144,19 +165,19 @@ class ScheduleRunner:
             raise MoveError(
                 f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
             )
-        function = self._functions.get(schedule.queue)
         last = await self._last_job(schedule)
         if last is None:
-            return _advance(task, schedule)
-        if function is None and not last.claims:  # no worker seems to run this function
+            return _advance(task, schedule, "new job")
+        has_function = schedule.queue in self._functions
+        if not has_function and not last.claims:  # no other worker seems to have it either
             if schedule.in_code and task.modified - last.created > UNUSED_LIFETIME_MS:
                 return Modification(deletes=[last])  # deletes the schedule's task, too
-            return _advance(task, schedule, skip=True)
+            return _advance(task, schedule, "skip")
         waits_for_retry = has_failed(last) and not is_held(last, last.queue, task.modified)
-        if function is not None and waits_for_retry:
+        if has_function and waits_for_retry:
             # The last job will run again anyway, and a new one would run beside it.
-            return _advance(task, schedule, retry_job=last)
-        return _advance(task, schedule, skip=not schedule.overlap)
+            return _advance(task, schedule, last)
+        return _advance(task, schedule, "new job" if schedule.overlap else "skip")
 
     async def _last_job(self, schedule: ScheduleTask) -> Task | None:
         """Return the job of the last run, if it is not over."""
@@ -167,35 +188,29 @@ class ScheduleRunner:
         return next((job for job in jobs if job.queue == schedule.queue), None)
 
 
-def _advance(
-    task: Task, schedule: ScheduleTask, *, skip: bool = False, retry_job: Task | None = None
-) -> Modification:
-    """Return the modification that inserts the job and sets the next run, or deletes a schedule that has ended.
+def _advance(task: Task, schedule: ScheduleTask, run: _Run) -> Modification:
+    """Return the modification that does ``run`` and sets the next run, or deletes a schedule that has ended.
 
-    ``task`` was claimed just now. With ``skip``, this run gets no job. A ``retry_job`` is made ready
-    instead of inserting a new one. The worker deletes ``task`` unless the modification changes it.
+    ``task`` was claimed just now. The worker deletes it unless the modification changes it.
     """
     now_ms = task.modified  # by the cluster's clock
-    if schedule.unused_since is not None:
-        skip = True
-        if now_ms - schedule.unused_since > UNUSED_LIFETIME_MS:
-            return Modification()
+    if schedule.unused_since is not None and now_ms - schedule.unused_since > UNUSED_LIFETIME_MS:
+        return Modification()
     updated = schedule.with_next_due(now_ms)
     inserts = []
     changes = []
-    needs_job = not skip and not schedule.paused and schedule.due is not None
-    if needs_job and retry_job is not None:
-        changes = [retry_job.change(delay=0)]
-    elif needs_job:
-        updated = replace(updated, last_job=secrets.token_hex(10))
-        inserts = [schedule.job(updated.last_job)]
+    if schedule.is_active():
+        if isinstance(run, Task):
+            changes.append(run.change(delay=0))
+        elif run == "new job":
+            updated = replace(updated, last_job=secrets.token_hex(_JOB_ID_BYTES))
+            inserts.append(schedule.job(updated.last_job))
     at = updated.due
-    if at is None:  # the schedule has no further run
-        if not (schedule.in_code and schedule.paused):
-            return Modification(inserts=inserts, changes=changes)
+    if at is None and schedule.in_code and schedule.paused:
         at = now_ms + UNUSED_LIFETIME_MS  # keep the pause, in case new code extends the schedule
-    change = task.change(at=at, value=updated.value(), attempt=0, err="")
-    return Modification(inserts=inserts, changes=[*changes, change])
+    if at is not None:  # otherwise the schedule has no further run
+        changes.append(task.change(at=at, value=updated.value(), attempt=0, err=""))
+    return Modification(inserts=inserts, changes=changes)
 
 
 def schedule_in_code(function: "JobFunction[..., Any]") -> ScheduleTask | None:

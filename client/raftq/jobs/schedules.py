@@ -68,7 +68,7 @@ class Schedule:
             self._line = _ALIASES.get(self.text, self.text)
             is_cron = " " in self._line
             self._interval_ms = 0 if is_cron else duration_ms(self._line)
-            if not self._interval_ms:
+            if not self._interval_ms:  # refuse a line that is invalid or never comes, and "0s"
                 next(CronSim(self._line, datetime.now(self._zone)))
         except (ValueError, CronSimError, StopIteration) as error:
             raise ValueError(
@@ -80,18 +80,24 @@ class Schedule:
 
         The jitter of a run is always the same for the same ``queue``.
         """
-        first_ms = max(after_ms - self.jitter_ms, (self.start_ms or 0) - 1)
+        # Look back by the longest jitter, because a run that was planned before ``after_ms`` may be delayed past it.
+        before_start_ms = (self.start_ms or 0) - 1  # so that a run exactly at the start counts
+        search_after_ms = max(after_ms - self.jitter_ms, before_start_ms)
         end_ms = _NEVER_MS if self.end_ms is None else min(self.end_ms, _NEVER_MS)
-        if first_ms > end_ms:
+        if search_after_ms > end_ms:
             return None
-        for time_ms in self._times(first_ms):
-            if time_ms > end_ms:
+        for planned_ms in self._times(search_after_ms):
+            if planned_ms > end_ms:
                 break
-            digest = hashlib.blake2b(f"{queue} {time_ms}".encode(), digest_size=8).digest()
-            jitter_ms = int.from_bytes(digest) % (self.jitter_ms + 1)
-            if time_ms + jitter_ms > after_ms:
-                return time_ms + jitter_ms
+            run_ms = planned_ms + self._jitter_of(planned_ms, queue)
+            if run_ms > after_ms:
+                return run_ms
         return None
+
+    def _jitter_of(self, planned_ms: int, queue: str) -> int:
+        """Return the delay of one run, from 0 to ``jitter_ms``. It is a hash, so that all workers get the same delay."""
+        digest = hashlib.blake2b(f"{queue} {planned_ms}".encode(), digest_size=8).digest()
+        return int.from_bytes(digest) % (self.jitter_ms + 1)
 
     def next_times(self, after: datetime, number: int = 5, queue: str = "") -> list[datetime]:
         """Return the next runs after a time, in the schedule's zone."""
@@ -103,11 +109,13 @@ class Schedule:
         return times
 
     def _times(self, after_ms: int) -> Iterator[int]:
-        """Yield the times of the runs after ``after_ms``, without jitter."""
-        if self._interval_ms:
-            yield from count(
-                (after_ms // self._interval_ms + 1) * self._interval_ms, self._interval_ms
-            )
+        """Return the planned times of the runs after ``after_ms``, without jitter."""
+        if not self._interval_ms:
+            return self._cron_times(after_ms)
+        next_multiple_ms = (after_ms // self._interval_ms + 1) * self._interval_ms
+        return count(next_multiple_ms, step=self._interval_ms)
+
+    def _cron_times(self, after_ms: int) -> Iterator[int]:
         after_s = after_ms / _SECOND_MS
         # Compare timestamps, because in the repeated hour at the end of DST cronsim can yield a time in the past.
         for time in CronSim(self._line, datetime.fromtimestamp(after_s, self._zone)):

@@ -1,6 +1,10 @@
-"""The stored steps of a job (*rows*), and how a call in a later run is matched to its row.
+"""The stored steps of a job, and how a call in a later run is matched to one of them.
 
-A step is *beside* the job's function if it is called from another asyncio task or thread. Other steps are sequential.
+A *row* is a ``Step`` in the list that is stored in the job's header. A step is *concurrent* if it is called from another
+asyncio task or thread than the job's function, and *sequential* otherwise.
+
+A row is *unreached* until a call of this run has matched it. Sequential rows must be reached in their stored order, so
+a call can match only the first of them. Concurrent rows match in any order, by the text and the number of the call.
 """
 
 from collections.abc import Sequence
@@ -18,7 +22,10 @@ CANCELLED_ERROR: Final = "the function has cancelled it"  # the ``error`` of a c
 
 
 class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
-    """A finished or waiting step, as it is stored in the header of the job."""
+    """A finished or waiting step, as it is stored in the header of the job.
+
+    Steps are compared by identity (``eq=False``), because equal calls with equal results are still separate steps.
+    """
 
     call: str
     """The function and its arguments, such as ``charge(7)``. Later runs find the row by this text."""
@@ -34,11 +41,14 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     count: int = 0
     """For ``map``: the number of parts."""
     beside: bool = False
-    """Whether the step was called from another asyncio task or thread than the job's function."""
+    """Whether the step is concurrent."""
     number: int = 0
     """How many equal concurrent calls started before this one. Needed because they can finish in any order."""
     overtakes: bool = False
-    """Whether the function reached this sequential step while a concurrent step had no result yet."""
+    """Whether the function reached this sequential step while a concurrent step had no result yet.
+
+    A later run may then make that concurrent call without finding a row, although the code has not changed.
+    """
     is_alone: bool = False
     """Whether the job waits only for this pause. If it then runs early, that is deliberate, and ends the pause."""
 
@@ -52,22 +62,26 @@ class StepRows:
 
     def __init__(self, stored: Sequence[object]) -> None:
         self.lock = Lock()
+        # All rows, as the next write stores them, and their size as JSON. ``Steps`` adds to the size as it stores rows.
         self.all = msgspec.convert(stored, list[Step]) if stored else []  # most jobs have none
         self.size_bytes = len(msgspec.json.encode(self.all))
-        self._unreached: list[Step] = []
+        self._unreached_sequential: list[Step] = []
         self._unreached_concurrent: list[Step] = []
         for step in self.all:
-            (self._unreached_concurrent if step.beside else self._unreached).append(step)
-        self._cancelled: list[Step] = []
-        self._numbers: set[tuple[str, int]] = set()
+            if step.beside:
+                self._unreached_concurrent.append(step)
+            else:
+                self._unreached_sequential.append(step)
+        self._cancelled: list[Step] = []  # cancelled steps that become rows with the next ``add``
+        self._numbers: set[tuple[str, int]] = set()  # (call, number) of this run's concurrent calls
 
     def next_sequential(self) -> Step | None:
         """Return the next sequential row that this run has not reached yet."""
-        return self._unreached[0] if self._unreached else None
+        return self._unreached_sequential[0] if self._unreached_sequential else None
 
     def describe_mismatch(self, call: str) -> str:
         """Describe the mismatch between ``call`` and the first row that this run has not reached."""
-        unreached = {*self._unreached, *self._unreached_concurrent}
+        unreached = {*self._unreached_sequential, *self._unreached_concurrent}
         number, row = next((n, row) for n, row in enumerate(self.all, 1) if row in unreached)
         return f"step {number} was {row.call} and is now {call}"
 
@@ -79,13 +93,17 @@ class StepRows:
             return number
 
     def pop_match(self, call: str, number: int | None, *, is_concurrent: bool) -> Step | None:
-        """Return the stored row for a call, or None. Each row is returned once. ``number=None`` matches any number."""
-        if not (self._unreached or self._unreached_concurrent):
+        """Return the unreached row for a call, and mark it as reached; or return None.
+
+        A row of the call's own kind, sequential or concurrent, is preferred, but one of the other kind matches too.
+        ``number=None`` matches any number.
+        """
+        if not (self._unreached_sequential or self._unreached_concurrent):
             return None
         with self.lock:
             sequential = None
-            if self._unreached and self._unreached[0].call == call:
-                sequential = self._unreached[0]
+            if self._unreached_sequential and self._unreached_sequential[0].call == call:
+                sequential = self._unreached_sequential[0]
             candidates = [
                 step
                 for step in self._unreached_concurrent
@@ -96,14 +114,21 @@ class StepRows:
                 candidates, key=lambda step: step.error == CANCELLED_ERROR, default=None
             )
             row = (concurrent or sequential) if is_concurrent else (sequential or concurrent)
-            if row is not None:
-                unreached = self._unreached_concurrent if row is concurrent else self._unreached
-                unreached.remove(row)
+            if row is None:
+                return None
+            if row is concurrent:
+                self._unreached_concurrent.remove(row)
+            else:
+                self._unreached_sequential.remove(row)
             return row
 
     def add(self, step: Step, *, is_concurrent: bool, overtakes: bool) -> None:
-        """Append the rows of cancelled steps, and then ``step``. The caller holds the lock."""
-        overtakes = overtakes or bool(self._cancelled)
+        """Append the steps that were cancelled since the last call, and then ``step``. The caller holds the lock.
+
+        A step that is a row already keeps its place: a ``map`` or ``wait_for`` that now has its result, or a step that
+        an earlier run has cancelled too. ``overtakes`` says whether another step has no result yet.
+        """
+        overtakes = overtakes or bool(self._cancelled)  # a cancelled step has no result either
         self.all += [other for other in self._cancelled if other not in self.all]
         self._cancelled.clear()
         if step not in self.all:

@@ -74,9 +74,9 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
         question = Insert(open_queue, value, id=id_, at=step.until)
         return Waits(after=[id_], inserts=[] if tasks else [question])
     else:  # timed out
-        tasks = await steps.request(
-            partial(questions.close, question=tasks, id_=id_, queue=answered_queue)
-        )
+        asked = tasks[0] if tasks else None
+        close = partial(questions.close, question=asked, id_=id_, answered=answered_queue)
+        tasks = [await steps.request(close)]
     step.until = 0
     stored = await steps.store(step)
     with suppress(RaftqError):  # it expires anyway

@@ -14,7 +14,7 @@ import pytest_asyncio
 import raftq
 from raftq import App, AsyncClient, Job, JobFailed, Later, NotKept, Reject, current_job
 from raftq.errors import DependencyError, NotFound
-from raftq.jobs.app import worker_of
+from raftq.jobs.worker_setup import worker_of
 from raftq.testing import ManualClock, MemoryQueue
 
 

@@ -1,4 +1,11 @@
-"""``raftq work``: run the jobs of a Python module, or run a command or a function for each task of a queue."""
+"""``raftq work``: run the jobs of a Python module, or run a command or a function for each task of a queue.
+
+The process that runs this command is one of three:
+
+- A worker on its own, which obeys signals (``SignalledWorker``).
+- A supervisor, if one of ``SUPERVISOR_OPTIONS`` is given. It runs the same command again in worker processes.
+- Such a worker process (``SupervisedWorker``). It knows this because it has inherited a pipe to its supervisor.
+"""
 
 import gc
 from collections.abc import Callable
@@ -48,6 +55,7 @@ def _refuse_app(_ctx: click.Context, _option: click.Parameter, module: str | Non
 
 
 def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | None) -> None:
+    """Reject Celery's option ``-Q``, and say how raftq divides jobs among workers."""
     if queues is not None:
         raise click.UsageError(
             "A worker runs all jobs of a module. To give some jobs their own workers, write them in another module, with an"
@@ -150,21 +158,12 @@ def command(
     from raftq.supervisor.processes import supervisor_pipe
     from raftq.supervisor.signals import SignalledWorker
 
-    if shell_command is not None and handler is not None:
-        raise click.UsageError("Say what to run: --exec or --handler, not both.")
-    # An empty command would succeed for each task, and so delete all of them.
-    if shell_command is not None and not shell_command.strip():
-        raise click.UsageError("--exec: the command is empty.")
-    if shell_command is not None and options["uvloop"]:
-        raise click.UsageError("--uvloop cannot start a command: leave it out, or use --handler.")
+    _check_options(shell_command, handler, options)
     loop_factory = _loop_factory() if options["uvloop"] else None
-    # This process is one of three: a supervisor, a worker process that a supervisor has started (it has the pipe), or a
-    # worker on its own.
     pipe = supervisor_pipe()
     if pipe is None and any(options[option] for option in SUPERVISOR_OPTIONS):
         return _supervise(invocation, options)
-    signalled = SignalledWorker()
-    supervised = None if pipe is None else _start_supervised(pipe, options)
+    runner = SignalledWorker() if pipe is None else _start_supervised(pipe, options)
     with ExitStack() as stack:
         # Unlike other commands, a worker gets a random claimant name by default, so that two workers of one user are
         # different claimants.
@@ -173,16 +172,29 @@ def command(
         try:
             worker = _make_worker(invocation, connect, names, shell_command, handler, options)
         except click.UsageError as error:
-            if supervised is None or not options["reload"]:
+            if isinstance(runner, SignalledWorker) or not options["reload"]:
                 raise
+            # The code does not load. With --reload, wait until the user has corrected it.
             click.echo(f"raftq work: {error.message}\n  next: change the file", err=True)
-            supervised.wait_for_change(error)
+            runner.wait_for_change(error)
             return OK
         _collect_garbage_less_often(options["concurrency"])
-        code = _run(invocation, worker, supervised or signalled, loop_factory)
-    if signalled.is_restarted and code == OK:
-        signalled.restart()
+        code = _run(invocation, worker, runner, loop_factory)
+    if isinstance(runner, SignalledWorker) and runner.is_restarted and code == OK:
+        runner.restart()
     return code
+
+
+def _check_options(shell_command: str | None, handler: str | None, options: WorkerOptions) -> None:
+    if shell_command is None:
+        return
+    if handler is not None:
+        raise click.UsageError("Say what to run: --exec or --handler, not both.")
+    # An empty command would succeed for each task, and so delete all of them.
+    if not shell_command.strip():
+        raise click.UsageError("--exec: the command is empty.")
+    if options["uvloop"]:
+        raise click.UsageError("--uvloop cannot start a command: leave it out, or use --handler.")
 
 
 def _supervise(invocation: Invocation, options: WorkerOptions) -> int:
@@ -280,7 +292,7 @@ def _make_worker(
         "max_tasks": options["max_jobs"] or 0,
     }
     if shell_command is None and handler is None:
-        from raftq.jobs.app import worker_of
+        from raftq.jobs.worker_setup import worker_of
 
         invocation.export_to_environment()  # jobs may enqueue jobs of other apps, which need the same nodes
         apps = load_apps(names)

@@ -1,0 +1,77 @@
+"""Set up a ``Worker`` for the jobs of some apps: a handler for each function, and one for each app's schedules."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from raftq.client import AsyncClient
+from raftq.jobs.functions import JobFunction
+from raftq.jobs.job_state import after_failure, replacement, silent_ends
+from raftq.jobs.runs import handler_of
+from raftq.jobs.schedule_tasks import ScheduleRunner, schedules_queue
+from raftq.jobs.stored_code import StoredCode
+from raftq.sync_client import Client
+from raftq.worker.worker import Worker
+
+if TYPE_CHECKING:
+    from raftq.jobs.app import App
+
+
+def worker_of(
+    apps: Sequence["App"], *, client: AsyncClient | Client | str | None = None, **options: Any
+) -> Worker:
+    """Make a worker for the functions of some apps.
+
+    Args:
+        apps: the apps; at least one of their functions must not be ``external``.
+        client: the cluster to claim from. Default: the client of the first app.
+        options: passed to :class:`~raftq.Worker`.
+
+    Raises:
+        InvalidRequest: there is no function to run.
+        ValueError: two apps have a job with the same queue.
+    """
+    if isinstance(client, Client):
+        for app in apps:
+            app.follow(client)
+    all_functions = _functions_of(apps)
+    schedules = ScheduleRunner(all_functions)
+    runnable = [
+        (app, function)
+        for app in apps
+        for function in app.functions.values()
+        if not function.rules.is_external
+    ]
+    queues = [function.queue for _, function in runnable]
+    schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps) if queues else ()
+    worker = Worker(client or apps[0].client, *queues, *schedule_queues, **options)
+    for queue in schedule_queues:
+        worker.handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
+    stored_code = StoredCode(all_functions, schedules)
+    worker.at_start, worker.background = stored_code.write, stored_code.keep_updated
+    for app, function in runnable:
+        worker.handle(
+            function.queue,
+            handler_of(function, app.middlewares),
+            attempts=function.rules.attempts,
+            backoff=function.rules.backoff_s,
+            retry_on=function.rules.retry_on,
+            failed_value=after_failure,
+            expired_leases=silent_ends,
+            replacement=partial(replacement, queue=function.queue, keep_ms=function.rules.keep_ms),
+            timeout=function.rules.timeout_s,
+        )
+    return worker
+
+
+def _functions_of(apps: Sequence["App"]) -> dict[str, JobFunction[..., Any]]:
+    """Map each queue to its function. Raise ValueError if two apps with the same path define the same job."""
+    functions: dict[str, JobFunction[..., Any]] = {}
+    for app in apps:
+        for function in app.functions.values():
+            if (first := functions.setdefault(function.queue, function)) is not function:
+                raise ValueError(
+                    f"there are two jobs {function.queue}, in {first.__module__} and {function.__module__}: give one"
+                    " of them another name="
+                )
+    return functions
