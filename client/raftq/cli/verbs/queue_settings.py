@@ -55,7 +55,8 @@ _ROWS: Final = Kind("pattern", "pattern", (_PATTERN, *map(_column, SETTINGS)), s
 def _setting_options(function: Function) -> Function:
     """Add an option for each setting."""
     types = {"count": click.IntRange(0), "duration": DURATION, "rate": str, "switch": bool}
-    for setting in reversed(SETTINGS):
+    for setting in reversed(SETTINGS):  # click lists the option that was added last first
+        # --open stores paused=False, which exempts queues from the pause of a shorter pattern.
         flag = f"{setting.flag}/--open" if setting.name == "paused" else setting.flag
         type_ = types.get(setting.kind) or click.Choice(setting.choices)
         help_text = f"{setting.effect[0].upper()}{setting.effect[1:]}."
@@ -101,17 +102,19 @@ def show(invocation: Invocation) -> None:
 @click.pass_obj
 def change(invocation: Invocation, /, pattern: str, *, clear: bool, **options: Any) -> None:
     """Change the settings of all queues whose names match PATTERN. The value 0 removes a setting."""
-    # Compare the text, because False (--open) equals 0 but is a value to store, and because a rate is a string.
-    changes: Any = {
-        name: None if str(value) in {"0", "0.0"} else value
-        for name, value in options.items()
-        if value is not None
-    }
-    if clear == bool(changes):
+    named = {name: value for name, value in options.items() if value is not None}
+    # In ``changes``, None removes a setting.
+    changes: Any = {name: None if _is_zero(value) else value for name, value in named.items()}
+    if (clear and changes) or not (clear or changes):
         raise click.UsageError("Say what to set, or --clear.")
     with invocation.client() as client:
         before = Settings(pattern=pattern) if clear else _settings_of(client.settings(), pattern)
         _configure(invocation, client, before, changes)
+
+
+def _is_zero(value: object) -> bool:
+    """Return whether an option is the count 0, the duration 0.0 or the rate "0". False (--open) is not zero."""
+    return str(value) in {"0", "0.0"}
 
 
 @click.command(
@@ -154,7 +157,8 @@ def _set_paused(invocation: Invocation, pattern: str, verb: str, *, paused: bool
         must_store = paused or _is_paused_by_broader(rows, pattern)
         after = _configure(invocation, client, before, {"paused": paused if must_store else None})
         _remove_overrides(invocation, client, rows, pattern, paused=paused)
-        if before == Settings(pattern=pattern):
+        had_settings = before != Settings(pattern=pattern)
+        if not had_settings:  # a pattern that was used before is not a typo
             warn_if_unmatched(invocation, client, pattern, verb, is_stored=after != before)
 
 
@@ -168,9 +172,11 @@ def _remove_overrides(
 ) -> None:
     """Unset ``paused`` in the longer patterns within ``pattern``, because they would override it."""
     # When pausing, keep the pauses of longer patterns. Removing them would emit misleading "resumed" events.
-    outdated = {False} if paused else {False, True}
+    removed_values = {False} if paused else {False, True}
     overrides = [
-        row.pattern for row in rows if row.paused in outdated and _is_within(row.pattern, pattern)
+        row.pattern
+        for row in rows
+        if row.paused in removed_values and _is_within(row.pattern, pattern)
     ]
     for override in overrides:
         key = _derive_key(invocation.idempotency_key, override)

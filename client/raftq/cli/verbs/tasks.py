@@ -45,16 +45,17 @@ def command(
         raise click.UsageError("Name a queue, or tasks with --id or --after.")
     if after and (ids or claimant):
         raise click.UsageError("--after cannot be used with --id or --claimant.")
+    lists_whole_queue = not (ids or claimant or after)
     printer = invocation.printer
     with invocation.client() as client:
-        if after:
+        if after:  # not a cursor: it selects the tasks that wait for the task with this id
             tasks = client.page(queue, after=after, limit=limit, omit_values=not values).tasks
         else:
             tasks = client.tasks(
                 queue=queue, claimant=claimant, id=list(ids), limit=limit, omit_values=not values
             )
         total = len(tasks)
-        if total == limit and not (ids or claimant or after):
+        if lists_whole_queue and total == limit:  # there may be more, so count them
             total = sum(counts.tasks for counts in client.queues(exact=queue))
         now_ms = client.time() if printer.is_table else 0
         printer.rows(
@@ -63,5 +64,5 @@ def command(
             now_ms=now_ms,
             total=total,
         )
-        if not (tasks or ids or claimant or after):
+        if lists_whole_queue and not tasks:
             warn_if_unknown_queue(invocation, client, queue)

@@ -7,8 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
@@ -20,9 +19,16 @@ from raftq.wire.durations import format_duration
 if TYPE_CHECKING:
     from rich.table import Table
 
+    from raftq import Client
+    from raftq.cli.columns import Column
+    from raftq.wire.events import QueueDurations
+    from raftq.wire.membership import ClusterReply
+    from raftq.wire.queues import Queue
+
 _QUEUES_MAX: Final = 1_000  # more than a terminal shows
 _MEASURED_MAX: Final = 100  # the most queues whose percentiles are fetched
-_QUIT_KEYS: Final = frozenset((b"q", b"Q", b"\x04"))
+_PERCENTILES: Final = ("p50", "p95", "p99")
+_QUIT_KEYS: Final = frozenset((b"q", b"Q", b"\x04"))  # the last one is Ctrl-D
 
 
 @click.command("top", cls=Verb, examples=("raftq top", "raftq top --prefix mail/ --interval 500ms"))
@@ -53,11 +59,7 @@ def command(
             if updates and quit_pressed(interval):
                 return
             updates += 1
-            queues = client.queues(prefix=list(prefix), limit=_QUEUES_MAX, sort="tasks")
-            current = Sample(queues, client.cluster(), client.time())
-            shown = [queue.name for queue in current.queues[:_MEASURED_MAX]]
-            if shown:
-                current.durations = {row.name: row for row in client.durations(exact=shown)}
+            current = _take_sample(client, prefix)
             show(draw(current, previous))
             previous = current
 
@@ -82,40 +84,33 @@ def _screen() -> Iterator[Callable[["Table"], None]]:
         yield lambda table: live.update(table, refresh=True)
 
 
-class Sample:
+class Sample(NamedTuple):
     """The data of one update."""
 
-    def __init__(self, queues: list[Any], cluster: Any, now_ms: int) -> None:
-        self.queues = sorted(queues, key=lambda queue: (-queue.tasks, queue.name))
-        self.cluster = cluster
-        self.now_ms = now_ms
-        self.tasks = {queue.name: queue.tasks for queue in queues}
-        self.durations: dict[str, Any] = {}
+    queues: "list[Queue]"  # the largest first
+    durations: "dict[str, QueueDurations]"  # by queue; only for the largest queues
+    cluster: "ClusterReply"
+    now_ms: int
+
+
+def _take_sample(client: "Client", prefix: tuple[str, ...]) -> Sample:
+    queues = client.queues(prefix=list(prefix), limit=_QUEUES_MAX, sort="tasks")
+    queues.sort(key=lambda queue: (-queue.tasks, queue.name))
+    cluster, now_ms = client.cluster(), client.time()
+    measured = [queue.name for queue in queues[:_MEASURED_MAX]]
+    durations = {row.name: row for row in client.durations(exact=measured)} if measured else {}
+    return Sample(queues, durations, cluster, now_ms)
 
 
 def draw(current: Sample, previous: Sample | None) -> "Table":
     """Return the table for one update. The rates are computed against the previous update, ``previous``."""
-    from raftq.cli.columns import QUEUES, Column
+    from raftq.cli.columns import QUEUES
     from raftq.cli.output import drop_spare_columns, make_table
-
-    cluster = current.cluster
-    seconds = 0.0 if previous is None else (current.now_ms - previous.now_ms) / 1000
-
-    def per_s(queue: Any, _now_ms: int) -> str:
-        old = queue.tasks if previous is None else previous.tasks.get(queue.name, 0)
-        return f"{(queue.tasks - old) / seconds:+.1f}" if seconds > 0 else ""
-
-    def percentile(field: str, name: str, queue: Any, _now_ms: int) -> str:
-        percentiles = getattr(current.durations.get(queue.name), field, None)
-        return "-" if percentiles is None else _format_ms(getattr(percentiles, name))
 
     columns = [column for column in QUEUES.columns if not column.wide]
     for field, label in (("waited_ms", "WAIT"), ("ran_ms", "RUN")):
-        for name in ("p50", "p95", "p99"):
-            header = f"{label} {name.upper()}"
-            show = partial(percentile, field, name)
-            columns.append(Column(f"{field}.{name}", header, show, right=True, spare=True))
-    columns.append(Column("per_s", "PER S", per_s, right=True))
+        columns += [_percentile_column(current, field, label, name) for name in _PERCENTILES]
+    columns.append(_rate_column(current, previous or current))
     texts = {
         column: [column.show(queue, current.now_ms) for queue in current.queues]
         for column in columns
@@ -123,12 +118,38 @@ def draw(current: Sample, previous: Sample | None) -> "Table":
     width = shutil.get_terminal_size().columns
     drop_spare_columns(texts, width)
     table = make_table(texts, width)
+    cluster = current.cluster
     table.title_justify = "left"
     table.title = (
         f"{cluster.leader or 'no leader'}  term {cluster.term}  log index {cluster.index}"
         f"  {cluster.durability}"
     )
     return table
+
+
+def _percentile_column(sample: Sample, field: str, label: str, name: str) -> "Column":
+    """Return a column such as WAIT P95, which shows ``waited_ms.p95`` of each queue's durations."""
+    from raftq.cli.columns import Column
+
+    def show(queue: "Queue", _now_ms: int) -> str:
+        percentiles = getattr(sample.durations.get(queue.name), field, None)
+        return "-" if percentiles is None else _format_ms(getattr(percentiles, name))
+
+    return Column(f"{field}.{name}", f"{label} {name.upper()}", show, right=True, spare=True)
+
+
+def _rate_column(current: Sample, previous: Sample) -> "Column":
+    """Return the column that shows how fast each queue grows. It is empty if no time lies between the samples."""
+    from raftq.cli.columns import Column
+
+    seconds = (current.now_ms - previous.now_ms) / 1000
+    tasks_before = {queue.name: queue.tasks for queue in previous.queues}
+
+    def show(queue: "Queue", _now_ms: int) -> str:
+        growth = queue.tasks - tasks_before.get(queue.name, 0)
+        return f"{growth / seconds:+.1f}" if seconds > 0 else ""
+
+    return Column("per_s", "PER S", show, right=True)
 
 
 def _format_ms(ms: int) -> str:
