@@ -41,19 +41,24 @@ class Credentials:
     def with_defaults(self, url_secret: str = "") -> Self:
         """Return a copy whose empty fields are filled in: first from the URL's token, then from the environment."""
         getenv = os.environ.get
-        token = self.token or ("" if self.token_file else url_secret)
-        token_file = self.token_file
-        if not token and not token_file:
-            token = getenv(TOKEN_VARIABLE, "")
-            token_file = "" if token else getenv(TOKEN_FILE_VARIABLE, "")
-        cert = self.cert or getenv(CERT_VARIABLE, "")
+        token, token_file = self._token_or_file(url_secret)
+        # The key in the environment belongs to the certificate there, not to one that the program has passed.
+        default_key = "" if self.cert else getenv(KEY_VARIABLE, "")
         return type(self)(
             token=token,
             token_file=token_file,
             ca=self.ca or getenv(CA_VARIABLE, ""),
-            cert=cert,
-            key=self.key or ("" if self.cert else getenv(KEY_VARIABLE, "")),
+            cert=self.cert or getenv(CERT_VARIABLE, ""),
+            key=self.key or default_key,
         )
+
+    def _token_or_file(self, url_secret: str) -> tuple[str, str]:
+        """Return ``token`` and ``token_file`` from the first source that has either of them."""
+        if self.token or self.token_file:
+            return self.token, self.token_file
+        if token := url_secret or os.environ.get(TOKEN_VARIABLE, ""):
+            return token, ""
+        return "", os.environ.get(TOKEN_FILE_VARIABLE, "")
 
     def secret(self) -> str:
         """Return the token, or "" if there is none. A token file is read again at every call.

@@ -36,7 +36,7 @@ from raftq.wire.events import (
 
 
 class EventCalls:
-    """Reads events of tasks, and waits for changes."""
+    """Reads events of tasks, statistics and diagnoses, and waits for changes."""
 
     _calls: Calls
 

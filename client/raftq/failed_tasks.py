@@ -1,4 +1,7 @@
-"""The names of error queues, and how :meth:`raftq.AsyncClient.requeue` moves all failed tasks back."""
+"""The names of error queues, and how :meth:`raftq.AsyncClient.requeue` moves all failed tasks back.
+
+Like other changes of many tasks, that uses :func:`modify_skipping_conflicts`, so that one busy task does not stop it.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar

@@ -1,5 +1,9 @@
 """The class ``RaftqBackend``, which runs each Django task as a raftq job whose function calls the task's function.
 
+Each of Django's queues gets two job functions: ``NAME`` for ``def`` tasks, and ``NAME-async`` for ``async def`` tasks.
+The arguments of a job are a ``StoredTask``, which names the task, and the task's own ``args`` and ``kwargs``. Django's
+``TaskResult`` is not stored. It is built from the job whenever Django needs one.
+
 The tasks framework is part of Django 6. For earlier versions, the package ``django-tasks`` has the same classes.
 """
 
@@ -40,16 +44,18 @@ except ImportError:
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import normalize_json
 
-__all__ = ["RaftqBackend", "task_backends"]
+__all__ = ["RaftqBackend", "task_backends"]  # the latter, so that others need not choose an import
 
 RUNS: Final = "runs"  # the header field with the start time and the worker of each run
 # Only this many runs are recorded, because a task that keeps raising Later can run any number of times.
 RUNS_MAX: Final = 100
 # A worker's name is cut to its end, which identifies the process. CurrentJob.store explains the size limit.
 WORKER_CHARS_MAX: Final = 40
+# Finds the class in an error that format_error has written: "CLASS: MESSAGE", an empty line, and the traceback.
 _EXCEPTION_NAME: Final = re.compile(
     r"([\w.]+)(?::.*)?\n\n.*Traceback \(most recent call last\)", re.DOTALL
 )
+# Django's status for each state of a job. All other states are READY.
 _STATUSES: Final = {
     "running": TaskResultStatus.RUNNING,
     "finished": TaskResultStatus.SUCCESSFUL,
@@ -93,6 +99,9 @@ class StoredTask:
 
 
 _Arguments: TypeAlias = tuple[StoredTask, list[Any], dict[str, Any]]
+"""The arguments of a job: the task, its ``args`` and its ``kwargs``."""
+_Run: TypeAlias = tuple[int, str]
+"""An item of the header field ``RUNS``: the start time in ms since the epoch, and the worker."""
 
 
 class RaftqBackend(BaseTaskBackend):
@@ -119,7 +128,7 @@ class RaftqBackend(BaseTaskBackend):
 
     def _new_app(self) -> App:
         options = {"keep": "1d", "order": "priority"} | self.options
-        options.pop("database", None)
+        options.pop("database", None)  # for _prepare; what is left below goes to app.job
         app = App(options.pop("path", f"/django/{self.alias}"), options.pop("url", None))
         for name in sorted(self.queues):
             app.job(name=name, **options)(self._run)
@@ -179,7 +188,7 @@ class RaftqBackend(BaseTaskBackend):
         return function, job_args
 
     def _signal_enqueued(self, job: Job[Any], job_args: _Arguments) -> TaskResult:
-        result = self._build_result(job.id, *job_args)
+        result = self._build_result(job.id, job_args)
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 
@@ -206,10 +215,10 @@ class RaftqBackend(BaseTaskBackend):
         runs = header.get(RUNS, [])
         if state == "running" and not runs:  # the worker has not written the run yet
             runs = [(job.modified, job.claimant)]
-        arguments, _ = function.arguments.decode(job.value, decode_custom)
+        (stored, args, kwargs), _ = function.arguments.decode(job.value, decode_custom)
         return self._build_result(
             job.id,
-            *arguments,
+            (stored, args, kwargs),
             runs=runs,
             returned=header.get(RESULT),
             status=status,
@@ -240,13 +249,14 @@ class RaftqBackend(BaseTaskBackend):
         return returned
 
     def _start_run(self, task: StoredTask, args: list[Any], kwargs: dict[str, Any]) -> TaskResult:
+        """Record this run in the job's header, and send ``task_started``."""
         close_old_connections()  # Django does the same around each request
         job = current_job()
         run = (self.app.client.clock.time_ms(), job.task.claimant[-WORKER_CHARS_MAX:])
         runs = [*job.header.get(RUNS, []), run][-RUNS_MAX:]
         job.store(RUNS, runs)
         result = self._build_result(
-            job.id, task, args, kwargs, runs=runs, status=TaskResultStatus.RUNNING
+            job.id, (task, args, kwargs), runs=runs, status=TaskResultStatus.RUNNING
         )
         task_started.send_robust(type(self), task_result=result)
         return result
@@ -259,22 +269,23 @@ class RaftqBackend(BaseTaskBackend):
             status = TaskResultStatus.SUCCESSFUL if error is None else TaskResultStatus.FAILED
             errors = [] if error is None else [_parse_error(format_error(error))]
             result = replace(result, status=status, finished_at=self._now(), errors=errors)
-            object.__setattr__(result, "_return_value", returned)
+            object.__setattr__(result, "_return_value", returned)  # replace() cannot set it
             task_finished.send_robust(type(self), task_result=result)
         close_old_connections()
 
     def _build_result(
         self,
         id_: str,
-        stored: StoredTask,
-        args: list[Any],
-        kwargs: dict[str, Any],
+        job_args: _Arguments,
         *,
-        runs: Sequence[tuple[int, str]] = (),
+        status: TaskResultStatus = TaskResultStatus.READY,
+        runs: Sequence[_Run] = (),
         returned: Any = None,
-        **fields: Any,
+        finished_at: datetime | None = None,
+        errors: Sequence[TaskError] = (),
     ) -> TaskResult:
         """Build Django's ``TaskResult``, which describes a task in any state."""
+        stored, args, kwargs = job_args
         task = stored.load().using(
             priority=stored.priority,
             queue_name=stored.queue_name,
@@ -282,7 +293,6 @@ class RaftqBackend(BaseTaskBackend):
             backend=self.alias,
         )
         times = [_to_datetime(started_ms) for started_ms, _ in runs]
-        defaults = {"status": TaskResultStatus.READY, "finished_at": None, "errors": list[Any]()}
         result = TaskResult(
             task=task,
             id=id_,
@@ -293,7 +303,9 @@ class RaftqBackend(BaseTaskBackend):
             started_at=times[0] if times else None,
             last_attempted_at=times[-1] if times else None,
             worker_ids=[worker for _, worker in runs],
-            **(defaults | fields),
+            status=status,
+            finished_at=finished_at,
+            errors=list(errors),
         )
         object.__setattr__(result, "_return_value", returned)  # the constructor does not take it
         return result
