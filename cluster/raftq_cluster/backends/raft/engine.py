@@ -9,6 +9,7 @@ timer. The engine knows nothing about files or the meaning of operations. ``DESI
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.environment import Environment, always_fit
 from raftq_cluster.backends.raft.consensus.leader_transfer import LeaderTransfer
 from raftq_cluster.backends.raft.consensus.member import Consensus
-from raftq_cluster.backends.raft.consensus.replication import NEVER_S, SnapshotTransfer
+from raftq_cluster.backends.raft.consensus.replication import SnapshotTransfer
 from raftq_cluster.backends.raft.engine_api import (
     ConfigChangeRefusedError,
     Disk,
@@ -65,16 +66,19 @@ class Engine:
         self._random = environment.random
         self._monotonic = monotonic = environment.monotonic
         self._network = network
-        self._drained: asyncio.Future[None] | None = None  # what ``drain`` waits for
-        self._is_draining = self._is_syncing = False
+        self._loop = asyncio.get_running_loop()
+
+        self._round_timer = pacing.RoundTimer(self._loop, lambda: self._guard(self._round))
         self._is_round_due = False  # a round is scheduled, or is running and has not flushed yet
         self._needs_round = False  # received messages require a round
         self._needs_flush = False  # buffered messages must be flushed at the end of the round
-        self._stop_reason = ""  # why the engine has stopped; "" while it runs
-        self._refusal = ""  # why clients are sent to other nodes until a sync is complete
+        self._is_syncing = False
         self._is_disk_full = False
-        self._loop = asyncio.get_running_loop()
-        self._round_timer = pacing.RoundTimer(self._loop, lambda: self._guard(self._round))
+
+        self._refusal = ""  # why clients are sent to other nodes until a sync is complete
+        self._drained: asyncio.Event | None = None  # what ``drain`` waits for; None before its call
+        self._stop_reason = ""  # why the engine has stopped; "" while it runs
+
         self._formats = environment.formats
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
         self._config_log = ConfigLog(
@@ -110,7 +114,7 @@ class Engine:
 
     def submit(self, proposal: Proposal) -> None:
         """Queue a proposal. If the engine cannot accept it, its sink is called with ``unavailable``."""
-        refusal = self._stop_reason or ("the node is stopping" if self._is_draining else "")
+        refusal = self._stop_reason or ("the node is stopping" if self._drained is not None else "")
         if self._forwarding.submit(proposal, refusal or self._refusal):
             self._wake()
 
@@ -143,20 +147,16 @@ class Engine:
     @property
     def can_read_locally(self) -> bool:
         """Whether the local state is known to be up to date without ReadIndex, because this node is the only voter."""
-        core = self.core
-        is_leading_alone = self.consensus.is_alone and self.consensus.is_leader
-        return is_leading_alone and self.is_serving and core.last_applied == core.commit_index
+        is_leading_alone = self.consensus.is_alone and self.consensus.is_leader and self.is_serving
+        return is_leading_alone and self.core.last_applied == self.core.commit_index
 
     async def read_barrier(self) -> None:
         """Wait until everything that was committed before the call is applied here.
 
         Raises ``StoppedError`` if the engine has stopped, or is sending its clients away.
         """
-        if self._stop_reason:
-            raise StoppedError(self._stop_reason)
-        if self.can_read_locally:
-            return
-        await self.confirm()
+        if not self.can_read_locally:
+            await self.confirm()
 
     def confirm(self) -> asyncio.Future[None]:
         """Return a future that completes when this node has applied all entries that are committed now."""
@@ -170,16 +170,18 @@ class Engine:
 
     async def drain(self, seconds: float) -> bool:
         """Refuse new proposals, hand over the leadership, and return whether all work finished within ``seconds``."""
-        self._is_draining = True
+        drained = self._drained = self._drained or asyncio.Event()
         self.hand_over()
-        if self._is_drained() or self._stop_reason:
-            return not self._stop_reason
-        self._drained = self._loop.create_future()
-        done, _ = await asyncio.wait([self._drained], timeout=seconds)
-        return bool(done) and not self._stop_reason
+        self._check_drained()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(drained.wait(), seconds)
+        return drained.is_set() and not self._stop_reason
 
-    def _is_drained(self) -> bool:
-        return self._forwarding.is_idle and not self._transfer.transferee
+    def _check_drained(self) -> None:
+        if self._drained is None:
+            return
+        if self._stop_reason or (self._forwarding.is_idle and not self.is_transferring):
+            self._drained.set()
 
     def stop(self, reason: str) -> None:
         """Stop permanently and fail all waiting proposals and reads. Idempotent."""
@@ -189,7 +191,7 @@ class Engine:
         self._round_timer.cancel()
         self._forwarding.stop(reason)
         self.consensus.reads.fail(StoppedError(reason))
-        self._finish_drain()
+        self._check_drained()
 
     def now_ms(self) -> int:
         """Return the log time for the next entry. It is never earlier than that of the last applied entry."""
@@ -307,8 +309,9 @@ class Engine:
         if handler is None:
             return
         self._guard(handler, peer, message)
+        # Every message needs a round, except an AppendAck that changes nothing.
         if kind is not AppendAck or self.consensus.needs_round or self._transfer.transferee:
-            self._needs_round = True  # only an AppendAck that changes nothing needs no round
+            self._needs_round = True
 
     def on_received(self) -> None:
         """Schedule a round if the frames just received require one."""
@@ -351,51 +354,54 @@ class Engine:
     def _round(self, *, synced: bool = False) -> None:
         """Run the five steps of ``DESIGN.md``. ``synced`` says that a completed sync has started this round."""
         self._is_round_due = True  # messages sent below need no extra round: this one flushes them
-        consensus, forwarding = self.consensus, self._forwarding
-        consensus.tick()  # step 1: count what is committed, and run the timers
+        self.consensus.tick()
         # A leader usually applies first, so that the clients that it answers can join the next entry (group commit).
-        answers_first = bool(consensus.leading_term) and self._group_commit.answers_first
+        answers_first = bool(self.consensus.leading_term) and self._group_commit.answers_first
         has_applied = answers_first and self._apply()
         if self._stop_reason:
             return
-        forwarding.follow_leadership()
+        self._forwarding.follow_leadership()
         if has_applied:
             self._group_commit.note_answered()
+        self._append_and_send()
+        self._begin_sync()  # before applying, so that the disk works meanwhile
+        self._is_round_due = False  # messages sent from here on need another round
+        if not self._apply_delay.is_waiting(is_syncing=self._is_syncing and not synced):
+            has_applied = has_applied or self._apply()
+            if self.core.last_applied < self.core.commit_index:
+                self._wake()  # apply the rest after other callbacks have run
+        self._end_round(has_applied=has_applied)
+
+    def _append_and_send(self) -> None:
         if self._transfer.transferee:
-            self._transfer.advance()
-        if consensus.leading_term and forwarding.queue.operations and not self._transfer.transferee:
-            self._propose()  # step 2: append
-        forwarding.send_round()  # step 3: send
-        consensus.send_round()
+            self._transfer.advance()  # this can end the transfer
+        if self.consensus.leading_term and not self._transfer.transferee:
+            self._propose()
+        self._forwarding.send_round()
+        self.consensus.send_round()
         if self._needs_flush:
             self._needs_flush = False
             self._network.flush()
-        self._begin_sync()  # step 4: sync, so that the disk works while step 5 applies
-        self._is_round_due = False  # messages sent from here on need another round
-        is_delayed = self._apply_delay.is_waiting(is_syncing=self._is_syncing and not synced)
-        has_applied = has_applied or (not is_delayed and self._apply())
-        if self.core.last_applied < self.core.commit_index and not is_delayed:
-            self._wake()  # apply the rest after other callbacks have run
+
+    def _end_round(self, *, has_applied: bool) -> None:
+        """Answer the reads that waited for the applied entries, fail overdue proposals, and set the timer."""
         if has_applied:
-            forwarding.note_applied(self._applied_term)
-        consensus.reads.release(self.core.last_applied)  # answer the reads that waited for step 5
-        forwarding.expire()  # fail the proposals that have waited too long
-        if self._drained is not None and self._is_drained():
-            self._finish_drain()
-        if has_applied:
+            self._forwarding.note_applied(self._applied_term)
             self._callbacks.applied()
+        self.consensus.reads.release(self.core.last_applied)
+        self._forwarding.expire()
+        self._check_drained()
         self._set_timer()
 
     def _set_timer(self) -> None:
         """Schedule the next round: for the Raft core's timers, retries, commit notices or delayed applying."""
         if self._stop_reason:
             return
-        consensus = self.consensus
         delay_s = max(pacing.STEP_S, self.core.due_in_s())
         if delay_s > TICK_WAITING_S and (self.is_transferring or self._forwarding.has_waiters()):
             delay_s = TICK_WAITING_S
-        if (notice_due_s := consensus.replication.notice_due_s) < NEVER_S:
-            delay_s = min(delay_s, max(notice_due_s - self._monotonic(), 0.001))
+        notice_in_s = self.consensus.replication.notice_due_s - self._monotonic()
+        delay_s = min(delay_s, max(notice_in_s, 0.001))
         if self.core.last_applied < self.core.commit_index:
             delay_s = min(delay_s, pacing.APPLY_EVERY_S)
         self._round_timer.set(delay_s)
@@ -468,10 +474,6 @@ class Engine:
         self.core.last_applied = applied
         self._config_log.forget_before(applied)
         return True
-
-    def _finish_drain(self) -> None:
-        if self._drained is not None and not self._drained.done():
-            self._drained.set_result(None)
 
     def _on_members_changed(self) -> None:
         self.consensus.apply_configuration()
