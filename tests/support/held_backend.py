@@ -128,7 +128,7 @@ class HeldBackend:
     def now_ms(self) -> int:
         return self._memory.now_ms()
 
-    def on_ready(self, listener: Callable[[Ready], None]) -> None:
+    def on_ready(self, listener: Callable[[Ready], None] | None) -> None:
         self._memory.on_ready(listener)
 
     def on_events(self, listener: EventListener) -> None:

@@ -348,11 +348,11 @@ class Backend(Protocol):
         """Return the log time that the next entry would carry."""
         ...
 
-    def on_ready(self, listener: Callable[[Ready], None]) -> None:
+    def on_ready(self, listener: Callable[[Ready], None] | None) -> None:
         """Call ``listener`` after each applied entry with the number of tasks that became claimable, by queue.
 
         The listener is called even if the mapping is empty, because the entry may have changed ``next_due_ms``. There
-        is only one listener, and it must not raise.
+        is only one listener, and it must not raise. None removes it.
         """
         ...
 

@@ -146,7 +146,7 @@ class LogBackend(ABC):
         """Return the clock's time, but never less than the time of the last entry."""
         return max(self._clock(), self._machine.now_ms)
 
-    def on_ready(self, listener: Callable[[Ready], None]) -> None:
+    def on_ready(self, listener: Callable[[Ready], None] | None) -> None:
         self._ready_listener = listener
 
     def wait(self, number: int, claim: Claim) -> None:

@@ -104,7 +104,6 @@ class Service:
 
     def register_callbacks(self) -> None:
         """Register the service's callbacks with the backend. :meth:`start` calls this."""
-        self._backend.on_ready(self._waiters.on_ready)
         self._backend.on_handed(self._waiters.on_handed)
         self._backend.on_events(self._feed)
 
@@ -129,7 +128,7 @@ class Service:
         Refusals are passed as outcomes, not raised. A claim does not wait for tasks here; see :meth:`claim`. A
         ``Forget`` also ends the waiting claims that have its idempotency keys.
         """
-        if len(self._waiters):
+        if self.shares.waiters.taken:
             for operation in operations:
                 if isinstance(operation, Forget):
                     self._waiters.withdraw(operation.keys)
@@ -338,7 +337,7 @@ class Service:
 
     def waiting(self) -> int:
         """Count the claims that wait at this node."""
-        return len(self._waiters)
+        return self.shares.waiters.taken
 
     def durations(self) -> tuple[Mapping[str, Sequence[int]], Mapping[str, Sequence[int]]]:
         """Return two histograms for each queue, for metrics: how long its tasks waited, and how long they ran."""

@@ -97,9 +97,6 @@ class Waiters:
     def _workers_elsewhere(self) -> Iterable[WorkerStatus]:
         return chain.from_iterable(member.workers for member in self._backend.status().members)
 
-    def __len__(self) -> int:
-        return self._limit.taken
-
     def add(
         self,
         claim: op.Claim,
@@ -122,6 +119,8 @@ class Waiters:
             claim = claim._replace(queues=(NO_QUEUE,))
         waiter = _Waiter(claim, sink, self._last_order, owner, wait)
         waiter.only_watches = only_watches
+        if not self._by_queue:
+            self._backend.on_ready(self.on_ready)
         for name in claim.queues:
             self._by_queue.setdefault(name, {})[waiter.order] = waiter
         if claim.key:
@@ -137,6 +136,7 @@ class Waiters:
     def on_ready(self, ready: Ready) -> None:
         """Wake as many waiters as tasks became claimable."""
         if not self._by_queue:
+            self._backend.on_ready(None)  # until the next waiter, to spare the backend the counting
             return
         self._ready_calls += 1
         woken: dict[int, _Waiter] = {}

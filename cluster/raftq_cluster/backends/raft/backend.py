@@ -96,8 +96,7 @@ class RaftBackend:
         self._node = await RaftNode.open(
             self._directory, self._node_id, self._environment, self._on_fatal
         )
-        if self._ready_listener is not None:
-            self._node.applier.on_ready(self._ready_listener)
+        self._node.applier.on_ready(self._ready_listener)
         if self._handed_listener is not None:
             self._node.engine.claims.on_handed = self._handed_listener
 
@@ -238,7 +237,7 @@ class RaftBackend:
             return self._environment.clock.now_ms()
         return self._node.engine.now_ms()
 
-    def on_ready(self, listener: Callable[[Ready], None]) -> None:
+    def on_ready(self, listener: Callable[[Ready], None] | None) -> None:
         self._ready_listener = listener
         if self._node is not None:
             self._node.applier.on_ready(listener)

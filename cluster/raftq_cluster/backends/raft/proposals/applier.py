@@ -86,7 +86,7 @@ class Applier:
             log_entries.FORMAT: self._apply_format,
         }
 
-    def on_ready(self, listener: Callable[[Ready], None]) -> None:
+    def on_ready(self, listener: Callable[[Ready], None] | None) -> None:
         """Call ``listener`` after each entry of operations with the counts of newly claimable tasks, even if empty."""
         self._ready_listener = listener
 
