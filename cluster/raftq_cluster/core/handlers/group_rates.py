@@ -56,7 +56,7 @@ def settle(state: State, key: str) -> None:
 def _set_resting(state: State, key: str, due_ms: int) -> None:
     """Make a group rest until ``due_ms``, or wake it if ``due_ms`` is 0."""
     if due_ms:
-        state.tokens.resting.put(key, due_ms, due_ms)
+        state.tokens.resting.put(key, due_ms)
     else:
         state.tokens.resting.remove(key)
     name, group = key.split(" ", 1)

@@ -10,18 +10,24 @@ from typing import Final
 
 # Finds words to mask: those with digits (numbers, ids), "@" (mail addresses) or control characters.
 _varies = re.compile(r"[0-9@\x00-\x1f\x7f-\x9f]").search
+# These two match a pair of words such as "exit 137".
 _is_short_number = re.compile(r"\W*[0-9]{1,5}\W*").fullmatch
 _announces_code = re.compile(
     r"(?i)\W*(code|errno|error|exit|http|signal|sqlstate|status)\W*"
 ).fullmatch
 # Matches a word such as "status_code=503".
 _names_code = re.compile(r"(?i)\W*\w*(?:code|errno|status)=[0-9]{1,5}\W*").fullmatch
-# Matches common HTTP and SMTP status codes. ``_mask_word`` still masks such a number if a lower-case word follows, as
-# in "returned 404 rows" or "after 500 ms".
+# Matches common HTTP and SMTP status codes: 400 to 429, 450 to 452, 500 to 509, and 550 to 554.
 _is_status = re.compile(r"\W*(?:4(?:0\d|1\d|2\d|5[0-2])|5(?:0\d|5[0-4]))\W*").fullmatch
-# Matches the scheme and host of a URL, or a host name with a port, but not "module.py:57".
 _match_server = re.compile(
-    r"(?i)(?:\w+=)?\W*(?:[a-z+]+://[\w.-]+|(?:[\w-]+\.)+(?!py:)[\w-]+(?=:[0-9]))(?::([0-9]{1,5}))?(?![\w:])"
+    r"""
+    (?:\w+=)? \W*                                       # a label or a bracket: host=(
+    (?: [a-z+]+://[\w.-]+                               # the scheme and host of a URL
+      | (?:[\w-]+\.)+ (?!py:) [\w-]+ (?=:[0-9])         # a host name before a port, but not module.py:57
+    )
+    (?::(?P<port>[0-9]{1,5}))? (?![\w:])
+    """,
+    re.IGNORECASE | re.VERBOSE,
 ).match
 CLIENT_PORTS: Final = 32_768  # ports from here on are ephemeral, so they are masked
 
@@ -40,13 +46,17 @@ def mask_error(line: str) -> str:
 
 
 def _mask_word(word: str, before: str, after: str) -> str:
-    """Return the part of a varying word that identifies a cause (a code or a server), with "…" for the rest."""
+    """Return the part of a varying word that identifies a cause (a code or a server), with "…" for the rest.
+
+    ``before`` and ``after`` are the words around it. "https://example.org/orders/17" becomes "https://example.org…".
+    """
     if _names_code(word) or (_is_short_number(word) and _announces_code(before)):
         return word
-    if _is_status(word) and not (word[-1].isdigit() and after[:1].islower()):
+    is_quantity = word[-1].isdigit() and after[:1].islower()  # "returned 404 rows", "after 500 ms"
+    if _is_status(word) and not is_quantity:
         return word
     server = None if "@" in word else _match_server(word)
-    if server is None or int(server[1] or 0) >= CLIENT_PORTS:
+    if server is None or int(server["port"] or 0) >= CLIENT_PORTS:
         return "…"
     rest = word[server.end() :]
     return f"{server[0]}…" if _varies(rest) else word

@@ -26,7 +26,7 @@ OTHERS: Final = ""  # the error text of a count that mixes different errors
 
 class _Error(NamedTuple):
     queue: str
-    origin: str
+    origin: str  # the queue in which the task failed
     text: str
 
     def overflow_key(self) -> tuple[str, str]:

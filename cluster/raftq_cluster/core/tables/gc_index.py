@@ -2,6 +2,9 @@
 
 Names are in buckets of about 17 minutes, so adding and removing one takes the same time among a million others. The
 order within a bucket is not part of the state.
+
+One query must not block the node, so it examines only one *window* of ``SCANNED_MAX`` names. The next query examines
+the next window. Otherwise names whose contents cannot be deleted yet, such as held tasks, would hide all later names.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -58,10 +61,10 @@ class GcIndex:
             del self._numbers[bisect_left(self._numbers, number)]
 
     def due(self, now_ms: int, query_number: int) -> tuple[list[str], int]:
-        """Return names whose gc time has come, and how many complete passes over all names earlier queries have made.
+        """Return ``(names, passes)``: the names in one window whose gc time has come, and the passes made so far.
 
-        Each call examines at most ``SCANNED_MAX`` names. ``query_number`` counts the caller's queries, and selects which
-        names are examined (see :func:`rotating_slice`).
+        ``query_number`` counts the caller's queries, and selects the window. ``passes`` is how often earlier queries
+        have gone through all windows. The caller uses it in the same way, to select a window of the namespaces' sets.
         """
         numbers = self._numbers[: bisect_right(self._numbers, now_ms >> _SHIFT)]
         buckets = [self._buckets[number] for number in numbers]
@@ -69,7 +72,8 @@ class GcIndex:
         items = chain.from_iterable(bucket.items() for bucket in buckets)
         window = rotating_slice(items, count, query_number)
         names = [name for name, from_ms in window if from_ms <= now_ms]
-        return names, query_number // _window_count(count)
+        passes = query_number // _window_count(count)
+        return names, passes
 
     def tables(self) -> list[MutableMapping[str, Any]]:
         """Return the buckets, so that the caller can free them in steps when it discards this index."""

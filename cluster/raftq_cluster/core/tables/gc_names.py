@@ -29,7 +29,10 @@ def gc_after_ms(name: str) -> int | None:
 
 
 def path_parameters(name: str) -> list[tuple[str, str]]:
-    """Return the ``(key, value)`` parameters of a path in order. Text before the first slash is ignored."""
+    """Return the ``(key, value)`` parameters of a path in order. Text before the first slash is ignored.
+
+    ``/mail/sess=a;gc=0`` gives ``[("sess", "a"), ("gc", "0")]``.
+    """
     pieces: list[str] = []  # the texts between separators; empty until the first slash
     is_escaped = False
     for char in name:

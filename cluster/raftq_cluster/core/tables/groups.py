@@ -22,10 +22,7 @@ T = TypeVar("T", bound=Item)
 
 
 class Group(Generic[T]):
-    """The tasks of one group. ``counted`` has its numbers of ready and held tasks as of the last ``_reposition``.
-
-    The group with the lowest ``turn`` is next. ``turn`` is 0 while the group is in no line.
-    """
+    """The tasks of one group. The tasks without a group form the group with the name ""."""
 
     __slots__ = ("counted", "held", "name", "ready", "turn")
 
@@ -33,15 +30,17 @@ class Group(Generic[T]):
         self.name = name
         self.ready = ready
         self.held = 0
+        # The numbers of ready and held tasks with which the group is in its line and in the totals. They lag behind
+        # ``ready`` and ``held`` until ``_reposition``, which needs the old numbers to take the group out again.
         self.counted = (0, 0)
-        self.turn = 0
+        self.turn = 0  # the group with the lowest turn is next; 0 while the group is in no line
 
 
 _turn: Final = attrgetter("turn")
 
 
 class GroupedReady(Generic[T]):
-    """The ready tasks of a queue, by group.
+    """The ready tasks of a queue, by group. Each method that changes a group ends with ``_reposition``.
 
     Args:
         owner: the queue.
@@ -61,16 +60,20 @@ class GroupedReady(Generic[T]):
     )
 
     def __init__(self, owner: Owner, held_max: int) -> None:
-        self.free = 0  # number of tasks that can be claimed now
         self._owner = owner
         self._held_max = held_max
-        self._count = 0
-        self._groups: dict[str, Group[T]] = {}
-        # Number of held tasks -> the line of groups that hold that many.
-        self._lines: dict[int, SortedList[Group[T]]] = {}
+        self._groups: dict[str, Group[T]] = {}  # the groups that have ready or held tasks
+        self._count = 0  # the ready tasks of all groups
+
+        # Whose turn it is. A group is in a line if it has ready tasks and does not rest.
+        self._lines: dict[int, SortedList[Group[T]]] = {}  # by the groups' number of held tasks
         self._last_turn = 0
         self._resting: set[str] = set()  # groups that wait for a rate token
-        # (ready, held) -> number of named groups in the lines with these counts.
+
+        # Totals over the groups in the lines; see ``_update_totals``.
+        self.free = 0  # number of tasks that can be claimed now
+        # (ready, held) -> number of named groups with these counts. With it, ``set_held_max`` can compute ``free``
+        # without visiting each group.
         self._sizes: dict[tuple[int, int], int] = {}
 
     def __len__(self) -> int:
@@ -173,43 +176,52 @@ class GroupedReady(Generic[T]):
         return firsts[0] if len(firsts) == 1 else min(firsts, key=_turn)
 
     def _reposition(self, group: Group[T], *, is_taken: bool = False) -> None:
-        """Update the counts after a group has changed, and move the group to the right line.
+        """Move a group that has changed to the right line, and update the totals.
 
-        The group gets the last turn if a task was just taken from it, or if none of its tasks could be claimed before.
+        - If only its number of ready tasks has changed, the group stays where it is.
+        - If it has no ready task or rests, it is in no line. If it has no held task either, it is forgotten.
+        - Otherwise it enters the line for its number of held tasks. It keeps its turn, unless a task was just taken
+          from it (``is_taken``), it was in no line, or it has just dropped below its limit. Then it goes last.
         """
         turn = group.turn
         ready = len(group.ready)
         held = group.held if group.name else 0  # tasks without a group have no limit
-        counted = (ready, held)
+        _, held_before = group.counted
+        was_in_line = turn > 0
         needs_line = ready > 0 and group.name not in self._resting
-        keeps_place = turn > 0 and needs_line and not is_taken and held == group.counted[1]
-        if keeps_place:
-            self._update_counts(group, -1)
-            group.counted = counted
-            self._update_counts(group, 1)
+
+        if was_in_line and needs_line and held == held_before and not is_taken:
+            self._update_totals(group, -1)
+            group.counted = (ready, held)
+            self._update_totals(group, 1)
             return
-        was_claimable = turn > 0 and self._claimable_count(group) > 0
-        if turn:
+
+        was_at_limit = was_in_line and self._claimable_count(group) == 0
+        if was_in_line:
             self._leave_line(group)
-        group.counted = counted
-        if needs_line:
-            if is_taken or not turn or (not was_claimable and self._claimable_count(group)):
-                turn = self._last_turn = self._last_turn + 1
-            self._enter_line(group, turn)
-        elif counted == (0, 0):
-            del self._groups[group.name]
+        group.counted = (ready, held)
+        if not needs_line:
+            if ready == 0 and held == 0:
+                del self._groups[group.name]
+            return
+
+        dropped_below_limit = was_at_limit and self._claimable_count(group) > 0
+        if is_taken or not was_in_line or dropped_below_limit:
+            self._last_turn += 1
+            turn = self._last_turn
+        self._enter_line(group, turn)
 
     def _enter_line(self, group: Group[T], turn: int) -> None:
         group.turn = turn
-        held = group.counted[1]
+        _, held = group.counted
         line = self._lines.get(held)
         if line is None:
             line = self._lines[held] = SortedList(_turn)
         line.add(group)
-        self._update_counts(group, 1)
+        self._update_totals(group, 1)
 
     def _leave_line(self, group: Group[T]) -> None:
-        held = group.counted[1]
+        _, held = group.counted
         line = self._lines[held]
         if line.first() is group:
             line.take_first()
@@ -217,10 +229,11 @@ class GroupedReady(Generic[T]):
             line.remove(group)
         if not line:
             del self._lines[held]
-        self._update_counts(group, -1)
+        self._update_totals(group, -1)
         group.turn = 0
 
-    def _update_counts(self, group: Group[T], sign: int) -> None:
+    def _update_totals(self, group: Group[T], sign: int) -> None:
+        """Add a group to ``free`` and ``_sizes`` (``sign`` is 1), or subtract it (-1)."""
         self.free += sign * self._claimable_count(group)
         if group.name:
             group_count = self._sizes.get(group.counted, 0) + sign

@@ -4,9 +4,11 @@ A key is deleted after ``WINDOW_MS`` of log time, or when the caller confirms th
 evicted earlier, because a repeated request would then be done twice. So if the table is full, new tasks are refused.
 Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limits.
 
-Each access token has its own keys, and a quota (*share*) of the table. An operation carries both as "KEY TOKEN". The
-first token that uses a key has its record stored under "KEY", so that a retry finds it even through a node with an
-older log format, which sends no token name. Other tokens with the same key have theirs under "KEY TOKEN".
+Each access token has its own keys. So an operation carries a *full key*, "KEY TOKEN", with the token's name; an older
+log format has only "KEY". The first token that uses a key has its record stored under "KEY", so that a retry finds it
+in either format. Other tokens with the same key have theirs under "KEY TOKEN".
+
+Each token also has a quota (*share*) of the table, unless it has all rights. Then its name begins with ``UNLIMITED``.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -45,7 +47,9 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 class IdempotencyRecord(NamedTuple):
     """What is stored for a key."""
 
-    mark: bytes  # the fingerprint of the request, and the name of its token
+    mark: (
+        bytes  # the request's fingerprint (``MARK_BYTES`` long), followed by the name of its token
+    )
     expires_at: int  # log time
     size_bytes: int
     number: int  # identifies the outcome's class; see ``stored_outcomes``
@@ -93,41 +97,47 @@ class IdempotencyTable:
         block = self._block_of.get(key)
         return None if block is None else block.records[key]
 
-    def find(self, full_key: str, mark: bytes) -> tuple[str, bytes, IdempotencyRecord | None]:
-        """Look up the record of a request. ``full_key`` is the operation's "KEY" or "KEY TOKEN".
+    def find(
+        self, full_key: str, fingerprint: bytes
+    ) -> tuple[str, bytes, IdempotencyRecord | None]:
+        """Look up the record of a request.
 
         Returns:
-            the name under which the record is or would be stored, the token's name, and the record or None.
+            the key under which the record is or would be stored, the token's name, and the record or None.
         """
-        key, _, name = full_key.partition(" ")
-        token = name.encode()
+        key, _, token_name = full_key.partition(" ")
+        token = token_name.encode()
         # Strip the prefix, because the token's rights may change before a retry.
-        if name[:1] == UNLIMITED:
-            full_key = f"{key} {name[1:]}"
+        if token_name[:1] == UNLIMITED:
+            full_key = f"{key} {token_name[1:]}"
         if key not in self._block_of and full_key not in self._block_of:
             return key, token, None  # the common case: a new key
-        record = self.get(key)
-        # Fingerprints differ between tokens. So an equal one means that this token sent the request before, possibly
-        # through a node with an older log format, which omits the token's name.
-        is_own = record is not None and record.mark[:MARK_BYTES] == mark
-        if not token or is_own or (record is not None and record.mark[MARK_BYTES:] == token):
-            return key, token, record
+        first = self.get(key)  # the record of the first token that used the key
+        if not token:
+            return key, token, first
+        # Fingerprints differ between tokens. So an equal one also identifies the token, if the record has no name
+        # because it comes from the older log format.
+        if first is not None and (
+            first.mark[MARK_BYTES:] == token or first.mark[:MARK_BYTES] == fingerprint
+        ):
+            return key, token, first
         return full_key, token, self.get(full_key)
 
     def refusal(self, operation: Operation) -> Refused | None:
         """Return a refusal if there is no room for an operation's key. New work is refused before other work."""
         if len(self) < KEYS_MAX and self.size_bytes < KEY_BYTES_MAX // 2:
-            return None  # below these limits, no token can have used up its quota
-        factor = 1 if is_new_work(operation) else 2
-        if len(self) >= factor * KEYS_MAX:
-            return store_full("keys_held_max", factor * KEYS_MAX)
-        if self.size_bytes >= factor * KEY_BYTES_MAX:
-            return store_full("key_bytes_held_max", factor * KEY_BYTES_MAX)
+            return None  # below these limits, no token can have used up its share
+        if is_new_work(operation):
+            keys_max, bytes_max, share = KEYS_MAX, KEY_BYTES_MAX, KEY_BYTES_MAX // 2
+        else:
+            keys_max, bytes_max, share = 2 * KEYS_MAX, 2 * KEY_BYTES_MAX, 3 * KEY_BYTES_MAX // 4
+        if len(self) >= keys_max:
+            return store_full("keys_held_max", keys_max)
+        if self.size_bytes >= bytes_max:
+            return store_full("key_bytes_held_max", bytes_max)
         full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
-        # One token may use half of the limit for new work and three quarters otherwise, so other tokens still have
-        # room.
-        share = (1 + factor) * KEY_BYTES_MAX // 4
-        if self._bytes_by_token.get(full_key.partition(" ")[2].encode(), 0) >= share:
+        _, _, token_name = full_key.partition(" ")
+        if self._bytes_by_token.get(token_name.encode(), 0) >= share:
             advice = f", and the share of one token {share}"
             return store_full("key_bytes_held_max", KEY_BYTES_MAX, advice)
         return None
@@ -150,7 +160,8 @@ class IdempotencyTable:
         block.records[key] = record
         self._block_of[key] = block
         self.size_bytes += record.size_bytes
-        if len(record.mark) > MARK_BYTES and record.mark[MARK_BYTES] != _UNLIMITED:
+        has_share = len(record.mark) > MARK_BYTES and record.mark[MARK_BYTES] != _UNLIMITED
+        if has_share:
             token = record.mark[MARK_BYTES:]
             self._bytes_by_token[token] = self._bytes_by_token.get(token, 0) + record.size_bytes
 
@@ -167,7 +178,8 @@ class IdempotencyTable:
         save_before_change(self.copies, block)
         record = block.records.pop(key)
         self.size_bytes -= record.size_bytes
-        if len(record.mark) > MARK_BYTES and record.mark[MARK_BYTES] != _UNLIMITED:
+        has_share = len(record.mark) > MARK_BYTES and record.mark[MARK_BYTES] != _UNLIMITED
+        if has_share:
             token = record.mark[MARK_BYTES:]
             self._bytes_by_token[token] -= record.size_bytes
             if not self._bytes_by_token[token]:

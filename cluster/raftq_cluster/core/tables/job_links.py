@@ -1,6 +1,8 @@
 """An index from a task's id to its *followers*: the tasks that wait for it to end.
 
-The index is derived from the field ``after`` of the followers, so snapshots do not contain it.
+Each id in the field ``after`` of a follower is one *link*. The index is derived from these fields, so snapshots do not
+contain it. ``State`` keeps it up to date when tasks come and go. ``handlers/job_links`` has the rules: until its last
+link is removed, a follower is *blocked*, which means that it has an arrival time far in the future.
 """
 
 from heapq import heappop, heappush
@@ -23,11 +25,13 @@ class JobLinks:
     __slots__ = ("_ended_heap", "ended", "followers", "lost_follower")
 
     def __init__(self) -> None:
-        self.followers: dict[str, dict[str, Task]] = {}
-        self.ended: set[str] = set()  # ids of tasks that ended and have followers
-        # Ids of tasks that lost a follower in this entry because the follower was deleted or changed.
-        self.lost_follower: list[str] = []
+        self.followers: dict[str, dict[str, Task]] = {}  # awaited id -> follower's id -> follower
+        # Ids of ended tasks whose followers are not all released yet. Each entry releases a limited number.
+        self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
+        # Ids of tasks that lost a follower in this entry because the follower was deleted or changed.
+        # ``delete_abandoned_questions`` empties the list in the same entry.
+        self.lost_follower: list[str] = []
 
     def add(self, task: Task) -> None:
         """Register a task as a follower of each id in its ``after``."""
@@ -35,6 +39,7 @@ class JobLinks:
             self.followers.setdefault(id_, {})[task.id] = task
 
     def remove(self, id_: str, task: Task) -> None:
+        """Remove the link from the follower ``task`` to the awaited ``id_``."""
         followers = self.followers.get(id_, {})
         followers.pop(task.id, None)
         if not followers:

@@ -2,7 +2,10 @@
 
 Copying a list of a million tasks would take a tenth of a second, because Python updates each task's reference count. A
 view copies nothing at first. Instead, the list's owner reports each position before it changes, and the view saves the
-old member.
+old member. The owner refers to its views weakly, so that a view needs no closing if its snapshot is abandoned.
+
+A view can also mark the tail of the list, from the position ``mark_at`` on, with None before and after it. With
+``mark_at=2``, the list ``[a, b, c]`` is read as ``a, b, None, c, None``. ``ReadyTasks`` marks its unsorted tasks so.
 """
 
 from collections.abc import Iterable, Iterator
@@ -50,21 +53,28 @@ class ListView(Generic[T]):
 def view_of(
     items: list[T], mark_at: int, views: "tuple[ref[ListView[T]], ...]"
 ) -> "tuple[Iterable[T | None], tuple[ref[ListView[T]], ...]]":
-    """Return a copy or view of ``items``, with None markers as in :class:`ListView`, and the updated tuple of views."""
+    """Return a view of ``items`` (a copy, if the list is short), and the owner's new tuple of views.
+
+    ``views`` is the owner's current tuple. For no markers, pass ``len(items)`` as ``mark_at``.
+    """
     if len(items) > COPIED_MAX:
         view = ListView(items, mark_at)
-        return view, (*[other for other in views if other() is not None], ref(view))
+        alive = [reference for reference in views if reference() is not None]
+        return view, (*alive, ref(view))
     if mark_at == len(items):
         return list(items), views
     return [*items[:mark_at], None, *items[mark_at:], None], views
 
 
-def keep(views: "tuple[ref[ListView[T]], ...]", position: int) -> "tuple[ref[ListView[T]], ...]":
-    """Call ``keep`` on each view, and return the views that are still alive."""
+def keep(
+    views: "tuple[ref[ListView[T]], ...]", first: int, second: int
+) -> "tuple[ref[ListView[T]], ...]":
+    """Report to each view the two positions that a swap or a removal will change. Return the live views."""
     alive = []
     for reference in views:
         view = reference()
         if view is not None:
-            view.keep(position)
+            view.keep(first)
+            view.keep(second)
             alive.append(reference)
     return tuple(alive)

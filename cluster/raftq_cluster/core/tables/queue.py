@@ -20,7 +20,7 @@ from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.groups import GroupedReady
 from raftq_cluster.core.tables.prng import Prng
-from raftq_cluster.core.tables.rates import parse_rate
+from raftq_cluster.core.tables.rates import Rate, parse_rate
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.sorted_list import Deadlines
 from raftq_cluster.core.tables.task_fields import Work, traits_of, work_of
@@ -41,14 +41,12 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 @mypyc_attr(acyclic=True)
 class Task(Item):
-    """A task: the fields of :class:`TaskRow`, and the task's position in its queue.
+    """A task: the fields of :class:`TaskRow`, and the task's position in its queue (see :class:`Item`).
 
     Some fields are in the objects ``traits`` and ``work``, which many tasks can share; see ``task_fields``.
 
     A waiting task with a ``work.claimant`` is held by that client, except at version 0, where the claimant only shows
-    who inserted the task. ``pos`` is the index in the ready list if it is 0 or more, ``WAITING`` or less for a waiting
-    task, and ``DELETED`` for a deleted task. ``seq`` is the insertion number, from 1. For ``epoch``, see
-    ``copy_on_write``.
+    who inserted the task.
     """
 
     __slots__ = ("at", "created", "epoch", "id", "queue", "serial", "value", "version", "work")
@@ -61,7 +59,7 @@ class Task(Item):
     created: int
     serial: int
     work: Work
-    epoch: int
+    epoch: int  # see ``copy_on_write``
 
     @property
     def modified(self) -> int:
@@ -119,12 +117,12 @@ def make_task(row: TaskRow, queue: "Queue", seq: int, epoch: int) -> Task:
     """Create a task from a row. The caller adds it to the ready list or the timers."""
     task = Task()
     task.queue = queue
-    task.id = row[0]  # by position, which is faster than by name
-    task.version = row[1]
-    task.value = row[4]
-    task.created = created = row[11]
-    task.serial = row[13]
-    task.at = created if row[3] == created else row[3]  # one object for both, which saves memory
+    task.id = row.id
+    task.version = row.version
+    task.value = row.value
+    task.created = created = row.created
+    task.serial = row.serial
+    task.at = created if row.at == created else row.at  # one object for both, which saves memory
     task.traits = traits_of(row)
     task.work = work_of(row)
     task.seq = seq
@@ -135,7 +133,7 @@ def make_task(row: TaskRow, queue: "Queue", seq: int, epoch: int) -> Task:
 class SavedQueue(NamedTuple):
     """The data of a queue that a snapshot stores."""
 
-    numbers: tuple[str, int, bool]  # name, next integer id, whether TaskQ's protocol made it
+    header: tuple[str, int, bool]  # ``name``, ``next_serial`` and ``made_by_taskq``
     spent: tuple[str, int, int] | None  # the arguments of ``RateLimits.store_spent``
     effective: SettingsRow
     ready: Iterable[Task | None]  # can be iterated once; see ``ReadyTasks.marked_view``
@@ -143,7 +141,14 @@ class SavedQueue(NamedTuple):
 
 
 class Queue(Owner):
-    """A queue. It exists while it has tasks; afterwards ``NumberedQueues`` keeps its next integer id."""
+    """A queue. It exists while it has tasks; afterwards ``NumberedQueues`` keeps its next integer id.
+
+    Each task of the queue is either in ``ready`` or in ``waiting``, and ``held`` counts some of the waiting ones. So
+    ``size == len(ready) + len(waiting)``, and the number of delayed tasks is ``len(waiting) - held``.
+
+    Only ``State`` and the snapshot loader move tasks. They use the methods below for the ready tasks, and ``Timers``
+    for the waiting ones. To save calls, they write ``size``, ``serials``, ``held`` and ``claimed_once`` directly.
+    """
 
     __slots__ = (
         "_claim_counts",
@@ -175,6 +180,17 @@ class Queue(Owner):
         "waiting",
     )
 
+    # Set by ``_apply_limits``: the effective settings, and copies of those that claims and inserts read.
+    effective: SettingsRow
+    lease_ms: int  # for claims that ask for no particular lease
+    has_lease_bounds: bool
+    is_limited: bool  # whether any of the five limits below is set; None means no limit
+    tasks_max: int | None
+    running_max: int | None
+    running_max_per_group: int | None
+    rate: Rate | None
+    rate_per_group: Rate | None
+
     def __init__(
         self,
         name: str,
@@ -184,31 +200,38 @@ class Queue(Owner):
         expiring: Deadlines | None = None,
     ) -> None:
         self.name = name
-        self._expiring = Deadlines() if expiring is None else expiring  # see ``State.expiring``
-        self.epoch = epoch  # see ``copy_on_write``
         # The time from which the tasks can be deleted; None if the name has no ``gc=`` parameter.
         self.collected_from = gc_after_ms(name)
-        self.made_by_taskq = made_by_taskq  # then the default order is fifo
-        self.next_serial = 1
-        # Tasks by integer id. Only tasks that have been claimed are looked up, so the others have no entry.
-        self.serials: dict[int, Task] = {}
+        self.epoch = epoch  # see ``copy_on_write``
+
+        # The order of claims.
         self.order = effective.order or (FIFO if made_by_taskq else RANDOM)
         self.order_changes = 0  # tells the ready lists that their sorting is out of date
-        # False after the order has changed, while some ready tasks may still be unsorted.
-        self.is_sorted = True
+        self.is_sorted = True  # False while some ready tasks may be unsorted; see ``sort_some``
+
+        # The tasks. The first task with a group turns ``ready`` into a ``GroupedReady``. From then on ``groups`` is the
+        # same object, for callers that need its additional methods.
+        self.ready: ReadyTasks[Task] | GroupedReady[Task] = ReadyTasks(self)
+        self.groups: GroupedReady[Task] | None = None
+        self.waiting = WaitingTasks[Task]()
+        self._expiring = Deadlines() if expiring is None else expiring  # see ``State.expiring``
+
+        # Counts of the tasks.
+        self.size = 0  # in any state
+        self.held = 0  # under a live lease
+        self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
+        self.claimed_once = 0  # apart from ``_claim_counts``, because it is the common case
+        self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
+
+        # Integer ids, for TaskQ's protocol.
+        self.made_by_taskq = made_by_taskq  # then the default order is fifo
+        self.next_serial = 1
+        self.serials: dict[int, Task] = {}  # only tasks that have been claimed are looked up here
+
+        # What limits claims.
         self.paused = bool(effective.paused)
         self.spent_us = 0  # the rate's tokens up to this time are used; see ``rates``
-        # The same object as ``ready`` once a task with a group has joined the queue; None before.
-        self.groups: GroupedReady[Task] | None = None
         self._apply_limits(effective)
-        self.ready: ReadyTasks[Task] | GroupedReady[Task] = ReadyTasks(self)
-        self.waiting = WaitingTasks[Task]()  # maintained by ``Timers``
-        self.size = 0  # number of tasks, in any state
-        self.held = 0  # number of tasks under a live lease
-        self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
-        # Tasks claimed exactly once; counted separately because that is the common case.
-        self.claimed_once = 0
-        self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
 
     def use_groups(self) -> GroupedReady[Task]:
         """Return the ready tasks by group, and switch the queue to round robin among groups on the first call."""
@@ -350,7 +373,7 @@ class Queue(Owner):
             self.spent_us = 0
         rate = effective.rate_per_group
         self.rate_per_group = None if rate is None else parse_rate(rate)
-        self.lease_ms = effective.clamp_lease_ms(0)  # for claims that ask for no particular lease
+        self.lease_ms = effective.clamp_lease_ms(0)
 
     def clear(self) -> None:
         """Drop all references to tasks, without changing the tasks. The queue is unusable afterwards."""
@@ -365,11 +388,11 @@ class Queue(Owner):
         if self.rate is not None and self.spent_us:
             full_ms = self.rate.full_ms(self.spent_us)
         return SavedQueue(
-            (self.name, self.next_serial, self.made_by_taskq),
-            (self.name, self.spent_us, full_ms) if full_ms else None,
-            self.effective,
-            self.ready.marked_view(),
-            self.waiting.view(),
+            header=(self.name, self.next_serial, self.made_by_taskq),
+            spent=(self.name, self.spent_us, full_ms) if full_ms else None,
+            effective=self.effective,
+            ready=self.ready.marked_view(),
+            waiting=self.waiting.view(),
         )
 
     def oldest_ready_at(self) -> int | None:

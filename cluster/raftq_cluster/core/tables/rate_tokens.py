@@ -3,10 +3,14 @@
 A *token* allows one claim; see ``rates``. A queue with tasks stores its used tokens itself. This table stores them for
 empty queues, and for the groups of queues with a ``rate_per_group``. The key of a group is "QUEUE GROUP", which cannot
 be mistaken for a queue because names contain no spaces.
+
+A queue without a token *waits*, and a group without a token *rests*. ``State`` wakes the queues, and
+``handlers/group_rates`` the groups. One log entry wakes only a limited number of them. The others are *late*: their
+state does not follow from the used tokens and the log time, so a snapshot has to list them.
 """
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.rates import Rate
@@ -29,19 +33,30 @@ def wake_ms(rate: Rate, spent_us: int) -> int:
     return (rate.next_ms(spent_us) + WAKE_MS - 1) // WAKE_MS * WAKE_MS if spent_us else 0
 
 
+class Late(NamedTuple):
+    """A queue or a group that a later log entry still has to process."""
+
+    name: str  # of the queue, or the key of the group
+    due_ms: int  # until when it waits or rests; 0 if it does not
+    is_unsettled: bool
+
+
 class RateLimits:
     """The rate limit state that is not stored in the queues themselves."""
 
     __slots__ = ("_spent", "resting", "unsettled", "waiting")
 
     def __init__(self) -> None:
-        # Queue with ready tasks but no token -> time of its next token.
-        self.waiting = Deadlines()
-        # Empty queue, or group -> (time at which all its tokens are available again, its ``spent_us``).
+        # The used tokens of empty queues and of groups. The deadline is the time at which all tokens are available
+        # again, so that the entry can be forgotten. The extra number is the ``spent_us``.
         self._spent = Deadlines()
-        # Group without a token -> time of its next token. Such a group *rests*: its tasks cannot be claimed.
-        self.resting = Deadlines()
-        self.unsettled: dict[str, None] = {}  # groups whose changed rate is not applied yet
+        # Queue with ready tasks but no token -> time of its next token. See ``watch``.
+        self.waiting = Deadlines()
+
+        # ``handlers/group_rates`` fills and empties these two.
+        self.resting = Deadlines()  # group without a token -> time of its next token
+        # An ordered set of the groups whose rate has changed, and for which it is not decided yet whether they rest.
+        self.unsettled: dict[str, None] = {}
 
     def watch(self, queue: Queue, now_ms: int) -> None:
         """Add a queue to ``waiting`` if it has ready tasks but no token, and remove it otherwise."""
@@ -53,12 +68,8 @@ class RateLimits:
         else:
             self.waiting.remove(queue.name)
 
-    def late(self, now_ms: int) -> Iterator[tuple[str, int, bool]]:
-        """Return the queues and groups that later entries still have to process, for a snapshot.
-
-        Each item is the name, the time until which it waits (or 0), and whether it is ``unsettled``. The iterator reads
-        copies, so later changes do not affect it.
-        """
+    def late(self, now_ms: int) -> Iterator[Late]:
+        """Return the late queues and groups, for a snapshot. The iterator reads copies, so changes do not affect it."""
         if not (self.unsettled or self.resting.is_due(now_ms) or self.waiting.is_due(now_ms)):
             return iter(())
         return _late_items(
@@ -67,14 +78,14 @@ class RateLimits:
 
     def set_waiting(self, name: str, due_ms: int) -> None:
         """Record that a queue waits for a token until ``due_ms``."""
-        self.waiting.put(name, due_ms, due_ms)
+        self.waiting.put(name, due_ms)
 
     def take_due_queues(self, now_ms: int) -> Iterator[str]:
         """Remove and yield some waiting queues whose token is available. Also forget used tokens that have refilled."""
-        for name in self._spent.due(now_ms, _STEPS_MAX, KEPT_MAX):
+        for name in self._spent.due(now_ms, _STEPS_MAX, kept_max=KEPT_MAX):
             if name in self.resting:  # evicted early because of ``KEPT_MAX``, so wake it now
-                self.resting.put(name, now_ms, now_ms)
-        return self.waiting.due(now_ms, _STEPS_MAX, len(self.waiting))
+                self.resting.put(name, now_ms)
+        return self.waiting.due(now_ms, _STEPS_MAX, kept_max=len(self.waiting))
 
     def remember_queue(self, queue: Queue) -> None:
         """Remember the used tokens of a queue that has become empty, so that its rate limit is not reset."""
@@ -116,11 +127,12 @@ def _late_items(
     unsettled: dict[str, None],
     resting: dict[str, tuple[int, int]],
     waiting: dict[str, tuple[int, int]],
-) -> Iterator[tuple[str, int, bool]]:
+) -> Iterator[Late]:
+    """Yield the unsettled groups, and then the other groups and the queues whose token is due."""
     for name in unsettled:
-        _, until_ms = resting.get(name) or waiting.get(name, (0, 0))
-        yield name, until_ms, True
-    for table in (resting, waiting):
-        for name, (due_ms, _) in table.items():
+        due_ms, _ = resting.get(name) or waiting.get(name, (0, 0))
+        yield Late(name, due_ms, is_unsettled=True)
+    for deadlines in (resting, waiting):
+        for name, (due_ms, _) in deadlines.items():
             if due_ms <= now_ms and name not in unsettled:
-                yield name, due_ms, False
+                yield Late(name, due_ms, is_unsettled=False)

@@ -21,6 +21,7 @@ LEASE_MS_MIN: Final = 1  # the default for ``lease_ms_min``
 ENTROQ_LEASE_MS_MIN: Final = 1_000
 
 LEASES: Final = frozenset({"lease_ms", "lease_ms_min", "lease_ms_max"})
+_PATTERN: Final = op.Configure._fields.index("pattern")
 
 
 class SettingsRow(NamedTuple):
@@ -45,7 +46,8 @@ class SettingsRow(NamedTuple):
     @classmethod
     def of(cls, configure: Any) -> "SettingsRow":
         """Return the settings that a ``Configure`` operation sets."""
-        return cls(*configure[3 : op.SET_BY])
+        # From its pattern up to its claimant, the operation has the fields of this class, in the same order.
+        return cls(*configure[_PATTERN : op.SET_BY])
 
     def operation(self, claimant: str, key: str = "") -> op.Configure:
         """Return the ``Configure`` operation that sets these settings."""
@@ -65,8 +67,13 @@ class SettingsRow(NamedTuple):
     @property
     def has_limits(self) -> bool:
         """Whether any setting limits claims or the number of tasks."""
-        groups = (self.running_max_per_group, self.rate_per_group)
-        return (self.running_max, self.rate, self.tasks_max, *groups) != (None,) * 5
+        return (
+            self.tasks_max is not None
+            or self.running_max is not None
+            or self.running_max_per_group is not None
+            or self.rate is not None
+            or self.rate_per_group is not None
+        )
 
     def clamp_lease_ms(self, lease_ms: int) -> int:
         """Return the lease that is granted for a requested ``lease_ms``.
@@ -77,7 +84,8 @@ class SettingsRow(NamedTuple):
         low = LEASE_MS_MIN if lease_ms >= 0 else ENTROQ_LEASE_MS_MIN
         low = low if self.lease_ms_min is None else self.lease_ms_min
         high = LEASE_MS_MAX if self.lease_ms_max is None else self.lease_ms_max
-        return min(max(abs(lease_ms) or self.lease_ms or LEASE_MS_DEFAULT, low), high)
+        wanted = abs(lease_ms) or self.lease_ms or LEASE_MS_DEFAULT
+        return min(max(wanted, low), high)
 
 
 _UNSET: Final = SettingsRow()
@@ -113,20 +121,23 @@ class SettingsTable:
     )
 
     def __init__(self) -> None:
-        self.has_limits = False  # whether any pattern limits claims or tasks
-        # Whether any pattern sets ``tasks_max``. This is cached because every insert checks it.
-        self.limits_inserts = False
-        self.has_claims_max = False  # whether any pattern sets ``claims_max``
-        # The patterns that make each of the three flags above true.
-        self._with_limits: set[str] = set()
-        self._with_tasks_max: set[str] = set()
-        self._with_claims_max: set[str] = set()
-        self._rows: dict[str, SettingsRow] = {}
-        self._prefixes: dict[str, SettingsRow] = {}
+        self._rows: dict[str, SettingsRow] = {}  # by pattern; all other fields are derived from it
+
+        # For ``resolve``; see ``_update_prefixes``.
+        self._prefixes: dict[str, SettingsRow] = {}  # the patterns that end in "*", without it
         # The distinct lengths of the prefixes, the longest first. Even many prefixes have few lengths.
         self._lengths: list[int] = []
         # Cache: longest matching prefix -> effective settings of queues that have no pattern with their exact name.
         self._resolved_prefixes: dict[str, SettingsRow] = {}
+
+        # Flags with which operations skip the checks for settings that nobody uses; see ``_update_flags``.
+        self.has_limits = False  # whether any pattern limits claims or tasks
+        self.limits_inserts = False  # whether any pattern sets ``tasks_max``
+        self.has_claims_max = False  # whether any pattern sets ``claims_max``
+        # The patterns that make each of the three flags true.
+        self._with_limits: set[str] = set()
+        self._with_tasks_max: set[str] = set()
+        self._with_claims_max: set[str] = set()
 
     def put(self, row: SettingsRow) -> bool:
         """Replace the settings of a pattern; a row without any field removes them.
@@ -134,31 +145,39 @@ class SettingsTable:
         Returns False, and changes nothing, when there are ``PATTERNS_MAX`` others.
         """
         pattern = row.pattern
-        if row[1:] == _UNSET[1:]:
+        if row == SettingsRow(pattern):
             self._rows.pop(pattern, None)
         elif pattern not in self._rows and len(self._rows) >= PATTERNS_MAX:
             return False
         else:
             self._rows[pattern] = row
         if pattern.endswith("*"):
-            self._resolved_prefixes.clear()
-            self._prefixes.pop(pattern[:-1], None)
-            if pattern in self._rows:
-                self._prefixes[pattern[:-1]] = row
-            self._lengths = sorted(set(map(len, self._prefixes)), reverse=True)
+            self._update_prefixes(pattern)
+        self._update_flags(row)
+        return True
+
+    def _update_prefixes(self, pattern: str) -> None:
+        prefix = pattern.removesuffix("*")
+        if pattern in self._rows:
+            self._prefixes[prefix] = self._rows[pattern]
+        else:
+            self._prefixes.pop(prefix, None)
+        self._lengths = sorted(set(map(len, self._prefixes)), reverse=True)
+        self._resolved_prefixes.clear()
+
+    def _update_flags(self, row: SettingsRow) -> None:
         for patterns, applies in (
             (self._with_limits, row.has_limits),
             (self._with_tasks_max, row.tasks_max is not None),
             (self._with_claims_max, row.claims_max is not None),
         ):
             if applies:
-                patterns.add(pattern)
+                patterns.add(row.pattern)
             else:
-                patterns.discard(pattern)
+                patterns.discard(row.pattern)
         self.has_limits = bool(self._with_limits)
         self.limits_inserts = bool(self._with_tasks_max)
         self.has_claims_max = bool(self._with_claims_max)
-        return True
 
     def get(self, pattern: str) -> SettingsRow:
         """Return the settings of exactly this pattern, without inherited fields."""

@@ -1,8 +1,15 @@
 """Store the outcome for an idempotency key in little memory, so that a repeated request gets the same answer.
 
-The answer to a large request has a thousand rows that are almost equal. So they are stored by columns, and a column
-with equal values is stored as one value: some 60 bytes for each row instead of 350. Snapshots
-store this form too.
+An outcome is stored as the number of its class and a tuple of its fields. Snapshots store this form too. Most fields
+are lists of rows. A large request gets a thousand rows that are almost equal, so they are stored by columns, and a
+column with equal items is stored as one item. That takes some 60 bytes for each row instead of 350:
+
+    no row          ()
+    one row         ("a", 1, "/mail")
+    several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
+
+The first column always stays a tuple, which tells the last two forms apart. The values of tasks and docs are not
+stored: a repeated modification is answered without them, and a repeated claim reads them from the tasks.
 """
 
 from collections.abc import Sequence
@@ -10,7 +17,7 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core import outcomes
-from raftq_cluster.core.outcomes import Outcome
+from raftq_cluster.core.outcomes import Outcome, TaskRow
 
 _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
 _ITEM_BYTES: Final = 40  # estimated memory of one value in a column
@@ -22,32 +29,33 @@ FAILED_MAX: Final = 20
 Fields: TypeAlias = tuple[Any, ...]
 
 
-class _Rows(NamedTuple):
-    """Describes a field of an outcome that contains rows: the rows' class, and the positions of their large fields.
-
-    Values are not stored: a repeated modification is answered without them, and a repeated claim reads them from the
-    tasks.
-    """
+class _Shape(NamedTuple):
+    """Describes one class of rows."""
 
     type: Any
-    value: int = -1  # -1 if the rows have no value
-    texts: tuple[int, ...] = ()  # strings that can be long, so their lengths count toward the size
+    value_position: int = -1  # -1 if the rows have no value
+    text_positions: tuple[int, ...] = ()  # of strings that can be long, and count toward the size
     trailing_defaults: Fields = ()  # for the last fields of a row, which are not stored
 
 
-# The texts are ``err`` and ``after``; the trailing field is ``rare``.
-_TASKS: Final = _Rows(outcomes.TaskRow, value=4, texts=(10, 16), trailing_defaults=((),))
-_DOCS: Final = _Rows(outcomes.DocRow, value=7)
-_SETS: Final = _Rows(outcomes.SetRow)
-_LOST: Final = _Rows(outcomes.LostTask)
+_TASK_VALUE: Final = TaskRow._fields.index("value")
+_TASKS: Final = _Shape(
+    TaskRow,
+    value_position=_TASK_VALUE,
+    text_positions=(TaskRow._fields.index("err"), TaskRow._fields.index("after")),
+    trailing_defaults=((),),  # ``rare``
+)
+_DOCS: Final = _Shape(outcomes.DocRow, value_position=outcomes.DocRow._fields.index("value"))
+_SETS: Final = _Shape(outcomes.SetRow)
+_LOST: Final = _Shape(outcomes.LostTask)
 
 CLAIMED: Final = 1
 MODIFIED: Final = 2
 REFUSED: Final = 6
 REPEATED_CLAIM: Final = 9
-# Number in snapshots and exports -> the outcome's class and its row fields. Never reassign a number, because existing
-# files contain it.
-OUTCOMES: Final[dict[int, tuple[type, tuple[_Rows, ...]]]] = {
+# Number in snapshots and exports -> the outcome's class and the shape of the rows in each of its fields. Never reassign
+# a number, because existing files contain it.
+OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     CLAIMED: (outcomes.Claimed, (_TASKS,)),
     MODIFIED: (outcomes.Modified, (_TASKS, _TASKS)),
     3: (outcomes.Renewed, (_TASKS, _LOST)),
@@ -59,36 +67,36 @@ OUTCOMES: Final[dict[int, tuple[type, tuple[_Rows, ...]]]] = {
     REPEATED_CLAIM: (outcomes.ClaimReplayed, (_TASKS,)),
 }
 _ONLY_DELETES: Final = (MODIFIED, ((), ()), 0)
-_NUMBERS: Final = {type_: (number, rows) for number, (type_, rows) in OUTCOMES.items()}
+_NUMBERS: Final = {type_: (number, shapes) for number, (type_, shapes) in OUTCOMES.items()}
 
 
 def pack_outcome(outcome: Any, is_short: bool = True) -> tuple[int, Fields, int]:
     """Return the number of an outcome's class, its fields in compact form, and their estimated size in bytes.
 
     With ``is_short``, error texts are dropped, because the caller has sent them itself, and a refusal keeps only
-    ``FAILED_MAX`` failed parts.
+    ``FAILED_MAX`` failed parts. It is false only under version 1 of the rules (``core/rules``).
     """
-    # Fast paths for the most common outcomes: only deletes, one insert, or a claim of one task.
-    # Positions 10 and 16 of a row are ``err`` and ``after``.
+    # Shortcuts for the most common outcomes: only deletes, one insert, or a claim of one task.
     if type(outcome) is outcomes.Modified:
         inserted, changed = outcome
         if not inserted and not changed:
             return _ONLY_DELETES
         if not changed and len(inserted) == 1:
             row = _without_error(inserted[0]) if is_short else inserted[0]
-            return MODIFIED, (_without_value(row), ()), _ROW_BYTES + len(row[10]) + len(row[16])
-    elif type(outcome) is outcomes.Claimed and len(outcome[0]) == 1:
-        row = _without_error(outcome[0][0]) if is_short else outcome[0][0]
-        return CLAIMED, (_without_value(row),), _ROW_BYTES + len(row[10])
+            return MODIFIED, (_without_value(row), ()), _ROW_BYTES + len(row.err) + len(row.after)
+    elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
+        row = _without_error(outcome.tasks[0]) if is_short else outcome.tasks[0]
+        return CLAIMED, (_without_value(row),), _ROW_BYTES + len(row.err)
+
     number, shapes = _NUMBERS[type(outcome)]
     if number == REFUSED:
-        code, detail, failed, limit_name, limit = outcome
-        parts = tuple([tuple(part) for part in (failed[:FAILED_MAX] if is_short else failed)])
-        return number, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
-    row_fields = (outcome,) if type(outcome) is outcomes.Settled else outcome
+        return _pack_refusal(outcome, is_short)
+
+    # Each field of the other outcomes is a list of rows. Only ``Settled`` has a single row instead.
+    row_lists = (outcome,) if type(outcome) is outcomes.Settled else outcome
     size_bytes = 0
     fields: list[Fields] = []
-    for shape, rows in zip(shapes, row_fields, strict=True):
+    for shape, rows in zip(shapes, row_lists, strict=True):
         if not rows:
             fields.append(())
             continue
@@ -101,12 +109,19 @@ def pack_outcome(outcome: Any, is_short: bool = True) -> tuple[int, Fields, int]
     return number, tuple(fields), size_bytes
 
 
-def _without_error(row: outcomes.TaskRow) -> outcomes.TaskRow:
-    return row._replace(err="") if row[10] else row
+def _pack_refusal(refused: outcomes.Refused, is_short: bool) -> tuple[int, Fields, int]:
+    code, detail, failed, limit_name, limit = refused
+    parts = tuple([tuple(part) for part in (failed[:FAILED_MAX] if is_short else failed)])
+    return REFUSED, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
 
 
-def _without_value(row: outcomes.TaskRow) -> Fields:
-    return row[:4] + _NO_VALUE + row[5 : outcomes.RARE]
+def _without_error(row: TaskRow) -> TaskRow:
+    return row._replace(err="") if row.err else row
+
+
+def _without_value(row: TaskRow) -> Fields:
+    """Return a row with an empty value, and without its last field, ``rare``."""
+    return row[:_TASK_VALUE] + _NO_VALUE + row[_TASK_VALUE + 1 : outcomes.RARE]
 
 
 def unpack_outcome(number: int, fields: Fields) -> Outcome:
@@ -129,8 +144,8 @@ def unpack_outcome(number: int, fields: Fields) -> Outcome:
     return outcome
 
 
-def _pack(shape: _Rows, rows: Sequence[Any]) -> tuple[Fields, int]:
-    """Pack one row as it is, and several rows as columns. The first column stays a tuple, to mark that form."""
+def _pack(shape: _Shape, rows: Sequence[Any]) -> tuple[Fields, int]:
+    """Return the stored form of one row or several, and its estimated size in bytes."""
     _, value_position, text_positions, _ = shape
     count = len(rows)
     if count == 1:
@@ -155,7 +170,7 @@ def _pack(shape: _Rows, rows: Sequence[Any]) -> tuple[Fields, int]:
     return tuple(stored), size_bytes
 
 
-def _unpack(shape: _Rows, packed: Fields) -> tuple[Any, ...]:
+def _unpack(shape: _Shape, packed: Fields) -> tuple[Any, ...]:
     if not packed:
         return ()
     first = packed[0]

@@ -48,12 +48,11 @@ class Work:
 
 def traits_of(row: TaskRow) -> Traits:
     """Return the traits of the task that a row describes."""
-    # By position, for speed: 5 kind, 8 attempt, 9 priority, 10 err, 14 origin, 16 after, 17 group, 18 rare.
-    if not (row[14] or row[16]):
-        return traits_with(row[5], row[8], row[9], row[17], row[10], row[18])
-    traits = _new_traits(row[5], row[8], row[9], row[17], row[10], row[18])
-    traits.origin = row[14]
-    traits.after = dict.fromkeys(row[16].split()) if row[16] else None
+    if not (row.origin or row.after):
+        return traits_with(row.kind, row.attempt, row.priority, row.group, row.err, row.rare)
+    traits = _new_traits(row.kind, row.attempt, row.priority, row.group, row.err, row.rare)
+    traits.origin = row.origin
+    traits.after = dict.fromkeys(row.after.split()) if row.after else None
     return traits
 
 
@@ -96,12 +95,11 @@ NO_WORK.claims = NO_WORK.expired_leases = NO_WORK.modified = 0
 
 def work_of(row: TaskRow) -> Work:
     """Return the ``Work`` of the task that a row describes."""
-    # By position, for speed: 6 claimant, 7 claims, 11 created, 12 modified, 15 expired_leases.
-    if row[11] == row[12] and not (row[6] or row[7] or row[15]):
+    if row.created == row.modified and not (row.claimant or row.claims or row.expired_leases):
         return NO_WORK
     work = Work()
-    work.claimant = row[6]
-    work.claims = row[7]
-    work.expired_leases = row[15]
-    work.modified = row[12]
+    work.claimant = row.claimant
+    work.claims = row.claims
+    work.expired_leases = row.expired_leases
+    work.modified = row.modified
     return work

@@ -37,8 +37,8 @@ class Item:
 
     __slots__ = ("pos", "seq", "traits")
 
-    pos: int
-    seq: int
+    pos: int  # the position in the ready list (0 or more), ``WAITING`` or less, or ``DELETED``
+    seq: int  # the insertion number, from 1
     traits: Traits
 
 
@@ -62,7 +62,14 @@ _KEYS: Final[dict[str, Callable[[Any], Any]]] = {FIFO: attrgetter("seq"), PRIORI
 
 
 class ReadyTasks(Generic[T]):
-    """A collection of ready tasks. ``task.pos`` is the position of a member in the list."""
+    """A collection of ready tasks. ``task.pos`` is the position of a member in the list.
+
+    The first ``_index.size`` tasks of the list are the members of the index, in any order. The others are unsorted. So
+    a task that enters or leaves the index is swapped with the task at this border. In random order there is no index.
+
+    A queue can have very many of these collections, one for each group, so it does not tell them about a new order.
+    Instead, each method that uses the index first compares ``order_changes``, and starts a new index if it differs.
+    """
 
     __slots__ = ("_index", "_items", "_order_changes", "_owner", "_views")
 
@@ -94,7 +101,7 @@ class ReadyTasks(Generic[T]):
         self._items.append(task)
         index = self._index
         if index is not None:
-            if index.size < task.pos:
+            if index.size < task.pos:  # there are unsorted tasks before it
                 self._swap(task, self._items[index.size])
             index.add(task)
 
@@ -153,14 +160,15 @@ class ReadyTasks(Generic[T]):
 
     def _swap(self, first: T, second: T) -> None:
         if self._views:
-            self._views = keep(keep(self._views, first.pos), second.pos)
+            self._views = keep(self._views, first.pos, second.pos)
         items = self._items
         first.pos, second.pos = second.pos, first.pos
         items[first.pos], items[second.pos] = first, second
 
     def _drop(self, task: T) -> None:
+        """Remove a task that is not in the index, and fill its position with the last task."""
         if self._views:
-            self._views = keep(keep(self._views, task.pos), len(self._items) - 1)
+            self._views = keep(self._views, task.pos, len(self._items) - 1)
         last = self._items.pop()
         if last is not task:
             self._items[task.pos] = last
@@ -193,7 +201,7 @@ class WaitingTasks(Generic[T]):
         """Remove the task that was stored with this ``pos``. The caller sets the task's new ``pos``."""
         items, index = self._items, WAITING - pos
         if self._views:
-            self._views = keep(keep(self._views, index), len(items) - 1)
+            self._views = keep(self._views, index, len(items) - 1)
         last = items.pop()
         if index < len(items):
             items[index] = last

@@ -78,6 +78,7 @@ class Timers:
         self._current = now_ms >> BUCKET_SHIFT
         while limit and self._numbers.size and self._numbers.first() <= self._current:
             number = self._numbers.first()
+            # The keys are ``(at, seq)``, so this takes the tasks with ``at <= now_ms``.
             tasks = self._sort(number).take_below((now_ms + 1,), limit)
             if not tasks:
                 return
