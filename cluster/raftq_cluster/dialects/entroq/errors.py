@@ -150,7 +150,7 @@ def _requested_version_and_queue(
 def _requested_version(part: FailedDoc, operation: op.Transact | op.ClaimDocs) -> int:
     """Return the version that the request gave. A claim or an insert gives none, so return that of the doc's set."""
     if isinstance(operation, op.ClaimDocs) or part.part == DOC_INSERT:
-        return max(part.version, 0)
+        return max(part.version, 0)  # it is -1 if the refusal has no version
     docs = operation.docs
     lists: dict[str, Sequence[op.DocChange | op.DocTarget | op.SetLease]] = {
         DOC_CHANGE: docs.changes,

@@ -25,8 +25,15 @@ _VARINT: Final = 0
 _FIXED64: Final = 1
 _SIZED: Final = 2  # length-delimited: strings and nested messages
 _FIXED32: Final = 5
+_WIRE_TYPE_BITS: Final = (
+    3  # a field begins with a key: its number, then these bits for the wire type
+)
 _WIDTHS: Final = {_FIXED64: 8, _FIXED32: 4}
 _VARINT_BITS_MAX: Final = 64
+# The field numbers of google.protobuf.Value, which holds any JSON value in one of these fields.
+_NULL, _NUMBER, _STRING, _BOOL, _STRUCT, _LIST = range(1, 7)
+_ITEM: Final = 1  # the repeated field of a struct or a list
+_ENTRY_KEY, _ENTRY_VALUE = 1, 2  # the fields of an item of a struct
 _EXACT_MAX: Final = 1e21  # whole numbers below it are written without an exponent, as in JavaScript
 
 _MESSAGE: Final = re.compile(r"^(?:message|enum) (\w+) \{(.*?)\}", re.DOTALL | re.MULTILINE)
@@ -126,10 +133,10 @@ def _read_fields(data: memoryview) -> Iterator[tuple[int, int, Any]]:
     offset = 0
     while offset < len(data):
         key, offset = _read_varint(data, offset)
-        wire_type = key & 7  # the low 3 bits; the other bits are the field number
+        number, wire_type = divmod(key, 1 << _WIRE_TYPE_BITS)
         if wire_type == _VARINT:
             content, offset = _read_varint(data, offset)
-            yield key >> 3, wire_type, content
+            yield number, wire_type, content
             continue
         if wire_type == _SIZED:
             size, offset = _read_varint(data, offset)
@@ -137,7 +144,7 @@ def _read_fields(data: memoryview) -> Iterator[tuple[int, int, Any]]:
             size = _WIDTHS[wire_type]
         if size > len(data) - offset:
             raise ValueError("it is cut short")
-        yield key >> 3, wire_type, data[offset : offset + size]
+        yield number, wire_type, data[offset : offset + size]
         offset += size
 
 
@@ -185,11 +192,12 @@ def _read_double(content: memoryview) -> float:
 
 
 def _read_struct(content: memoryview) -> Json:
-    """Read a google.protobuf.Struct. In each entry, field 1 is the key and field 2 is the value."""
+    """Read a google.protobuf.Struct."""
     document = {}
     for _, _, entry in _read_fields(content):
         parts = {number: part for number, _, part in _read_fields(entry)}
-        document[_read_string(parts.get(1, _EMPTY))] = _read_value(parts.get(2, _EMPTY))
+        value = _read_value(parts.get(_ENTRY_VALUE, _EMPTY))
+        document[_read_string(parts.get(_ENTRY_KEY, _EMPTY))] = value
     return document
 
 
@@ -206,14 +214,14 @@ _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     "bool": _read_bool,
     VALUE: lambda content: Raw(encode(_read_value(content), "json")),
 }
-# The fields of google.protobuf.Value by (number, wire type): null, number, string, bool, struct and list.
+# The fields of google.protobuf.Value, by number and wire type.
 _VALUE_READERS: Final[dict[tuple[int, int], Callable[[Any], Any]]] = {
-    (1, _VARINT): lambda _: None,
-    (2, _FIXED64): _read_double,
-    (3, _SIZED): _read_string,
-    (4, _VARINT): bool,
-    (5, _SIZED): _read_struct,
-    (6, _SIZED): _read_list,
+    (_NULL, _VARINT): lambda _: None,
+    (_NUMBER, _FIXED64): _read_double,
+    (_STRING, _SIZED): _read_string,
+    (_BOOL, _VARINT): bool,
+    (_STRUCT, _SIZED): _read_struct,
+    (_LIST, _SIZED): _read_list,
 }
 
 
@@ -235,7 +243,7 @@ def write(message: str, document: Json) -> bytes:
 
 def write_sized(number: int, content: bytes) -> bytes:
     """Encode a length-delimited field."""
-    return _write_varint(number << 3 | _SIZED) + _write_varint(len(content)) + content
+    return _write_key(number, _SIZED) + _write_varint(len(content)) + content
 
 
 def _write_field(field: Field, item: Any) -> bytes:
@@ -244,36 +252,41 @@ def _write_field(field: Field, item: Any) -> bytes:
     if field.type == VALUE:
         return write_sized(field.number, _write_value(item))
     if field.type in _FROM_VARINT:
-        return _write_varint(field.number << 3) + _write_varint(int(item))
+        return _write_key(field.number, _VARINT) + _write_varint(int(item))
     fields = _messages()[field.type]
     if isinstance(item, str):  # a name in an enum
         number = next(number for number, entry in fields.items() if entry.name == item)
-        return _write_varint(field.number << 3) + _write_varint(number)
+        return _write_key(field.number, _VARINT) + _write_varint(number)
     return write_sized(field.number, write(field.type, item))
 
 
 def _write_value(item: Any) -> bytes:
-    """Write a google.protobuf.Value. Its numbers are doubles. ``_VALUE_READERS`` lists the field numbers."""
+    """Write a google.protobuf.Value. Its numbers are doubles."""
     if item is None:
-        return b"\x08\x00"  # field 1, varint 0
+        return _write_key(_NULL, _VARINT) + _write_varint(0)
     if isinstance(item, bool):
-        return b"\x20\x01" if item else b"\x20\x00"  # field 4, varint 1 or 0
+        return _write_key(_BOOL, _VARINT) + _write_varint(item)
     if isinstance(item, str):
-        return write_sized(3, item.encode(errors="replace"))
+        return write_sized(_STRING, item.encode(errors="replace"))
     if isinstance(item, dict):
         entries = (
-            write_sized(
-                1,
-                write_sized(1, key.encode(errors="replace")) + write_sized(2, _write_value(value)),
-            )
+            write_sized(_ENTRY_KEY, key.encode(errors="replace"))
+            + write_sized(_ENTRY_VALUE, _write_value(value))
             for key, value in item.items()
         )
-        return write_sized(5, b"".join(entries))
+        return write_sized(_STRUCT, b"".join(write_sized(_ITEM, entry) for entry in entries))
     if isinstance(item, list):
-        return write_sized(6, b"".join(write_sized(1, _write_value(value)) for value in item))
-    # A number: 0x11 is the key of field 2 with the wire type fixed64.
+        return write_sized(
+            _LIST, b"".join(write_sized(_ITEM, _write_value(value)) for value in item)
+        )
     # Clamp infinity to the largest double, because a value that clients cannot read would fail every one of them.
-    return b"\x11" + _DOUBLE.pack(max(-float_info.max, min(float_info.max, item)))
+    finite = max(-float_info.max, min(float_info.max, item))
+    return _write_key(_NUMBER, _FIXED64) + _DOUBLE.pack(finite)
+
+
+@cache
+def _write_key(number: int, wire_type: int) -> bytes:
+    return _write_varint(number << _WIRE_TYPE_BITS | wire_type)
 
 
 def _write_varint(number: int) -> bytes:

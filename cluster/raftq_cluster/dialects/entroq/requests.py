@@ -31,7 +31,7 @@ class UnsupportedError(Exception):
     """The request is valid, but raftq does not have this feature: status 501."""
 
 
-def claim_of(message: Message, key: str) -> op.Claim:
+def claim_of(message: Message, idempotency_key: str) -> op.Claim:
     """Build a claim. Raises Refusal."""
     queues = tuple(dict.fromkeys(message["queues"]))
     if not queues:
@@ -42,7 +42,7 @@ def claim_of(message: Message, key: str) -> op.Claim:
         check_queue(queue, "queues")
     return op.Claim(
         op.CLAIM,
-        key,
+        idempotency_key,
         mark=b"",
         claimant=claimant_of(message["claimant_id"]),
         queues=queues,
@@ -78,8 +78,32 @@ class ModifyBuilder:
         self._queues: list[tuple[str, str]] = []
         self._resets: list[str] = []
 
-    def modify(self, message: Message, key: str) -> op.Transact:
+    def modify(self, message: Message, idempotency_key: str) -> op.Transact:
         """Build the operation. Raises Refusal, UnsupportedError."""
+        self._check_size(message)
+        docs = self._doc_parts(message)
+        inserts = [self._insert(item) for item in message["inserts"]]
+        claimant = claimant_of(message["claimant_id"])
+        # These three also fill ``_queues`` and ``_resets``.
+        changes = [self._change(item) for item in message["changes"]]
+        deletes = [self._target(item) for item in message["deletes"]]
+        depends = [self._target(item) for item in message["depends"]]
+        transact = op.Transact(
+            op.TRANSACT,
+            idempotency_key,
+            mark=b"",
+            claimant=claimant,
+            inserts=inserts,
+            changes=changes,
+            deletes=deletes,
+            depends=depends,
+            queues=self._queues,
+            resets=self._resets,
+            docs=docs,
+        )
+        return with_ids(self._service, transact)
+
+    def _check_size(self, message: Message) -> None:
         parts = sum(len(items) for items in message.values() if isinstance(items, list))
         # Protocol 1 allows an empty modification, because the Go client sends one after it has skipped all its inserts
         # as colliding.
@@ -88,30 +112,6 @@ class ModifyBuilder:
         maximum = self._service.limits.operations_max
         if parts > maximum:
             raise over_limit("too_large", f"{parts} parts", "operations_max", maximum)
-        leases = [item for item in message["doc_changes"] if self._is_lease(item)]
-        changes = [item for item in message["doc_changes"] if not self._is_lease(item)]
-        docs = op.DocParts(
-            [self._doc_insert(item) for item in message["doc_inserts"]],
-            [self._doc_change(item) for item in changes],
-            [self._doc_target(item) for item in message["doc_deletes"]],
-            [self._doc_depend(item) for item in message["doc_depends"]],
-            [self._set_lease(item) for item in leases],
-        )
-        inserts = [self._insert(item) for item in message["inserts"]]
-        transact = op.Transact(
-            op.TRANSACT,
-            key,
-            mark=b"",
-            claimant=claimant_of(message["claimant_id"]),
-            inserts=inserts,
-            changes=[self._change(item) for item in message["changes"]],
-            deletes=[self._target(item) for item in message["deletes"]],
-            depends=[self._target(item) for item in message["depends"]],
-            queues=self._queues,
-            resets=self._resets,
-            docs=docs,
-        )
-        return with_ids(self._service, transact)
 
     # --- tasks --------------------------------------------------------------------------------
 
@@ -159,6 +159,17 @@ class ModifyBuilder:
 
     # --- docs ---------------------------------------------------------------------------------
 
+    def _doc_parts(self, message: Message) -> op.DocParts:
+        """Build the parts for docs. EntroQ sends the lease of a set as a change, but raftq has a list for leases."""
+        changes = message["doc_changes"]
+        return op.DocParts(
+            inserts=[self._doc_insert(item) for item in message["doc_inserts"]],
+            changes=[self._doc_change(item) for item in changes if item["mode"] != _LEASE],
+            deletes=[self._doc_target(item) for item in message["doc_deletes"]],
+            depends=[self._doc_depend(item) for item in message["doc_depends"]],
+            leases=[self._set_lease(item) for item in changes if item["mode"] == _LEASE],
+        )
+
     def _doc_insert(self, data: Message) -> op.DocInsert:
         check_set(data["namespace"], data["key"], "docInserts")
         check_doc_key(data["secondary_key"], "docInserts.secondaryKey")
@@ -195,9 +206,6 @@ class ModifyBuilder:
         self._require_protocol_2("depending on a set by its key")
         check_set(item["namespace"], item["key"], "docDepends")
         return op.DocTarget(item["namespace"], "", item["version"], item["key"])
-
-    def _is_lease(self, item: Message) -> bool:
-        return bool(item["mode"] == _LEASE)
 
     def _set_lease(self, item: Message) -> op.SetLease:
         """Build a change of the lease of a set of docs. Its new data may repeat the set's name, but not change it."""
@@ -277,34 +285,38 @@ class ModifyBuilder:
         return err
 
 
-def claim_docs_of(query: Message, protocol: int, key: str) -> op.ClaimDocs:
-    """Build a claim of sets of docs. Raises Refusal."""
-    # A query has one of two forms. It names one set with ``namespace`` and ``key``, and then its duration has a default.
-    # Or, in protocol 2, it lists ``sets``, and then it needs a duration or a task whose lease the sets share.
-    sets = [
-        op.SetClaim(item["set"]["namespace"], item["set"]["key"] or "", item["omit_members"])
-        for item in query["sets"]
-        if item["set"] is not None
-    ]
-    if len(sets) != len(query["sets"]) or len(sets) > SETS_MAX:
-        raise Refusal("invalid", f"a claim names 1 to {SETS_MAX} sets", field="sets")
-    task = query["task_to_match"]
+def claim_docs_of(query: Message, protocol: int, idempotency_key: str) -> op.ClaimDocs:
+    """Build a claim of sets of docs. Raises Refusal.
+
+    A query has one of two forms. It names one set with ``namespace`` and ``key``, and then its duration has a default.
+    Or, in protocol 2, it lists ``sets``, and then it needs a duration or a task whose lease the sets share.
+    """
+    sets, task = _listed_sets(query), query["task_to_match"]
     if (sets or task is not None) and protocol < 2:
         raise Refusal("invalid", "sets and taskToMatch are protocol 2", field="claimQuery")
-    lease_ms = query["duration_ms"]
-    if sets and query["namespace"]:
-        raise Refusal("invalid", "a claim names sets, or one key", field="sets")
-    if not sets:
+    if sets:
+        if query["namespace"]:
+            raise Refusal("invalid", "a claim names sets, or one key", field="sets")
+        if task is None and query["duration_ms"] <= 0:
+            raise Refusal("invalid", "a claim's duration must be positive", field="durationMs")
+    else:
         sets = [op.SetClaim(query["namespace"], query["key"])]
-        lease_ms = lease_ms or LEASE_MS_DEFAULT
-    elif task is None and lease_ms <= 0:
-        raise Refusal("invalid", "a claim's duration must be positive", field="durationMs")
     for item in sets:
         check_set(item.namespace, item.key, "claimQuery")
     matched = _task_to_match(task)
     claimant = claimant_of(query["claimant"])
-    lease_ms = lease_ms_of(lease_ms)
-    return op.ClaimDocs(op.CLAIM_DOCS, key, b"", claimant, sets, lease_ms, matched)
+    lease_ms = lease_ms_of(query["duration_ms"])
+    return op.ClaimDocs(op.CLAIM_DOCS, idempotency_key, b"", claimant, sets, lease_ms, matched)
+
+
+def _listed_sets(query: Message) -> list[op.SetClaim]:
+    items = query["sets"]
+    if len(items) > SETS_MAX or any(item["set"] is None for item in items):
+        raise Refusal("invalid", f"a claim names 1 to {SETS_MAX} sets", field="sets")
+    return [
+        op.SetClaim(item["set"]["namespace"], item["set"]["key"] or "", item["omit_members"])
+        for item in items
+    ]
 
 
 def _task_to_match(task: Message | None) -> tuple[str, int, str]:
