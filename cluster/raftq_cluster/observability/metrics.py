@@ -107,7 +107,8 @@ class Metrics:
     ) -> bytes:
         """Render the histograms of wait time and run time by queue.
 
-        With many queues, this takes as long as rendering all other metrics.
+        With many queues, this takes as long as rendering all other metrics. So it is a step of its own, after
+        which the caller can let other requests run.
         """
         wait_lines = exposition(
             "raftq_queue_wait_seconds",

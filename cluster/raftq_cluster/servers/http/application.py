@@ -22,7 +22,7 @@ from raftq_cluster.servers.http.authentication import (
 from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.context import Context, Endpoints, Handler
 from raftq_cluster.servers.http.events import stream_events, wants_stream
-from raftq_cluster.servers.http.gathered_operations import BODY_BYTES_MAX
+from raftq_cluster.servers.http.gathered_operations import BATCHED_BODY_BYTES_MAX
 from raftq_cluster.servers.http.listings import send_listing
 from raftq_cluster.servers.http.operator_endpoints import PAGES
 from raftq_cluster.servers.http.requests import (
@@ -163,11 +163,16 @@ def _handler(context: Context, route: VerbRoute | PageRoute) -> Handler:
 def _body_handler(context: Context, route: VerbRoute) -> Handler:
     """Make the handler of a verb whose document is the request's body.
 
-    A small operation joins a batch with the operations of other requests. A large request takes turns with those of
-    other clients. All other requests, and any request that may wait, call the service directly.
+    A request reaches the service in one of three ways:
+
+    - A small operation joins a batch with the operations of other requests (``gathered_operations``).
+    - A large request first waits for its token's turn, so that one client cannot keep the event loop busy.
+    - All other requests, and any request that may wait, call the service directly.
     """
     verb = VERBS[route.verb]
     has_key = KEY_FIELD in document_fields(verb.request)
+    # Claims are not batched, because outside a batch a claim that finds nothing needs no log entry.
+    batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
 
     async def handle(request: web.BaseRequest) -> web.StreamResponse:
         service = authenticate(context, request)
@@ -184,16 +189,14 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
         # The format of task values. They occur in the request of ``modify``, and in the response of other verbs.
         values_fmt = fmt if verb.name == "modify" else answer_fmt
         if (
-            isinstance(verb, OperationVerb)
-            and len(body) <= BODY_BYTES_MAX
-            # Outside a batch, a claim that finds nothing needs no log entry.
-            and verb.name != "claim"
-            and verb.is_operation(document)
+            batched_verb is not None
+            and len(body) <= BATCHED_BODY_BYTES_MAX
+            and batched_verb.is_operation(document)
             and not verb.wait_ms(document)
         ):
-            operation = verb.build(service, document, values_fmt)
+            operation = batched_verb.build(service, document, values_fmt)
             index, outcome = await context.operations.run(service, operation)
-            reply = verb.render(index, outcome, values_fmt)
+            reply = batched_verb.render(index, outcome, values_fmt)
         elif len(body) > LARGE_BODY_BYTES and not verb.wait_ms(document):
             async with context.service.shares.change_turns.hold_turn(service.owner):
                 index, reply = await call(service, verb, document, values_fmt)
@@ -207,7 +210,10 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
 
 
 async def _wait_for_room(context: Context, owner: str) -> None:
-    """Wait until the owner's unread responses are below its share of the limit."""
+    """Wait until the owner's unread responses are below its share of the limit.
+
+    The request has already been done, so its response can only be delayed, not refused.
+    """
     while not context.service.shares.unread.has_room(owner):  # noqa: ASYNC110 - this wait is rare
         await asyncio.sleep(UNREAD_POLL_S)
 

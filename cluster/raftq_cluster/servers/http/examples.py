@@ -19,7 +19,7 @@ class Example(NamedTuple):
 
 
 # A task that has not been claimed yet, without its value.
-_WAITING: Final[Json] = {
+_READY: Final[Json] = {
     "id": _ID,
     "version": 0,
     "queue": "/mail/out",
@@ -34,7 +34,7 @@ _WAITING: Final[Json] = {
     "created": _NOW_MS,
     "modified": _NOW_MS,
 }
-_CLAIMED: Final[Json] = _WAITING | {
+_CLAIMED: Final[Json] = _READY | {
     "version": 1,
     "at": _NOW_MS + 30_000,
     "claimant": "worker-1",
@@ -127,7 +127,7 @@ EXAMPLES: Final[dict[str, Example]] = {
             "inserts": [{"queue": "/mail/sent"} | _VALUE],
             "deletes": [{"id": _ID, "version": 1}],
         },
-        {"inserted": [_WAITING | {"id": "w8k2m4tq9x3c2", "queue": "/mail/sent"}], "changed": []},
+        {"inserted": [_READY | {"id": "w8k2m4tq9x3c2", "queue": "/mail/sent"}], "changed": []},
     ),
     "renew": Example(
         {
@@ -196,8 +196,8 @@ EXAMPLES: Final[dict[str, Example]] = {
             ],
         },
     ),
-    "tasks": Example({"queue": "/mail/out", "limit": 10}, {"tasks": [_WAITING | _VALUE]}),
-    "task": Example({"id": _ID}, _WAITING | _VALUE),
+    "tasks": Example({"queue": "/mail/out", "limit": 10}, {"tasks": [_READY | _VALUE]}),
+    "task": Example({"id": _ID}, _READY | _VALUE),
     "events": Example(
         {"prefix": ["/mail/"], "after": "40", "wait_ms": 10_000},
         {"events": [_INSERTED, _FAILED], "cursor": "42-1"},

@@ -14,7 +14,7 @@ from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.service.api import ServiceApi
 
 # Only requests with a body up to this size share a batch, because the backend would split a large batch again.
-BODY_BYTES_MAX: Final = 8 * 1024
+BATCHED_BODY_BYTES_MAX: Final = 8 * 1024
 BATCH_OPERATIONS_MAX: Final = 64
 
 Result: TypeAlias = tuple[int, Outcome]
@@ -24,6 +24,7 @@ class GatheredOperations:
     """The operations of this turn of the event loop. They are submitted in the next one."""
 
     def __init__(self) -> None:
+        # By service, because each token has its own, which checks the token's rights.
         self._waiting: dict[ServiceApi, list[tuple[Operation, asyncio.Future[Result]]]] = {}
 
     def run(self, service: ServiceApi, operation: Operation) -> asyncio.Future[Result]:
@@ -45,12 +46,17 @@ class GatheredOperations:
 def _submit_batch(
     service: ServiceApi, calls: list[tuple[Operation, asyncio.Future[Result]]]
 ) -> None:
-    batch = [operation for operation, _ in calls], [future for _, future in calls]
+    operations = [operation for operation, _ in calls]
+    futures = [future for _, future in calls]
     try:
-        for operations, futures in service.shards.split(*batch) if service.shards else [batch]:
+        if service.shards:
+            # Submit each shard's part alone, so that a slow shard does not delay the answers of the others.
+            for shard_operations, shard_futures in service.shards.split(operations, futures):
+                service.submit(shard_operations, partial(_set_results, shard_futures))
+        else:
             service.submit(operations, partial(_set_results, futures))
     except Exception as error:  # noqa: BLE001 - the other batches must still be submitted
-        _set_exception(batch[1], error)
+        _set_exception(futures, error)
 
 
 def _set_exception(futures: list[asyncio.Future[Result]], error: Exception) -> None:

@@ -68,14 +68,16 @@ async def metrics(
     del flags
     require_overview(authenticate(context, request))
     service = context.service
-    queues = await _read_or_default(context, LargestQueues((), (), QUEUES_READ_MAX), (None, []))
+    query = LargestQueues(prefixes=(), names=(), limit=QUEUES_READ_MAX)
+    largest = await _read_or_default(context, query, default=(None, []))
+    _totals, queues = largest.value
     await asyncio.sleep(0)  # let other requests run
     durations = context.metrics.write_durations(*service.durations())
     await asyncio.sleep(0)
     reading = Reading(
         load=service.load(),
         status=service.status(),
-        queues=queues.value[1],
+        queues=queues,
         waiting=service.waiting(),
         connections=context.limits.served,
         now_ms=(await _read_or_default(context, Time(), 0)).value,
@@ -87,7 +89,7 @@ async def metrics(
         needs=await _read_needs(context),
     )
     body, content_type = context.metrics.render(reading, request.headers.get("Accept", ""))
-    return context.responses.raw(body, content_type, index=queues.index)
+    return context.responses.raw(body, content_type, index=largest.index)
 
 
 async def _read_needs(context: Context) -> list[Need]:
