@@ -95,11 +95,12 @@ class Node:
         self._settings = settings
         self._stopping = stopping
         self._failure = ""  # the message of the first fatal error
-        self._network: PeerNetwork | None = None
-        self._tls: ServerTls | None = None
+        # The parts that ``reload`` reads again. ``run`` creates those that the settings ask for.
+        self._tls: ServerTls | None = None  # in ``_read_files``
         self._tokens: TokenStore | None = None
-        self._secret: ClusterSecret | None = None
-        self._shard_file: ShardFile | None = None
+        self._secret: ClusterSecret | None = None  # in ``_make_raft_backend``
+        self._network: PeerNetwork | None = None
+        self._shard_file: ShardFile | None = None  # in ``_add_sharding``
         chains = filter(None, (settings.tls_cert, settings.peer_cert))
         authorities = filter(None, (settings.tls_ca, settings.peer_ca))
         self._certificates = CertificateExpiry(map(Path, chains), map(Path, authorities))
@@ -119,6 +120,16 @@ class Node:
                 await self._serve(service, stack, on_ready)
         if self._failure:
             raise NodeFailedError(self._failure)
+
+    def fail(self, message: str) -> None:
+        """Stop the node after a fatal error. If there are several errors, :meth:`run` raises the first."""
+        _log.error("node failed", reason=message)
+        self._failure = self._failure or message
+        self._stopping.set()
+
+    def reload(self) -> None:
+        """Read the tokens and the certificates again, whether their files have changed or not."""
+        self._refresh(always=True)
 
     async def _start(self, service: Service) -> bool:
         """Start the service. Return False if the node is told to stop first, e.g. while it waits for its cluster."""
@@ -157,49 +168,36 @@ class Node:
         _log.info("node stopping", drain_ms=self._settings.drain_ms)
         service.drain()
 
-    def fail(self, message: str) -> None:
-        """Stop the node after a fatal error. If there are several errors, :meth:`run` raises the first."""
-        _log.error("node failed", reason=message)
-        self._failure = self._failure or message
-        self._stopping.set()
+    def _facts(self, service: Service, servers: dict[str, Server]) -> Facts:
+        status = service.status()
+        roles = {member.id: member.role for member in status.members}
+        return Facts(
+            node=status.node,
+            http=Address(*servers["http"].address[:2]),
+            text=Address(*servers["text"].address[:2]),
+            peer="" if self._network is None else self._network.address,
+            role=roles.get(status.node, "joining"),
+            data=_data_location(self._settings),
+        )
 
-    def reload(self) -> None:
-        """Read the tokens and the certificates again, whether their files have changed or not."""
-        self._refresh(always=True)
+    def _start_monitoring(self, service: Service, metrics: Metrics, stack: AsyncExitStack) -> None:
+        """Register the sources of the node's warnings, and start the background monitors. ``stack`` stops them."""
+        node_id = service.status().node
+        metrics.watch_certificates(self._certificates.seconds_left)
+        service.warning_sources += (
+            self._certificates.warnings,
+            partial(self._reload_warnings, node_id),
+        )
+        if self._network is not None:
+            service.warning_sources.append(self._network.missing_proofs)
+        if self._tokens is not None:
+            service.warning_sources.append(self._tokens.signed.warnings)
+        trimmer = MemoryTrimmer(lambda: service.load().value_bytes)
+        for watcher in (LoopDelay(metrics.loop_delay), DiskWait(), trimmer):
+            watcher.start()
+            stack.callback(watcher.stop)
 
-    def _refresh(self, *, always: bool = False) -> None:
-        """Read the files again that have changed, or all files if ``always`` is true."""
-        parts: list[_Reloading | CertificateExpiry] = [*self._reloading_parts(), self._certificates]
-        for part in parts:
-            try:
-                part.refresh(always=always)
-            except Exception:  # noqa: BLE001 - an error must not end the reloading of all files
-                _log.exception("a file could not be read again")
-
-    def _reload_warnings(self, node_id: str) -> Iterator[str]:
-        """Yield a warning for each file that failed to reload. The node uses the old contents, but cannot restart."""
-        for part in self._reloading_parts():
-            if part.failure:
-                yield f"node {node_id} could not start again: {part.failure}"
-
-    def _reloading_parts(self) -> list["_Reloading"]:
-        """Return the parts of the node that are in use and reload their own files."""
-        parts = (self._tokens, self._tls, self._secret, self._network, self._shard_file)
-        return [part for part in parts if part is not None]
-
-    async def _watch_files(self) -> None:
-        while True:
-            await asyncio.sleep(_FILE_CHECK_INTERVAL_S)
-            self._refresh()
-
-    def _read_files(self) -> None:
-        settings = self._settings
-        if settings.tls_cert:
-            ca = Path(settings.tls_ca) if settings.tls_ca else None
-            files = TlsFiles(Path(settings.tls_cert), Path(settings.tls_key), ca)
-            self._tls = ServerTls(files)
-        if settings.tokens:
-            self._tokens = TokenStore(Path(settings.tokens))
+    # --- the backend ---------------------------------------------------------------------------
 
     def _make_backend(self) -> Backend:
         settings = self._settings
@@ -207,6 +205,11 @@ class Node:
             return MemoryBackend(node_id=settings.node_id or _MEMORY_NODE_ID)
         if settings.backend == "postgres":
             return self._make_postgres_backend()
+        return self._make_raft_backend()
+
+    def _make_raft_backend(self) -> Backend:
+        """Create the Raft backend, and keep its secret and its network for reloading and for shards."""
+        settings = self._settings
         # Peers with certificates need no shared secret, but use one if the operator has given it.
         if settings.cluster_secret_file or not settings.peer_cert:
             self._secret = ClusterSecret(
@@ -229,21 +232,6 @@ class Node:
             ),
         )
 
-    async def _check_ports(self) -> None:
-        """Check that the ports are free, so that a start that fails on them does not initialise a data directory."""
-        for name in ("text", "http"):
-            with self._explaining_listen_errors(name) as address:
-                await check_can_listen(*address)
-
-    @contextmanager
-    def _explaining_listen_errors(self, server: str) -> Iterator[Address]:
-        """Yield a server's address. Turn an ``OSError`` of the block into a ``StartError`` that names the flag."""
-        address: Address = getattr(self._settings, server)
-        try:
-            yield address
-        except OSError as error:
-            raise StartError(f"--{server}: {address} {describe_listen_error(error)}") from error
-
     def _make_postgres_backend(self) -> Backend:
         try:
             from raftq_cluster.backends.postgres.backend import PostgresBackend  # noqa: PLC0415 - optional dependency
@@ -258,22 +246,14 @@ class Node:
         )
         return PostgresBackend(database, node_id=settings.node_id, on_fatal=self.fail)
 
-    def _start_monitoring(self, service: Service, metrics: Metrics, stack: AsyncExitStack) -> None:
-        """Register the sources of the node's warnings, and start the background monitors. ``stack`` stops them."""
-        node_id = service.status().node
-        metrics.watch_certificates(self._certificates.seconds_left)
-        service.warning_sources += (
-            self._certificates.warnings,
-            partial(self._reload_warnings, node_id),
-        )
-        if self._network is not None:
-            service.warning_sources.append(self._network.missing_proofs)
-        if self._tokens is not None:
-            service.warning_sources.append(self._tokens.signed.warnings)
-        trimmer = MemoryTrimmer(lambda: service.load().value_bytes)
-        for watcher in (LoopDelay(metrics.loop_delay), DiskWait(), trimmer):
-            watcher.start()
-            stack.callback(watcher.stop)
+    async def _stop_service(self, service: Service) -> None:
+        try:
+            async with asyncio.timeout(_BACKEND_STOP_S):
+                await service.stop()
+        except TimeoutError:
+            _log.error("backend did not stop", waited_s=_BACKEND_STOP_S)
+
+    # --- the servers ---------------------------------------------------------------------------
 
     async def _start_servers(
         self, service: Service, metrics: Metrics, stack: AsyncExitStack
@@ -308,6 +288,20 @@ class Node:
                 await server.start()
         return servers
 
+    def _restricted_service_factory(
+        self, service: Service, stack: AsyncExitStack
+    ) -> Callable[..., AuthorizedService]:
+        """Return the factory of the service for one token. With ``--authorize``, that service asks a policy agent."""
+        if not self._settings.authorize:
+            return AuthorizedService
+        from raftq_cluster.auth.policy_agent import PREFIX, PolicyAgent  # noqa: PLC0415 - rarely needed
+        from raftq_cluster.service.policy_authorization import PolicyService  # noqa: PLC0415
+
+        agent = PolicyAgent(self._settings.authorize.removeprefix(PREFIX))
+        stack.push_async_callback(agent.close)
+        service.warning_sources.append(agent.warnings)
+        return partial(PolicyService, agent=agent)
+
     def _add_sharding(
         self,
         service: Service,
@@ -336,31 +330,20 @@ class Node:
         service.warning_sources.append(router.warnings)
         return ShardedService(service, router, server)
 
-    def _restricted_service_factory(
-        self, service: Service, stack: AsyncExitStack
-    ) -> Callable[..., AuthorizedService]:
-        """Return the factory of the service for one token. With ``--authorize``, that service asks a policy agent."""
-        if not self._settings.authorize:
-            return AuthorizedService
-        from raftq_cluster.auth.policy_agent import PREFIX, PolicyAgent  # noqa: PLC0415 - rarely needed
-        from raftq_cluster.service.policy_authorization import PolicyService  # noqa: PLC0415
+    async def _check_ports(self) -> None:
+        """Check that the ports are free, so that a start that fails on them does not initialise a data directory."""
+        for name in ("text", "http"):
+            with self._explaining_listen_errors(name) as address:
+                await check_can_listen(*address)
 
-        agent = PolicyAgent(self._settings.authorize.removeprefix(PREFIX))
-        stack.push_async_callback(agent.close)
-        service.warning_sources.append(agent.warnings)
-        return partial(PolicyService, agent=agent)
-
-    def _facts(self, service: Service, servers: dict[str, Server]) -> Facts:
-        status = service.status()
-        roles = {member.id: member.role for member in status.members}
-        return Facts(
-            node=status.node,
-            http=Address(*servers["http"].address[:2]),
-            text=Address(*servers["text"].address[:2]),
-            peer="" if self._network is None else self._network.address,
-            role=roles.get(status.node, "joining"),
-            data=_data_location(self._settings),
-        )
+    @contextmanager
+    def _explaining_listen_errors(self, server: str) -> Iterator[Address]:
+        """Yield a server's address. Turn an ``OSError`` of the block into a ``StartError`` that names the flag."""
+        address: Address = getattr(self._settings, server)
+        try:
+            yield address
+        except OSError as error:
+            raise StartError(f"--{server}: {address} {describe_listen_error(error)}") from error
 
     async def _stop_servers(self, servers: Iterable[Server]) -> None:
         """Stop all servers concurrently. Requests get ``drain_ms`` to finish, but no time after a fatal error."""
@@ -369,12 +352,41 @@ class Node:
             for server in servers:
                 group.create_task(server.stop(drain_s))
 
-    async def _stop_service(self, service: Service) -> None:
-        try:
-            async with asyncio.timeout(_BACKEND_STOP_S):
-                await service.stop()
-        except TimeoutError:
-            _log.error("backend did not stop", waited_s=_BACKEND_STOP_S)
+    # --- files that can change while the node runs ---------------------------------------------
+
+    def _read_files(self) -> None:
+        settings = self._settings
+        if settings.tls_cert:
+            ca = Path(settings.tls_ca) if settings.tls_ca else None
+            files = TlsFiles(Path(settings.tls_cert), Path(settings.tls_key), ca)
+            self._tls = ServerTls(files)
+        if settings.tokens:
+            self._tokens = TokenStore(Path(settings.tokens))
+
+    async def _watch_files(self) -> None:
+        while True:
+            await asyncio.sleep(_FILE_CHECK_INTERVAL_S)
+            self._refresh()
+
+    def _refresh(self, *, always: bool = False) -> None:
+        """Read the files again that have changed, or all files if ``always`` is true."""
+        parts: list[_Reloading | CertificateExpiry] = [*self._reloading_parts(), self._certificates]
+        for part in parts:
+            try:
+                part.refresh(always=always)
+            except Exception:  # noqa: BLE001 - an error must not end the reloading of all files
+                _log.exception("a file could not be read again")
+
+    def _reload_warnings(self, node_id: str) -> Iterator[str]:
+        """Yield a warning for each file that failed to reload. The node uses the old contents, but cannot restart."""
+        for part in self._reloading_parts():
+            if part.failure:
+                yield f"node {node_id} could not start again: {part.failure}"
+
+    def _reloading_parts(self) -> list["_Reloading"]:
+        """Return the parts of the node that are in use and reload their own files."""
+        parts = (self._tokens, self._tls, self._secret, self._network, self._shard_file)
+        return [part for part in parts if part is not None]
 
 
 def _data_location(settings: Settings) -> str:
