@@ -69,7 +69,7 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
     # The claim's tasks are in the record of its idempotency key. The record must be that of the same access token,
     # whose name follows the fingerprint in ``mark``.
     _, full_key = operation
-    key, token, record = state.keys.find(full_key, mark=b"")
+    key, token, record = state.keys.find(full_key, b"")
     if record is None or record.mark[MARK_BYTES:] != token:
         return Done()
     outcome = record.outcome()
