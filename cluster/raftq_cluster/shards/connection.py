@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, cast
 
-import msgpack
 import msgspec
 import structlog
+from msgpack import UnpackException, unpackb
 
 from raftq_cluster.backends.raft.transport.api import FRAME_BYTES_MAX, PeerError
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
@@ -22,6 +22,7 @@ CHECK_S: Final = 1.0  # between two checks whether anything has been received
 # The connection is closed after this many checks without input. A healthy one carries a status request every second.
 SILENT_CHECKS_MAX: Final = 5
 BUFFERED_BYTES_MAX: Final = 64 * 2**20  # no new request is sent while the write buffer is this full
+_MALFORMED: Final = (CodecError, PeerError, LookupError, ValueError, TypeError, UnpackException)
 
 _pack = msgspec.msgpack.Encoder(enc_hook=dict).encode  # the claims of a token are a mapping
 _log = structlog.get_logger(__name__)
@@ -65,10 +66,13 @@ class ShardConnection(asyncio.Protocol):
         self._silent_checks = 0
         try:
             for frame in self._reader.feed(data):
-                self._on_frame(self, *msgpack.unpackb(frame, use_list=False))
-        except (CodecError, PeerError, ValueError, TypeError, msgpack.UnpackException) as error:
+                self._on_frame(self, *unpackb(frame, use_list=False))
+        except _MALFORMED as error:
             _log.warning("connection to another shard is closed", why=repr(error))
             self.abort()
+
+    def eof_received(self) -> None:
+        self.abort()  # closing would wait until the other node has read the write buffer
 
     def pause_writing(self) -> None:
         if self._is_server and self._transport is not None:

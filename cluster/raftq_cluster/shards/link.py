@@ -152,6 +152,9 @@ class Link:
             self._stopping_address = self._address
             self._stop_using(connection)
         elif request := self._pending.get(number):
+            if kind in (wire.PART, wire.DONE):
+                # Decode first. If that fails, the request is still pending, and ends with the connection.
+                body = body[0], list(starmap(wire.read_outcome, body[1]))
             if kind != wire.PART:
                 del self._pending[number]
             request.on_reply(kind, body)
@@ -199,8 +202,8 @@ class Link:
             if kind == _FAILED:
                 sink(0, [body] * size)
                 return
-            index, packed = body
-            outcomes.extend(starmap(wire.read_outcome, packed))
+            index, received = body
+            outcomes.extend(received)
             if kind == wire.DONE:
                 sink(index, outcomes)
 

@@ -1,0 +1,48 @@
+"""The connection to another shard: when it fails, no request is left without an answer, and no node is flooded."""
+
+import asyncio
+import socket
+
+import pytest
+from tests.support.shard_pair import joined_shards, put
+from tests.support.text_node import until
+
+from raftq_cluster.shards import wire
+from raftq_cluster.shards.connection import ShardConnection
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_a_link_does_not_retry_an_unreachable_leader_without_a_pause(monkeypatch):
+    monkeypatch.setattr("raftq_cluster.shards.link.STATUS_S", 3_600)
+    monkeypatch.setattr("raftq_cluster.shards.connection.CHECK_S", 3_600)
+    async with joined_shards(mail="mail") as shards:
+        link, dialed = shards.nodes["main"].router.links["mail"], []
+        link._connect = lambda *to: dialed.append(to[0]) or shards.connect(*to)
+        shards.nodes["mail"].server._status = lambda: wire.ShardStatus("memory", "n2", "gone:1")
+        link._changed.set()  # as when the pause is over
+        await until(lambda: dialed)
+        for id_ in "abcde":  # requests go on through the follower
+            assert (await put(shards["main"], ("/mail", id_))).inserted
+        assert dialed == ["gone:1"]
+
+
+@pytest.mark.parametrize("body", [None, (1, [(99, ())]), (1, [(1, [[["too short"]]])])])
+async def test_an_answer_that_cannot_be_read_leaves_the_outcome_unknown(body):
+    async with joined_shards(mail="mail") as shards, asyncio.timeout(60):
+        server = shards.nodes["mail"].server
+        server._submit = lambda connection, number, *_: connection.send(number, wire.DONE, body)
+        assert (await put(shards["main"], ("/mail", "x"))).code == "outcome_unknown"
+
+
+async def test_a_connection_ends_if_the_other_node_stops_sending_and_reads_nothing():
+    lost = asyncio.Event()
+    connection = ShardConnection(print, lambda _: lost.set(), is_server=False)
+    here, there = socket.socketpair()
+    with there:
+        await asyncio.get_running_loop().create_connection(lambda: connection, sock=here)
+        connection.send(1, wire.SUBMIT, bytes(2**21))  # more than the socket takes
+        await asyncio.sleep(0)
+        there.shutdown(socket.SHUT_WR)
+        async with asyncio.timeout(60):
+            await lost.wait()
