@@ -191,14 +191,15 @@ class Router:
             for home, answer in answers.items():
                 for row in answer.value:
                     other = located[row.id]
-                    located[row.id] = self._choose(row.id, other, home) if other else home
+                    located[row.id] = self._choose(row.id, ids, other, home) if other else home
             if len(answers) == len(self.file.shards):
                 return {id_: home for id_, home in located.items() if home}
         return located
 
-    def _choose(self, id_: str, *homes: str) -> str:
+    def _choose(self, id_: str, to_change: Collection[str], *homes: str) -> str:
         """Choose between shards that have the same id. Only a job's key can be in two, while its word moves."""
-        if any(queues_in(id_)) and self.last_seen(id_) in homes:
+        is_meant = id_ in self._seen or self._own.task_claims(id_) or id_ not in to_change
+        if any(queues_in(id_)) and is_meant and self.last_seen(id_) in homes:
             return self.last_seen(id_)
         why = f"the shards {' and '.join(homes)} both have a task {id_}"
         raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")

@@ -80,6 +80,15 @@ async def test_jobs_that_have_the_same_key_in_both_shards_can_end():
         assert await ids_in(shards["main"], "/sms/send") == []
 
 
+async def test_a_node_that_has_seen_neither_of_two_jobs_with_one_key_deletes_neither():
+    async with joined_shards(mail="mail") as shards:
+        move(shards)
+        for name in ("main", "mail"):
+            await put(shards.own(name), ("/sms/send", "/sms/send:7"))
+        refused = await do(shards["main"], modify(deletes=[op.Target("/sms/send:7", 0)]))
+        assert "both have a task /sms/send:7" in refused.detail
+
+
 @pytest.mark.parametrize("node", ["main", "mail"])
 async def test_a_new_task_can_wait_for_one_that_is_still_in_the_old_shard(node):
     async with joined_shards(mail="mail") as shards, client_of(shards[node]) as client:
