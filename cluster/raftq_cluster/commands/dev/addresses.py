@@ -17,7 +17,6 @@ from raftq_cluster.config.settings import Address
 
 NODES_MAX: Final = 7  # the maximum number of voters in a cluster
 SHARDS: Final = ("main", "mail")  # their names; two are enough to demonstrate sharding
-SHARDS_MAX: Final = len(SHARDS)
 PORT_STEP: Final = 10  # the difference between the ports of one node and the next
 _PROTOCOLS: Final = ("http", "text", "peer")
 _NODE_FILE: Final = "node.toml"  # in the data directory of every node
@@ -50,16 +49,7 @@ class NodeLayout(NamedTuple):
     text: Address
     peer: Address
     data_dir: Path
-
-
-def shard_of(node: NodeLayout, layouts: Sequence[NodeLayout]) -> str:
-    """Return the shard of a node when there are two shards. The first half of the nodes forms the first shard."""
-    return SHARDS[2 * layouts.index(node) // len(layouts)]
-
-
-def nodes_of(shard: str, layouts: Sequence[NodeLayout]) -> list[NodeLayout]:
-    """Return the nodes of one of the two shards."""
-    return [node for node in layouts if shard_of(node, layouts) == shard]
+    shard: str  # the same for all nodes if there is only one
 
 
 def cluster_url(layouts: Sequence[NodeLayout]) -> str:
@@ -80,8 +70,8 @@ def check_options(options: DevOptions) -> None:
             f"--nodes: {options.nodes} nodes tolerate no more failures than {options.nodes - 1}:"
             f" give an odd number, {options.nodes - 1} or {options.nodes + 1}"
         )
-    if not 1 <= options.shards <= SHARDS_MAX:
-        raise _usage_error(f"--shards: {options.shards} is not from 1 to {SHARDS_MAX}")
+    if not 1 <= options.shards <= len(SHARDS):
+        raise _usage_error(f"--shards: {options.shards} is not from 1 to {len(SHARDS)}")
     if options.memory and options.data_dir:
         raise _usage_error("--memory: nothing is kept, so --data-dir is not allowed")
     if options.data_dir:
@@ -95,13 +85,9 @@ def _check_directory(folder: Path, nodes: int) -> None:
         stored_nodes = 1
     if stored_nodes and stored_nodes != nodes:
         # A shard has an odd number of nodes, so an even number means two shards.
-        flags = (
-            f"--nodes {stored_nodes}"
-            if stored_nodes % 2
-            else f"--nodes {stored_nodes // 2} --shards 2"
-        )
+        size = stored_nodes if stored_nodes % 2 else f"{stored_nodes // 2} --shards 2"
         raise _usage_error(
-            f"--data-dir: {folder} holds the data of {flags}: pass these flags, or use another directory"
+            f"--data-dir: {folder} holds the data of --nodes {size}: pass these flags, or use another directory"
         )
 
 
@@ -126,7 +112,8 @@ def reserve_ports(options: DevOptions, folder: Path) -> Iterator[list[NodeLayout
                 sockets.append(sock)
                 bound[name] = Address(address.host, sock.getsockname()[1])
             data_dir = folder if options.processes == 1 else folder / node_id
-            layouts.append(NodeLayout(node_id=node_id, data_dir=data_dir, **bound))
+            shard = SHARDS[number // options.nodes]
+            layouts.append(NodeLayout(node_id=node_id, data_dir=data_dir, shard=shard, **bound))
         if options.processes > 1:
             text = "".join(f"{layout.peer}\n" for layout in layouts)
             (folder / _PEERS_FILE).write_text(text, encoding="ascii")

@@ -5,13 +5,7 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
-from raftq_cluster.commands.dev.addresses import (
-    SHARDS,
-    DevOptions,
-    NodeLayout,
-    cluster_url,
-    nodes_of,
-)
+from raftq_cluster.commands.dev.addresses import SHARDS, DevOptions, NodeLayout, cluster_url
 
 QUEUE: Final = "emails"
 _DEFAULT_TEXT: Final = "127.0.0.1:7979"
@@ -27,7 +21,7 @@ def welcome_message(
         try_next = _single_node_steps(layouts)
     else:
         size = f"{len(layouts)} nodes"
-        addresses = _table(layouts, pids) + _shards(options, layouts)
+        addresses = _table(layouts, pids) + (_shards(layouts) if options.shards > 1 else "")
         try_next = _cluster_steps(options, layouts, pids, leader)
     return f"""
 raftq runs on this machine: {size}, one sample worker, three tasks (one fails on purpose)
@@ -61,16 +55,10 @@ def _table(layouts: Sequence[NodeLayout], pids: Sequence[int]) -> str:
     return f"{table}\n\n  web page    http://{layouts[0].http}/ui/, and on every other node"
 
 
-def _shards(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:
-    if options.shards == 1:
-        return ""
-    main, mail = SHARDS
-    main_ids = ", ".join(node.node_id for node in nodes_of(main, layouts))
-    mail_ids = ", ".join(node.node_id for node in nodes_of(mail, layouts))
-    return (
-        f"\n  shards      {mail} ({mail_ids}) keeps the queue {QUEUE}, and {main} ({main_ids}) all others."
-        " Ask any node for any queue"
-    )
+def _shards(layouts: Sequence[NodeLayout]) -> str:
+    ids = {shard: [node.node_id for node in layouts if node.shard == shard] for shard in SHARDS}
+    main, mail = [f"{shard} ({', '.join(ids[shard])})" for shard in SHARDS]
+    return f"\n  shards      {mail} keeps the queue {QUEUE}, and {main} all others. Ask any node for any queue"
 
 
 def _data(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:

@@ -28,9 +28,7 @@ from raftq_cluster.commands.dev.addresses import (
     NodeLayout,
     check_options,
     cluster_url,
-    nodes_of,
     reserve_ports,
-    shard_of,
 )
 from raftq_cluster.commands.dev.processes import START_TIMEOUT_S, Child
 from raftq_cluster.config import EXIT_ERROR, StartError
@@ -57,7 +55,7 @@ def run_dev(options: DevOptions) -> int:
     check_options(options)
     with _data_folder(options) as folder, reserve_ports(options, folder) as layouts:
         if options.shards > 1:
-            _write_shards(layouts)
+            _write_shards(folder / _SHARDS_FILE, layouts)
         return asyncio.run(Session(options, layouts).run())
 
 
@@ -208,12 +206,9 @@ def _cluster_node(options: DevOptions, layout: NodeLayout, layouts: list[NodeLay
     # Hide the warnings about lost peers, because killing nodes is what the development cluster is for.
     command = _node_command(layout, log_level="error")
     command += ["--data-dir", str(layout.data_dir)]
-    peers = layouts
     if options.shards > 1:
-        shard = shard_of(layout, layouts)
-        command += ["--shards", str(folder / _SHARDS_FILE), "--shard", shard]
-        peers = nodes_of(shard, layouts)  # each shard is a cluster of its own
-    members = ",".join(f"{member.node_id}={member.peer}" for member in peers)
+        command += ["--shards", str(folder / _SHARDS_FILE), "--shard", layout.shard]
+    members = ",".join(f"{n.node_id}={n.peer}" for n in layouts if n.shard == layout.shard)
     secret = ClusterSecret("", folder, os.environ)
     secret.value()  # creates the file
     command += ["--initial-cluster", members, "--cluster-secret-file", str(secret.path)]
@@ -227,17 +222,12 @@ def _node_command(layout: NodeLayout, *, log_level: str) -> list[str]:
     return ["raftq_cluster", "--node-id", layout.node_id, *logging, *addresses]
 
 
-def _write_shards(layouts: list[NodeLayout]) -> None:
-    """Write the shards file. The second shard owns the sample queue."""
-    path = layouts[0].data_dir.parent / _SHARDS_FILE
-    main, mail = SHARDS
-    main_peers = [str(node.peer) for node in nodes_of(main, layouts)]
-    mail_peers = [str(node.peer) for node in nodes_of(mail, layouts)]
+def _write_shards(path: Path, layouts: list[NodeLayout]) -> None:
+    """Write the shards file. The last shard owns the sample queue."""
+    peers = {shard: [str(node.peer) for node in layouts if node.shard == shard] for shard in SHARDS}
+    tables = "".join(f"[{shard}]\nnodes = {peers[shard]}\n" for shard in SHARDS)
     path.touch(0o600)
-    path.write_text(
-        f'secret = "{token_hex()}"\n[{main}]\nnodes = {main_peers}\n'
-        f'[{mail}]\nnodes = {mail_peers}\nwords = ["{messages.QUEUE}"]\n'
-    )
+    path.write_text(f'secret = "{token_hex()}"\n{tables}words = ["{messages.QUEUE}"]\n')
 
 
 def _find_leader(node: Address) -> str:
