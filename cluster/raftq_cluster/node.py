@@ -313,9 +313,8 @@ class Node:
         if not settings.shards:
             return service
         if network is None:
-            raise StartError(
-                f"--shards: --backend {settings.backend} keeps all queues in one place"
-            )
+            why = f"--backend {settings.backend} keeps all queues in one place"
+            raise StartError(f"--shards: {why}")
         from raftq_cluster.shards.router import Router  # noqa: PLC0415 - rarely needed
         from raftq_cluster.shards.serving import ShardServer  # noqa: PLC0415
         from raftq_cluster.shards.shard_file import ShardFile  # noqa: PLC0415

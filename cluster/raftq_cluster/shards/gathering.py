@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, Final, TypeVar
 
 from msgspec import UNSET
@@ -69,12 +70,17 @@ def has_all(ids: Collection[str], lists: Iterable[Iterable[Any]]) -> bool:
     return bool(ids) and {task.id for tasks in lists for task in tasks}.issuperset(ids)
 
 
+def in_order_of(ids: Sequence[str], lists: Iterable[Iterable[Any]]) -> list[Any]:
+    """Merge lists of tasks into the order in which the request has named them."""
+    positions = {id_: position for position, id_ in enumerate(ids)}
+    return sorted(chain(*lists), key=lambda task: positions[task.id])
+
+
 def merge_lists(verb: str, lists: Iterable[Iterable[Any]], ids: Sequence[str]) -> list[Any]:
     """Merge the rows or documents that several shards have listed. Tasks get the order of ``ids``, if there are any."""
-    items = [item for items in lists for item in items]
     if ids:
-        positions = {id_: position for position, id_ in enumerate(ids)}
-        return sorted(items, key=lambda task: positions[task.id])
+        return in_order_of(ids, lists)
+    items = list(chain(*lists))
     if verb == "settings":  # a pattern such as * is set in each shard
         items = list({item.pattern: item for item in items}.values())
     return sorted(_merge_queues(items) if verb == "queues" else items, key=_MERGE_RULES[verb][1])

@@ -11,21 +11,17 @@ key, and so can never execute this insert. Only then does the node send the inse
 Docs and tasks with integer ids stay in the old shard for as long as the word is moving.
 """
 
-import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Mapping
 from typing import Any, Final
 
-from raftq_cluster.backends.api import Answer
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import INSERT, STORE_FULL, NotDone, Outcome, Refused
 from raftq_cluster.service.facade import Service
-from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.shards.link import Link
 from raftq_cluster.shards.parts import with_field
 from raftq_cluster.shards.shard_file import ShardFile
 
-CHECK_S: Final = 60.0  # between two checks for leftovers
-RETRY_S: Final = 1.0  # the pause after a check that has failed
 NAMES_MAX: Final = 10_000  # the most queues, and the most namespaces, that one check reads
 _MISSING_TASK: Final = op.Target(" ", 0)  # no task has this id, because ids have no spaces
 # The outcome if a node that still has the old file retries an insert that another node has closed. The new shard may
@@ -53,39 +49,21 @@ def first_answer(outcome: Outcome) -> Outcome | None:
     return None if is_closed(outcome) or outcome.code == STORE_FULL else outcome
 
 
-class Leftovers:
-    """Deals with the data that stays behind in an old shard. ``read`` runs a query on the shard with a given name."""
+async def find_stray(own: Service, file: ShardFile) -> str:
+    """Return a queue or namespace in this shard that no request can reach any more, or "" if there is none."""
+    names: list[str] = []
+    for query in (queries.Queues, queries.Namespaces):
+        answer = await own.read(query((), (), NAMES_MAX), stale=True)
+        names += [row.name for row in answer.value]
+    return next((name for name in names if file.own not in file.owners(name)), "")
 
-    stray = ""  # a queue or namespace in this shard that no request can reach any more
 
-    def __init__(
-        self, own: Service, file: ShardFile, read: Callable[[str, Any], Awaitable[Answer]]
-    ) -> None:
-        self._own, self._file, self._read = own, file, read
-
-    async def keep_checking(self) -> None:
-        """Check now, and then periodically."""
-        while True:
-            try:
-                await self.check()
-                await asyncio.sleep(CHECK_S)
-            except Refusal:
-                await asyncio.sleep(RETRY_S)
-
-    async def check(self) -> None:
-        """Update ``stray``, and copy the missing settings of queues that have moved to this shard."""
-        own = self._file.own
-        names: list[str] = []
-        for query in (queries.Queues, queries.Namespaces):
-            answer = await self._own.read(query((), (), NAMES_MAX), stale=True)
-            names += [row.name for row in answer.value]
-        self.stray = next((name for name in names if own not in self._file.owners(name)), "")
-        for old in set(self._file.shards[own].was.values()):
-            # Read our settings first. Otherwise a pattern that both shards delete between the two reads would be
-            # restored.
-            ours = {row.pattern for row in (await self._read(own, queries.AllSettings())).value}
-            theirs = (await self._read(old, queries.AllSettings())).value
-            new = [row for row in theirs if row.pattern not in ours]
-            moved = [row for row in new if own in self._file.matching([row.pattern])]
-            if moved:
-                await self._own.run([row.operation("") for row in moved])
+async def copy_settings(own: Service, file: ShardFile, links: Mapping[str, Link]) -> None:
+    """Copy the missing settings of queues that are moving to this shard from their old shards."""
+    for old in set(file.shards[file.own].was.values()):
+        # Read our settings first. Otherwise a pattern that both shards delete between the two reads would be restored.
+        ours = {row.pattern for row in (await own.read(queries.AllSettings())).value}
+        theirs = (await links[old].read(queries.AllSettings())).value
+        new = [row for row in theirs if row.pattern not in ours]
+        if moved := [row for row in new if file.own in file.matching([row.pattern])]:
+            await own.run([row.operation("") for row in moved])

@@ -12,7 +12,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Coroutine, Iterable, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, starmap
 from random import Random
 from typing import Any, Final, TypeAlias
 
@@ -30,13 +30,15 @@ from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome, Refused, Rene
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.waiters import found_nothing
-from raftq_cluster.shards.gathering import answers_of
+from raftq_cluster.shards import moving
+from raftq_cluster.shards.gathering import answers_of, in_order_of
 from raftq_cluster.shards.link import Connect, Link
-from raftq_cluster.shards.moving import MOVED, Leftovers, closed, first_answer, is_closed
 from raftq_cluster.shards.parts import Part, awaited_by, parts_of, pattern_of, with_field
 from raftq_cluster.shards.shard_file import ShardFile
 from raftq_cluster.shards.wire import outcome_of
 
+CHECK_S: Final = 60.0  # between two checks for what moving words have left behind
+RETRY_S: Final = 1.0  # the pause after a check that has failed
 SEEN_MAX: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
 # Outcomes with tasks in the first field.
 _WITH_TASKS: Final = frozenset({Claimed, out.ClaimReplayed, out.Modified, out.Transacted})
@@ -55,12 +57,7 @@ class _Routed(list[op.Operation]):
 
 
 class Router:
-    """Sends operations and queries to the shards that own their data.
-
-    Args:
-        own: the service of this node's shard.
-        connect: connects to a node of another shard.
-    """
+    """Sends each operation to ``own``, the service of this node's shard, or through a link to another shard."""
 
     def __init__(self, own: Service, file: ShardFile, connect: Connect) -> None:
         self.file = file
@@ -68,9 +65,9 @@ class Router:
         self._connect = connect
         self.links: dict[str, Link] = {}
         self._seen: dict[str, str] = {}  # id of a task -> the other shard where it was seen last
-        self.leftovers = Leftovers(own, file, lambda home, query: self.at(home).read(query))
+        self._stray = ""  # a queue or namespace in this shard that belongs to another
         self._tasks: set[asyncio.Task[None]] = set()
-        self._checking = asyncio.Future[None]()  # the task that checks for leftovers
+        self._checking = asyncio.Future[None]()  # ``_apply_file`` replaces it with a task
         file.on_change = self._apply_file
         self._apply_file()
 
@@ -79,10 +76,19 @@ class Router:
             self.links[name] = Link(name, self.file, self._connect)
         self._seen.clear()
         # A queue may have moved to another shard. End the waiting claims, so that their clients retry and wait there.
-        self._own.end_waits()
         self.end_waits()
         self._checking.cancel()
-        self._checking = asyncio.create_task(self.leftovers.keep_checking())
+        self._checking = asyncio.create_task(self._keep_checking())
+
+    async def _keep_checking(self) -> None:
+        """Look for what moving words have left behind: now, and then periodically."""
+        while True:
+            try:
+                self._stray = await moving.find_stray(self._own, self.file)
+                await moving.copy_settings(self._own, self.file, self.links)
+                await asyncio.sleep(CHECK_S)
+            except Refusal:
+                await asyncio.sleep(RETRY_S)
 
     async def stop(self) -> None:
         """Stop checking for leftovers, and close the connections to all shards."""
@@ -90,15 +96,14 @@ class Router:
         await asyncio.gather(*[link.stop() for link in self.links.values()])
 
     def end_waits(self) -> None:
-        """End all claims and queries of this node that wait in other shards."""
-        for link in self.links.values():
-            link.end_waits()
+        """End the waits of this node's clients in all shards."""
+        for shard in (self._own, *self.links.values()):
+            shard.end_waits()
 
     def warnings(self) -> list[str]:
         """Return warnings about unreachable shards, and about data left here that belongs to another shard."""
-        stray = self.leftovers.stray
-        why = f"{stray} is still in the shard {self.file.own} and belongs to another, so nobody gets its tasks or docs"
-        return ([why] if stray else []) + [
+        why = f"is still in the shard {self.file.own} and belongs to another, so nobody gets its tasks or docs"
+        return ([f"{self._stray} {why}"] if self._stray else []) + [
             f"no node of the shard {name} can be reached, so its queues ({words}) cannot be used here: {self.links[name].why_not}"
             for name, words in self.file.owned().items()
             if name != self.file.own and not self.links[name].is_up
@@ -113,17 +118,18 @@ class Router:
             kind = operation[0]  # this is a hot path, so fields are read by position
             if kind == op.MODIFY:
                 inserts, changes, deletes, depends = operation[4:]
+                # [0] is the queue of an insert and the id of the others; [2] is the new queue of a change.
                 if changes or depends or len(inserts) + len(deletes) != 1:
                     tasks = [self.task_home(task[0]) for task in (*changes, *deletes, *depends)]
                     moves = [queue_home(change[2]) for change in changes if change[2]]
                     home = _only(tasks + moves + [queue_home(insert[0]) for insert in inserts])
-                else:
+                else:  # most requests insert or delete one task
                     home = queue_home(inserts[0][0]) if inserts else self.task_home(deletes[0][0])
             elif kind == op.CLAIM:
                 queues = operation[4]
                 home = queue_home(queues[0]) if len(queues) == 1 else _only(map(queue_home, queues))
             elif kind == SETTLE:
-                home = queue_home(operation[4])
+                home = queue_home(operation[4])  # its queue
             elif kind == op.RENEW:
                 home = _only([self.task_home(id_) for id_, _ in operation[4]])
             elif kind == op.GUARD:
@@ -156,7 +162,7 @@ class Router:
             if home != self.file.own or self._seen:
                 self._remember(home, outcomes)
             if Refused in map(type, outcomes):
-                outcomes = [MOVED if is_closed(outcome) else outcome for outcome in outcomes]
+                outcomes = [moving.MOVED if moving.is_closed(item) else item for item in outcomes]
             sink(index, outcomes)
 
         return on_outcomes
@@ -183,18 +189,18 @@ class Router:
         located = {id_: self.task_home(id_, only_reads=True) for id_ in awaited}
         located |= {id_: self.task_home(id_) for id_ in ids}
         missing = tuple(id_ for id_, home in located.items() if not home)
-        if missing:
-            stale = not awaited
-            query = queries.Tasks("", "", missing, len(missing), omit_values=True)
-            requests = {home: self.at(home).read(query, stale=stale) for home in self.file.shards}
-            answers = await answers_of(requests, is_partial=stale)
-            for home, answer in answers.items():
-                for row in answer.value:
-                    other = located[row.id]
-                    located[row.id] = self._choose(row.id, ids, other, home) if other else home
-            if len(answers) == len(self.file.shards):
-                return {id_: home for id_, home in located.items() if home}
-        return located
+        if not missing:
+            return located
+        stale = not awaited  # a task that waits would start early if a stale answer left one out
+        query = queries.Tasks("", "", missing, len(missing), omit_values=True)
+        requests = {home: self.at(home).read(query, stale=stale) for home in self.file.shards}
+        answers = await answers_of(requests, is_partial=stale)
+        for home, answer in answers.items():
+            for row in answer.value:
+                other = located[row.id]
+                located[row.id] = self._choose(row.id, ids, other, home) if other else home
+        is_complete = len(answers) == len(requests)
+        return {id_: home for id_, home in located.items() if home or not is_complete}
 
     def _choose(self, id_: str, to_change: Collection[str], *homes: str) -> str:
         """Choose between shards that have the same id. Only a job's key can be in two, while its word moves."""
@@ -272,8 +278,9 @@ class Router:
             return min(answers, key=lambda answer: isinstance(answer[1], out.Done))
         if kind == op.RENEW:
             return await self._renew(operation)
-        home = await self.find_home(operation)
-        return await (self._run_once(home, operation) if home else self._try_all(operation))
+        if home := await self.find_home(operation):
+            return await self._run_once(home, operation)
+        return await self._try_all(operation)
 
     async def find_home(self, operation: Any) -> str:
         """Return the shard of an operation that one shard must execute as a whole.
@@ -314,8 +321,8 @@ class Router:
         """Execute an operation in ``home``, unless the old shard of a moving queue has done its inserts: see ``moving``."""
         queues = [part.name for part in parts_of(operation) if part.insert is not None]
         for old in {self.file.owners(queue)[-1] for queue in queues} - {home}:
-            index, (outcome,) = await submitted(self.at(old).submit, [closed(operation)])
-            if (answer := first_answer(outcome)) is not None:
+            index, (outcome,) = await submitted(self.at(old).submit, [moving.closed(operation)])
+            if (answer := moving.first_answer(outcome)) is not None:
                 return index, answer
         return await self.run(home, operation)
 
@@ -367,33 +374,26 @@ class Router:
 
     async def _renew(self, operation: Any) -> IndexedOutcome:
         """Renew tasks in several shards, and merge the outcomes. This node's shard reports unknown tasks as lost."""
-        all_targets = op.unwrap(operation)[4]
-        ids = [id_ for id_, _ in all_targets]
+        targets = op.unwrap(operation)[4]
+        ids = [id_ for id_, _ in targets]
         located = await self._locate(ids)
         targets_by_home = defaultdict[str, list[Any]](list)
-        for target in all_targets:
+        for target in targets:
             targets_by_home[located.get(target[0], self.file.own)].append(target)
         # Tasks of an unavailable shard are reported neither as renewed nor as lost, because nobody else can claim them
         # now. Refusing the whole renewal would wrongly say that the other tasks still have their old versions.
         targets_by_home.pop("", None)
-        running = [
-            self.run(home, with_field(operation, 4, targets))  # [4]: its targets
-            for home, targets in targets_by_home.items()
-        ]
-        answers = await asyncio.gather(*running)
-        renewed: dict[str, Any] = {}
-        lost: dict[str, Any] = {}
+        parts = {home: with_field(operation, 4, part) for home, part in targets_by_home.items()}
+        answers = await asyncio.gather(*starmap(self.run, parts.items()))
         for index, outcome in answers:
             if isinstance(outcome, NotDone) and outcome.code == "outcome_unknown":
                 return index, outcome  # on a retry, the other shards replay their answers
-            if isinstance(outcome, Renewed):
-                renewed |= {row.id: row for row in outcome.renewed}
-                lost |= {task.id: task for task in outcome.lost}
-        if not (renewed or lost):
+        done = [outcome for _, outcome in answers if isinstance(outcome, Renewed)]
+        if not done:
             return answers[0] if answers else (0, NotDone("unavailable", "no shard can answer"))
-        # List the renewed and the lost tasks in the order of the request.
-        both = [tuple([rows[id_] for id_ in ids if id_ in rows]) for rows in (renewed, lost)]
-        return answers[0][0], Renewed(*both)
+        renewed = in_order_of(ids, [outcome.renewed for outcome in done])
+        lost = in_order_of(ids, [outcome.lost for outcome in done])
+        return answers[0][0], Renewed(tuple(renewed), tuple(lost))
 
 
 def _only(homes: Iterable[str]) -> str:

@@ -31,12 +31,7 @@ _log = structlog.get_logger(__name__)
 
 
 class ShardServer:
-    """Serves the nodes of other shards.
-
-    Args:
-        service: the service of this node's shard.
-        restricted: creates the service with the rights of a token, as for ``Authenticator``.
-    """
+    """Gives the requests of other shards to ``service``. ``restricted`` wraps that in the rights of a token."""
 
     def __init__(
         self,

@@ -37,15 +37,7 @@ class Shard(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ShardFile(WatchedFiles):
-    """The content of the shards file, which is reloaded when it changes.
-
-    Args:
-        path: the file; it is read at once.
-        own: the name of this node's shard.
-
-    Raises:
-        StartError: the file cannot be used.
-    """
+    """The content of the shards file, which is read at once, as by ``load``. ``own`` names this node's shard."""
 
     what = "shards file"
 

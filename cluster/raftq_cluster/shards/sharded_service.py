@@ -26,13 +26,9 @@ from raftq_cluster.shards.wire import SINGLE_ITEM_VERBS, VERBS
 
 
 class ShardedService(Service):
-    """A ``Service`` that shares its state with ``own``, but routes each request to the right shard.
+    """Shares its state with ``own``, the service of this node's shard, but routes each request to the right shard."""
 
-    Args:
-        own: the service of this node's shard.
-        router: sends requests to the other shards.
-        server: gives the requests of other shards to ``own``, so that none is forwarded twice.
-    """
+    # Attributes in slots are not in ``__dict__``, so ``own`` does not get them.
 
     __slots__ = ("_router", "_server", "shards", "split")
 
@@ -40,7 +36,8 @@ class ShardedService(Service):
         self.__dict__ = own.__dict__  # the state is the same: only the methods below differ
         self._router = router
         self._server = server
-        self.shards, self.split = self, router.split
+        self.shards = self  # ``split`` and ``ask`` are the interface ``Shards``
+        self.split = router.split
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         self._router.submit(operations, sink)

@@ -1,10 +1,12 @@
 """A word that moves to another shard while it is used: nothing is lost, done twice, or out of reach."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from tests.support.shard_pair import LONG_MS, claimed, client_of, do, ids_in, joined_shards, put
 from tests.support.task_table import change, claim, configure, modify, settle, target
+from tests.support.text_node import until
 
 from raftq import Insert
 from raftq.jobs.parts import enqueue_parts
@@ -16,7 +18,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, DocsClaimed, Modified, Settled
 from raftq_cluster.core.queries import AllSettings
 from raftq_cluster.service.verbs import VERBS, call
-from raftq_cluster.shards.moving import Leftovers
+from raftq_cluster.shards.moving import copy_settings
 
 pytestmark = pytest.mark.asyncio
 
@@ -135,8 +137,9 @@ async def test_the_settings_of_queues_move_along():
         for pattern in ("/sms/*", "/shop/*", "*"):
             await do(shards.own("main"), configure(pattern, paused=True))
         move(shards)
-        await shards.nodes["mail"].router.leftovers.check()
-        found = (await shards.own("mail").read(AllSettings())).value
+        async with asyncio.timeout(60):
+            while not (found := (await shards.own("mail").read(AllSettings())).value):
+                await asyncio.sleep(0)
         assert [row.pattern for row in found] == ["*", "/sms/*"]
 
 
@@ -145,14 +148,18 @@ async def test_settings_that_are_deleted_while_they_move_along_do_not_come_back(
         await do(shards.own("main"), configure("/sms/*", paused=True))
         move(shards)
         node = shards.nodes["mail"]
-        await node.router.leftovers.check()
+        await copy_settings(node.own, node.router.file, node.router.links)
 
-        async def read(shard, query):
-            answer = await shards.own(shard).read(query)
-            await do(node.service, configure("/sms/*"))
-            return answer
+        def deleting_after_each_read(service):
+            async def read(query):
+                answer = await service.read(query)
+                await do(node.service, configure("/sms/*"))
+                return answer
 
-        await Leftovers(node.own, node.router.file, read).check()
+            return SimpleNamespace(read=read, run=service.run)
+
+        own, old = map(deleting_after_each_read, (node.own, shards.own("main")))
+        await copy_settings(own, node.router.file, {"main": old})
         assert (await node.own.read(AllSettings())).value == []
 
 
@@ -162,7 +169,7 @@ async def test_tasks_that_nobody_can_reach_are_named():
         for name in ("main", "mail"):
             shards.tell(name, mail="mail, sms")
         router = shards.nodes["main"].router
-        await router.leftovers.check()
+        await until(router.warnings)
         assert "/sms is still in the shard main and belongs to another" in router.warnings()[0]
 
 

@@ -137,9 +137,8 @@ class Batch:
     def split_by_shard(self, shards: Shards, requests: Sequence[Request]) -> Iterable["Batch"]:
         """Split the operations into one batch for each shard, so that a slow shard does not delay the other replies."""
         # Except in a ``call``, the name in a request for an operation is that of its queue.
-        is_one_queue = len(set(map(_name_of, requests))) == 1 and _CALL not in map(
-            _verb_of, requests
-        )
+        names = set(map(_name_of, requests))
+        is_one_queue = len(names) == 1 and _CALL not in map(_verb_of, requests)
         groups = shards.split(self.operations, self.reply_specs, is_one_queue=is_one_queue)
         for operations, reply_specs in groups:
             part = Batch(self.service, self.ending)
