@@ -323,7 +323,7 @@ class Node:
         self._shard_file = file = ShardFile(Path(settings.shards), settings.shard)
         router = Router(service, file, network.connect_to_shard)
         server = ShardServer(service, file, restricted)
-        network.open_to_shards(file.secret, server.connection)
+        network.open_to_shards(lambda: file.secret, server.connection)
         stack.push_async_callback(router.stop)
         stack.callback(server.stop)
         service.warning_sources.append(router.warnings)

@@ -101,7 +101,8 @@ def merge_replies(verb: str, document: Any, replies: Sequence[Any]) -> Any:
     # Never truncate a page, because the next page would then skip the dropped items.
     limit = None if getattr(document, "cursor", "") else getattr(document, "limit", None)
     fields: dict[str, Any] = {name: items[:limit]}
-    if verb == "tasks":  # the tasks that wait for a given task are all in one shard
+    # The next page of a queue is in its new shard. The tasks that wait for a given task are all in one shard.
+    if verb == "tasks":
         more = [reply.next for reply in replies if reply.next]
         fields["next"] = first.next if document.queue else (*more, UNSET)[0]
     if (total := getattr(first, "total", UNSET)) is not UNSET:

@@ -7,7 +7,7 @@ outcome. The client then retries with the same idempotency key, which the other 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import count, starmap
+from itertools import count
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import structlog
@@ -20,7 +20,7 @@ from raftq_cluster.backends.raft.transport.api import FRAME_BYTES_MAX, PeerReque
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Claim, Operation
-from raftq_cluster.core.outcomes import NotDone, Outcome
+from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import Result, Verb
 from raftq_cluster.service.waiters import WOKEN, release_operations
@@ -34,17 +34,16 @@ RETRY_S: Final = 0.25  # the pause before a retry when no node of the shard coul
 
 Connect: TypeAlias = Callable[[str, asyncio.Protocol], Awaitable[None]]
 """Connects to a ``HOST:PORT``. Raises ``PeerRequestError``."""
-_OnReply: TypeAlias = Callable[[str, Any], None]
-"""Called with the kind and the body of a response. If none will come, with ``_FAILED`` and a ``NotDone``."""
-_FAILED: Final = ""
 
 _log = structlog.get_logger(__name__)
 
 
 class _Request(NamedTuple):
     connection: ShardConnection
-    on_reply: _OnReply
+    sink: Sink  # gets the results: the outcomes of operations, or the answer or ``Refusal`` of a question
+    size: int  # the number of results
     waits: bool  # whether it is a long poll, which can take minutes
+    results: list[Any]  # those received so far
 
 
 class Link:
@@ -132,17 +131,18 @@ class Link:
         self._stop_using(connection)
         lost = NotDone("outcome_unknown", f"the connection to the shard {self._name} was lost")
         for number in [n for n, sent in self._pending.items() if sent.connection is connection]:
-            self._pending.pop(number).on_reply(_FAILED, lost)
+            request = self._pending.pop(number)
+            request.sink(0, [lost] * request.size)
 
     def _stop_using(self, connection: ShardConnection) -> None:
         if connection is self._current:
             self._current = None
             self._changed.set()
 
-    def _on_status(self, kind: str, body: Any) -> None:
-        if kind == wire.ANSWER:
+    def _on_status(self, _index: int, results: Sequence[Any]) -> None:
+        if not isinstance(results[0], NotDone):
             leader = self._status.address
-            self._status = ShardStatus(*body[:4])  # a later version may add fields
+            self._status = ShardStatus(*results[0][:4])  # a later version may add fields
             if self._status.address != leader:
                 self._stopping_address = ""
                 self._changed.set()
@@ -152,25 +152,19 @@ class Link:
             self._stopping_address = self._address
             self._stop_using(connection)
         elif request := self._pending.get(number):
-            if kind in (wire.PART, wire.DONE):
-                # Decode first. If that fails, the request is still pending, and ends with the connection.
-                body = body[0], list(starmap(wire.read_outcome, body[1]))
+            # If decoding fails, the request is still pending, and ends with the connection.
+            request.results.extend(wire.read_results(kind, *body))
             if kind != wire.PART:
-                del self._pending[number]
-            request.on_reply(kind, body)
+                self._pending.pop(number).sink(body[0], request.results)
 
-    def _send(self, kind: str, body: Any, on_reply: _OnReply, *, waits: bool = False) -> int:
-        """Send a request, and return its number.
-
-        Raises:
-            Refusal: ``too_large``. Only a question can be too large, because operations have a smaller limit.
-        """
+    def _send(self, kind: str, body: Any, sink: Sink, size: int = 1, *, waits: bool = False) -> int:
+        """Send a request, and return its number. Only a question can be too large, which raises a ``Refusal``."""
         connection, number = self._current, next(self._numbers)
         if connection is None or not connection.has_room:
             why = f"no node of the shard {self._name} can be reached"
-            on_reply(_FAILED, NotDone("unavailable", why))
+            sink(0, [NotDone("unavailable", why)] * size)
         elif connection.send(number, kind, body):
-            self._pending[number] = _Request(connection, on_reply, waits)
+            self._pending[number] = _Request(connection, sink, size, waits, [])
         else:
             why = f"a request for another shard can have at most {FRAME_BYTES_MAX} bytes"
             raise Refusal("too_large", why)
@@ -192,22 +186,7 @@ class Link:
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit operations, as ``Service.submit`` does."""
         for proposal in pack_proposals(operations, 0, sink):
-            self._submit(proposal.data, len(proposal.operations), proposal.sink)
-
-    def _submit(self, segment: bytes, size: int, sink: Sink, wait: Any = None) -> int:
-        """Send ``size`` encoded operations. ``sink`` gets one outcome for each, also if the shard does not answer."""
-        outcomes: list[Outcome] = []
-
-        def on_reply(kind: str, body: Any) -> None:
-            if kind == _FAILED:
-                sink(0, [body] * size)
-                return
-            index, received = body
-            outcomes.extend(received)
-            if kind == wire.DONE:
-                sink(index, outcomes)
-
-        return self._send(wire.SUBMIT, (segment, wait), on_reply, waits=wait is not None)
+            self._send(wire.SUBMIT, (proposal.data, None), proposal.sink, len(proposal.operations))
 
     def claim(
         self, claim: Claim, wait_ms: int, sink: Sink, owner: str, *, only_watches: bool = False
@@ -226,8 +205,8 @@ class Link:
             is_cancelled = True
             self._cancel(number, is_gone=is_gone)
 
-        wait = wait_ms, owner, only_watches
-        number = self._submit(encode_segment([claim]), 1, on_outcomes, wait)
+        body = encode_segment([claim]), (wait_ms, owner, only_watches)
+        number = self._send(wire.SUBMIT, body, on_outcomes, waits=True)
         return cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
@@ -250,22 +229,18 @@ class Link:
         index, reply = await self._request(wire.ASK, body, waits=verb.wait_ms(document) > 0)
         return index, decode(reply, verb.reply, fmt)
 
-    async def _request(self, kind: str, body: Any, *, waits: bool = False) -> Any:
-        answer: asyncio.Future[tuple[str, Any]] = asyncio.get_running_loop().create_future()
-
-        def on_reply(kind: str, body: Any) -> None:
-            if not answer.done():
-                answer.set_result((kind, body))
-
-        number = self._send(kind, body, on_reply, waits=waits)
+    async def _request(self, kind: str, body: Any, *, waits: bool = False) -> tuple[int, Any]:
+        """Ask a question, and return the log index and the answer."""
+        inbox = asyncio.Queue[Any]()  # unlike a future, it takes a reply after a cancellation too
+        number = self._send(kind, body, lambda *reply: inbox.put_nowait(reply), waits=waits)
         try:
-            kind, body = await answer
+            index, (result,) = await inbox.get()
         except asyncio.CancelledError:
             self._cancel(number)
             raise
-        if kind == wire.REFUSAL:
-            raise wire.read_refusal(*body)
-        if kind != wire.ANSWER:  # DONE means that it was cancelled
-            why = body.detail if kind == _FAILED else f"the shard {self._name} has not answered"
-            raise Refusal("unavailable", why)
-        return body
+        if isinstance(result, Refusal):
+            raise result
+        if isinstance(result, NotDone | Claimed):  # an empty claim confirms a cancellation
+            why = getattr(result, "detail", f"the shard {self._name} has not answered")
+            raise Refusal("unavailable", why)  # never unknown, because a question changes nothing
+        return index, result

@@ -97,8 +97,9 @@ class Router:
 
     def end_waits(self) -> None:
         """End the waits of this node's clients in all shards."""
-        for shard in (self._own, *self.links.values()):
-            shard.end_waits()
+        self._own.end_waits()
+        for link in self.links.values():
+            link.end_waits()
 
     def warnings(self) -> list[str]:
         """Return warnings about unreachable shards, and about data left here that belongs to another shard."""
@@ -204,8 +205,9 @@ class Router:
 
     def _choose(self, id_: str, to_change: Collection[str], *homes: str) -> str:
         """Choose between shards that have the same id. Only a job's key can be in two, while its word moves."""
-        is_meant = id_ in self._seen or self._own.task_claims(id_) or id_ not in to_change
-        if any(queues_in(id_)) and is_meant and self.last_seen(id_) in homes:
+        # A job is changed only if this node has seen it, or if it was claimed in this shard.
+        may_choose = id_ in self._seen or self._own.task_claims(id_) or id_ not in to_change
+        if any(queues_in(id_)) and may_choose and self.last_seen(id_) in homes:
             return self.last_seen(id_)
         why = f"the shards {' and '.join(homes)} both have a task {id_}"
         raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
@@ -374,7 +376,7 @@ class Router:
 
     async def _renew(self, operation: Any) -> IndexedOutcome:
         """Renew tasks in several shards, and merge the outcomes. This node's shard reports unknown tasks as lost."""
-        targets = op.unwrap(operation)[4]
+        targets = op.unwrap(operation)[4]  # field 4 has the id and the version of each task
         ids = [id_ for id_, _ in targets]
         located = await self._locate(ids)
         targets_by_home = defaultdict[str, list[Any]](list)
@@ -383,7 +385,7 @@ class Router:
         # Tasks of an unavailable shard are reported neither as renewed nor as lost, because nobody else can claim them
         # now. Refusing the whole renewal would wrongly say that the other tasks still have their old versions.
         targets_by_home.pop("", None)
-        parts = {home: with_field(operation, 4, part) for home, part in targets_by_home.items()}
+        parts = {home: with_field(operation, 4, some) for home, some in targets_by_home.items()}
         answers = await asyncio.gather(*starmap(self.run, parts.items()))
         for index, outcome in answers:
             if isinstance(outcome, NotDone) and outcome.code == "outcome_unknown":

@@ -78,7 +78,7 @@ class ShardServer:
                 cancel(is_gone=body)
                 self._send_outcomes(connection, number, 0, [NO_TASKS])
         elif kind == wire.STATUS:
-            connection.send(number, wire.ANSWER, self._status())
+            connection.send(number, wire.ANSWER, (0, self._status()))
         else:
             task = asyncio.create_task(self._answer(connection, number, kind, body))
             self._running[connection][number] = lambda **_: task.cancel()
@@ -92,8 +92,8 @@ class ShardServer:
     def _submit(self, connection: ShardConnection, number: int, segment: bytes, wait: Any) -> None:
         operations = wire.unpack_operations(segment)
         sink = partial(self._send_outcomes, connection, number)
-        if refusal := self._refusal_for(operations):
-            sink(0, [refusal] * len(operations))
+        if why := self._why_not(operations):
+            sink(0, [NotDone("unavailable", why)] * len(operations))
         elif wait is None:
             self._service.submit(operations, sink)
         else:
@@ -104,15 +104,13 @@ class ShardServer:
             if number in running:
                 running[number] = cancel
 
-    def _refusal_for(self, operations: Sequence[op.Operation]) -> NotDone | None:
-        """Return why this shard cannot execute the operations now, or None. A retry by the client is routed afresh."""
+    def _why_not(self, operations: Sequence[op.Operation]) -> str:
+        """Return why this shard cannot execute the operations now, or "". A retry by the client is routed afresh."""
         if self._service.log_format() < wire.FORMAT_MIN:
-            why = "this shard must be upgraded first: raftq cluster upgrade"
-            return NotDone("unavailable", why)
+            return "this shard must be upgraded first: raftq cluster upgrade"
         names = {part.name for item in operations for part in parts_of(item) if part.name}
-        if any(self._file.own not in self._file.owners(name) for name in names):
-            return NotDone("unavailable", "the nodes have different --shards files")
-        return None
+        owns_all = all(self._file.own in self._file.owners(name) for name in names)
+        return "" if owns_all else "the nodes have different --shards files"
 
     def _send_outcomes(
         self, connection: ShardConnection, number: int, index: int, outcomes: Sequence[Outcome]
@@ -132,11 +130,12 @@ class ShardServer:
             answer = await (self._run_query(*body) if kind == wire.READ else self._call_verb(*body))
             if not connection.send(number, wire.ANSWER, answer):  # too large for one frame
                 raise Refusal("too_large", "the answer is too large: ask for less")  # noqa: TRY301
-        except Refusal as refusal:
-            connection.send(number, wire.REFUSAL, wire.refusal_fields(refusal))
-        except Exception:  # noqa: BLE001 - a bug in one answer must not lose the other answers
-            _log.exception("a question of another shard failed")
-            connection.send(number, wire.REFUSAL, wire.refusal_fields(INTERNAL))
+        except Exception as error:  # noqa: BLE001 - a bug in one answer must not lose the other answers
+            refusal = error if isinstance(error, Refusal) else INTERNAL
+            if refusal is INTERNAL:
+                _log.exception("a question of another shard failed")
+            outcome = wire.outcome_fields(wire.outcome_of(refusal))
+            connection.send(number, wire.REFUSAL, (refusal.index, outcome, refusal.field))
         finally:
             self._running.get(connection, {}).pop(number, None)
 

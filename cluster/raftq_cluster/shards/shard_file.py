@@ -29,11 +29,9 @@ _ADDRESS: Final = re.compile(r"\S+:[1-9][0-9]{0,4}")
 class Shard(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
     """One shard, as the file describes it."""
 
-    nodes: tuple[str, ...]
-    """The ``--peer`` addresses of its nodes. One reachable node is enough."""
+    nodes: tuple[str, ...]  # their ``--peer`` addresses; one reachable node is enough
     words: tuple[str, ...] = ()
-    was: Mapping[str, str] = {}
-    """Maps each word that is moving to this shard to its old shard, which may still have tasks for it."""
+    was: Mapping[str, str] = {}  # a word that is moving to this shard -> its old shard
 
 
 class ShardFile(WatchedFiles):
@@ -46,10 +44,6 @@ class ShardFile(WatchedFiles):
         self.own = own
         self.on_change: Callable[[], None] = lambda: None  # called after each reload
         self.load()
-
-    def secret(self) -> bytes:
-        """Return the secret that nodes of all shards share."""
-        return self._secret
 
     def owners(self, name: str) -> tuple[str, ...]:
         """Return the shard that owns a queue or namespace, followed by its old shard if the name is moving."""
@@ -95,7 +89,7 @@ class ShardFile(WatchedFiles):
             raise StartError(f"--shards: {path}: {error}") from None
         if why := next(_errors(self.own, secret, shards), ""):
             raise StartError(f"--shards: {path}: {why}")
-        self.shards, self._secret = shards, secret
+        self.shards, self.secret = shards, secret
         self._owners = {
             word: (name, shard.was[word]) if word in shard.was else (name,)
             for name, shard in shards.items()

@@ -20,6 +20,7 @@ from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
 from raftq_cluster.shards.router import IndexedOutcome, Router
 
 RETRY_S: Final = 0.25  # the pause before a waiting claim retries an unavailable shard
+_END: Final = ("", (0, NO_TASKS))  # the entry of the inbox that ends the wait; it names no shard
 _NO_LEADER: Final = NotDone("unavailable", "the shard has no leader")
 
 
@@ -32,22 +33,22 @@ class WaitInShards:
         self._parts = router.parts_of_claim(claim)
         self._watches: dict[str, Callable[..., None]] = {}  # their cancel functions, by shard
         self._woken: set[str] = set()  # shards that count on this claim to take a task
-        self._failing: set[str] = set()
-        # What to do next: ask a shard (None), or handle the outcome of its watch. "" is the wait itself.
+        self._failing: set[str] = set()  # shards that were unavailable; a timer retries each
+        # What to do next: ask a shard (None), or handle the outcome of its watch.
         self._inbox = asyncio.Queue[tuple[str, IndexedOutcome | None]]()
         for home in self._parts:
             self._inbox.put_nowait((home, None))
         for home in self._parts:
             self._watch(home)
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(wait_ms / 1_000, self._on_watch, "", 0, [NO_TASKS])
+        self._timer = self._loop.call_later(wait_ms / 1_000, self._inbox.put_nowait, _END)
         router.start(self._run())
 
     def cancel(self, *, is_gone: bool = True) -> None:
         """End the wait without an answer. A claim in flight releases any task that it gets."""
         self._is_wanted = False
         self._timer.cancel()
-        self._on_watch("", 0, [NO_TASKS])  # ends ``_run``
+        self._inbox.put_nowait(_END)
         while self._watches:
             self._watches.popitem()[1](is_gone=is_gone)
         while self._woken:
@@ -71,7 +72,7 @@ class WaitInShards:
 
     async def _run(self) -> None:
         """Go on until a shard has tasks or refuses, a watch ends with nothing, or all shards are unavailable."""
-        # A claim that may have got a task. After it, the client must not be told that nothing was done.
+        # The outcome of a claim that may have got a task. After it, the client must not be told that nothing was done.
         unknown = None
         while True:
             home, result = await self._inbox.get()
@@ -82,7 +83,7 @@ class WaitInShards:
                 self.cancel()  # passes on the wake-up that this claim held
                 return
             if result is None and found_nothing(outcome):
-                continue
+                continue  # the shard was asked and has no task, so its watch goes on
             if isinstance(outcome, NotDone) and outcome != STOPPING:
                 unknown = outcome if outcome.code == UNKNOWN else unknown
                 if home not in self._failing:

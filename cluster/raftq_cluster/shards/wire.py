@@ -4,7 +4,8 @@ Operations are encoded as in the log, outcomes as tuples, and documents as in th
 """
 
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple, get_args
+from itertools import starmap
+from typing import Any, Final, NamedTuple
 
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment
@@ -12,8 +13,7 @@ from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
-from raftq_cluster.core.dialect_operations import Settle
-from raftq_cluster.core.outcomes import Outcome
+from raftq_cluster.core.dialect_operations import SETTLE, Settle
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED, unpack_outcome
 from raftq_cluster.service.refusals import Refusal, refusal_of
@@ -22,8 +22,7 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 FORMAT_MIN: Final = 3
 
 # The kinds of request frames, with their bodies.
-# (operations, None), or for a claim that waits: (the claim, (wait_ms, owner, whether it only watches))
-SUBMIT: Final = "submit"
+SUBMIT: Final = "submit"  # (operations, None), or (a claim, (wait_ms, owner, only_watches))
 READ: Final = "read"  # (name of a query, its fields, stale)
 ASK: Final = "ask"  # (verb, document, its format, token or None)
 CANCEL: Final = "end"  # whether the worker has ended; the frame has the request's number
@@ -32,19 +31,18 @@ STATUS: Final = "status"  # sent periodically, and so also a heartbeat
 # The kinds of response frames.
 DONE: Final = "done"  # (log index, outcomes)
 PART: Final = "part"  # like DONE, with the first outcomes, if one frame is too small for all
-ANSWER: Final = "answer"
+ANSWER: Final = "answer"  # (log index, the answer to READ, ASK or STATUS)
+REFUSAL: Final = "refusal"  # (log index, the outcome for a ``Refusal``, its field)
 LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another one
-REFUSAL: Final = "refusal"  # (log index, field, a refused outcome)
 
 # The numbers of the outcomes. The state machine has none for ``NotDone``.
 _NUMBERS: Final = {out.NotDone: 0} | {type_: number for number, (type_, _) in OUTCOMES.items()}
-_CLIENT_OPERATIONS: Final = (
-    op.Claim, op.Modify, op.Renew, Settle, op.Configure, op.ChangeSettings, op.Forget, op.Transact, op.ClaimDocs,
-    op.Restricted, op.Withdraw,
-)  # fmt: skip
+# The classes of the operations that clients can submit, by kind.
 _OPERATIONS: Final[Mapping[int, Any]] = {
-    get_args(type_.__annotations__["kind"])[1]: type_ for type_ in _CLIENT_OPERATIONS
-}
+    op.CLAIM: op.Claim, op.MODIFY: op.Modify, op.RENEW: op.Renew, SETTLE: Settle, op.CONFIGURE: op.Configure,
+    op.CHANGE_SETTINGS: op.ChangeSettings, op.FORGET: op.Forget, op.TRANSACT: op.Transact,
+    op.CLAIM_DOCS: op.ClaimDocs, op.GUARD: op.Restricted, op.WITHDRAW: op.Withdraw,
+}  # fmt: skip
 # The queries that another shard may ask, with the class of their rows.
 ROWS: Final[Mapping[type, Any]] = {
     queries.Tasks: out.TaskRow,
@@ -53,14 +51,14 @@ ROWS: Final[Mapping[type, Any]] = {
     queries.Namespaces: out.NamespaceStats,
     queries.AllSettings: SettingsRow,
 }
-# VERBS are the verbs that another shard may ask for; none changes the membership. SINGLE_ITEM_VERBS are those about a single
-# task or failure, for which the reply of one shard is used.
+QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
+# The verbs about a single task or failure, for which the reply of one shard is used.
 SINGLE_ITEM_VERBS: Final = frozenset({"task", "reason", "history", "failure"})
+# The verbs that another shard may ask for. None changes the membership.
 VERBS: Final = SINGLE_ITEM_VERBS | {
     "tasks", "queues", "namespaces", "docs", "settings", "failures", "needs", "workers", "durations", "series",
     "events", "modify",
 }  # fmt: skip
-QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
 
 
 class ShardStatus(NamedTuple):
@@ -73,11 +71,7 @@ class ShardStatus(NamedTuple):
 
 
 def unpack_operations(segment: bytes) -> list[Any]:
-    """Decode a segment into instances of the operation classes.
-
-    Raises:
-        CodecError: an operation is malformed, or of a kind that clients cannot submit.
-    """
+    """Decode operations. Raises ``CodecError`` if one is malformed, or of a kind that clients cannot submit."""
     operations = decode_segment(segment)
     check_segment(operations)
     try:
@@ -87,11 +81,11 @@ def unpack_operations(segment: bytes) -> list[Any]:
 
 
 def outcome_fields(outcome: Any) -> tuple[int, Any]:
-    """Return the number of an outcome's class and its fields, for :func:`read_outcome`."""
+    """Return the number of an outcome's class and its fields, as a frame carries them."""
     return _NUMBERS[type(outcome)], outcome
 
 
-def read_outcome(number: int, fields: Any) -> Outcome:
+def _read_outcome(number: int, fields: Any) -> Any:
     """Rebuild an outcome from the result of :func:`outcome_fields`."""
     if number == _NUMBERS[out.NotDone]:
         return out.NotDone(*fields)
@@ -101,8 +95,7 @@ def read_outcome(number: int, fields: Any) -> Outcome:
     if type_ is out.Settled:
         return out.Settled(out.TaskRow._make(fields[0]))
     tables = zip(shapes, fields, strict=True)
-    outcome: Outcome = type_(*[tuple(map(shape.type._make, rows)) for shape, rows in tables])
-    return outcome
+    return type_(*[tuple(map(shape.type._make, rows)) for shape, rows in tables])
 
 
 def outcome_of(refusal: Refusal) -> out.Refused | out.NotDone:
@@ -113,14 +106,10 @@ def outcome_of(refusal: Refusal) -> out.Refused | out.NotDone:
     return out.Refused(refusal.code, refusal.detail, tuple(refusal.failed), *limit)
 
 
-def refusal_fields(refusal: Refusal) -> tuple[int | None, str, tuple[int, Any]]:
-    """Return the body of a ``REFUSAL`` frame."""
-    return refusal.index, refusal.field, outcome_fields(outcome_of(refusal))
-
-
-def read_refusal(index: int | None, field: str, outcome: tuple[int, Any]) -> Refusal:
-    """Rebuild a refusal from the body of a ``REFUSAL`` frame."""
-    refused: Any = read_outcome(*outcome)
-    refusal = refusal_of(refused, index)
-    refusal.field = field
-    return refusal
+def read_results(kind: str, index: int | None, content: Any, field: str = "") -> list[Any]:
+    """Return what a response frame carries: outcomes, one answer, or one ``Refusal``."""
+    if kind == REFUSAL:
+        refusal = refusal_of(_read_outcome(*content), index)
+        refusal.field = field
+        return [refusal]
+    return [content] if kind == ANSWER else list(starmap(_read_outcome, content))

@@ -218,10 +218,8 @@ class InboundConnection(asyncio.Protocol):
 
     def _check_hello(self, hello: Hello, identity: PeerIdentity) -> None:
         """Raise ``PeerError`` if the hello has an unknown purpose, is meant for another node, or is not admitted."""
-        is_known_purpose = hello.purpose in (PEER, ASK) or (
-            hello.purpose == SHARD and self._network.shards is not None
-        )
-        if not is_known_purpose:
+        purposes = (PEER, ASK) if self._network.shards is None else (PEER, ASK, SHARD)
+        if hello.purpose not in purposes:
             raise PeerError(f"connections for {hello.purpose!r} are not known to this node")
         if hello.to and hello.to != identity.node_id:
             if not identity.node_id:

@@ -304,11 +304,7 @@ class PeerNetwork:
         self.shards = ShardAcceptor(trust, serve)
 
     async def connect_to_shard(self, address: str, protocol: asyncio.Protocol) -> None:
-        """Connect to a node of another shard, and hand the connection over to ``protocol``.
-
-        Raises:
-            PeerRequestError: the node is unreachable, does not know the secret, or refused.
-        """
+        """Connect to a node of another shard and hand the connection to ``protocol``. Raises ``PeerRequestError``."""
         assert self.shards is not None
         if not self._may_dial(address):
             raise PeerRequestError(f"{address} is another machine, and peers are not authenticated")
