@@ -36,9 +36,8 @@ class RaftqScheduleSource(Connected, ScheduleSource):
     async def get_schedules(self) -> list[ScheduledTask]:
         """List all schedules."""
         client, start = self._require_client(), ""
-        values: dict[
-            str, object
-        ] = {}  # by key, because each page begins with the last doc of the page before
+        # By key, because each page begins with the last doc of the page before.
+        values: dict[str, dict[str, object]] = {}
         while True:
             docs = await client.docs(self._path, key_start=start, limit=PAGE_DOCS)
             values |= {doc.key: doc.value for doc in docs}

@@ -81,13 +81,8 @@ class Engine:
 
         self._formats = environment.formats
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
-        self._config_log = ConfigLog(
-            disk,
-            applier.members,
-            self._on_members_changed,
-            log_format=applier.machine.rules,
-            max_format=self.max_log_format,
-        )
+        formats = {"log_format": applier.machine.rules, "max_format": self.max_log_format}
+        self._config_log = ConfigLog(disk, applier.members, self._on_members_changed, **formats)
         self.consensus = Consensus(node_id, self._config_log, self.send, snapshots, environment)
         self.process = self._random.getrandbits(63)  # tells this process from earlier ones
         self.consensus.reads.number_from(self.process)
