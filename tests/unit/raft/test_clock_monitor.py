@@ -140,6 +140,14 @@ def test_the_log_time_of_a_peer_that_has_just_started_is_not_taken(node):
     assert not node.watch.status_fields()["established"]
 
 
+def test_a_reading_from_before_a_peer_had_known_a_leader_is_not_taken(node):
+    node.consensus.leader = ""
+    node.hear(n2=DAY_NS)
+    without_echo = {"sent_us": 2, "wall_us": 0, "log_us": 0, "established": True}
+    node.watch.on_status("n2", without_echo)
+    assert node.watch._clock.now_ns() == EPOCH_NS
+
+
 def test_a_node_that_has_followed_a_leader_takes_the_log_time_of_no_other_peer(node):
     node.hear(n2=0)
     node.consensus.leader = ""

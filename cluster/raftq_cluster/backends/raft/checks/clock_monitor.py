@@ -89,9 +89,8 @@ class ClockMonitor:
         """Record the clock fields of a member's status report. Return whether to send it our report at once."""
         is_first = self._offsets.on_status(peer, fields, self._now())
         self._note_leader()
-        is_peer_established = isinstance(fields, dict) and fields.get("established") is True
         is_leader = peer == self.engine.consensus.leader
-        if is_leader or (is_peer_established and not self._is_established):
+        if is_leader or (not self._is_established and self._offsets.is_established(peer)):
             self._adopt_log_time(peer)
         return is_first
 

@@ -47,6 +47,7 @@ class RemoteClock(NamedTuple):
     wall_ahead_us: int  # its wall clock minus our monotonic clock
     log_ahead_us: int  # its log time minus our monotonic clock
     uncertainty_us: int
+    is_established: bool  # whether its log time comes from a leader; see ``clock_monitor``
 
 
 class _Offset(NamedTuple):
@@ -126,6 +127,7 @@ class ClockOffsets:
                 wall_ahead_us=fields["wall_us"] - read_at_us,
                 log_ahead_us=fields["log_us"] - read_at_us,
                 uncertainty_us=half_us + 1,  # rounded up
+                is_established=fields.get("established") is True,
             )
         return is_first
 
@@ -145,6 +147,10 @@ class ClockOffsets:
         """Discard the readings of a peer that has reconnected, because it may be a new process with another clock."""
         self._timestamps.pop(peer, None)
         self._readings.pop(peer, None)
+
+    def is_established(self, peer: str) -> bool:
+        """Return whether the last reading of a peer has an established log time."""
+        return peer in self._readings and self._readings[peer].is_established
 
     def log_us_of(self, peer: str, now: LocalClock) -> tuple[int, int] | None:
         """Return a peer's current log time and its uncertainty in microseconds; None without a fresh reading."""
