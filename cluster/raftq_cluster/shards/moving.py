@@ -31,7 +31,7 @@ MOVED: Final = NotDone("outcome_unknown", "this queue moves to another shard: as
 
 def closed(operation: Any) -> Any:
     """Return a copy of a modification that always fails, unless the shard has a stored answer for its key."""
-    return with_field(operation, 6, (*op.unwrap(operation)[6], _MISSING_TASK))  # [6]: its deletes
+    return with_field(operation, deletes=(*op.unwrap(operation).deletes, _MISSING_TASK))
 
 
 def is_closed(outcome: Outcome) -> bool:

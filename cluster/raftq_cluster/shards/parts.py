@@ -59,8 +59,8 @@ def pattern_of(operation: Any) -> str:
     return op.Configure(*operation).pattern if operation[0] == op.CONFIGURE else ""
 
 
-def with_field(operation: Any, position: int, value: Any) -> Any:
-    """Return a copy of an operation with one field replaced. A wrapper with the client's rights is kept."""
-    if operation[0] == op.GUARD:  # [4] is the wrapped operation
-        position, value = 4, with_field(operation[4], position, value)
-    return type(operation)._make((*operation[:position], value, *operation[position + 1 :]))
+def with_field(operation: Any, **field: Any) -> Any:
+    """Return a copy of an operation with a field replaced. A wrapper with the client's rights is kept."""
+    if operation[0] == op.GUARD:
+        return operation._replace(operation=with_field(operation.operation, **field))
+    return operation._replace(**field)

@@ -53,14 +53,15 @@ class ShardedService(Service):
     ) -> Callable[..., None]:
         if self._stopping or only_watches:  # it is refused, or concerns only this shard
             return super().claim(claim, wait_ms, sink, owner, only_watches=only_watches)
-        if home := self._router.homes([claim])[0]:
+        if home := self._router.locator.homes([claim])[0]:
             sink = self._router.sink_for(home, sink)
             return self._router.at(home).claim(claim, wait_ms, sink, owner)
         return WaitInShards(self._router, claim, wait_ms, sink, owner).cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
         if isinstance(outcome, Claimed) and outcome.tasks:
-            self._router.at(self._router.last_seen(outcome.tasks[0].id)).give_back(claim, outcome)
+            home = self._router.locator.seen.get(outcome.tasks[0].id, self._router.file.own)
+            self._router.at(home).give_back(claim, outcome)
 
     def cluster(self) -> Status:
         """Add the shards. All nodes report the default shard's cluster id, because clients retry only within one cluster."""
@@ -133,7 +134,9 @@ class ShardedService(Service):
         """Return the shards that can know the answer."""
         file = self._router.file
         if isinstance(verb, OperationVerb):  # a dry run
-            return [await self._router.find_home(verb.build(client, document, fmt)) or file.own]
+            return [
+                await self._router.locator.find_home(verb.build(client, document, fmt)) or file.own
+            ]
         if verb.name == "docs":
             return file.owners(document.namespace)[-1:]  # docs stay in the old shard during a move
         if queue := getattr(document, "queue", ""):
@@ -142,10 +145,10 @@ class ShardedService(Service):
             return file.owners(queue) if is_first else file.owners(queue)[:1]
         id_ = document.after if verb.name == "tasks" else getattr(document, "id", "")
         if id_ and isinstance(id_, str):
-            home = self._router.task_home(id_, only_reads=True)
+            home = self._router.locator.home_to_read(id_)
             return [home] if home else file.shards
         if verb.name == "events":  # a cursor belongs to one shard
-            homes = [self._router.task_home(id_, only_reads=True) for id_ in document.id]
+            homes = [self._router.locator.home_to_read(id_) for id_ in document.id]
             homes += [file.owners(prefix)[0] for prefix in document.prefix]
             return [next(filter(None, homes), file.own)]
         return file.matching(getattr(document, "exact", ()), getattr(document, "prefix", ()))

@@ -255,11 +255,11 @@ async def test_a_task_of_the_own_shard_ends_once_while_another_shard_is_away():
 
 
 async def test_a_node_remembers_only_the_newest_tasks_of_other_shards(monkeypatch):
-    monkeypatch.setattr("raftq_cluster.shards.router.SEEN_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.shards.locating.SEEN_MAX", 2)
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], *[("/mail", id_) for id_ in "abc"])
         await put(shards["main"], ("/shop", "d"))
-        assert list(shards.nodes["main"].router._seen) == ["b", "c"]
+        assert list(shards.nodes["main"].router.locator.seen) == ["b", "c"]
         assert isinstance(await do(shards["main"], modify(deletes=[op.Target("a", 0)])), Modified)
 
 
