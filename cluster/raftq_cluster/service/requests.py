@@ -80,19 +80,66 @@ def modify_of(
 ) -> op.Modify | op.Transact:
     """Build a ``Modify``, or a ``Transact`` if the request has docs, links or resets. Raises as :func:`claim_of`.
 
-    A repeated request must get the same mark at every node. So the mark is computed from a *draft* of the operation,
-    which lacks the ids that this node generates. It also lacks ``by``, which nodes of earlier versions leave out.
+    A repeated request must get the same mark at every node. So there are three steps: draft, mark, ids. The *draft* is
+    the operation without the ids that this node generates, and without ``by``, which earlier versions leave out.
     """
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
     link_count = 0  # a link makes one task wait for another (``after``)
+    has_resets = False
     for insert in document.inserts:
         link_count += len(insert.after)
     for change in document.changes:
         link_count += len(change.after)
+        has_resets = has_resets or change.reset_claims
     _check_parts(document, link_count + doc_part_count, limits)
-    claimant = _claimant_field_of(document)
-    new_id = _no_id if key else service.new_id  # without a key, there is no mark to wait for
+    claimant_with_by = _claimant_with_by(document)
+    if doc_part_count or link_count or has_resets:
+        return _transact_of(service, document, fmt, claimant_with_by)
+    if not key:
+        # Fast path: a request without a key gets no mark, so it needs no draft.
+        return _unmarked_modify_of(document, limits, fmt, claimant_with_by, service.new_id)
+    draft = _unmarked_modify_of(document, limits, fmt, document.claimant, new_id=None)
+    mark = mark_of(key, draft)
+    inserts = _inserts_with_ids(service, draft.inserts)
+    return op.Modify(
+        op.MODIFY, key, mark, claimant_with_by, inserts, draft.changes, draft.deletes, draft.depends
+    )
+
+
+def _transact_of(
+    service: Builder, document: wire.ModifyRequest, fmt: Format, claimant_with_by: str
+) -> op.Transact:
+    """Build a ``Transact`` in the three steps of :func:`modify_of`: draft, mark, ids."""
+    limits, key = service.limits, document.idempotency_key
+    modify = _unmarked_modify_of(document, limits, fmt, document.claimant, new_id=None)
+    links = _links_of(document.inserts) + _links_of_changes(service, document)
+    draft = op.Transact(
+        kind=op.TRANSACT,
+        key=key,
+        mark=b"",
+        claimant=document.claimant,
+        inserts=modify.inserts,
+        changes=modify.changes,
+        deletes=modify.deletes,
+        depends=modify.depends,
+        queues=(),
+        resets=[change.id for change in document.changes if change.reset_claims],
+        docs=doc_parts_of(document, limits, fmt),
+        links=links,
+    )
+    mark = mark_of(key, draft)
+    return with_ids(service, draft._replace(mark=mark, claimant=claimant_with_by))
+
+
+def _unmarked_modify_of(
+    document: wire.ModifyRequest,
+    limits: Limits,
+    fmt: Format,
+    claimant: str,
+    new_id: Callable[[], str] | None,
+) -> op.Modify:
+    """Check and convert the parts that concern tasks. If ``new_id`` is None, inserts that name no id get the id ""."""
     inserts = [
         _insert_of(insert, f"inserts[{position}]", limits, fmt, new_id)
         for position, insert in enumerate(document.inserts)
@@ -102,43 +149,11 @@ def modify_of(
         for position, change in enumerate(document.changes)
     ]
     deletes, depends = _targets(document.deletes, "deletes"), _targets(document.depends, "depends")
-    other_parts = (changes, deletes, depends)
-    resets = [change.id for change in document.changes if change.reset_claims]
-    is_transact = resets or link_count or doc_part_count
-    if not key and not is_transact:
-        return _new(op.Modify, (op.MODIFY, key, b"", claimant, inserts, *other_parts))
-    draft = _new(op.Modify, (op.MODIFY, key, b"", document.claimant, inserts, *other_parts))
-    if is_transact:
-        transact = _as_transact(service, document, fmt, draft, resets)
-        return with_ids(service, transact._replace(claimant=claimant, mark=mark_of(key, transact)))
-    mark = mark_of(key, draft)
-    inserts = _inserts_with_ids(service, inserts)
-    return _new(op.Modify, (op.MODIFY, key, mark, claimant, inserts, *other_parts))
+    key, mark = document.idempotency_key, b""
+    return _new(op.Modify, (op.MODIFY, key, mark, claimant, inserts, changes, deletes, depends))
 
 
-def _as_transact(
-    service: Builder, document: wire.ModifyRequest, fmt: Format, draft: op.Modify, resets: list[str]
-) -> op.Transact:
-    """Extend a ``Modify`` by the parts of its request that only a ``Transact`` can carry."""
-    links = _links_of(document.inserts) + _links_of_changes(service, document)
-    doc_parts = doc_parts_of(document, service.limits, fmt)
-    return op.Transact(
-        kind=op.TRANSACT,
-        key=draft.key,
-        mark=draft.mark,
-        claimant=draft.claimant,
-        inserts=draft.inserts,
-        changes=draft.changes,
-        deletes=draft.deletes,
-        depends=draft.depends,
-        queues=(),
-        resets=resets,
-        docs=doc_parts,
-        links=links,
-    )
-
-
-def _claimant_field_of(document: wire.ModifyRequest) -> str:
+def _claimant_with_by(document: wire.ModifyRequest) -> str:
     """Return the claimant field of :class:`op.Modify`: "CLAIMANT", or "CLAIMANT BY" if BY acts on its behalf."""
     claimant, by = document.claimant, document.by
     check_claimant(claimant)
@@ -146,10 +161,6 @@ def _claimant_field_of(document: wire.ModifyRequest) -> str:
         return claimant
     check_claimant(by, "by")
     return f"{claimant} {by}" if document.changes or document.deletes else claimant
-
-
-def _no_id() -> str:
-    return ""
 
 
 def _inserts_with_ids(service: Builder, inserts: Iterable[op.Insert]) -> list[op.Insert]:
@@ -242,13 +253,13 @@ def _check_parts(document: wire.ModifyRequest, other_parts: int, limits: Limits)
 
 
 def _insert_of(
-    document: wire.Insert, path: str, limits: Limits, fmt: Format, new_id: Callable[[], str]
+    document: wire.Insert, path: str, limits: Limits, fmt: Format, new_id: Callable[[], str] | None
 ) -> op.Insert:
     check_queue(document.queue, f"{path}.queue")
     id_ = none_if_unset(document.id)
     if id_ is not None:
         check_id(id_, f"{path}.id")
-    generated_id = new_id() if id_ is None else ""
+    generated_id = new_id() if id_ is None and new_id is not None else ""
     arrival, ms = _arrival_of(document.at, document.delay_ms, UNSET, path)
     value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
     check_err(document.err, limits, path)
