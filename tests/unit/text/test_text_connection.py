@@ -18,7 +18,7 @@ from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome
 from raftq_cluster.servers.connection_limits import REFUSED_MAX, ConnectionLimits
-from raftq_cluster.servers.text import connection as connection_module
+from raftq_cluster.servers.text import batch_pacer
 from raftq_cluster.servers.text.connection import Connection
 from raftq_cluster.servers.text.limits import (
     BATCH_REQUESTS_MAX,
@@ -40,7 +40,7 @@ LATER_S = 1_000_000_000.0  # after every deadline that a connection may have set
 @pytest.fixture(autouse=True)
 def _nothing_takes_long(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, any request can take so long that the next one waits for its turn."""
-    monkeypatch.setattr(connection_module, "LONG_BATCH_S", 3_600.0)
+    monkeypatch.setattr(batch_pacer, "LONG_BATCH_S", 3_600.0)
 
 
 class Recorder(HeldBackend):

@@ -8,7 +8,7 @@ from tests.support.text_node import HeldBackend, serving, until
 from tests.support.tokens import Tokens
 
 from raftq_cluster.servers import connection_limits
-from raftq_cluster.servers.text import connection
+from raftq_cluster.servers.text import batch_pacer
 from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts
 from raftq_cluster.service import shares, turns
 from raftq_cluster.service.limits import Limits
@@ -134,7 +134,7 @@ async def test_replies_that_are_not_read_hold_up_only_the_connections_of_their_t
 async def test_large_requests_of_a_token_that_take_long_begin_one_after_the_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "LONG_BATCH_S", 0.0)
+    monkeypatch.setattr(batch_pacer, "LONG_BATCH_S", 0.0)
     monkeypatch.setattr(turns, "IN_PROGRESS_MAX", 1)
     tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
     large = b"2 enq q %d %b\n" % (COUNTED_BYTES, b"x" * COUNTED_BYTES)

@@ -13,9 +13,7 @@ A connection is in one of four states:
 A request is *pending* after it is parsed, and *in flight* from its start until its reply. The *owner* of a connection is
 the name of its client's token. Its buffered bytes count against that owner's share of the node (``service.shares``).
 
-A batch is *long* if starting it takes more than ``LONG_BATCH_S`` of CPU time. So that it does not delay other clients,
-the connection then makes smaller batches, keeps fewer requests in flight, and starts them in the turns of
-``shares.change_turns``. The first batch that is not long restores the normal size.
+``batch_pacer`` decides how many requests may start. ``client_deadlines`` decides how long to wait for the client.
 """
 
 import asyncio
@@ -30,14 +28,12 @@ import structlog
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.text import replies
+from raftq_cluster.servers.text.batch_pacer import BatchPacer
+from raftq_cluster.servers.text.client_deadlines import ClientDeadlines
 from raftq_cluster.servers.text.limits import (
-    BATCH_REQUESTS_MAX,
     COUNTED_BYTES,
-    IN_FLIGHT_AFTER_LONG_MAX,
     IN_FLIGHT_BYTES_MAX,
-    IN_FLIGHT_MAX,
     LARGE_BYTES,
-    LONG_BATCH_S,
     UNREAD_POLL_S,
     WRITE_HIGH_BYTES,
     Timeouts,
@@ -46,7 +42,7 @@ from raftq_cluster.servers.text.parser import NO_RID, Request, RequestParser
 from raftq_cluster.servers.text.rate_limit import TokenBucket
 from raftq_cluster.servers.text.session import Session
 from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.refusals import Refusal, refusal_of
+from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.shares import NO_TOKEN, Holding
 
 AckedEnds: TypeAlias = Literal["auto", "line_end", "space"]
@@ -84,6 +80,7 @@ class Connection(asyncio.Protocol):
         self._session = Session(authenticator, self._send, self._assign_owner)
         self._transport: asyncio.Transport  # set by ``connection_made``
         self._state = _State.LOST
+        self._deadlines = ClientDeadlines(limits.timeouts)
 
         # The client, which ``limits`` sets, and the bytes that count against its share.
         self.address = ""
@@ -105,21 +102,13 @@ class Connection(asyncio.Protocol):
         self._is_start_scheduled = False  # a callback will start pending requests
         rate = service.limits.text_rate_max
         self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
-        self._batch_max = BATCH_REQUESTS_MAX  # less only if the last batch was long
-        self._long_batch_owner: str | None = None  # set while a long batch is in flight
+        self._pacer = BatchPacer(shares.change_turns)
 
         # Writing.
         self._outbox: deque[Iterator[list[bytes]]] = deque()  # replies that are not written yet
         self._is_writable = True
         self._is_corked = False  # while a batch starts, so its immediate replies need one write
         self._final_response = b""  # the error to write before closing, if any
-
-        # For ``sweep``: what it saw last time, and the client's deadlines in the time of the event loop.
-        self._swept_unread_bytes = 0
-        self._swept_incomplete_bytes = 0
-        self._token_deadline_s = 0.0  # to send a token
-        self._request_deadline_s = 0.0  # to send more of a large request
-        self._abort_deadline_s = 0.0  # to read more replies or, once all are read, to close
 
     # --- asyncio.Protocol ---------------------------------------------------------------------
 
@@ -148,7 +137,7 @@ class Connection(asyncio.Protocol):
         self._outbox.clear()
         self._received.release()
         self._unread.release()
-        self._end_long_batch()
+        self._pacer.end_throttle()
         self._limits.unregister(self)
 
     def data_received(self, data: bytes) -> None:
@@ -197,23 +186,17 @@ class Connection(asyncio.Protocol):
 
     def sweep(self, now_s: float) -> None:
         """Enforce the client's deadlines: to send a token, to complete a request, to read replies, and to close."""
-        unread_bytes = self._transport.get_write_buffer_size()
-        timeout = self._timeout_error(now_s) if self._state is _State.OPEN else None
-        if timeout is not None:
-            self._end_with(replies.error(NO_RID, timeout))
-            self._proceed()
-            return
-        if unread_bytes and (
-            not self._swept_unread_bytes or unread_bytes < self._swept_unread_bytes
-        ):
-            # Replies have begun to pile up, or the client has read some since the last sweep.
-            self._abort_deadline_s = now_s + self._limits.timeouts.unread_s
-        elif self._swept_unread_bytes and not unread_bytes:
-            # The write buffer has just emptied. If the connection lingers, its time to close starts again.
-            self._abort_deadline_s = now_s + self._limits.timeouts.linger_s
-        elif now_s >= self._abort_deadline_s and (unread_bytes or self._state is _State.LINGERING):
+        deadlines = self._deadlines
+        if self._state is _State.OPEN:
+            deadlines.record_incomplete(now_s, self._parser.held_bytes, is_reading=self._is_reading)
+            error = deadlines.timeout_error(now_s, needs_token=self.owner is None)
+            if error is not None:
+                self._end_with(replies.error(NO_RID, error))
+                self._proceed()
+                return
+        deadlines.record_unread(now_s, self._transport.get_write_buffer_size())
+        if deadlines.must_abort(now_s, is_lingering=self._state is _State.LINGERING):
             self.abort()
-        self._swept_unread_bytes = unread_bytes
 
     def end(self) -> None:
         """Stop reading, and close once all requests are answered."""
@@ -229,31 +212,29 @@ class Connection(asyncio.Protocol):
 
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
         can_start = self._rate_limit is None and not self._pending
-        if can_start and len(requests) <= self._batch_max:
+        if can_start and len(requests) <= self._pacer.batch_max:
             self._start_batch(requests, size_bytes)
         else:
             self._pending += requests
             self._pending_bytes += size_bytes
 
-    def _start_batch(self, requests: list[Request], size_bytes: int) -> None:
-        """Start requests as one batch. If that takes too much CPU time, make the next batches smaller."""
-        # Reading the CPU clock is costly, so only large requests are timed. If one read is split into several batches,
-        # ``size_bytes`` is 0 for all but the first. So a batch is also timed whenever the previous one was long.
-        is_large = size_bytes >= LARGE_BYTES * len(requests)
-        may_be_long = is_large or self._batch_max < BATCH_REQUESTS_MAX
-        began_s = thread_time() if may_be_long else 0.0
+    def _start_batch(self, requests: list[Request], charged_bytes: int) -> None:
+        """Start requests as one batch. If the batch may be long, tell the pacer how much CPU time that took.
+
+        ``charged_bytes`` count as in flight until the batch is answered. If one read is split into several batches,
+        the first batch is charged for all of them, and the others for nothing.
+        """
+        pacer = self._pacer
+        # Reading the CPU clock is costly, so only large requests are timed, and every batch after a long one.
+        is_timed = pacer.was_long or charged_bytes >= LARGE_BYTES * len(requests)
+        began_s = thread_time() if is_timed else 0.0
         self._is_corked = True
-        final_response = self._session.begin(requests, size_bytes)
+        final_response = self._session.begin(requests, charged_bytes)
         self._is_corked = False
-        took_s = thread_time() - began_s if may_be_long else 0.0
-        is_long = took_s > LONG_BATCH_S
-        # After a long batch, allow as many requests as would have taken LONG_BATCH_S.
-        self._batch_max = (
-            int(len(requests) * LONG_BATCH_S / took_s) if is_long else BATCH_REQUESTS_MAX
-        )
-        if is_long and self._long_batch_owner is None and self._session.in_flight:
-            self._long_batch_owner = self._received.owner
-            self._shares.change_turns.began(self._long_batch_owner)
+        if is_timed:
+            pacer.record_batch(len(requests), thread_time() - began_s)
+            if pacer.was_long and self._session.in_flight:
+                pacer.throttle(self._received.owner)
         self._flush()
         if final_response:
             self._end_with(final_response)
@@ -276,34 +257,22 @@ class Connection(asyncio.Protocol):
         self._unread = Holding(shares.unread, owner)
         self._received.set(received_bytes)
         self._unread.set(unread_bytes)
-        self._token_deadline_s = self._loop.time() + self._limits.timeouts.token_s
-
-    def _count_received(self) -> Refused | None:
-        """Update the count of unanswered request bytes. Return a refusal if it would exceed the shared limit."""
-        held_bytes = self._parser.held_bytes + self._pending_bytes + self._session.in_flight_bytes
-        # Round down, so that small requests do not change the shared count.
-        held_bytes -= held_bytes % COUNTED_BYTES
-        return None if held_bytes == self._received.amount else self._received.resize(held_bytes)
+        self._deadlines.expect_token(self._loop.time())
 
     def _start_pending(self) -> None:
         """Start as many pending requests as the batch size and the rate limit allow."""
         self._is_start_scheduled = False
         if self._state is _State.LOST:
             return
-        count = self._count_allowed(min(len(self._pending), max(1, self._batch_max)))
+        count = self._count_allowed(min(len(self._pending), max(1, self._pacer.batch_max)))
         if not count:
             return
         requests = self._pending[:count]
         del self._pending[:count]
         # Charge all pending bytes to the first batch. That is enough, because reading resumes only after the last.
-        size_bytes, self._pending_bytes = self._pending_bytes, 0
-        self._start_batch(requests, size_bytes)
+        charged_bytes, self._pending_bytes = self._pending_bytes, 0
+        self._start_batch(requests, charged_bytes)
         self._proceed()
-
-    def _end_long_batch(self) -> None:
-        owner, self._long_batch_owner = self._long_batch_owner, None
-        if owner is not None:
-            self._shares.change_turns.ended(owner)
 
     def _count_allowed(self, wanted: int) -> int:
         """Return how many requests the rate limit allows now. If it allows none, schedule another attempt."""
@@ -331,39 +300,54 @@ class Connection(asyncio.Protocol):
     def _proceed(self) -> None:
         """Take the next step. Call this after every change; it does nothing if nothing is due.
 
-        It updates what the connection holds of the shared limits. Then it schedules pending requests, or closes an
-        ending connection that has answered everything. Otherwise it reads if, and only if, new requests could start.
+        The connection reads if, and only if, new requests could start.
         """
         if self._state in (_State.LINGERING, _State.LOST):
             return
         refused = self._count_received()
-        in_flight = self._session.in_flight
-        if refused is not None and not (self._pending or in_flight):
-            # Waiting would not help, because this connection has no request whose reply would free memory.
-            self._end_with(replies.error(NO_RID, refusal_of(refused)))
-        if not in_flight:
-            self._end_long_batch()
-        in_flight_max = (
-            IN_FLIGHT_MAX if self._long_batch_owner is None else IN_FLIGHT_AFTER_LONG_MAX
-        )
-        may_start = (
-            self._is_writable
-            and in_flight < in_flight_max
-            and self._session.in_flight_bytes < IN_FLIGHT_BYTES_MAX
-        )
+        if refused is not None:
+            self._end_if_stuck(refused)
+        if self._pacer.is_throttled and not self._session.in_flight:
+            self._pacer.end_throttle()
+        may_start = self._may_start()
         if self._pending:
-            if may_start and not self._is_start_scheduled:
-                self._is_start_scheduled = True
-                if self._batch_max < BATCH_REQUESTS_MAX:
-                    # The last batch was long, so take turns with the other clients that send slow requests.
-                    self._shares.change_turns.schedule(self._received.owner, self._start_pending)
-                else:
-                    self._loop.call_soon(self._start_pending)
+            if may_start:
+                self._schedule_start()
         elif self._state is _State.ENDING and self._session.is_idle and not self._outbox:
             self._close_gracefully()
             return
         is_open = self._state is _State.OPEN
         self._set_reading(is_open and may_start and refused is None and not self._pending)
+
+    def _count_received(self) -> Refused | None:
+        """Update the count of unanswered request bytes. Return a refusal if it would exceed the shared limit."""
+        held_bytes = self._parser.held_bytes + self._pending_bytes + self._session.in_flight_bytes
+        # Round down, so that small requests do not change the shared count.
+        held_bytes -= held_bytes % COUNTED_BYTES
+        return None if held_bytes == self._received.amount else self._received.resize(held_bytes)
+
+    def _end_if_stuck(self, refused: Refused) -> None:
+        """End a connection that has no room for its bytes, unless it has a request whose reply will free some."""
+        if not (self._pending or self._session.in_flight):
+            self._end_with(replies.error(NO_RID, refusal_of(refused)))
+
+    def _may_start(self) -> bool:
+        """Return whether the client reads its replies, and is below its limits for requests in flight."""
+        return (
+            self._is_writable
+            and self._session.in_flight < self._pacer.in_flight_max
+            and self._session.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+        )
+
+    def _schedule_start(self) -> None:
+        """Schedule the next batch of pending requests. After a long batch, take turns with other slow clients."""
+        if self._is_start_scheduled:
+            return
+        self._is_start_scheduled = True
+        if self._pacer.was_long:
+            self._shares.change_turns.schedule(self._received.owner, self._start_pending)
+        else:
+            self._loop.call_soon(self._start_pending)
 
     def _set_reading(self, is_reading: bool) -> None:
         is_closing = self._has_received_eof or self._transport.is_closing()
@@ -381,7 +365,7 @@ class Connection(asyncio.Protocol):
         the node shuts down only its sending side, and discards input until the client closes or ``linger_s`` passes.
         """
         self._state = _State.LINGERING
-        self._abort_deadline_s = self._loop.time() + self._limits.timeouts.linger_s
+        self._deadlines.expect_close(self._loop.time())
         if self._final_response:
             self._write(self._final_response)
         if self._has_received_eof or not self._transport.can_write_eof():
@@ -437,20 +421,3 @@ class Connection(asyncio.Protocol):
         # uvloop raises on a write to a closed transport, where asyncio only logs.
         if text and not self._transport.is_closing():
             self._transport.write(text)
-
-    def _timeout_error(self, now_s: float) -> Refusal | None:
-        """Return an error if the client has sent no token in time, or has stalled in the middle of a large request."""
-        timeouts = self._limits.timeouts
-        if self.owner is None and now_s >= self._token_deadline_s:
-            what = f"no token was given within {timeouts.token_s:g} s"
-            return Refusal("unauthenticated", what)
-        incomplete_bytes = self._parser.held_bytes
-        # While the node does not read, the client is not to blame for the lack of progress.
-        has_progressed = incomplete_bytes != self._swept_incomplete_bytes or not self._is_reading
-        if has_progressed or incomplete_bytes < COUNTED_BYTES:
-            self._swept_incomplete_bytes = incomplete_bytes
-            self._request_deadline_s = now_s + timeouts.unsent_s
-        elif now_s >= self._request_deadline_s:
-            what = f"no more of the request arrived within {timeouts.unsent_s:g} s"
-            return Refusal("request_timeout", what)
-        return None

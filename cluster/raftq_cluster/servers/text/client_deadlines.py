@@ -1,0 +1,70 @@
+"""The deadlines of one client: to send a token, to complete a large request, to read its replies, and to close.
+
+Requests and replies do not move the deadlines, because that would slow down every request. Instead, each sweep reports
+the sizes of the connection's buffers, and a change since the last sweep counts as progress. Pure.
+"""
+
+from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts
+from raftq_cluster.service.refusals import Refusal
+
+
+class ClientDeadlines:
+    """Until when one connection waits for its client. All times are those of the event loop.
+
+    Args:
+        timeouts: how long the client has for each step.
+    """
+
+    def __init__(self, timeouts: Timeouts) -> None:
+        self._timeouts = timeouts
+        self._token_deadline_s = 0.0  # to send a token
+        self._request_deadline_s = 0.0  # to send more of a large request
+        self._read_deadline_s = 0.0  # to read more replies
+        self._close_deadline_s = 0.0  # to close a lingering connection whose replies are all read
+
+        # What the last sweep reported.
+        self._incomplete_bytes = 0
+        self._unread_bytes = 0
+
+    def expect_token(self, now_s: float) -> None:
+        """Start the time to send a token."""
+        self._token_deadline_s = now_s + self._timeouts.token_s
+
+    def expect_close(self, now_s: float) -> None:
+        """Start the time to linger. In this time, the client must close, or read some of its unread replies."""
+        self._read_deadline_s = self._close_deadline_s = now_s + self._timeouts.linger_s
+
+    def record_incomplete(self, now_s: float, incomplete_bytes: int, *, is_reading: bool) -> None:
+        """Record how much of an incomplete request has arrived, and extend its deadline unless it has stalled."""
+        is_large = incomplete_bytes >= COUNTED_BYTES
+        # While the node does not read, the client is not to blame for the lack of progress.
+        has_stalled = is_large and is_reading and incomplete_bytes == self._incomplete_bytes
+        if not has_stalled:
+            self._request_deadline_s = now_s + self._timeouts.unsent_s
+        self._incomplete_bytes = incomplete_bytes
+
+    def record_unread(self, now_s: float, unread_bytes: int) -> None:
+        """Record the size of the write buffer, and extend a deadline if the client has made progress."""
+        before_bytes, self._unread_bytes = self._unread_bytes, unread_bytes
+        if unread_bytes and (not before_bytes or unread_bytes < before_bytes):
+            # Replies have begun to pile up, or the client has read some since the last sweep.
+            self._read_deadline_s = now_s + self._timeouts.unread_s
+        elif before_bytes and not unread_bytes:
+            # The write buffer has just emptied. If the connection lingers, its time to close starts again.
+            self._close_deadline_s = now_s + self._timeouts.linger_s
+
+    def timeout_error(self, now_s: float, *, needs_token: bool) -> Refusal | None:
+        """Return an error if the client has sent no token in time, or has stalled in the middle of a large request."""
+        if needs_token and now_s >= self._token_deadline_s:
+            what = f"no token was given within {self._timeouts.token_s:g} s"
+            return Refusal("unauthenticated", what)
+        if self._incomplete_bytes >= COUNTED_BYTES and now_s >= self._request_deadline_s:
+            what = f"no more of the request arrived within {self._timeouts.unsent_s:g} s"
+            return Refusal("request_timeout", what)
+        return None
+
+    def must_abort(self, now_s: float, *, is_lingering: bool) -> bool:
+        """Return whether the client has failed to read its replies in time, or to close a lingering connection."""
+        if self._unread_bytes:
+            return now_s >= self._read_deadline_s
+        return is_lingering and now_s >= self._close_deadline_s
