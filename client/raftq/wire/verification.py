@@ -10,7 +10,7 @@ from raftq.wire.documents import Answer, Document, Reply
 class VerifyRequest(Document):
     """Have every node calculate the digest of its whole state as of one log entry, and compare the digests.
 
-    ``entry`` 0 begins a comparison. The answer has the number of its entry; send that to ask for the result.
+    Send ``entry`` 0 to start. The reply gives a log index; resend it while any member is ``pending``.
     """
 
     entry: Annotated[int, Meta(ge=0, le=2**53)] = 0
@@ -19,9 +19,13 @@ class VerifyRequest(Document):
 class MemberDigest(Reply):
     """The result of one node. ``digest`` has 32 hexadecimal digits, or is empty if there is none yet.
 
-    ``state`` is ``same``; ``different`` (from the majority, or without one from the leader; the node stops itself);
-    ``pending`` (it is calculating); ``silent`` (it does not answer); or ``none`` (it has no digest for this entry,
-    because it was restarted or has too many to calculate).
+    ``state`` is one of these:
+
+    - ``same``: the digest equals that of the majority, or the leader's if there is no majority.
+    - ``different``: the digest differs from that one. The node stops itself.
+    - ``pending``: the node is still calculating.
+    - ``silent``: the node does not answer.
+    - ``none``: the node has no digest for this entry, because it was restarted or has too many to calculate.
     """
 
     id: str
