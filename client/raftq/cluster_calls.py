@@ -6,9 +6,9 @@ from raftq.wire.membership import ClusterReply
 
 
 class ClusterCalls:
-    """Reads the state of the cluster, and changes its members."""
+    """A mixin of ``AsyncClient`` that reads the state of the cluster, and changes its members."""
 
-    _calls: Calls
+    _calls: Calls  # set by ``AsyncClient``
 
     async def cluster(self) -> ClusterReply:
         """Return the state of the cluster and its nodes, as the answering node sees them."""

@@ -140,12 +140,12 @@ def report(
     id_: str,
     summary: "Footer | ImportReply",
     *,
-    to_stdout: bool = True,
+    is_stdout_in_use: bool = False,
 ) -> None:
     """Print the counts and the digest: as JSON on stdout, or as text on stderr for tables or if stdout is in use."""
     counts: dict[str, Any] = msgspec.to_builtins(summary.counts)
     printer = invocation.printer
-    if printer.is_table or not to_stdout:
+    if printer.is_table or is_stdout_in_use:
         counts_text = ", ".join(
             f"{counts[name]} {text}" for name, text in _COUNT_LABELS if counts[name]
         )

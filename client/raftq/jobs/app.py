@@ -30,7 +30,7 @@ from raftq.jobs.job_state import (
 from raftq.jobs.listing import JobPage, id_from_url, page_of_jobs, queues_for_state
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
-    JOB_OPTIONS,
+    JOB_OPTION_EQUIVALENTS,
     HintsForeignNames,
     reject_unknown_options,
 )
@@ -215,7 +215,7 @@ class App(HintsForeignNames):
         return decorator if function is None else decorator(function)
 
     @renamed(running="running_max", running_per_group="running_max_per_group")
-    @reject_unknown_options("@app.job", JOB_OPTIONS)
+    @reject_unknown_options("@app.job", JOB_OPTION_EQUIVALENTS)
     def _add(  # noqa: PLR0913 - the options of ``job``
         self,
         function: Callable[..., Any],

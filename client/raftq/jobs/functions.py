@@ -32,7 +32,7 @@ from raftq.jobs.enqueue import send
 from raftq.jobs.handles import Job
 from raftq.jobs.listing import id_from_url
 from raftq.jobs.migration_hints import (
-    CALL_OPTIONS,
+    CALL_OPTION_EQUIVALENTS,
     FUNCTION_EQUIVALENTS,
     Equivalents,
     HintsForeignNames,
@@ -106,7 +106,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
 
     # --- enqueue --------------------------------------------------------------------------------
 
-    @reject_unknown_options("options", CALL_OPTIONS)
+    @reject_unknown_options("options", CALL_OPTION_EQUIVALENTS)
     def options(  # noqa: PLR0913 - one keyword for each option
         self,
         *,

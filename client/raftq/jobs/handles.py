@@ -31,12 +31,12 @@ from raftq.errors import (
     TooLarge,
 )
 from raftq.jobs import job_state, questions
-from raftq.jobs.held_tasks import RETRY_PAUSE_S, change_held
+from raftq.jobs.held_tasks import DELETE, RETRY_PAUSE_S, Decision, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, HintsForeignNames
 from raftq.jobs.parts import cancel_parts
-from raftq.tasks import Change, Task
+from raftq.tasks import Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 
 if TYPE_CHECKING:
@@ -342,8 +342,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         # An external job is ended at once even if it is claimed, because other programs do not read the header.
         is_external = self.function.rules.is_external
 
-        def decide(task: Task) -> Change | Task | None:
-            """Return a change, the task itself to delete it, or None to leave it alone."""
+        def decide(task: Task) -> Decision:
             if task.queue == job_state.done_queue(queue):
                 return None
             if is_cancelling and job_state.is_over(task, queue):
@@ -352,7 +351,7 @@ class Job(HintsForeignNames, Generic[R_co]):
                 return job_state.cancel_running(task)
             keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.rules.keep_ms)
             if keep_ms is None:
-                return task
+                return DELETE
             return job_state.move_to_done(task, queue, keep_ms, **header)
 
         try:

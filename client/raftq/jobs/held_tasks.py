@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, Literal, TypeAlias
 
 from raftq.client import AsyncClient
 from raftq.errors import DependencyError
@@ -11,15 +11,19 @@ from raftq.tasks import Change, Task
 TRIES_MAX: Final = 50  # how often a change is tried if it conflicts with other clients' changes
 RETRY_PAUSE_S: Final = 0.02  # the pause between two tries
 
+DELETE: Final = "delete"
+Decision: TypeAlias = Change | Literal["delete"] | None
+"""What to do with a task: a change, ``DELETE``, or None to leave it alone."""
+
 
 async def change_held(
     client: AsyncClient,
     find: Callable[[], Awaitable[Task]],
-    decide: Callable[[Task], Change | Task | None],
+    decide: Callable[[Task], Decision],
 ) -> Task | None:
     """Change a task on behalf of its claimant. Return the task as it was before, or None if nothing was changed.
 
-    ``find`` reads the task. ``decide`` returns a change, the task itself to delete it, or None to leave it alone.
+    ``find`` reads the task, and ``decide`` says what to do with it. Both are called again after a conflict.
 
     Raises:
         DependencyError: the task has changed during each try.
@@ -32,7 +36,7 @@ async def change_held(
         try:
             await client.modify(
                 changes=[action] if isinstance(action, Change) else [],
-                deletes=[action] if isinstance(action, Task) else [],
+                deletes=[task] if action == DELETE else [],
                 claimant=task.claimant,
             )
         except DependencyError:

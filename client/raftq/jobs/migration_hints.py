@@ -17,7 +17,7 @@ def _split_keys(equivalents: Equivalents) -> dict[str, str]:
 
 
 _DELAY_OPTIONS: Final = "delay= or at="
-JOB_OPTIONS: Final = _split_keys(
+JOB_OPTION_EQUIVALENTS: Final = _split_keys(
     {
         "retries max_retries max_attempts max_tries retry": "attempts=, which counts the first run too",
         "default_retry_delay retry_delay retry_backoff min_backoff": "backoff=",
@@ -41,7 +41,7 @@ JOB_OPTIONS: Final = _split_keys(
     }
 )
 """The equivalents for options of ``@app.job``."""
-CALL_OPTIONS: Final = _split_keys(
+CALL_OPTION_EQUIVALENTS: Final = _split_keys(
     {
         "countdown defer_by run_in": "delay=",
         "eta run_at schedule_at scheduled_at defer_until": "at=",
@@ -57,7 +57,7 @@ CALL_OPTIONS: Final = _split_keys(
     }
 )
 """The equivalents for arguments of ``JobFunction.options``."""
-OUR_CALL_OPTIONS: Final = (
+CALL_OPTION_NAMES: Final = (
     "key",
     "rerun",
     "delay",
@@ -69,6 +69,7 @@ OUR_CALL_OPTIONS: Final = (
     "expires",
     "connection",
 )
+"""A copy of the keywords of ``JobFunction.options``, which cannot be imported here because it imports this module."""
 FUNCTION_EQUIVALENTS: Final = _split_keys(
     {
         "delay send kiq perform_async perform_later defer defer_async": "enqueue(…), or await aenqueue(…)",
@@ -84,6 +85,7 @@ FUNCTION_EQUIVALENTS: Final = _split_keys(
         "AsyncResult": "job(id=…), or job(KEY)",
     }
 )
+"""The equivalents for attributes of a ``JobFunction``."""
 HANDLE_EQUIVALENTS: Final = _split_keys(
     {
         "get get_result wait wait_result join return_value latest_result": "result(timeout=…)",
@@ -95,6 +97,7 @@ HANDLE_EQUIVALENTS: Final = _split_keys(
         "signal send_signal raise_event resume": "send(NAME, VALUE)",
     }
 )
+"""The equivalents for attributes of a ``Job``."""
 APP_EQUIVALENTS: Final = _split_keys(
     {
         "task actor shared_task": "job",
@@ -105,6 +108,7 @@ APP_EQUIVALENTS: Final = _split_keys(
         "conf config_from_object": "the options of @app.job; RAFTQ_URL names the nodes",
     }
 )
+"""The equivalents for attributes of an ``App``."""
 CURRENT_JOB_EQUIVALENTS: Final = _split_keys(
     {
         "request": "the job itself: id, attempt",
@@ -119,6 +123,7 @@ CURRENT_JOB_EQUIVALENTS: Final = _split_keys(
         "create_timer wait_for_timer": "sleep",
     }
 )
+"""The equivalents for attributes of ``current_job()``."""
 
 
 class HintsForeignNames:
@@ -175,7 +180,9 @@ def reject_unknown_options(
 
 def hint_for_call(unknown: str) -> str:
     """Return a hint for an enqueue option that was passed as a function argument, or "" if it is not an option."""
-    equivalent = f"{unknown}=" if unknown in OUR_CALL_OPTIONS else CALL_OPTIONS.get(unknown)
+    equivalent = (
+        f"{unknown}=" if unknown in CALL_OPTION_NAMES else CALL_OPTION_EQUIVALENTS.get(unknown)
+    )
     return (
         f"; options go before the call, as options(…).enqueue(…): this one is {equivalent}"
         if equivalent

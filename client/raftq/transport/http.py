@@ -281,7 +281,7 @@ class HttpChannel:
         reason = str(error) or "no answer in time"
         if self._tls is not None and not self._answered_at and not isinstance(error, TimeoutError):
             # The node has never answered, so it may have rejected this client during the TLS handshake.
-            reason += self._tls.hint()
+            reason += self._tls.client_certificate_hint()
         return ConnectionLost(f"{self._base}: {reason}", maybe_done=True)
 
     def _response_error(self, response: aiohttp.ClientResponse, answer: bytes) -> RaftqError:

@@ -356,7 +356,7 @@ class _Connection(asyncio.Protocol):
             self._close_reason = str(exc)
             self._tls_error = explain_tls_error(exc, self._name)
         if self._tls is not None and not self._reply_count:
-            self._close_reason += self._tls.hint()
+            self._close_reason += self._tls.client_certificate_hint()
         self._fail_pending(is_unreadable=False)
         if not self._ended.done():
             self._ended.set_result(None)

@@ -46,8 +46,8 @@ class TlsContexts:
             self._file_signatures = signatures
         return self._context
 
-    def hint(self) -> str:
-        """Return a hint for a connection that closed without a reply: the node may require a client certificate."""
+    def client_certificate_hint(self) -> str:
+        """Return text to append to the error of a connection that closed without a reply; "" with a certificate."""
         return "" if self._credentials.cert else _CLIENT_CERTIFICATE_HINT
 
     def _files(self) -> tuple[str, str, str]:
@@ -57,6 +57,7 @@ class TlsContexts:
 def explain_tls_error(error: BaseException, address: str) -> RaftqError | None:
     """Return a readable exception for a TLS failure, or None if ``error`` is not a recognized TLS failure."""
     for cause in _causes(error):
+        # aiohttp's wrapper has this class too, but no ``verify_code``. The original error follows among the causes.
         if isinstance(cause, ssl.SSLCertVerificationError) and hasattr(cause, "verify_code"):
             return Untrusted(f"{address}: {_describe_verify_error(cause)}")
         reason = getattr(cause, "reason", None)
@@ -117,6 +118,7 @@ def _create_context(credentials: Credentials) -> ssl.SSLContext:
 
 
 def _refuse_password() -> str:
+    """Fail for an encrypted key. Without this callback, OpenSSL would wait for a password on the terminal."""
     raise ValueError("it is encrypted")
 
 

@@ -58,8 +58,9 @@ class FailedAttempts:
         if is_node_specific(error):
             self.node_refusals += 1
         was_sent = not _is_not_sent(error)
-        # A failure to connect does not replace the error of a node that was reached.
-        if not _is_timeout(error) and (self.was_never_sent or was_sent):
+        # A failure to connect says less than the error of an earlier attempt that reached a node.
+        says_less = not was_sent and not self.was_never_sent
+        if not _is_timeout(error) and not says_less:
             self.timeout_cause = error
         if was_sent:
             self.was_never_sent = False

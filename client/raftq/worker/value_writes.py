@@ -44,9 +44,8 @@ class ValueWrites:
         # between, and be told that it is written.
         store_count = len(lease.context.stores)
         value = lease.context.take_value()
-        if (
-            store_count
-        ):  # a store counts as progress, so it resets the failures and extends the lease
+        if store_count:
+            # A store counts as progress, so it resets the failures and extends the lease.
             change = lease.task.change(value=value, attempt=0, err="", lease=self._lease_s)
         else:
             change = lease.task.change(value=value)
@@ -80,6 +79,7 @@ class ValueWrites:
 
 
 def _lost_tasks(error: DependencyError) -> list[Lost]:
+    # The filter narrows the type to the reasons of ``Lost``. The other two concern inserts, and a write has none.
     return [
         Lost(id=part.id, reason=part.reason)
         for part in error.failed

@@ -20,8 +20,9 @@ from raftq.cli.job_search import (
 )
 
 if TYPE_CHECKING:
-    from raftq import AsyncClient, Change, Client, Task
+    from raftq import AsyncClient, Client, Task
     from raftq.cli.job_search import DisplayState
+    from raftq.jobs.held_tasks import Decision
 
 
 @click.command(
@@ -149,18 +150,19 @@ async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool
     return True
 
 
-def _cancellation(task: "Task", job_queues: set[str]) -> "Change | Task | None":
+def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     """Return what ``change_held`` should do to cancel a task.
 
     A running job is marked as cancelled, and its worker ends it. Any other task is deleted, because only workers of
     jobs understand that mark. Other workers stop when their task is gone.
     """
+    from raftq.jobs.held_tasks import DELETE
     from raftq.jobs.job_state import CANCELLED, cancel_running, header_of, is_held
 
     # With now_ms=0, a job counts as running even if its lease has expired.
     is_running_job = task.queue in job_queues and is_held(task, task.queue, now_ms=0)
     if not is_running_job:
-        return task  # delete it
+        return DELETE
     if CANCELLED in header_of(task):
         return None  # it is marked already
     return cancel_running(task)

@@ -45,4 +45,4 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
     credentials, addresses = resolve_nodes(invocation)
     with os_errors_as_bad_file(path), opened_for_writing(path, force=force) as write:
         header, footer = asyncio.run(backup.export(addresses, credentials, write, stale=stale))
-    report(invocation, "exported", header.id, footer, to_stdout=path != STDIO)
+    report(invocation, "exported", header.id, footer, is_stdout_in_use=path == STDIO)
