@@ -171,7 +171,7 @@ class Machine(State):
         # Work that can be too much for one entry continues here: changed settings and rates, and ended links.
         if self.outdated:
             queue_settings.follow(self)
-        if self.tokens.unsettled and self.import_progress is None:
+        if self.rate_limits.unsettled and self.import_progress is None:
             self._announce(group_rates.settle_changed(self, self.groups_max))
         if self.links.lost_follower:
             job_links.delete_abandoned_questions(self)
@@ -185,7 +185,7 @@ class Machine(State):
     def begin(self, index: int, now_ms: int, seed: int) -> None:
         """Advance the log time, wake rate-limited groups, enforce ``claims_max``, and end expired tasks."""
         super().begin(index, now_ms, seed)
-        if self.tokens.resting and self.import_progress is None:
+        if self.rate_limits.resting and self.import_progress is None:
             self._announce(group_rates.wake(self, self.groups_max))
         if self.settings.has_claims_max and self.import_progress is None:
             quarantine.quarantine_expired(self)
@@ -365,21 +365,23 @@ class Machine(State):
     def due(self, now_ms: int) -> bool:
         """Return whether the next entry may have pending work: due timers, ended links, changed settings or rates."""
         return (
-            bool(self.links.ended or self.outdated or self.tokens.unsettled)
+            bool(self.links.ended or self.outdated or self.rate_limits.unsettled)
             or self.timers.is_due(now_ms)
             or self.expiring.is_due(now_ms)
-            or self.tokens.resting.is_due(now_ms)
+            or self.rate_limits.resting.is_due(now_ms)
         )
 
     def is_behind(self) -> bool:
         """Return whether the last entry left work undone, so that the leader must log another entry."""
         is_resuming = self.grace.is_interrupted and self.timers.next_due_ms() is not None
-        is_behind = is_resuming or self.due(self.now_ms) or self.tokens.waiting.is_due(self.now_ms)
+        is_behind = (
+            is_resuming or self.due(self.now_ms) or self.rate_limits.waiting.is_due(self.now_ms)
+        )
         return self.import_progress is None and is_behind
 
     def next_due_ms(self) -> int | None:
         """Return the earliest log time at which a task may become claimable without an operation, or None."""
-        tokens = self.tokens
+        tokens = self.rate_limits
         times = (self.timers.next_due_ms(), tokens.waiting.next_ms(), tokens.resting.next_ms())
         return min([ms for ms in times if ms is not None], default=None)
 

@@ -12,6 +12,7 @@ from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
+from raftq_cluster.core.tables.rate_tokens import Late
 
 
 class SnapshotVersionError(MachineError):
@@ -26,7 +27,7 @@ class SnapshotRestore:
         self.machine.rules = rules
         self.complete = False
         self._count = 0
-        self._late: list[tuple[str, int, bool]] = []  # the fields of the ``LATE`` records
+        self._late: list[Late] = []
         self._loader = RecordLoader(self.machine)
         self._loaders: dict[int, Callable[[Record], None]] = {
             **self._loader.loaders,
@@ -34,7 +35,7 @@ class SnapshotRestore:
             snapshot.IMPORT: self._load_import,
             snapshot.GRACE: self._load_grace,
             snapshot.LOCKED_BY: self._loader.load_locked_by,
-            snapshot.LATE: lambda record: self._late.append(record[1:]),
+            snapshot.LATE: lambda record: self._late.append(Late(*record[1:])),
             snapshot.END: self._finish,
         }
 

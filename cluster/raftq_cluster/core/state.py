@@ -70,7 +70,7 @@ class State:
         self.queues = ByName[Queue]()  # only queues that have tasks
         self.numbered_queues = NumberedQueues()  # integer id counters of empty queues
         self.gc_index = GcIndex()  # queues with ``gc=`` in their names
-        self.tokens = RateLimits()  # rate tokens of queues and groups, not access tokens
+        self.rate_limits = RateLimits()  # the rate tokens of empty queues and of groups
         self.settings = SettingsTable()
         # Changed pattern -> name of the first queue that may still have old settings; see ``handlers/queue_settings``.
         self.outdated: dict[str, str] = {}
@@ -128,7 +128,7 @@ class State:
             self._make_ready(task)
         # Queues that have waited for a rate token are claimable again.
         if self.has_limits() and self.import_progress is None:
-            for name in self.tokens.take_due_queues(self.now_ms):
+            for name in self.rate_limits.take_due_queues(self.now_ms):
                 self._ready[name] = self.queues[name].claimable_count(self.now_ms)
         self._delete_expired()
 
@@ -170,7 +170,7 @@ class State:
                 ready.pop(name, None)
                 if count := queue.claimable_count(self.now_ms):
                     ready[name] = count
-                self.tokens.watch(queue, self.now_ms)
+                self.rate_limits.watch(queue, self.now_ms)
 
     # --- tasks -----------------------------------------------------------------------------------
 
@@ -204,7 +204,7 @@ class State:
         if attempt or priority or err or group or rare:
             task.traits = traits_with(kind, attempt, priority, group, err, rare)
             if group:
-                self.tokens.prepare_group(queue, group)
+                self.rate_limits.prepare_group(queue, group)
             if err:
                 self.value_bytes += len(err)
                 self.retried_failures.add(task)
@@ -377,7 +377,7 @@ class State:
             queue.next_serial = next_serial
             self.queues[name] = queue
             if queue.rate is not None:
-                self.tokens.resume_queue(queue)
+                self.rate_limits.resume_queue(queue)
             if queue.collected_from is not None:
                 self.gc_index.add(name, queue.collected_from)
         return queue
@@ -388,7 +388,7 @@ class State:
         self.save_queue(queue)
         queue.size += 1
         if task.traits.group:
-            self.tokens.prepare_group(queue, task.traits.group)
+            self.rate_limits.prepare_group(queue, task.traits.group)
         task.queue = queue
         if task.work.claims:
             queue.count_claims(0, task.work.claims)
@@ -411,7 +411,7 @@ class State:
         """Delete an empty queue, but remember its next integer id and its used rate tokens."""
         del self.queues[queue.name]
         if self.settings.has_limits:
-            self.tokens.remember_queue(queue)
+            self.rate_limits.remember_queue(queue)
         if queue.next_serial > 1:
             self.numbered_queues.keep(queue.name, queue.next_serial, queue.made_by_taskq)
         if queue.collected_from is not None:
@@ -426,7 +426,7 @@ class State:
         queue.apply_settings(effective)
         if (count := queue.claimable_count(self.now_ms)) > before:
             self._ready[queue.name] = count
-        self.tokens.watch(queue, self.now_ms)
+        self.rate_limits.watch(queue, self.now_ms)
 
     def has_limits(self) -> bool:
         """Return whether a queue may have limits. An outdated queue may still have some that the settings have lost."""

@@ -117,9 +117,9 @@ def test_queues_that_have_all_their_tokens_again_are_forgotten(
         table.insert(name)
         table.delete(table.claim_one(name))
         table.pass_ms(1)
-    assert [name for name, *_ in table.machine.tokens.items()] == ["b", "c"]
+    assert [name for name, *_ in table.machine.rate_limits.items()] == ["b", "c"]
     table.pass_ms(60_000)
-    assert list(table.machine.tokens.items()) == []
+    assert list(table.machine.rate_limits.items()) == []
 
 
 def test_a_changed_rate_goes_on_from_what_is_spent() -> None:

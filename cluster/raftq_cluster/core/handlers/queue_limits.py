@@ -43,7 +43,7 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
         if (name, group) not in group_budgets:
             queue = _existing_or_new_queue(state, name)
             queue_budgets.setdefault(name, _Budget(queue.room(), queue.tokens(state.now_ms)))
-            group_tokens = group_rates.tokens(state, queue, group)
+            group_tokens = group_rates.available_tokens(state, queue, group)
             group_budgets[name, group] = _Budget(queue.group_room(group), group_tokens)
         fits_queue = queue_budgets[name].charge(needs_token)
         fits_group = group_budgets[name, group].charge(needs_token)
@@ -82,7 +82,7 @@ def spend(state: State, uses: Iterable[tuple[str, str]]) -> None:
         queue = state.queues[name]
         queue.spend_token(state.now_ms)
         group_rates.spend(state, queue, group)
-        state.tokens.watch(queue, state.now_ms)
+        state.rate_limits.watch(queue, state.now_ms)
 
 
 def _existing_or_new_queue(state: State, name: str) -> Queue:
@@ -90,7 +90,7 @@ def _existing_or_new_queue(state: State, name: str) -> Queue:
     queue = state.queues.get(name)
     if queue is None:
         queue = Queue(name, False, state.settings.resolve(name))
-        queue.spent_us = state.tokens.spent_us(name)
+        queue.spent_us = state.rate_limits.spent_us(name)
     return queue
 
 

@@ -210,7 +210,7 @@ def discard(state: State) -> None:
     state.outdated = {}
     state.links = JobLinks()
     state.keys = IdempotencyTable(state.copies)
-    state.tokens = RateLimits()
+    state.rate_limits = RateLimits()
     state.expiring = Deadlines()
     state.failures = FailureTable()
     state.retried_failures = FailureTable()

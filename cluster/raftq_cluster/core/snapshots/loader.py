@@ -94,7 +94,7 @@ class RecordLoader:
         task = self._create_task(record)
         task.queue.add_ready(task)
         if task.queue.spent_us:
-            self._state.tokens.watch(task.queue, self._state.now_ms)
+            self._state.rate_limits.watch(task.queue, self._state.now_ms)
 
     def _load_unsorted(self, record: Record) -> None:
         task = self._create_task(record)
@@ -176,7 +176,9 @@ class RecordLoader:
 
     def _load_spent(self, record: Record) -> None:
         _, name, spent_us, full_ms = record
-        self._state.tokens.store_spent(name, min(spent_us, self._state.now_ms * 1_000), full_ms)
+        self._state.rate_limits.store_spent(
+            name, min(spent_us, self._state.now_ms * 1_000), full_ms
+        )
 
     def _load_outdated(self, record: Record) -> None:
         _, name, *old = record

@@ -118,9 +118,9 @@ class Snapshot:
             ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
             _first_version_records(state),
             # Rate tokens and settings, which must be known when the queues are created.
-            ((SPENT, *spent) for spent in state.tokens.items()),
+            ((SPENT, *spent) for spent in state.rate_limits.items()),
             self._spent_records(queues if state.has_limits() else []),
-            ((LATE, *late) for late in state.tokens.late(state.now_ms)),
+            ((LATE, *late) for late in state.rate_limits.late(state.now_ms)),
             self._outdated_records(queues, dict(state.outdated)) if state.outdated else [],
             ((SETTING, *row) for row in state.settings.rows()),
             # Queues with their tasks, empty queues, docs, and idempotency keys.

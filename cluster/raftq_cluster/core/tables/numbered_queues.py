@@ -1,7 +1,9 @@
-"""Remember the next integer id of queues without tasks, so that TaskQ never gets the same id twice in a queue.
+"""Remember the next serial of queues without tasks, so that a queue never assigns the same serial twice.
 
-The queues that became empty most recently are stored exactly. For all others there is one number for each hash of a
-name, to limit the memory. Such a queue may skip some ids.
+A *serial* is the integer id that a task has in TaskQ's protocol. Each queue counts its serials from 1.
+
+The queues that became empty most recently are *kept* exactly. To limit the memory, all others are *folded*: there is
+one serial for each hash of a name, the highest of the queues with that hash. So a folded queue may skip some serials.
 """
 
 from collections import OrderedDict
@@ -14,19 +16,21 @@ FOLDED_MAX: Final = 1_000  # queues that one entry folds at most (half a millise
 
 
 class NumberedQueues:
-    """A queue's name -> its next integer id, and whether TaskQ's protocol created the queue."""
+    """A queue's name -> its next serial, and whether TaskQ's protocol created the queue."""
 
     __slots__ = ("first_serials", "kept")
 
     def __init__(self) -> None:
         self.kept: OrderedDict[str, tuple[int, bool]] = OrderedDict()
+        # The folded queues. ``FirstVersions`` stores a number that only grows for each hash of a string. Here the
+        # string is a queue's name instead of a task's id, and the number is a serial instead of a version.
         self.first_serials = FirstVersions()
 
     def __len__(self) -> int:
         return len(self.kept)
 
     def get(self, name: str) -> tuple[int, bool] | None:
-        """Return a queue's next integer id and whether TaskQ created it, or None if it is not stored exactly."""
+        """Return a queue's next serial and whether TaskQ created it, or None if the queue is not kept."""
         return self.kept.get(name)
 
     def keep(self, name: str, next_serial: int, made_by_taskq: bool) -> None:
@@ -34,23 +38,32 @@ class NumberedQueues:
         self.kept[name] = (next_serial, made_by_taskq)
 
     def take(self, name: str, made_by_taskq: bool) -> tuple[int, bool]:
-        """Remove and return the next integer id and the TaskQ flag for a queue that is being created."""
+        """Return the next serial and the TaskQ flag for a queue that is being created, and stop keeping the queue.
+
+        A kept queue gets its old flag back. ``made_by_taskq`` is the flag for any other queue.
+        """
         kept = self.kept.pop(name, None)
-        return (max(1, self.first_serials.of(name)), made_by_taskq) if kept is None else kept
+        if kept is not None:
+            return kept
+        next_serial = max(1, self.first_serials.of(name))  # ``of`` is 0 for an unused hash
+        return next_serial, made_by_taskq
 
     def fold(self) -> None:
-        """Fold the oldest queues beyond ``KEPT_MAX`` into the numbers that are stored by hash."""
+        """Fold the oldest queues beyond ``KEPT_MAX``. ``State`` calls this when it deletes expired data."""
         for _ in range(min(FOLDED_MAX, len(self.kept) - KEPT_MAX)):
             name, (next_serial, _) = self.kept.popitem(last=False)
             self.first_serials.end(name, next_serial - 1)
 
     def skip(self, count: int) -> None:
-        """Skip the next ``count`` integer ids of all remembered queues."""
+        """Skip the next ``count`` serials of all kept and folded queues, for the operation ``SkipSerials``.
+
+        The PostgreSQL backend applies that operation in case log entries were lost that have assigned these serials.
+        """
         for name, (next_serial, made_by_taskq) in self.kept.items():
             self.kept[name] = (next_serial + count, made_by_taskq)
         folded = self.first_serials.items()
-        self.first_serials.restore([(number, first + count) for number, first in folded])
+        self.first_serials.restore([(name_hash, serial + count) for name_hash, serial in folded])
 
     def items(self) -> list[tuple[str, int, bool]]:
-        """Return the queues that are stored exactly, in the order in which they became empty."""
+        """Return the kept queues, in the order in which they became empty."""
         return [(name, *kept) for name, kept in self.kept.items()]

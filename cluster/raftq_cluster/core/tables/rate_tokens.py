@@ -28,6 +28,11 @@ def group_key(queue: str, group: str) -> str:
     return f"{queue} {group}"
 
 
+def is_group_key(name: str) -> bool:
+    """Return whether ``name`` is the key of a group, and not the name of a queue."""
+    return " " in name
+
+
 def wake_ms(rate: Rate, spent_us: int) -> int:
     """Return the time of the next token, rounded up to ``WAKE_MS``, or 0 if no token has been used."""
     return (rate.next_ms(spent_us) + WAKE_MS - 1) // WAKE_MS * WAKE_MS if spent_us else 0
@@ -103,7 +108,7 @@ class RateLimits:
 
     def groups(self) -> list[str]:
         """Return the keys of the groups that have spent tokens."""
-        return [key for key, _ in self._spent.items() if " " in key]
+        return [key for key, _ in self._spent.items() if is_group_key(key)]
 
     def prepare_group(self, queue: Queue, group: str) -> None:
         """Prepare a queue for a task of a group: enable groups, and mark the group as resting if it has no token."""
