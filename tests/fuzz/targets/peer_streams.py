@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     pack,
 )
 from raftq_cluster.backends.raft.transport.inbound import InboundConnection
-from raftq_cluster.backends.raft.transport.outbound import OutboundConnection
+from raftq_cluster.backends.raft.transport.outbound import AnswerCheck, OutboundConnection
 from raftq_cluster.backends.raft.transport.trust import ShardAcceptor, Trust
 from tests.fuzz.source import Source
 from tests.support.text_transport import FakeTransport
@@ -176,11 +176,12 @@ async def _dialled(source: Source) -> None:
         data_dir_id="b",
     )
 
-    def check(welcome: HelloAccepted | None, _certificate: dict[str, Any], _is_sealed: bool) -> str:
-        if welcome is not None:
-            told.append(welcome)
-        return ""
+    class AnyPeer(AnswerCheck):
+        def check_acceptance(self, accepted: HelloAccepted, *_: Any, **__: Any) -> str:
+            told.append(accepted)
+            return ""
 
+    check = AnyPeer(Host.address, hello, Host().trust, lambda _: "")
     connection = OutboundConnection(hello, check, source.pick((b"", SECRET)))
     transport = FakeTransport(connection)
     for piece in source.pieces(source.rest()):
@@ -190,10 +191,10 @@ async def _dialled(source: Source) -> None:
         assert len(connection._reader._buffer) <= (1 << 20) + LENGTH_BYTES + len(piece)
     transport.lose()
     assert connection.ready.done()
-    assert connection.answer.done()
+    assert connection.response.done()
     assert isinstance(connection.ready.exception() or PeerError(), PeerError)
-    assert isinstance(connection.answer.exception() or PeerError(), PeerError)
-    assert connection.answer.exception() or told, "an answer of whoever has not said who it is"
+    assert isinstance(connection.response.exception() or PeerError(), PeerError)
+    assert connection.response.exception() or told, "an answer of whoever has not said who it is"
 
 
 def seeds() -> Iterator[bytes]:

@@ -111,11 +111,13 @@ class PeerNetwork:
         self._advertised_addresses: dict[str, str] = {}
         self._routes: dict[str, PersistentConnection] = {}
         self._unflushed: dict[PersistentConnection, None] = {}  # an ordered set
-        self._connector = self._make_connector(self._check_peer, self.trust)
+        self._connector = self._make_connector(self._reason_to_refuse, self.trust)
 
-    def _make_connector(self, check_peer: Callable[[PeerIdentity], str], trust: Trust) -> Connector:
+    def _make_connector(
+        self, reason_to_refuse: Callable[[PeerIdentity], str], trust: Trust
+    ) -> Connector:
         return Connector(
-            self._identity, lambda: self.address, self._client_context, check_peer, trust
+            self._identity, lambda: self.address, self._client_context, reason_to_refuse, trust
         )
 
     # ``callbacks`` is set only in ``start``, so ``__init__`` passes on the next three methods in place of its methods.
@@ -217,7 +219,7 @@ class PeerNetwork:
         """Return whether this node may connect to ``address``. Other machines need TLS or ``--insecure``."""
         return self.trust.uses_tls or self._insecure or is_loopback(address.rpartition(":")[0])
 
-    def _check_peer(self, peer: PeerIdentity) -> str:
+    def _reason_to_refuse(self, peer: PeerIdentity) -> str:
         """Return why this node must not send to a member that it has connected to, or ""."""
         return self.callbacks.check_version(peer) or self.callbacks.check_rollback(peer)
 
@@ -308,7 +310,7 @@ class PeerNetwork:
         assert self.shards is not None
         if not self._may_dial(address):
             raise PeerRequestError(f"{address} is another machine, and peers are not authenticated")
-        connector = self._make_connector(check_peer=lambda _: "", trust=self.shards.trust)
+        connector = self._make_connector(reason_to_refuse=lambda _: "", trust=self.shards.trust)
         await connector.hand_over(address, protocol)
 
     # --- for accepted connections (InboundCallbacks) -------------------------------------------

@@ -1,7 +1,8 @@
 """Connections that this node makes: a permanent one to each member, and a short one for each request to another node.
 
+    AnswerCheck             checks which node has answered a hello
     OutboundConnection      one connection: its handshake, and the frames that are sent on it
-    Connector               opens such connections, and checks which node has answered
+    Connector               opens such connections
     PersistentConnection    opens the connection to a member again whenever it is lost
 
 ``proof`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
@@ -13,7 +14,6 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, cast
 
 from aiohappyeyeballs import start_connection
@@ -64,21 +64,57 @@ _KEEPALIVE: Final = {
 _FAILURES: Final = (OSError, ssl.SSLError, TimeoutError, PeerError, StartError)
 
 
-Check = Callable[[HelloAccepted | None, dict[str, Any], bool], str]
-"""Checks the peer's handshake. Returns the proof that the peer lacks ("" if none), or raises ``PeerError``.
+class AnswerCheck:
+    """Checks the answer to ``hello``, which was sent to ``address``. ``Connector`` describes the other arguments."""
 
-Arguments: the peer's answer (None if it demands that this node stop), its certificate, and whether the answer is
-sealed.
-"""
+    def __init__(
+        self,
+        address: str,
+        hello: Hello,
+        trust: Trust,
+        reason_to_refuse: Callable[[PeerIdentity], str],
+    ) -> None:
+        self._address = address
+        self._hello = hello
+        self._trust = trust
+        self._reason_to_refuse = reason_to_refuse
+
+    def check_acceptance(
+        self, accepted: HelloAccepted, certificate: dict[str, Any], *, is_sealed: bool
+    ) -> str:
+        """Raise ``PeerError`` if the peer must not be used. Return a proof that it lacks but may still omit, or ""."""
+        address, hello = self._address, self._hello
+        missing_proof = self._trust.check(
+            accepted.node_id, certificate, accepted.identity, is_sealed=is_sealed
+        )
+        if is_relayed(address, accepted.address):
+            raise PeerError(f"another program passes connections on to {accepted.address}")
+        if not hello.to:  # any node will do
+            return missing_proof
+        if (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
+            raise PeerError(f"{address} is node {accepted.node_id}, not {hello.to} of our cluster")
+        reason = self._reason_to_refuse(accepted.identity)
+        if reason:
+            raise PeerError(reason)
+        return missing_proof
+
+    def authenticate_rejection(self, certificate: dict[str, Any], *, is_sealed: bool) -> None:
+        """Raise ``PeerError`` if the peer that demands that this node stop lacks a required proof."""
+        # A rejection does not name its sender, so check for the expected node.
+        self._trust.check(self._hello.to, certificate, None, is_sealed=is_sealed)
 
 
 class OutboundConnection(asyncio.Protocol):
     """One connection that this node made. ``is_ready`` is true after the other side has accepted it.
 
-    ``secret`` is used if the hello has a nonce.
+    The peer sends up to three frames, in this order:
+
+    1. a challenge, if both nodes have a ``secret``; the peer seals its later frames;
+    2. its *answer* to the hello, which accepts or refuses the connection;
+    3. its *response* to ``ask``, if that was called.
     """
 
-    def __init__(self, hello: Hello, check: Check, secret: bytes = b"") -> None:
+    def __init__(self, hello: Hello, check: AnswerCheck, secret: bytes = b"") -> None:
         loop = asyncio.get_running_loop()
         self._reader = FrameReader()
         self._transport: asyncio.Transport | None = None
@@ -87,12 +123,13 @@ class OutboundConnection(asyncio.Protocol):
         self._hello = pack(hello)
         self._check = check
         self._secret = secret
+        self._expects_challenge = bool(secret)
         self._seals: Seals | None = None  # set if the peer has sent a challenge
         self.missing_proof = ""  # the proof that the peer lacks, see ``Trust.check``
         self.is_ready = False
         # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
-        self.answer: asyncio.Future[bytes] = loop.create_future()
+        self.response: asyncio.Future[bytes] = loop.create_future()
         self.closed: asyncio.Future[None] = loop.create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -116,17 +153,22 @@ class OutboundConnection(asyncio.Protocol):
         self._transport.write(frame_header(frame) + frame)
 
     def _on_frame(self, frame: bytes) -> None:
-        """Handle the challenge, then the answer to the hello, then the response to ``ask``."""
-        if self._seals is not None:
-            frame = self._seals.open(frame)
-        elif self._secret and not self.is_ready and is_challenge(frame):
-            self._seals = Seals(self._secret, self._hello, frame, accepts=False)
-            self._write(self._seals.seal(b""))  # a sealed empty frame is this node's proof
-            return
-        if not self.is_ready:
-            self._finish_handshake(frame)
-        elif not self.answer.done():
-            self.answer.set_result(frame)
+        if self.is_ready:
+            response = self._unseal(frame)
+            if not self.response.done():
+                self.response.set_result(response)
+        elif self._expects_challenge and is_challenge(frame):
+            self._prove_secret(frame)
+        else:
+            self._finish_handshake(self._unseal(frame))
+
+    def _unseal(self, frame: bytes) -> bytes:
+        return frame if self._seals is None else self._seals.open(frame)
+
+    def _prove_secret(self, challenge: bytes) -> None:
+        self._seals = Seals(self._secret, self._hello, challenge, accepts=False)
+        self._expects_challenge = False
+        self._write(self._seals.seal(b""))  # a sealed empty frame is this node's proof
 
     def _finish_handshake(self, frame: bytes) -> None:
         """Check the peer's answer to the hello, and become ready. Raises ``PeerError`` if either side refuses."""
@@ -134,20 +176,24 @@ class OutboundConnection(asyncio.Protocol):
         certificate: dict[str, Any] = self._transport.get_extra_info("peercert") or {}
         is_sealed = self._seals is not None
         try:
-            self.missing_proof = self._check(read_answer(frame), certificate, is_sealed)
-        except NodeRejectedError:  # this stops the node, so authenticate the sender first
-            self._check(None, certificate, is_sealed)
+            accepted = read_answer(frame)
+        except NodeRejectedError:
+            # This error stops the node. If its sender is not trusted, a plain ``PeerError`` replaces it.
+            self._check.authenticate_rejection(certificate, is_sealed=is_sealed)
             raise
+        self.missing_proof = self._check.check_acceptance(
+            accepted, certificate, is_sealed=is_sealed
+        )
         self._reader.limit = QUESTION_BYTES_MAX
         self.is_ready = True
         if not self.ready.done():
             self.ready.set_result(None)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail the futures ``ready`` and ``answer`` if they are pending, and resolve ``closed``."""
+        """Fail the futures ``ready`` and ``response`` if they are pending, and resolve ``closed``."""
         self.is_ready = False
         self._queue.clear()
-        for future in (self.ready, self.answer):
+        for future in (self.ready, self.response):
             if not future.done():
                 future.set_exception(PeerError(f"the connection was closed{_error_suffix(exc)}"))
                 future.exception()  # mark it as retrieved, because nobody may await it
@@ -167,7 +213,7 @@ class OutboundConnection(asyncio.Protocol):
         return True
 
     def ask(self, question: bytes) -> None:
-        """Send a request. The response resolves the future ``answer``."""
+        """Send a request. The response resolves the future ``response``."""
         self._write(question if self._seals is None else self._seals.seal(question))
 
     def flush(self) -> None:
@@ -198,20 +244,28 @@ def _error_suffix(error: Exception | None) -> str:
 
 
 class Connector:
-    """Opens connections, with or without TLS."""
+    """Opens connections, with or without TLS. The functions are called for each attempt, because their results change.
+
+    Args:
+        identity: returns this node's identity, for the hello.
+        advertised: returns the address at which other nodes reach this one.
+        context: returns the TLS context, or None to connect without TLS.
+        reason_to_refuse: returns why the expected member must not be used, or "". A reason fails the attempt.
+        trust: the proofs that a peer must give.
+    """
 
     def __init__(
         self,
         identity: Callable[[], PeerIdentity],
         advertised: Callable[[], str],
         context: Callable[[], ssl.SSLContext | None],
-        check_peer: Callable[[PeerIdentity], str],
+        reason_to_refuse: Callable[[PeerIdentity], str],
         trust: Trust,
     ) -> None:
         self._identity = identity
         self._advertised = advertised
         self._context = context
-        self._check_peer = check_peer
+        self._reason_to_refuse = reason_to_refuse
         self._trust = trust
 
     async def connect(self, address: str, purpose: str, to: str) -> OutboundConnection:
@@ -248,7 +302,7 @@ class Connector:
             reads=identity.reads,
             nonce=new_nonce() if secret else b"",
         )
-        check = partial(self._check_answer, address, hello)
+        check = AnswerCheck(address, hello, self._trust, self._reason_to_refuse)
 
         host, port = Address.parse(address)
         loop = asyncio.get_running_loop()
@@ -272,31 +326,6 @@ class Connector:
             raise
         return connection
 
-    def _check_answer(
-        self,
-        address: str,
-        hello: Hello,
-        accepted: HelloAccepted | None,
-        certificate: dict[str, Any],
-        is_sealed: bool,
-    ) -> str:
-        """Check how the node at ``address`` has answered ``hello``. See ``Check`` for the rest."""
-        if accepted is None:  # a refusal does not name its sender, so check for the expected node
-            return self._trust.check(hello.to, certificate, None, is_sealed=is_sealed)
-        missing_proof = self._trust.check(
-            accepted.node_id, certificate, accepted.identity, is_sealed=is_sealed
-        )
-        if is_relayed(address, accepted.address):
-            raise PeerError(f"another program passes connections on to {accepted.address}")
-        if not hello.to:  # any node will do
-            return missing_proof
-        if (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
-            raise PeerError(f"{address} is node {accepted.node_id}, not {hello.to} of our cluster")
-        reason = self._check_peer(accepted.identity)
-        if reason:
-            raise PeerError(reason)
-        return missing_proof
-
     async def hand_over(self, address: str, protocol: asyncio.Protocol) -> None:
         """Connect to a node of another shard and hand the connection to ``protocol``. Raises ``PeerRequestError``."""
         try:
@@ -314,7 +343,7 @@ class Connector:
                 connection = await self.connect(address, ASK, "")
                 try:
                     connection.ask(question)
-                    return await connection.answer
+                    return await connection.response
                 finally:
                     connection.abort()
         except (*_FAILURES, ValueError) as error:
