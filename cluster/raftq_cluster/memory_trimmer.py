@@ -39,7 +39,7 @@ class MemoryTrimmer:
 
     def start(self) -> None:
         """Call :meth:`check` once a second from now on."""
-        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._on_timer)
+        self._schedule_check()
 
     def stop(self) -> None:
         if self._timer is not None:
@@ -53,6 +53,9 @@ class MemoryTrimmer:
             self._peak_bytes = stored_bytes
             asyncio.get_running_loop().run_in_executor(None, self._trim)
 
+    def _schedule_check(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(CHECK_INTERVAL_S, self._on_timer)
+
     def _on_timer(self) -> None:
-        self.start()
+        self._schedule_check()
         self.check()

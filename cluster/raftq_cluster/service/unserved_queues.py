@@ -35,9 +35,8 @@ async def unserved_queues(
     for worker in workers:
         for name in worker.queues:
             served_by[name].append(worker)
-    holds_tasks: dict[
-        str, bool
-    ] = {}  # a cache by worker name, because a worker can serve many queues
+    # A cache by worker name, because a worker can serve many queues.
+    holds_tasks: dict[str, bool] = {}
 
     async def is_any_busy(candidates: Sequence[WorkerStatus]) -> bool:
         for worker in candidates:

@@ -39,12 +39,12 @@ class Wait:
 class _Worker:
     """What this node knows about one worker. The end of a wait does not end the worker, because it may claim again."""
 
-    __slots__ = ("ended_ms", "since_ms", "waits")
+    __slots__ = ("left_ms", "since_ms", "waits")
 
     def __init__(self, since_ms: int) -> None:
         self.since_ms = since_ms  # when it was first seen
         self.waits: list[Wait] = []  # newest first; one for each list of queues and ``is_busy``
-        self.ended_ms = 0  # when it withdrew its last claim; 0 until then, as in ``WorkerStatus``
+        self.left_ms = 0  # when it withdrew its last claim, or 0; this is ``WorkerStatus.ended_at``
 
 
 class Workers:
@@ -62,7 +62,7 @@ class Workers:
     def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool) -> Wait:
         """Record that a worker begins to wait. The caller sets ``ended_ms`` of the result when the wait ends."""
         worker = self._known.pop(name, None)
-        if worker is None or worker.ended_ms:
+        if worker is None or worker.left_ms:
             worker = _Worker(self._first_seen_ms(name, worker))
         wait = Wait(queues, is_busy=is_busy)
         others = [old for old in worker.waits if old.queues != queues or old.is_busy != is_busy]
@@ -91,7 +91,7 @@ class Workers:
         now_ms = self._now_ms()
         wait.ended_ms = now_ms
         if all(other.ended_ms is not None for other in worker.waits):
-            worker.ended_ms = now_ms
+            worker.left_ms = now_ms
 
     def statuses(self) -> list[WorkerStatus]:
         """Return this node's workers, most recently active first, followed by the ended workers of other nodes."""
@@ -111,7 +111,7 @@ class Workers:
     def _local_statuses(self) -> Iterator[WorkerStatus]:
         now_ms = self._now_ms()
         for name, worker in reversed(self._known.items()):
-            cutoff_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
+            cutoff_ms = now_ms - (ENDED_MS if worker.left_ms else QUIET_MS)
             recent = [wait for wait in worker.waits if (wait.ended_ms or now_ms) >= cutoff_ms]
             if recent:
                 # A claim that still waits is asking now.
@@ -122,5 +122,5 @@ class Workers:
                     since=worker.since_ms,
                     asked_at=asked_ms,
                     queues=queues,
-                    ended_at=worker.ended_ms,
+                    ended_at=worker.left_ms,
                 )

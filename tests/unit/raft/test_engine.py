@@ -16,8 +16,8 @@ from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.backends.raft.proposals.proposals import (
     ENTRY_OPERATIONS_MAX,
+    PENDING_BYTES_MAX,
     WAIT_S,
-    WAITING_BYTES_MAX,
     Proposal,
     pack_proposals,
 )
@@ -236,7 +236,7 @@ async def test_too_many_waiting_bytes_are_refused(node):
     node.submit(put("a"))
     await node.turn()
     told = Told()
-    node.engine.submit(Proposal([put("b")], bytes(WAITING_BYTES_MAX), Told()))
+    node.engine.submit(Proposal([put("b")], bytes(PENDING_BYTES_MAX), Told()))
     node.engine.submit(Proposal([put("c")], b"c", told))
     assert told.outcomes[0].code == "unavailable"
 

@@ -24,16 +24,16 @@ def test_another_version_is_refused_with_one_sentence():
 
 @pytest.mark.parametrize("name", NAMES)
 def test_a_library_without_a_private_name_that_is_relied_on_is_refused(name):
-    names = core.installed_library().names - {name}
+    attributes = core.installed_library().attributes - {name}
     with pytest.raises(StartError, match=f"it has no {name}"):
-        verify_installed(names=names)
+        verify_installed(attributes=attributes)
 
 
 @pytest.mark.parametrize("name", core.GLOBALS)
 def test_a_library_without_a_global_that_is_replaced_is_refused(name):
-    module_names = core.installed_library().module_names - {name}
+    module_globals = core.installed_library().module_globals - {name}
     with pytest.raises(StartError, match=f"its module has no {name}"):
-        verify_installed(module_names=module_names)
+        verify_installed(module_globals=module_globals)
 
 
 def test_a_patched_source_is_refused():

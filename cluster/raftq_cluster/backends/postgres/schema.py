@@ -5,6 +5,9 @@ tables: ``raftqd pg move`` exports the tasks and imports them again.
 
 Only the ``raftqd pg`` commands change the schema; a node never does. Several of these commands can run at once: the
 first takes a lock, and the others find the work done.
+
+The name of the schema is put into SQL without quotes. ``move``, ``check`` and ``migrate`` validate it with
+``check_name``. Before you pass a name to another function of this module, call ``check_name`` yourself.
 """
 
 import re
@@ -69,7 +72,8 @@ async def version_of(connection: asyncpg.Connection, schema: str) -> int:
         return 0
     version: int = await connection.fetchval(f"SELECT max(version) FROM {schema}.migration")  # noqa: S608 - validated name
     # During a move from version 1, the table ``migration`` still says 1 so that the old nodes keep running. The table
-    # ``log`` shows that the schema is at least version 2.
+    # ``log`` shows that the schema is at least version 2. The move ends when the operator calls the SQL function
+    # ``drop_old_tables``, which records version 2.
     return max(version, _TABLES_VERSION + 1) if has_log else version
 
 

@@ -36,7 +36,9 @@ class PeerRpc:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._handlers: dict[str, Handler] = {}
-        self._last_number = engine.process  # so that no reply to an earlier process matches
+        # ``engine.process`` is a random number that is drawn at each start. Requests are numbered from it, so that a
+        # late reply to a request from before a restart matches no new request.
+        self._last_number = engine.process
         self._pending_replies: dict[int, asyncio.Future[RpcReply]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         engine.on(RpcRequest, self._on_request)

@@ -26,30 +26,30 @@ class LibraryFingerprint(NamedTuple):
 
     version: str
     digests: Mapping[str, str]
-    names: frozenset[str]
-    module_names: frozenset[str]
+    attributes: frozenset[str]
+    module_globals: frozenset[str]
 
 
 def verify_library(
-    library: LibraryFingerprint, names: Iterable[str], module_names: Iterable[str]
+    library: LibraryFingerprint, attributes: Iterable[str], module_globals: Iterable[str]
 ) -> None:
     """Check that the installed library is the pinned release.
 
     Args:
         library: the fingerprint of the installed library.
-        names: private attributes and methods of ``SyncObj`` that raftq replaces or reads.
-        module_names: globals of ``pysyncobj.syncobj`` that raftq replaces.
+        attributes: private attributes and methods of ``SyncObj`` that raftq replaces or reads.
+        module_globals: globals of ``pysyncobj.syncobj`` that raftq replaces.
 
     Raises:
         StartError: the version or a source file differs, or a name is missing.
     """
     if library.version != VERSION:
         raise _refusal(f"its version is {library.version}")
-    for name in sorted(names):
-        if name not in library.names:
+    for name in sorted(attributes):
+        if name not in library.attributes:
             raise _refusal(f"it has no {name}")
-    for name in sorted(module_names):
-        if name not in library.module_names:
+    for name in sorted(module_globals):
+        if name not in library.module_globals:
             raise _refusal(f"its module has no {name}")
     for module, digest in DIGESTS.items():
         if library.digests.get(module) != digest:

@@ -27,8 +27,8 @@ from raftq_cluster.backends.raft.proposals.applier import Applier, fail_proposal
 from raftq_cluster.backends.raft.proposals.claim_sharing import ClaimSharing
 from raftq_cluster.backends.raft.proposals.proposals import (
     FORWARD_BYTES_MAX,
+    PENDING_BYTES_MAX,
     WAIT_S,
-    WAITING_BYTES_MAX,
     ForwardedProposals,
     LocalProposals,
     Proposal,
@@ -115,8 +115,8 @@ class ProposalForwarding:
             self._leading_term = term
             self._empty_queue()
             self._forwarded_proposals.clear()
-        if term and self._local_proposals.is_waiting and self.queue.bytes < WAITING_BYTES_MAX:
-            for proposal in self._local_proposals.take_for_sending(term, WAITING_BYTES_MAX):
+        if term and self._local_proposals.is_waiting and self.queue.bytes < PENDING_BYTES_MAX:
+            for proposal in self._local_proposals.take_for_sending(term, PENDING_BYTES_MAX):
                 self.queue.add(proposal)
 
     def _empty_queue(self) -> None:
@@ -267,7 +267,7 @@ class ProposalForwarding:
                 self.reject([forwarded_proposal(peer, origin, (), data)], "invalid", str(error))
                 continue
             proposal = forwarded_proposal(peer, origin, operations, data)
-            if self.queue.bytes >= WAITING_BYTES_MAX:
+            if self.queue.bytes >= PENDING_BYTES_MAX:
                 self.reject([proposal], UNAVAILABLE, _BACKLOG_FULL)
                 continue
             self._forwarded_proposals.add(proposal)

@@ -35,8 +35,9 @@ ENTRY_OPERATIONS_MAX: Final = 256
 ENTRY_BYTES_MAX: Final = 1 << 20
 # The largest operation: four times the largest request body of the default limits.
 OPERATION_BYTES_MAX: Final = 16 << 20
-# The most bytes of pending proposals. This is a last resort, because callers have their own limits.
-WAITING_BYTES_MAX: Final = 256 << 20
+# The most bytes of a node's own proposals, waiting and sent together; also the limit of the leader's queue. This is a
+# last resort, because callers have their own limits.
+PENDING_BYTES_MAX: Final = 256 << 20
 # The most bytes of proposals in one message to the leader. A single larger proposal is sent alone.
 FORWARD_BYTES_MAX: Final = 1 << 20
 # How long a proposal may take from submission until it is applied. Clients have deadlines of about this length.
@@ -223,7 +224,7 @@ class LocalProposals:
 
     @property
     def is_full(self) -> bool:
-        return self._bytes >= WAITING_BYTES_MAX
+        return self._bytes >= PENDING_BYTES_MAX
 
     def add(self, proposal: Proposal, now_s: float) -> None:
         """Assign an origin to a new proposal, and add it to the waiting ones."""

@@ -39,7 +39,8 @@ SECTOR_BYTES: Final = 512
 ENTRY_BYTES_MAX: Final = 64 << 20
 """Size limit of an entry: far above what the service accepts, and far below the limit of a record's length field."""
 
-_MARK_START: Final = MAGIC + bytes([MARK]) + _CRC.pack(_FLOOR.size)
+# The first three of ``_FIELDS``, which are the same in every MARK: magic, kind, body bytes.
+_MARK_START: Final = Struct("<3sBI").pack(MAGIC, MARK, FLOOR_BYTES)
 
 
 class Position(NamedTuple):

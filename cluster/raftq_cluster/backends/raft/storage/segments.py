@@ -199,10 +199,10 @@ class SegmentWriter:
         if self._end + MARK_BYTES + size > self._size - _SPARE_BYTES:
             self._roll(size)
 
-    def _roll(self, size: int) -> None:
-        """Continue in a new segment that has room for ``size`` bytes of records."""
+    def _roll(self, record_bytes: int) -> None:
+        """Continue in a new segment that has room for ``record_bytes`` of records."""
         self.flush()
-        min_size = SEGMENT_HEADER_BYTES + MARK_BYTES + size + _SPARE_BYTES
+        min_size = SEGMENT_HEADER_BYTES + MARK_BYTES + record_bytes + _SPARE_BYTES
         size = max(self._segment_bytes, min_size)
         header = SegmentHeader(self._number + 1, *self._base(), self._end)
         file = create_segment(self._directory, header, size)

@@ -180,12 +180,16 @@ class SnapshotReader:
 
     def _read_chunk(self, frame: bytes, offset: int) -> bytes:
         """Return the chunk after the frame at ``offset``. A short frame or an impossible size counts as damage."""
-        size, crc = _FRAME.unpack(frame) if len(frame) == _FRAME.size else (0, 0)
-        chunk = b""
-        if offset + _FRAME.size + size <= self._frames_end:
-            chunk = self._file.read(size, offset + _FRAME.size)
-        if not chunk or zlib.crc32(chunk) != crc:
-            raise self._corrupt_error(offset, "a chunk is damaged")
+        reason = "a chunk is damaged"
+        if len(frame) != _FRAME.size:
+            raise self._corrupt_error(offset, reason)
+        size, crc = _FRAME.unpack(frame)
+        start = offset + _FRAME.size
+        if start + size > self._frames_end:
+            raise self._corrupt_error(offset, reason)
+        chunk = self._file.read(size, start)
+        if not chunk or zlib.crc32(chunk) != crc:  # no empty chunk is ever written
+            raise self._corrupt_error(offset, reason)
         return chunk
 
     def _corrupt_error(self, offset: int, reason: str) -> CorruptError:
