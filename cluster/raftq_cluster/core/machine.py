@@ -381,8 +381,8 @@ class Machine(State):
 
     def next_due_ms(self) -> int | None:
         """Return the earliest log time at which a task may become claimable without an operation, or None."""
-        tokens = self.rate_limits
-        times = (self.timers.next_due_ms(), tokens.waiting.next_ms(), tokens.resting.next_ms())
+        limits = self.rate_limits
+        times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.resting.next_ms())
         return min([ms for ms in times if ms is not None], default=None)
 
     # --- reads -----------------------------------------------------------------------------------

@@ -280,3 +280,9 @@ def test_what_changes_nothing_is_answered_without_a_log_entry() -> None:
     assert answered == [Claimed(()), table.do(foreign)]
     for changes in (own, modify(), claim("/a", key="k", mark=b"mark")):
         assert table.machine.answer_without_entry([claim("/b"), changes], table.now_ms) is None
+
+
+def test_an_empty_claim_with_an_unknown_key_is_answered_without_a_log_entry() -> None:
+    table = TaskTable()
+    keyed = claim("/a", key="k", mark=b"mark")
+    assert table.machine.answer_without_entry([keyed], table.now_ms) == [Claimed(())]
