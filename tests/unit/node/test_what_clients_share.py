@@ -93,7 +93,8 @@ async def leave_answers_unread(node: SharedNode) -> None:
         await peer.ask_line(insert)
     unread = node.service.shares.unread
     # One after another, because answers that are made at the same time can take each other's room and all be refused.
-    while unread.taken < unread.share_of(GREEDY) - 5_100_000:
+    # The margin has room for an answer, and for a write buffer that the node has not counted yet.
+    while unread.taken < unread.share_of(GREEDY) - 5_500_000:
         peer, said = await node.text_peer(GREEDY)
         assert said == b"1 authed\n"
         assert await peer.ask(text_call("tasks", queue="/large"), 5) == b"7 ok "

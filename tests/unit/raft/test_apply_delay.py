@@ -1,9 +1,8 @@
 """When a follower applies entries while it syncs newer ones."""
 
-from types import SimpleNamespace
-from typing import Any
-
 import pytest
+from tests.support.held_disk import HeldDisk
+from tests.unit.raft.test_pysyncobj_core import Owner
 
 from raftq_cluster.backends.raft.pacing import (
     APPLY_EVERY_S,
@@ -16,7 +15,9 @@ class Follower:
     """A delay, and what it looks at."""
 
     def __init__(self) -> None:
-        self.core: Any = SimpleNamespace(is_leader=False, commit_index=1, last_applied=0)
+        self.owner = Owner(HeldDisk())
+        self.core = self.owner.core
+        self.core.commit_index = 1
         self.is_asked = False
         self.seconds = 100.0
         self.delay = ApplyDelay(self.core, lambda: self.is_asked, lambda: self.seconds)
@@ -37,7 +38,7 @@ def test_a_follower_without_clients_waits_for_the_end_of_the_sync(follower: Foll
 
 
 def test_a_leader_never_waits(follower: Follower) -> None:
-    follower.core.is_leader = True
+    follower.owner.lead()
     assert not follower.is_waiting()
 
 

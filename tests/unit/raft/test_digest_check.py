@@ -138,7 +138,7 @@ async def test_more_than_a_few_at_once_are_refused_and_old_ones_forgotten(three,
     for _ in range(digest_check.REMEMBERED_MAX + 1):
         last = await verified(three, "n1")
     assert set(states(last).values()) == {SAME}
-    assert len(three.running("n1").digests._entries) == digest_check.REMEMBERED_MAX
+    assert len(three.running("n1").digests._comparisons) == digest_check.REMEMBERED_MAX
 
 
 async def test_a_digest_whose_state_is_replaced_on_the_way_is_none(three, monkeypatch):
@@ -197,7 +197,7 @@ async def test_what_others_say_out_of_turn_does_no_harm(three):
     for number in range(50):
         digests._on_digest("n2", StateDigest(1_000 + number, "ab"))
         digests._on_request("n2", StateDigestRequest(number))
-    assert len(digests._entries) == digest_check.REMEMBERED_MAX
+    assert len(digests._comparisons) == digest_check.REMEMBERED_MAX
     assert told == []
     assert not any(three.fatal.values())
 
