@@ -20,6 +20,7 @@ def in_turn(*members_applied):
     return lambda: next(left)
 
 
+@pytest.mark.slow
 def test_waiting_for_a_cluster_ends_when_all_nodes_have_what_was_there():
     ran = invoke(RecordingClient(cluster=in_turn(-1, 70, 77)), "cluster", "wait")
     assert (ran.code, ran.err) == (0, "all nodes have caught up\n")

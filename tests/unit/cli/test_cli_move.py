@@ -14,6 +14,7 @@ def move(queue: MemoryQueue[ManualClock], *arguments: str) -> Ran:
     return invoke(Opened(queue), "move", *arguments)
 
 
+@pytest.mark.slow
 def test_all_tasks_move_but_those_that_a_worker_holds(queue):
     with queue.client() as client:
         client.put_many(

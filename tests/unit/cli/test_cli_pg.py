@@ -19,6 +19,7 @@ def raftq(*words: str, path: str = "") -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_the_words_go_to_the_nodes_command():
     ran = raftq("pg", "print", "--postgres-schema", "other")
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -26,6 +27,7 @@ def test_the_words_go_to_the_nodes_command():
 
 
 @pytest.mark.parametrize("words", [("nonsense",), ("status", "--nonsense")])
+@pytest.mark.slow
 def test_a_mistake_is_the_nodes_to_explain(words):
     ran = raftq("pg", *words)
     assert ran.returncode == 2

@@ -33,6 +33,7 @@ for words in [[], *([verb] for verb in sys.argv[1:])]:
 """
 
 
+@pytest.mark.slow
 def test_help_imports_nothing_heavy():
     run = subprocess.run(
         [sys.executable, "-c", ALL_HELP, *ALL_VERBS],

@@ -114,6 +114,7 @@ def test_what_a_command_leaves_running_is_ended_and_not_waited_for(tmp_path):
     assert ends_soon(int(pid.read_text()))
 
 
+@pytest.mark.slow
 def test_a_killed_worker_takes_its_command_along_from_the_moment_of_its_start(tmp_path):
     program = """
         import asyncio, os, signal, subprocess, sys

@@ -140,6 +140,7 @@ async def test_a_node_that_takes_no_other_connection_gets_all_calls_over_the_fir
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_keys_of_answered_calls_are_forgotten(node):
     def put_many_times(client: raftq.Client) -> None:
         for _ in range(BATCH_KEYS):
@@ -296,6 +297,7 @@ async def run_program(node: ScriptedNode, program: str) -> str:
 
 @pytest.mark.parametrize("error", ["KeyboardInterrupt", "TimeoutError", "ConnectionError"])
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_signal_handler_can_end_a_call_and_the_next_one_gets_its_own_answer(node, error):
     def interrupt(call: Call) -> bytes:
         os.kill(call.document["inserts"][0]["value"], signal.SIGALRM)
@@ -318,6 +320,7 @@ with raftq.Client(sys.argv[1]) as client:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_forked_process_has_connections_of_its_own_and_both_end_quietly(node):
     program = """
 import os, sys, raftq

@@ -168,6 +168,7 @@ async def test_a_waiting_claim_can_be_freed_while_another_call_is_done():
     assert len(await client.claim("q")) == 1
 
 
+@pytest.mark.slow
 def test_tests_of_jobs_need_no_package_that_only_nodes_have():
     program = """
 import sys

@@ -152,6 +152,7 @@ async def test_a_short_wait_is_one_request(client, nodes):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_answered_keys_are_forgotten_in_batches(client, nodes):
     for _ in range(BATCH_KEYS):
         await client.put("q")
@@ -198,6 +199,7 @@ async def test_a_key_that_was_sent_twice_is_never_forgotten(client, nodes):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_key_of_a_wait_is_doubtful_if_any_of_its_pieces_was(nodes):
     clock = raftq.testing.ManualClock()
     empty: list[Call] = []
@@ -220,6 +222,7 @@ async def test_a_key_of_a_wait_is_doubtful_if_any_of_its_pieces_was(nodes):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_keys_of_the_callers_own_and_of_empty_claims_are_left_alone(client, nodes):
     nodes[0].script = lambda call: (
         reply_ok(call, {"tasks": []}) if call.verb == "claim" else well_behaved(call)

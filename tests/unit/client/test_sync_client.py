@@ -41,6 +41,7 @@ def test_every_method_of_the_async_client_has_its_twin():
         assert twin.__doc__ == method.__doc__
 
 
+@pytest.mark.slow
 def test_many_threads_share_a_client(client_threads):
     with MemoryQueue().client() as client, ThreadPoolExecutor(8) as pool:
         tasks = list(pool.map(lambda n: client.put("q", n), range(200)))
@@ -178,6 +179,7 @@ def test_the_client_tells_who_it_is_and_what_it_saw():
         assert client.new_key() != client.new_key()
 
 
+@pytest.mark.slow
 def test_a_call_in_an_exit_hook_is_done():
     ran = run_python("""
 import atexit, raftq.testing
@@ -195,6 +197,7 @@ def run_python(script: str) -> "subprocess.CompletedProcess[str]":
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
+@pytest.mark.slow
 def test_a_forked_process_connects_anew_and_the_parents_client_goes_on():
     script = """
 import os, raftq
@@ -219,6 +222,7 @@ print("well")
     assert (run.stdout, run.stderr) == ("well\n", "")
 
 
+@pytest.mark.slow
 def test_an_async_client_of_the_parent_says_so_in_a_forked_process():
     script = """
 import asyncio, os, raftq
@@ -242,6 +246,7 @@ asyncio.run(main())
     assert (run.returncode, run.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_a_program_that_forgets_to_close_ends_all_the_same():
     script = (
         "from raftq.testing import MemoryQueue; c = MemoryQueue().client(); c.put('q'); print(1)"

@@ -69,6 +69,7 @@ def test_only_bytes_from_before_the_ping_count_as_progress():
     assert not upload.has_moved()  # a node that hangs can receive a ping, too
 
 
+@pytest.mark.slow
 def test_a_large_request_moves_also_if_tls_hides_what_is_unsent():
     with (
         socket.create_server(("127.0.0.1", 0)) as server,

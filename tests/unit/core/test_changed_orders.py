@@ -59,6 +59,7 @@ def test_one_entry_gives_out_more_tasks_than_it_sorts() -> None:
 
 @pytest.mark.parametrize("groups", [[""], ["", "x", "y"]], ids=["no groups", "groups"])
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_a_restored_node_goes_on_exactly_as_the_others(seed: int, groups: list[str]) -> None:
     random = Random(seed)
     table, copy = TaskTable(seed), TaskTable(seed)

@@ -106,6 +106,7 @@ def test_a_task_with_an_id_of_the_callers_can_be_claimed() -> None:
     assert table.claim_one("/a").id == "mine"
 
 
+@pytest.mark.slow
 def test_any_arrived_task_is_about_as_likely_to_be_taken_as_any_other() -> None:
     """The head of a queue cannot starve the rest."""
     table = TaskTable()

@@ -62,6 +62,7 @@ def replay(python: Path, hash_seed: str, **variables: str) -> dict[str, str]:
     return found
 
 
+@pytest.mark.slow
 def test_the_golden_log_gives_its_golden_digests() -> None:
     assert digests(Machine(), ENTRIES) == DIGESTS
     assert len(ENTRIES) == LOG_ENTRIES
@@ -75,6 +76,7 @@ def test_the_golden_log_of_the_newest_rules_gives_its_golden_digests() -> None:
 
 
 @pytest.mark.parametrize("hash_seed", ["0", "1"])
+@pytest.mark.slow
 def test_the_hash_seed_decides_nothing(hash_seed: str) -> None:
     assert replay(interpreters()[0].path, hash_seed) == DIGESTS
 
@@ -85,6 +87,7 @@ def test_the_version_of_python_decides_nothing(python: object) -> None:
     assert replay(python.path, "random") == DIGESTS
 
 
+@pytest.mark.slow
 def test_how_messagepack_is_read_decides_nothing() -> None:
     """Other Pythons than the installed one read with the pure-Python reader; so does this one here."""
     assert replay(interpreters()[0].path, "0", MSGPACK_PUREPYTHON="1") == DIGESTS

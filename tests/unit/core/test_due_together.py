@@ -59,6 +59,7 @@ def test_an_entry_looks_at_few_of_the_tasks_that_are_due(
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_a_restored_node_goes_on_exactly_as_the_others(seed: int) -> None:
     random = Random(seed)
     table, copy = TaskTable(seed), TaskTable(seed)

@@ -1,5 +1,6 @@
 """Each entry tells what it did to tasks and settings: the material of event streams, watches and histories."""
 
+import pytest
 from tests.support.golden import LOG, read_log
 from tests.support.task_table import START_MS, TaskTable
 
@@ -14,6 +15,7 @@ Q, NEXT, ERRORS = "/q", "/next", "/q/err"
 GONE = {ev.DELETED, ev.COLLECTED}
 
 
+@pytest.mark.slow
 def test_events_alone_tell_where_every_task_is_and_in_which_version() -> None:
     machine, tasks = Machine(), dict[str, tuple[str, int]]()
     for data in read_log(LOG.read_bytes()):

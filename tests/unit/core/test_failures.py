@@ -31,6 +31,7 @@ def fail(table: TaskTable, id_: str, err: str) -> None:
 
 
 @pytest.mark.parametrize("errors_max", [1, 2, 1_000])
+@pytest.mark.slow
 def test_the_counts_are_those_of_the_tasks_that_there_are(
     monkeypatch: pytest.MonkeyPatch, errors_max: int
 ) -> None:
@@ -148,6 +149,7 @@ def test_a_new_outage_is_told_although_there_are_too_many_other_errors(
     assert counted(table.machine)["", "", ""] == 1
 
 
+@pytest.mark.slow
 def test_tasks_are_always_in_the_count_that_they_were_added_to(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -158,6 +158,7 @@ def test_the_limit_of_a_question_is_for_all_names() -> None:
     assert collectable(table, limit=9).sets == ()
 
 
+@pytest.mark.slow
 def test_very_many_names_are_looked_at_in_turns() -> None:
     table = DocTable()
     names = [f"/q/gc=0/{number:06}" for number in range(2 * SCANNED_MAX)]
@@ -241,6 +242,7 @@ def marked_of(machine: Machine) -> tuple[list[str], int, int]:
     )
 
 
+@pytest.mark.slow
 def test_restored_machines_collect_alike() -> None:
     random = Random(5)
     table = DocTable()

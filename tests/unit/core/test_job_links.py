@@ -216,6 +216,7 @@ def test_an_ended_task_that_begins_anew_is_waited_for_again(
 
 
 @pytest.mark.parametrize("seed", range(30))
+@pytest.mark.slow
 def test_a_restored_node_lets_the_same_tasks_go_on(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

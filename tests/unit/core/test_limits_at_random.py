@@ -85,6 +85,7 @@ def test_a_restored_machine_hands_out_and_announces_the_same(seed: int) -> None:
             walk.twin = restore(walk.machine.snapshot())
 
 
+@pytest.mark.slow
 def test_no_second_hands_out_more_than_one_seconds_worth_and_what_was_saved() -> None:
     walk = Walk(1)
     walk.entry(

@@ -139,6 +139,7 @@ def test_a_waiting_task_that_left_is_not_waited_for() -> None:
     assert table.machine.next_due_ms() is None
 
 
+@pytest.mark.slow
 def test_ten_thousand_leases_that_are_given_up_leave_the_last_one_on_time() -> None:
     """Numbers of vanished buckets are swept away now and then."""
     table = TaskTable()

@@ -97,6 +97,7 @@ def test_an_id_born_again_is_given_once(order: str) -> None:
 
 
 @pytest.mark.parametrize("order", ["fifo", "priority"])
+@pytest.mark.slow
 def test_thousands_of_changes_of_ready_tasks_leave_each_in_its_turn(order: str) -> None:
     """Entries of tasks that left are swept away now and then; none of the others may go with them."""
     table = filled(order, *range(50, 0, -1))

@@ -3,6 +3,7 @@
 from typing import Final
 from zlib import crc32
 
+import pytest
 from tests.support.golden import LOG, NEWEST_LOG, fingerprint, read_log
 
 from raftq_cluster.codec.entries import decode_entry
@@ -21,6 +22,7 @@ def apply(machines: list[Machine], entries: list[bytes]) -> None:
     assert len({fingerprint(machine) for machine in machines}) == 1
 
 
+@pytest.mark.slow
 def test_a_node_that_restarts_before_or_after_the_change_has_the_state_of_the_others() -> None:
     live = Machine()
     live.rules = FIRST

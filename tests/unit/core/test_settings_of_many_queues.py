@@ -129,6 +129,7 @@ def test_step_by_step_gives_the_same_answers_as_at_once(
 
 @pytest.mark.parametrize("choices", [CHOICES | OF_LIMITS, {"rate": ["1/s"]}], ids=["all", "rate"])
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_a_restored_node_goes_on_exactly_as_the_others(
     seed: int, choices: dict[str, list[Any]]
 ) -> None:

@@ -132,6 +132,7 @@ class Reading:
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
 def test_any_number_of_snapshots_are_taken_at_once_each_of_its_own_moment(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

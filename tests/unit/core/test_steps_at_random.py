@@ -50,6 +50,7 @@ def one_step(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(14, 26))
+@pytest.mark.slow
 def test_a_node_that_begins_between_two_steps_goes_on_as_the_others(seed: int) -> None:
     _compare(Random(seed), TaskTable(seed), TaskTable(seed), steps=70)
 
@@ -115,6 +116,7 @@ def _compare(random: Random, table: TaskTable, copy: TaskTable, steps: int) -> N
 
 
 @pytest.mark.parametrize("seed", range(14, 26))
+@pytest.mark.slow
 def test_snapshots_that_are_read_meanwhile_are_each_of_their_own_moment(seed: int) -> None:
     random, table = Random(seed), TaskTable(seed)
     readings: list[tuple[str, Snapshot, list[Any]]] = []

@@ -79,6 +79,7 @@ async def test_a_connection_is_kept_between_requests_and_closed_when_nothing_fol
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_waiting_claim_is_not_hurried() -> None:
     claim = {"queues": ["/a"], "wait_ms": 200}
     async with serving() as node, node.peer() as peer:

@@ -193,6 +193,7 @@ def test_how_long_tasks_wait_and_run_is_told_in_histograms_of_seconds() -> None:
     assert (count.labels["queue"], count.value, total.value) == (name, 1, 1)
 
 
+@pytest.mark.slow
 def test_the_histograms_of_many_queues_are_added_up() -> None:
     many = {f"/q{number:03}": spent(1_000) for number in range(QUEUES_SHOWN_MAX + 2)}
     samples = measured(many | {OTHERS: spent(1_000)})["raftq_queue_wait_seconds"]

@@ -63,6 +63,7 @@ async def test_listings_that_nobody_reads_have_a_limit_and_a_share(tokens: Token
         assert len(listed.document()["tasks"]) == 6
 
 
+@pytest.mark.slow
 async def test_answers_to_claims_wait_until_the_token_has_read_some(tokens: Tokens) -> None:
     limits = Limits(sending_bytes_max=1_000_000)
     insert: dict[str, Any] = {"inserts": [{"queue": "/a", "value": VALUE}] * 4}

@@ -138,6 +138,7 @@ def test_whoever_speaks_plainly_is_told_so(runner: asyncio.Runner, certified: Ce
 @pytest.mark.parametrize(
     "garbage", [b"\x16" + b"\xff" * 2_000, b"\x16\x03\x01\x00\x05hello", b"\x16"]
 )
+@pytest.mark.slow
 def test_garbage_ends_its_own_connection_only(
     runner: asyncio.Runner,
     certified: Certified,
@@ -160,6 +161,7 @@ def test_garbage_ends_its_own_connection_only(
     runner.run(scenario())
 
 
+@pytest.mark.slow
 def test_those_who_say_nothing_have_some_seconds(
     runner: asyncio.Runner, certified: Certified, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +212,7 @@ def test_connections_have_their_limit_under_tls(
     runner.run(scenario())
 
 
+@pytest.mark.slow
 def test_a_peer_that_takes_no_replies_is_held_back_and_loses_none(
     runner: asyncio.Runner, certified: Certified
 ) -> None:

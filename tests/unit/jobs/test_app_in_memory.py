@@ -138,6 +138,7 @@ async def test_in_an_event_loop_the_error_names_the_method_to_await():
 
 
 @pytest.mark.usefixtures("waiting_threads")
+@pytest.mark.slow
 def test_a_job_that_does_not_end_is_an_error(monkeypatch):
     monkeypatch.setattr(jobs, "JOBS_TIMEOUT_S", 0.05)
     other, go_on = App("/other"), threading.Event()

@@ -44,6 +44,7 @@ def new(queue: MemoryQueue) -> New:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_job_with_new_arguments_waits_for_a_new_worker(old, new, client, clock):
     job = await new.mail.aenqueue("ada", "hi")
     async with serving(old.worker(client=client)):
@@ -58,6 +59,7 @@ async def test_a_job_with_new_arguments_waits_for_a_new_worker(old, new, client,
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_the_pauses_grow_up_to_a_minute(old, new, client, clock):
     await new.mail.aenqueue("ada", "hi")
     worker = old.worker(client=client)
@@ -101,6 +103,7 @@ async def test_the_hour_begins_anew_after_the_function_has_begun(old, new, clien
 
 @pytest.mark.parametrize("is_handed_back_first", [False, True])
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_job_that_fits_no_worker_still_expires_unless_it_has_begun(
     old, new, client, clock, is_handed_back_first
 ):

@@ -25,6 +25,7 @@ class Place:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_no_two_runs_of_a_queue_with_one_place_overlap_because_of_a_timeout(
     app, client, clock
 ):

@@ -114,6 +114,7 @@ async def test_a_job_runs_with_its_arguments_and_is_gone() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
+@pytest.mark.slow
 async def test_arguments_and_results_have_the_types_of_the_function() -> None:
     when, order = datetime(2027, 1, 1, 9, tzinfo=UTC), Order(7, ["tea", "cups"])
     job = await total.aenqueue(order, when, Path("/tmp"), 1, 2, extra=3)
@@ -139,6 +140,7 @@ async def test_strings_and_numbers_of_other_classes_are_what_they_are() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
+@pytest.mark.slow
 async def test_any_program_can_enqueue_and_a_bad_argument_fails_the_job() -> None:
     async with queue.async_client() as client:
         await client.put("/shop/send_mail", {"to": "ada@example.org"})
@@ -348,6 +350,7 @@ def test_a_person_can_end_a_job_with_a_result() -> None:
     assert job.status().state == "waiting"
 
 
+@pytest.mark.slow
 def test_a_batch_is_enqueued_together_or_not_at_all() -> None:
     send_mail.options(key="taken").enqueue("ada")
     with app.batch():

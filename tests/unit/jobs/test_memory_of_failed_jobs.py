@@ -52,6 +52,7 @@ def nothing_collects(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     "how",
     ["raises", "rejects", "takes too long", "raises in async def", "in a step", "in an async step"],
 )
+@pytest.mark.slow
 async def test_the_variables_of_a_failed_run_are_freed_at_once(how: str) -> None:
     app = App("/shop", queue.client())
 

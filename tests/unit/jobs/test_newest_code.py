@@ -53,6 +53,7 @@ HAS_OLD, HAS_NEW = (("30d", True), 5), (("10d", True), 1)
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_old_code_that_starts_last_replaces_nothing_while_a_worker_has_new_code(client):
     old = [serving(worker(client, *OLD)) for _ in range(2)]
     async with old[0], serving(worker(client, *NEW)), old[1]:
@@ -62,6 +63,7 @@ async def test_old_code_that_starts_last_replaces_nothing_while_a_worker_has_new
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_code_without_a_schedule_ends_none_that_newer_code_has(client):
     async with serving(worker(client, *NEW)), serving(worker(client, "")):
         await pass_minutes(15)

@@ -42,6 +42,7 @@ def empty() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_others_see_how_far_a_job_is_and_it_stays_in_hand() -> None:
     async with queue.async_client() as client, serving(app.worker(client=client, concurrency=4)):
         job = await convert.aenqueue(100)
@@ -94,6 +95,7 @@ async def test_a_job_hears_that_its_worker_stops_and_leaves_the_rest_to_another(
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_job_that_ends_its_workers_is_set_aside_although_it_tells_how_far_it_is() -> None:
     job = await convert.aenqueue(10)
     for _ in range(10):

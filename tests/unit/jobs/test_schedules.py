@@ -297,6 +297,7 @@ def test_a_time_zone_beside_a_schedule_is_refused() -> None:
 
 
 @pytest.mark.parametrize("overlap", [True, False])
+@pytest.mark.slow
 def test_a_run_that_waits_after_a_failure_neither_holds_up_nor_accompanies_the_next_ones(
     overlap: bool,
 ) -> None:

@@ -285,6 +285,7 @@ def test_notes_and_steps_do_not_overwrite_each_other(jobs):
     assert (job.result(), done) == ("charged", ["charge", "charge"])
 
 
+@pytest.mark.slow
 def test_a_function_does_not_see_that_the_outcome_of_a_write_was_unknown(jobs):
     job = careful.enqueue(7)
     for _ in range(3):
@@ -294,6 +295,7 @@ def test_a_function_does_not_see_that_the_outcome_of_a_write_was_unknown(jobs):
 
 
 @pytest.mark.parametrize("verb", ["time", "tasks", "modify"])
+@pytest.mark.slow
 def test_a_function_does_not_see_that_no_node_answers(jobs, verb):
     @app.job(name=f"careful_{verb}", keep="1d")
     def careful_twin() -> str:

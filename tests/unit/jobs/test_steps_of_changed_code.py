@@ -45,6 +45,7 @@ def order() -> str:
     return "sent"
 
 
+@pytest.mark.slow
 def test_another_step_in_the_place_of_one_that_is_done_stops_the_job(jobs):
     code[:] = [lambda job: job.step(pack, 7)]
     job = order.enqueue()
@@ -58,6 +59,7 @@ def test_another_step_in_the_place_of_one_that_is_done_stops_the_job(jobs):
     assert (job.result(), done) == ("sent", ["pack 7"])
 
 
+@pytest.mark.slow
 def test_after_an_hour_it_is_in_the_error_queue_and_can_run_again_from_a_step(jobs):
     code[:] = [lambda job: job.step(pack, 7)]
     job = order.enqueue()
@@ -71,6 +73,7 @@ def test_after_an_hour_it_is_in_the_error_queue_and_can_run_again_from_a_step(jo
     assert (job.result(), done) == ("sent", ["pack 7", "pack 8"])
 
 
+@pytest.mark.slow
 def test_a_result_that_does_not_fit_the_new_type_hint_stops_the_job(jobs):
     def weight() -> int:
         return 5
@@ -88,6 +91,7 @@ def test_a_result_that_does_not_fit_the_new_type_hint_stops_the_job(jobs):
     assert done == []
 
 
+@pytest.mark.slow
 def test_results_of_parts_that_do_not_fit_the_new_type_hint_stop_the_job(jobs):
     @app.job
     def part(number: int) -> int:
@@ -125,6 +129,7 @@ def test_new_jobs_can_have_a_new_step(jobs):
     assert done == ["pack 7", "weigh 7", "pack 7"]
 
 
+@pytest.mark.slow
 def test_long_arguments_are_compared_to_their_end(jobs):
     code[:] = [lambda job: job.step(len, "x" * 500 + "a")]
     job = order.enqueue()
@@ -165,6 +170,7 @@ async def test_a_worker_that_stops_begins_no_new_step():
     assert ran == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_the_arguments_of_a_partial_are_compared(jobs):
     code[:] = [lambda job: job.step(partial(pack, number=7))]
     job = order.enqueue()
@@ -197,6 +203,7 @@ def uses_threads() -> None:
     ("changed", "said"),
     [([7, 9], "step 2 was pack(8) and is now pack(9)"), ([7, 8, 9], "step 3 was sleep(")],
 )
+@pytest.mark.slow
 def test_another_step_among_those_side_by_side_stops_the_job(jobs, function, changed, said):
     items[:] = [7, 8]
     job = function.enqueue()

@@ -30,6 +30,7 @@ async def measured(held_s: float) -> list[float]:
     return delays
 
 
+@pytest.mark.slow
 async def test_a_loop_that_is_held_is_late_and_says_so_once_the_node_has_started(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,6 +4,7 @@ import subprocess
 import sys
 from typing import Final
 
+import pytest
 from tests.support.node_process import child_environment
 
 GROWTH: Final = """
@@ -27,6 +28,7 @@ print(most)
 LOOKED_THROUGH_MAX: Final = 60_000  # 10 to 20 ms
 
 
+@pytest.mark.slow
 def test_a_growing_state_is_looked_through_in_small_pieces() -> None:
     done = subprocess.run(
         [sys.executable, "-c", GROWTH],

@@ -179,6 +179,7 @@ CLIENTS: Final[dict[str, Greedy]] = {
 
 
 @pytest.mark.parametrize("take", CLIENTS.values(), ids=CLIENTS)
+@pytest.mark.slow
 async def test_all_calls_of_another_client_succeed_beside_one_that_takes_all_it_can(
     take: Greedy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -131,6 +131,7 @@ async def test_the_next_snapshot_is_due_when_as_much_was_logged_as_the_last_one_
     assert sizes[3] > 1.5 * sizes[2]
 
 
+@pytest.mark.slow
 async def test_the_collector_does_not_look_through_what_a_large_snapshot_has_to_take():
     log = Log(VirtualDisk(), segment_bytes=SEGMENT_BYTES)
     log.do(*(put(f"t{number}") for number in range(LARGE_STATE_TASKS)))
@@ -332,6 +333,7 @@ async def test_a_snapshot_with_a_log_tail_recovers_to_the_same_state():
     assert (after.applier.index, after.applier.members) == (11, ME)
 
 
+@pytest.mark.slow
 async def test_a_state_of_large_values_is_written_in_small_chunks():
     disk = VirtualDisk()
     log = Log(disk, segment_bytes=SEGMENT_BYTES, bounds=BOUNDS._replace(bytes_between_min=4 << 20))

@@ -61,6 +61,7 @@ def test_too_many_bytes_for_an_entry_are_cut_down_to_single_operations(told):
     assert [list(segment.operations) for segment in segments] == [[op] for op in operations]
 
 
+@pytest.mark.slow
 def test_an_operation_that_no_entry_can_take_is_refused_and_the_others_are_not(told):
     large, small = insert(OPERATION_BYTES_MAX), insert(10)
     (segment,) = pack_proposals([small, large], 7, told)

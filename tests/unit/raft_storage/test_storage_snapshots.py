@@ -160,6 +160,7 @@ def test_a_config_has_a_limit() -> None:
 # --- damage ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_no_byte_of_a_snapshot_can_change_unnoticed() -> None:
     disk = taken()
     disk.kill()

@@ -295,5 +295,6 @@ def refused_or_the_same(stride: int) -> None:
     assert content(disk) == before
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_is_refused_or_changes_nothing() -> None:
     refused_or_the_same(stride=bounded(37, 1))

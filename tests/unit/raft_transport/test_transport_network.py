@@ -32,6 +32,7 @@ async def pair(nodes, **options):
     return one, other
 
 
+@pytest.mark.slow
 async def test_a_name_with_a_silent_address_is_reached_through_its_other_one(nodes, monkeypatch):
     one, other = await nodes("n1"), await nodes("n2")
     loop = asyncio.get_running_loop()
@@ -193,6 +194,7 @@ async def test_garbage_closes_its_connection_and_does_nothing_else(nodes, garbag
     await until(lambda: one.owner.frames == [("n2", b"good")])
 
 
+@pytest.mark.slow
 async def test_idle_connections_are_closed_and_keep_nobody_out(nodes, monkeypatch):
     monkeypatch.setattr(inbound, "HANDSHAKE_S", 0.2)
     one = await nodes("n1")
@@ -285,6 +287,7 @@ def authority(tmp_path_factory):
     return Authority(tmp_path_factory.mktemp("authority"))
 
 
+@pytest.mark.slow
 async def test_members_with_certificates_speak_over_tls(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     other = await nodes("n2", tls=authority.certify("n2"))
@@ -296,6 +299,7 @@ async def test_members_with_certificates_speak_over_tls(nodes, authority):
     assert await one.network.ask(other.network.address, b"q", timeout_s=WAIT_S) == b"n1 asked q"
 
 
+@pytest.mark.slow
 async def test_a_member_with_the_certificate_of_another_is_refused(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     forger = await nodes("n2", tls=authority.certify("n3"))
@@ -307,6 +311,7 @@ async def test_a_member_with_the_certificate_of_another_is_refused(nodes, author
         await forger.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
 
 
+@pytest.mark.slow
 async def test_a_certificate_of_another_authority_is_refused(nodes, authority, tmp_path):
     one = await nodes("n1", tls=authority.certify("n1"))
     forger = await nodes("n2", tls=Authority(tmp_path / "other").certify("n2"))
@@ -340,6 +345,7 @@ async def test_a_node_that_is_too_old_is_told_so_and_may_come_back(nodes):
     assert one.owner.unfit[0] == ("too old", False)
 
 
+@pytest.mark.slow
 async def test_nobody_ends_a_node_with_the_certificate_of_another(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     forger = await nodes("n2", tls=authority.certify("n3"))

@@ -132,6 +132,7 @@ def test_a_seal_counts_for_one_side_one_frame_and_one_connection():
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_nobody_ends_a_node_who_does_not_know_the_secret(nodes):
     one = await nodes("n1")
     stranger = await nodes("n2", secret=lambda: OTHER_SECRET, requires_proof=False)
@@ -188,6 +189,7 @@ def authority(tmp_path_factory):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_the_common_name_of_a_certificate_makes_no_node(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"), secret=None)
     ada = await nodes("ada", tls=authority.certify("ada", names=False), secret=None)
@@ -196,6 +198,7 @@ async def test_the_common_name_of_a_certificate_makes_no_node(nodes, authority):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_in_an_old_cluster_common_names_count_and_are_told(nodes, authority):
     lax = {"secret": None, "requires_proof": False}
     one = await nodes("n1", tls=authority.certify("n1"), **lax)
@@ -208,6 +211,7 @@ async def test_in_an_old_cluster_common_names_count_and_are_told(nodes, authorit
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_secret_beside_certificates_must_be_known_too(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     other = await nodes("n2", tls=authority.certify("n2"), secret=None)
@@ -215,6 +219,7 @@ async def test_a_secret_beside_certificates_must_be_known_too(nodes, authority):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_an_authority_that_was_replaced_counts_no_more_without_a_restart(
     nodes, authority, tmp_path
 ):

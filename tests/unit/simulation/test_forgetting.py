@@ -2,12 +2,14 @@
 
 import asyncio
 
+import pytest
 from tests.simulation.clock import ProcessClock
 from tests.simulation.process import ProcessLoop
 from tests.simulation.simulation import undisturbed
 from tests.simulation.world import World
 
 
+@pytest.mark.slow
 def test_what_processes_have_under_way_ends_with_the_run() -> None:
     complaints: list[str] = []
     ended: list[str] = []

@@ -14,6 +14,7 @@ def plans():
     return [plan(Random(seed), 1.0, 60.0)[1] for seed in range(900)]
 
 
+@pytest.mark.slow
 def test_no_fault_waits_for_a_state_in_which_it_can_do_nothing(plans):
     waiting = {(fault.name, fault.state) for planned in plans for fault in planned if fault.state}
     assert not waiting & IMPOSSIBLE

@@ -140,6 +140,7 @@ def test_log_files_are_opened_anew(tmp_path: Path):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_what_a_dead_worker_has_left_running_is_killed(tmp_path, monkeypatch):
     monkeypatch.setattr(orphan_guard, "END_S", 0.1)
     fifo = tmp_path / "pid"

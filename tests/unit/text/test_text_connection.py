@@ -191,6 +191,7 @@ async def test_queries_run_a_few_at_a_time_and_none_for_a_peer_that_does_not_rea
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_replies_are_made_only_as_fast_as_the_peer_reads() -> None:
     async with room() as here:
         connection, transport = here.connect()
@@ -347,6 +348,7 @@ async def test_replies_to_a_closing_transport_are_dropped() -> None:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_fault_of_ours_ends_one_connection_and_no_other() -> None:
     async with room() as here:
         connection, transport = here.connect()

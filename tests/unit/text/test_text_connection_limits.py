@@ -106,6 +106,7 @@ async def test_a_token_with_too_many_connections_is_told_so_and_others_come_in(
             assert await honest.ask(b"2 enq q 1 x\n", 12) == b"2 enqed q 1\n"
 
 
+@pytest.mark.slow
 async def test_replies_that_are_not_read_hold_up_only_the_connections_of_their_token(
     tmp_path: Path,
 ) -> None:

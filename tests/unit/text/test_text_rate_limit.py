@@ -50,6 +50,7 @@ def test_never_more_than_the_rate_and_a_burst(rate: int, steps: list[tuple[int, 
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_requests_beyond_the_rate_are_delayed_and_all_answered_in_order() -> None:
     requests = [b"%d enq q 1 x\n" % number for number in range(1, 3 * RATE + 1)]
     replies = [b"%d enqed q %d\n" % (number, number) for number in range(1, 3 * RATE + 1)]

@@ -49,6 +49,7 @@ def events(lines):
     return [json.loads(line)["event"] for line in lines]
 
 
+@pytest.mark.slow
 def test_lines_that_are_not_read_are_dropped_and_counted(reader):
     log = logging.getLogger("node")
     for number in range(2_000):

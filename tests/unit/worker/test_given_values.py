@@ -34,6 +34,7 @@ class Counting:
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_the_last_value_of_each_second_is_written_and_the_lease_goes_on(client, clock):
     handler = Counting(clock)
     task = await client.put("q", 0)
@@ -71,6 +72,7 @@ async def test_the_next_attempt_begins_with_the_last_value_written_or_not(client
 @pytest.mark.parametrize(
     "error", [raftq.Unavailable("no leader"), raftq.OutcomeUnknown(idempotency_key="k")]
 )
+@pytest.mark.slow
 async def test_a_write_that_fails_is_repeated_until_it_is_known(client, clock, queue, error):
     task = await client.put("q", 0)
     queue.fail_next("modify", error)
@@ -126,6 +128,7 @@ async def test_one_lost_task_does_not_keep_the_values_of_others_from_being_writt
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_large_values_are_written_less_often(client, clock):
     async def handler(task: Task, context: Context) -> None:
         for number in range(100):

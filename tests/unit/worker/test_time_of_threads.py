@@ -77,6 +77,7 @@ async def test_a_function_that_computes_for_too_long_is_interrupted(client, cloc
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_task_does_not_run_again_before_its_function_has_ended(client, clock):
     handler = Blocking()
     await client.put("q", id="t")

@@ -16,6 +16,7 @@ LEASE_MS = 400
 RENEWALS = 3  # more than one lease is long
 
 
+@pytest.mark.slow
 def test_a_handler_that_blocks_the_loop_for_longer_than_its_lease_runs_once(caplog):
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)

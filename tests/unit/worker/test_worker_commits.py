@@ -78,6 +78,7 @@ async def test_a_commit_that_no_node_can_do_now_waits(client, other, clock, queu
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_task_whose_result_finds_no_room_runs_again_and_never_counts_as_failed(
     client, other, clock
 ):
@@ -171,6 +172,7 @@ async def test_a_crash_looping_task_is_moved_before_it_runs(client, other, clock
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_task_that_its_handler_puts_off_again_and_again_is_never_given_up(
     client, other, clock
 ):
@@ -355,6 +357,7 @@ async def test_a_handler_that_takes_too_long_is_cancelled_and_its_task_tried_aga
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_task_does_not_run_again_before_its_cancelled_handler_has_cleaned_up(
     client, other, clock, monkeypatch
 ):

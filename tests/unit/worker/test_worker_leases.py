@@ -125,6 +125,7 @@ async def test_a_renewed_lease_lasts_from_the_first_try_on(client, clock):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_handler_goes_on_and_keeps_its_task_however_long_no_node_answers(
     client, clock, queue
 ):

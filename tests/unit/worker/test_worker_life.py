@@ -76,6 +76,7 @@ async def test_several_queues_are_worked_on(client, other):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_worker_that_cannot_claim_says_so_and_goes_on_for_ever(client, other, clock, queue):
     for _ in range(100):
         queue.fail_next("claim", raftq.ConnectionLost("n1: refused"))
@@ -246,6 +247,7 @@ async def test_stop_now_ends_the_drain_at_once(client, other):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_stop_when_done_has_no_time_limit_until_somebody_stops_the_worker(
     client, other, clock
 ):
@@ -431,6 +433,7 @@ async def test_run_in_a_running_event_loop_says_what_to_write_instead(client):
 
 
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_a_url_gives_the_worker_a_client_of_its_own(client_url, clock):
     worker = Worker(client_url, "q", handler=nothing, clock=clock)
     running = asyncio.create_task(worker.serve())

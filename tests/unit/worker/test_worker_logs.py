@@ -151,6 +151,7 @@ class Cluster:
 
 @pytest.mark.parametrize("timeout_s", [1, 5, 30])
 @pytest.mark.asyncio
+@pytest.mark.slow
 async def test_an_idle_worker_tells_of_an_outage_within_seconds_and_once_of_its_end(
     caplog: pytest.LogCaptureFixture, timeout_s: int
 ) -> None:

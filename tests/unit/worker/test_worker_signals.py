@@ -5,6 +5,7 @@ import multiprocessing
 import os
 import signal
 
+import pytest
 from tests.support.working import PATIENCE_S, until
 
 from raftq import Insert, Task, Worker
@@ -12,6 +13,7 @@ from raftq.testing import MemoryQueue
 from raftq.worker.signals import SAME_REQUEST_S, debounced
 
 
+@pytest.mark.slow
 def test_a_signal_drains_and_a_second_one_ends_the_drain():
     queue = MemoryQueue()
     with queue.client() as client:
