@@ -31,6 +31,7 @@ _pools: "WeakSet[DaemonThreads]" = WeakSet()  # the pools of all event loops
 async def wait_for_threads(timeout_s: float) -> bool:
     """Wait up to ``timeout_s`` for this event loop's handlers that run in threads. Return whether there were any.
 
+    Handlers that have ended since the last call count too, because the event loop may not have handled their results.
     Each handler is waited for only once: later calls ignore a handler that did not finish in time.
     """
     loop = asyncio.get_running_loop()
@@ -38,9 +39,11 @@ async def wait_for_threads(timeout_s: float) -> bool:
     unfinished = [future for pool in pools for future in pool.running if not future.done()]
     if unfinished:
         await asyncio.wait(unfinished, timeout=timeout_s)
-        for pool in pools:
-            pool.running.difference_update(unfinished)
-    return bool(unfinished)
+    were_any = bool(unfinished) or any(pool.has_new_results for pool in pools)
+    for pool in pools:
+        pool.running.difference_update(unfinished)
+        pool.has_new_results = False
+    return were_any
 
 
 class DaemonThreads:
@@ -49,6 +52,7 @@ class DaemonThreads:
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
         self.running: set[asyncio.Future[Any]] = set()  # used only by the event loop's thread
+        self.has_new_results = False  # since the last ``wait_for_threads``
 
         # Calls on their way to the threads. The lock guards this group.
         self._lock = threading.Lock()
@@ -155,6 +159,7 @@ class DaemonThreads:
     def _deliver_results(self) -> None:
         # Reset the flag first, so that a later result wakes the loop again.
         self._is_delivery_scheduled = False
+        self.has_new_results = True
         while self._results:
             future, result, error = self._results.popleft()
             self.running.discard(future)

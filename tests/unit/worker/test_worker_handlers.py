@@ -20,7 +20,7 @@ from raftq import Context, Task
 from raftq.testing import ManualClock
 from raftq.worker.handlers import wrap_handler
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
-from raftq.worker.threads import DaemonThreads
+from raftq.worker.threads import DaemonThreads, wait_for_threads
 
 TASK = Task(id="t", version=1, queue="q", at=0)
 
@@ -333,3 +333,11 @@ def test_a_function_that_is_interrupted_while_it_logs_leaves_no_lock() -> None:
         call.interrupt(TimeoutError())
         assert isinstance(running.exception(PATIENCE_S), TimeoutError)
         assert handler.lock.acquire(blocking=False)
+
+
+@pytest.mark.asyncio
+async def test_a_handler_that_has_just_ended_makes_the_clock_settle_once_more():
+    threads = DaemonThreads()
+    await threads.start(lambda: None)  # as in the last turn of ``settle``: its commit has not begun
+    assert [await wait_for_threads(0), await wait_for_threads(0)] == [True, False]
+    threads.stop()
