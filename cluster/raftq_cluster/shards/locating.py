@@ -42,7 +42,7 @@ class Locator:
         self.seen: dict[str, str] = {}  # id of a task -> the other shard where it was seen last
         self._own, self._file, self._at = own, file, at
 
-    # --- without asking other shards: "" means that the home is not known -------------------------
+    # --- without asking other shards; "" means unknown, moving or several shards ------------------
 
     def homes(self, operations: Iterable[Any]) -> list[str]:
         """Return the shard of each operation."""
@@ -65,22 +65,25 @@ class Locator:
         return homes
 
     def _modify_home(self, modify: Any) -> str:
-        *_, inserts, changes, deletes, depends = modify
-        queue_home, task_home = self._file.home, self.home_to_change
+        inserts, changes, deletes, depends = modify[4:]
+        task_home = self.home_to_change
         if len(inserts) + len(deletes) == 1 and not (changes or depends):  # the usual case
-            return queue_home(inserts[0].queue) if inserts else task_home(deletes[0].id)
+            return self._file.home(inserts[0].queue) if inserts else task_home(deletes[0].id)
         queues = [part.queue for part in (*inserts, *changes) if part.queue]
         ids = [part.id for part in (*changes, *deletes, *depends)]
-        return common_home([*map(queue_home, queues), *map(task_home, ids)])
+        return common_home([*map(self._file.home, queues), *map(task_home, ids)])
 
     def home_to_change(self, id_: str) -> str:
-        """Return the shard of a task. One of this shard counts only once it was claimed: another may have the same id."""
-        if queue := _queue_of_key(id_):
+        """Return the shard of a task, or "" for a task of this shard that was never claimed.
+
+        Another shard may have the same id, so all shards are asked before such a task is changed.
+        """
+        if ":" in id_ and (queue := _queue_of_key(id_)):  # the first test saves a call
             return self._file.home(queue)
         return self.seen.get(id_) or (self._file.own if self._own.task_claims(id_) else "")
 
     def home_to_read(self, id_: str) -> str:
-        """Like ``home_to_change``, but any task of this shard counts."""
+        """Like ``home_to_change``, but a task of this shard need not have been claimed."""
         exists_here = not _queue_of_key(id_) and self._own.task_claims(id_) is not None
         return self.home_to_change(id_) or (self._file.own if exists_here else "")
 
@@ -104,7 +107,7 @@ class Locator:
         known = {id_: self.home_to_read(id_) for id_ in awaited}
         known |= {id_: self.home_to_change(id_) for id_ in to_change}
         homes = {id_: home for id_, home in known.items() if home}
-        ids = tuple(known.keys() - homes.keys())
+        ids = tuple(id_ for id_ in known if id_ not in homes)
         if not ids:
             return Located(homes, set())
         # A task would start early if one that it awaits were overlooked. Then all shards must give a current answer.
@@ -118,17 +121,18 @@ class Locator:
                 homes[id_] = self._choose(id_, id_ in to_change, other, home) if other else home
         return Located(homes, set() if len(answers) == len(reads) else ids - homes.keys())
 
-    def _choose(self, id_: str, is_changed: bool, *homes: str) -> str:
-        """Choose between shards that have the same id. Only a job with a key can be in two, while its word moves."""
+    def _choose(self, id_: str, will_change: bool, first: str, second: str) -> str:
+        """Refuse an id that two shards have, unless it is that of a job with a key, whose word is moving."""
         last_seen = self.seen.get(id_, self._file.own)
-        is_certain = id_ in self.seen or bool(self._own.task_claims(id_))
-        if _queue_of_key(id_) and last_seen in homes and (is_certain or not is_changed):
+        # Changing the wrong job would do harm, so this node must have seen the job, or it must be claimed here.
+        is_guess = id_ not in self.seen and not self._own.task_claims(id_)
+        if _queue_of_key(id_) and last_seen in (first, second) and not (will_change and is_guess):
             return last_seen
-        why = f"the shards {' and '.join(homes)} both have a task {id_}"
+        why = f"the shards {first} and {second} both have a task {id_}"
         raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
 
     async def find_home(self, operation: Any) -> str:
-        """Return the shard of an operation, or "" if its tasks were not found. Raises a ``Refusal`` if it needs two."""
+        """Return the shard of an operation, or "" if its tasks are gone or undecided. Refuse it if it needs two."""
         parts, awaited = list(parts_of(operation)), awaited_by(operation)
         inserted = {part.id: part.owners(self._file) for part in parts if part.insert is not None}
         by_id = {part.id for part in parts if not part.name}
@@ -142,10 +146,10 @@ class Locator:
         if undecided or not shards_of:
             return ""
         # The first part decides. While its word moves, a new task goes to the old shard if it waits for a task there.
-        candidates, awaited_homes = next(iter(shards_of.values())), set(map(homes.get, awaited))
-        home = next((name for name in candidates if name in awaited_homes), candidates[0])
-        for id_ in awaited:
-            _refuse_wait_elsewhere(home, id_, inserted.get(id_) or [homes.get(id_, home)])
+        candidates = next(iter(shards_of.values()))
+        home = next((name for name in candidates if name in map(homes.get, awaited)), candidates[0])
+        for id_ in awaited & (inserted.keys() | homes.keys()):  # any other has ended already
+            _refuse_wait_elsewhere(home, id_, inserted.get(id_) or [homes[id_]])
         _refuse_parts_elsewhere(home, shards_of)
         return home
 
@@ -158,7 +162,7 @@ def common_home(homes: Iterable[str]) -> str:
 
 def _queue_of_key(id_: str) -> str:
     """Return the queue in the id of a job with a key; "" for any other id."""
-    return next(queues_in(id_), "") if ":" in id_ else ""  # the generator would cost 0.5 µs
+    return next(queues_in(id_), "")
 
 
 def _refuse_wait_elsewhere(home: str, id_: str, shards: Sequence[str]) -> None:

@@ -25,7 +25,7 @@ class Part(NamedTuple):
 
 def parts_of(operation: Any) -> Iterator[Part]:
     """Yield the parts that decide the shard of a claim, a modification or the like. A renewal has none."""
-    inner = op.unwrap(operation)  # a wrapped one can be a plain tuple; [0] is its kind
+    inner = op.unwrap(operation)  # from another shard, it can be a plain tuple; [0] is its kind
     if inner[0] == op.CLAIM:
         yield from (Part(queue, is_pinned=inner.serial) for queue in inner.queues)
     elif inner[0] == SETTLE:

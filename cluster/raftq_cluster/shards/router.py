@@ -40,9 +40,9 @@ _log = structlog.get_logger(__name__)
 
 
 class _Routed(list[op.Operation]):
-    """Operations that all belong to the one shard in ``homes``, so that ``submit`` need not find it again."""
+    """Operations that all belong to the shard ``home``, so that ``submit`` need not find it again."""
 
-    homes: list[str]
+    home = ""
 
 
 class Router:
@@ -120,7 +120,7 @@ class Router:
         """See ``Shards.split``. An operation whose shard is not known yet is a group of its own."""
         if home := common_home(self.locator.homes(operations[:1] if is_one_queue else operations)):
             routed = _Routed(operations)
-            routed.homes = [home]
+            routed.home = home
             return [(routed, tags)]
         groups = defaultdict[object, tuple[list[Any], list[Any]]](lambda: ([], []))
         for position, home in enumerate(self.locator.homes(operations)):
@@ -130,7 +130,10 @@ class Router:
 
     def submit(self, operations: Sequence[op.Operation], sink: Sink) -> None:
         """Submit each operation to its shard. ``sink`` gets all outcomes together."""
-        homes = getattr(operations, "homes", None) or self.locator.homes(operations)
+        if isinstance(operations, _Routed):
+            self._submit_to(operations.home, operations, sink)
+            return
+        homes = self.locator.homes(operations)
         if home := common_home(homes):
             self._submit_to(home, operations, sink)
             return
