@@ -101,7 +101,7 @@ def _deletable_count(queue: Queue) -> int:
     """Return how many tasks of a due queue can be deleted now. Tasks that a group's limit holds back cannot."""
     if queue.paused:
         return 0
-    return len(queue.ready) if queue.groups is None else queue.groups.free
+    return len(queue.ready) if queue.groups is None else queue.groups.claimable_total
 
 
 def _is_due(from_ms: int | None, now_ms: int) -> bool:

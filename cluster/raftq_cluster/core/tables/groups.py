@@ -1,9 +1,17 @@
 """Round robin among the groups of a queue's ready tasks. Within a group, the queue's order applies.
 
-Each group with ready tasks is in a *line*: a list of groups, sorted by whose turn is next. There is one line for each
-number of held (claimed) tasks. A claim compares only the first groups of the lines that are below
-``running_max_per_group``. So each step takes about the same time for any number of groups and tasks, and a new limit
-moves no group; it only changes which lines are compared.
+A *group* is the tasks of a queue that have the same value in their field ``group``, such as "customer-7". The tasks
+without a value form the *unnamed group*. It takes turns like the others, but it has no limit and never rests.
+
+Each group with ready tasks is in a *line*: a list of groups, sorted by their *turns*. The lowest turn is next. There is
+one line for each number of held (claimed) tasks. An example with three groups and ``running_max_per_group`` = 2:
+
+    0 held:  a (turn 7), b (turn 9)
+    2 held:  c (turn 4)
+
+A claim compares only the first groups of the lines that are below the limit. So it takes a task of a, which then gets
+turn 10 and moves to the line "1 held". With a limit of 3, the claim would have taken a task of c. Each step takes about
+the same time for any number of groups and tasks. A new limit moves no group; it only changes which lines are compared.
 
 A group that has used up its ``rate_per_group`` *rests*: it is in no line until it gets its next token.
 """
@@ -12,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import chain
 from operator import attrgetter
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, TypeAlias, TypeVar
 
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.sorted_list import SortedList
@@ -20,20 +28,36 @@ from raftq_cluster.core.tables.task_lists import Item, Owner, ReadyTasks
 
 T = TypeVar("T", bound=Item)
 
+# What decides how many tasks of a group can be claimed: (ready tasks, held tasks, whether the group has a limit).
+_Load: TypeAlias = tuple[int, int, bool]
+
+
+def _claimable_count(load: _Load, held_max: int) -> int:
+    """Return how many tasks can be claimed from a group that has this load and does not rest."""
+    ready, held, has_limit = load
+    return max(0, min(ready, held_max - held)) if has_limit else ready
+
 
 class Group(Generic[T]):
-    """The tasks of one group. The tasks without a group form the group with the name ""."""
+    """The tasks of one group. The unnamed group has the name ""."""
 
-    __slots__ = ("counted", "held", "name", "ready", "turn")
+    __slots__ = ("held", "is_in_line", "name", "ready", "recorded_load", "turn")
 
     def __init__(self, name: str, ready: ReadyTasks[T]) -> None:
         self.name = name
         self.ready = ready
-        self.held = 0
-        # The numbers of ready and held tasks with which the group is in its line and in the totals. They lag behind
-        # ``ready`` and ``held`` until ``_reposition``, which needs the old numbers to take the group out again.
-        self.counted = (0, 0)
-        self.turn = 0  # the group with the lowest turn is next; 0 while the group is in no line
+        self.held = 0  # stays 0 in the unnamed group; see ``GroupedReady.hold``
+        self.is_in_line = False
+        # These two have a meaning only while the group is in a line.
+        self.turn = 0
+        # The load with which the group is in its line and in the totals. It lags behind ``load()`` until
+        # ``_reposition``, which needs the old load to take the group out again.
+        self.recorded_load: _Load = (0, 0, False)
+
+    def load(self) -> _Load:
+        """Return the group's current load."""
+        has_limit = self.name != ""
+        return len(self.ready), self.held, has_limit
 
 
 _turn: Final = attrgetter("turn")
@@ -44,26 +68,26 @@ class GroupedReady(Generic[T]):
 
     Args:
         owner: the queue.
-        held_max: how many tasks of each group may be held. Tasks without a group form one group, which has no limit.
+        held_max: how many tasks of each group may be held.
     """
 
     __slots__ = (
-        "_count",
+        "_group_count_by_load",
         "_groups",
         "_held_max",
         "_last_turn",
         "_lines",
         "_owner",
+        "_ready_total",
         "_resting",
-        "_sizes",
-        "free",
+        "claimable_total",
     )
 
     def __init__(self, owner: Owner, held_max: int) -> None:
         self._owner = owner
         self._held_max = held_max
         self._groups: dict[str, Group[T]] = {}  # the groups that have ready or held tasks
-        self._count = 0  # the ready tasks of all groups
+        self._ready_total = 0  # the ready tasks of all groups
 
         # Whose turn it is. A group is in a line if it has ready tasks and does not rest.
         self._lines: dict[int, SortedList[Group[T]]] = {}  # by the groups' number of held tasks
@@ -71,13 +95,12 @@ class GroupedReady(Generic[T]):
         self._resting: set[str] = set()  # groups that wait for a rate token
 
         # Totals over the groups in the lines; see ``_update_totals``.
-        self.free = 0  # number of tasks that can be claimed now
-        # (ready, held) -> number of named groups with these counts. With it, ``set_held_max`` can compute ``free``
-        # without visiting each group.
-        self._sizes: dict[tuple[int, int], int] = {}
+        self.claimable_total = 0  # the ready tasks that can be claimed now
+        # With this, ``set_held_max`` can compute ``claimable_total`` without visiting each group.
+        self._group_count_by_load: dict[_Load, int] = {}
 
     def __len__(self) -> int:
-        return self._count
+        return self._ready_total
 
     def __iter__(self) -> Iterator[T]:
         for group in self.groups():
@@ -87,7 +110,8 @@ class GroupedReady(Generic[T]):
         """Yield the groups that are in a line in the order of their turns, and then the other groups by name."""
         yield from merge(*self._lines.values(), key=_turn)
         yield from sorted(
-            [group for group in self._groups.values() if not group.turn], key=attrgetter("name")
+            [group for group in self._groups.values() if not group.is_in_line],
+            key=attrgetter("name"),
         )
 
     def marked_view(self) -> Iterable[T | None]:
@@ -97,34 +121,34 @@ class GroupedReady(Generic[T]):
     def adopt_ungrouped(self, tasks: ReadyTasks[T]) -> None:
         """Adopt the queue's existing ready tasks as the unnamed group."""
         group = self._groups[""] = Group("", tasks)
-        self._count += len(tasks)
+        self._ready_total += len(tasks)
         self._reposition(group)
 
     def add(self, task: T) -> None:
         group = self.group_for(task.traits.group)
         group.ready.add(task)
-        self._count += 1
+        self._ready_total += 1
         self._reposition(group)
 
     def add_unsorted(self, task: T) -> None:
         """Add a task without sorting it into the queue's order."""
         group = self.group_for(task.traits.group)
         group.ready.add_unsorted(task)
-        self._count += 1
+        self._ready_total += 1
         self._reposition(group)
 
     def remove(self, task: T) -> None:
         """Remove a task. The caller sets its ``pos``."""
         group = self._groups[task.traits.group]
         group.ready.remove(task)
-        self._count -= 1
+        self._ready_total -= 1
         self._reposition(group)
 
     def take(self, prng: Prng) -> T:
         """Remove and return the next task of the next group. A task must be claimable. The caller sets its ``pos``."""
         group = self._next_group()
         task = group.ready.take(prng)
-        self._count -= 1
+        self._ready_total -= 1
         self._reposition(group, is_taken=True)
         return task
 
@@ -133,7 +157,10 @@ class GroupedReady(Generic[T]):
         return self._next_group().ready.sort_some(limit)
 
     def hold(self, name: str, tasks: int) -> None:
-        """Add ``tasks``, which may be negative, to a group's number of held tasks."""
+        """Add ``tasks``, which may be negative, to a group's number of held tasks.
+
+        The queue does not call this for the unnamed group, so its only line is "0 held".
+        """
         group = self.group_for(name)
         group.held += tasks
         self._reposition(group)
@@ -157,10 +184,9 @@ class GroupedReady(Generic[T]):
         """Set how many tasks of each group may be held."""
         if held_max != self._held_max:
             self._held_max = held_max
-            ungrouped = self._groups.get("")
-            self.free = 0 if ungrouped is None else len(ungrouped.ready)
-            for (ready, held), groups in self._sizes.items():
-                self.free += groups * max(0, min(ready, held_max - held))
+            self.claimable_total = 0
+            for load, group_count in self._group_count_by_load.items():
+                self.claimable_total += group_count * _claimable_count(load, held_max)
 
     def group_for(self, name: str) -> Group[T]:
         """Return a group, creating it if needed."""
@@ -178,50 +204,59 @@ class GroupedReady(Generic[T]):
     def _reposition(self, group: Group[T], *, is_taken: bool = False) -> None:
         """Move a group that has changed to the right line, and update the totals.
 
-        - If only its number of ready tasks has changed, the group stays where it is.
-        - If it has no ready task or rests, it is in no line. If it has no held task either, it is forgotten.
-        - Otherwise it enters the line for its number of held tasks. It keeps its turn, unless a task was just taken
-          from it (``is_taken``), it was in no line, or it has just dropped below its limit. Then it goes last.
+        ``is_taken`` says that the change was a claim of one of its tasks.
         """
-        turn = group.turn
-        ready = len(group.ready)
-        held = group.held if group.name else 0  # tasks without a group have no limit
-        _, held_before = group.counted
-        was_in_line = turn > 0
-        needs_line = ready > 0 and group.name not in self._resting
+        before, after = group.recorded_load, group.load()
+        _, held_before, _has_limit = before
+        ready_after, held_after, _has_limit = after
 
-        if was_in_line and needs_line and held == held_before and not is_taken:
-            self._update_totals(group, -1)
-            group.counted = (ready, held)
-            self._update_totals(group, 1)
-            return
-
-        was_at_limit = was_in_line and self._claimable_count(group) == 0
-        if was_in_line:
-            self._leave_line(group)
-        group.counted = (ready, held)
-        if not needs_line:
-            if ready == 0 and held == 0:
-                del self._groups[group.name]
-            return
-
-        dropped_below_limit = was_at_limit and self._claimable_count(group) > 0
-        if is_taken or not was_in_line or dropped_below_limit:
+        if ready_after == 0 or group.name in self._resting:
+            self._set_aside(group)
+        elif self._goes_last(group, before, after, is_taken):
             self._last_turn += 1
-            turn = self._last_turn
-        self._enter_line(group, turn)
+            self._leave_line(group)
+            self._enter_line(group, self._last_turn)
+        elif held_after != held_before:  # another line, with the same turn
+            self._leave_line(group)
+            self._enter_line(group, group.turn)
+        else:  # the same place in the same line
+            self._update_totals(before, -1)
+            self._update_totals(after, 1)
+            group.recorded_load = after
+
+    def _goes_last(self, group: Group[T], before: _Load, after: _Load, is_taken: bool) -> bool:
+        """Return whether a group that belongs in a line gets a new turn, behind all other groups.
+
+        It does if it has just had its turn, was in no line, or has dropped below its limit. While a group is at its
+        limit, claims skip it and its turn grows old. With that turn, it would overtake the groups that are waiting.
+        """
+        if is_taken or not group.is_in_line:
+            return True
+        was_at_limit = _claimable_count(before, self._held_max) == 0
+        return was_at_limit and _claimable_count(after, self._held_max) > 0
+
+    def _set_aside(self, group: Group[T]) -> None:
+        """Take a group out of its line, and forget the group if it has no ready task and its ``held`` is 0."""
+        self._leave_line(group)
+        if len(group.ready) == 0 and group.held == 0:
+            del self._groups[group.name]
 
     def _enter_line(self, group: Group[T], turn: int) -> None:
+        """Put a group into the line for its current load."""
+        group.is_in_line = True
         group.turn = turn
-        _, held = group.counted
-        line = self._lines.get(held)
+        group.recorded_load = group.load()
+        line = self._lines.get(group.held)
         if line is None:
-            line = self._lines[held] = SortedList(_turn)
+            line = self._lines[group.held] = SortedList(_turn)
         line.add(group)
-        self._update_totals(group, 1)
+        self._update_totals(group.recorded_load, 1)
 
     def _leave_line(self, group: Group[T]) -> None:
-        _, held = group.counted
+        """Take a group out of its line, if it is in one."""
+        if not group.is_in_line:
+            return
+        _, held, _has_limit = group.recorded_load
         line = self._lines[held]
         if line.first() is group:
             line.take_first()
@@ -229,21 +264,14 @@ class GroupedReady(Generic[T]):
             line.remove(group)
         if not line:
             del self._lines[held]
-        self._update_totals(group, -1)
-        group.turn = 0
+        self._update_totals(group.recorded_load, -1)
+        group.is_in_line = False
 
-    def _update_totals(self, group: Group[T], sign: int) -> None:
-        """Add a group to ``free`` and ``_sizes`` (``sign`` is 1), or subtract it (-1)."""
-        self.free += sign * self._claimable_count(group)
-        if group.name:
-            group_count = self._sizes.get(group.counted, 0) + sign
-            if group_count:
-                self._sizes[group.counted] = group_count
-            else:
-                del self._sizes[group.counted]
-
-    def _claimable_count(self, group: Group[T]) -> int:
-        """Return how many tasks of a group in a line can be claimed."""
-        ready, held = group.counted
-        room = self._held_max - held if group.name else ready
-        return ready if ready < room else max(room, 0)
+    def _update_totals(self, load: _Load, sign: int) -> None:
+        """Add a group with this load to the totals (``sign`` is 1), or subtract it (-1)."""
+        self.claimable_total += sign * _claimable_count(load, self._held_max)
+        group_count = self._group_count_by_load.get(load, 0) + sign
+        if group_count:
+            self._group_count_by_load[load] = group_count
+        else:
+            del self._group_count_by_load[load]

@@ -355,7 +355,7 @@ class Queue(Owner):
         """Return how many tasks can be claimed now."""
         if self.paused:
             return 0
-        free = len(self.ready) if self.groups is None else self.groups.free
+        free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return max(0, min(free, self.room(), self.tokens(now_ms))) if self.is_limited else free
 
     def _apply_limits(self, effective: SettingsRow) -> None:
