@@ -93,7 +93,11 @@ class PolicyAgent:
             await self._session.close()
 
     async def _send_query(self, query: bytes) -> bool | None:
-        """Return the agent's decision, or None if it does not answer."""
+        """Return the agent's decision, or None if it does not answer, or answers with an error or malformed JSON.
+
+        After None, the client gets ``unavailable`` and can retry, because the failure may pass. An agent that has no
+        policy gives False: it has answered, nothing allows the request, and a retry would get the same answer.
+        """
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(limit=CONNECTIONS_MAX),
@@ -138,6 +142,7 @@ def _encode_query(principal: Principal, claimant: str, needs: Iterable[Need]) ->
     }
     if claimant:
         # To prevent impersonation, policies require the claimant id to begin with the subject and a "#".
+        # An id that already has a "#" is sent unchanged. It is left to the policy to check whose subject the id names.
         document["claimant_id"] = claimant if "#" in claimant else f"{subject}#{claimant}"
     for right, pattern, is_namespace in sorted(set(needs)):
         is_prefix = pattern.endswith("*")

@@ -32,10 +32,11 @@ class Proposal(NamedTuple):
         return self.operations[0][0]
 
     def report(self, index: int, outcomes: Sequence[Outcome]) -> None:
+        """Give the outcomes to the sink. ``index`` is the last log index that this node has applied."""
         call_sink(self.sink, index, outcomes)
 
     def fail(self, index: int, code: str, detail: str = NO_ANSWER) -> None:
-        """Report the error ``code`` to the sink as the outcome of every operation."""
+        """Report the error ``code`` to the sink as the outcome of every operation. ``index`` is as in ``report``."""
         self.report(index, [NotDone(code, detail)] * len(self.operations))
 
 
@@ -49,12 +50,15 @@ class Batch:
         self.has_failed = False  # the failure has been reported to its callers
         self.must_be_logged = False  # log it even if it changes nothing
         self.entry = encode_entry(0, seed, segments)  # time 0: the database sets it
-        self.sent_after: int | None = None  # the node's log index at the first send
+        # None while the batch is certainly not in the log. Otherwise it may be in the log, but only after this index.
+        # ``backend.py`` sets it when it sends the batch, resets it if that first send certainly logged nothing, and
+        # moves it to the index of a reloaded snapshot that cannot contain the batch.
+        self.sent_after: int | None = None
 
     def answer_without_entry(self, machine: Machine, now_ms: int) -> list[list[Outcome]] | None:
         """Return the outcomes of all proposals if none of them changes the state.
 
-        Return None if the batch must be logged, has already been sent, or has already failed.
+        Return None if the batch must be logged, may already be in the log, or has already failed.
         """
         if self.must_be_logged or self.sent_after is not None or self.has_failed:
             return None
@@ -67,7 +71,10 @@ class Batch:
         return answers
 
     def fail_proposals(self, index: int) -> None:
-        """Fail all proposals: with ``unavailable`` if the batch was never sent, otherwise with ``outcome_unknown``."""
+        """Fail all proposals: with ``outcome_unknown`` if the batch may be in the log, otherwise with ``unavailable``.
+
+        ``index`` is the last log index that this node has applied, not an index of the batch.
+        """
         self.has_failed = True
         for proposal in self.proposals:
             proposal.fail(index, UNAVAILABLE if self.sent_after is None else UNKNOWN)

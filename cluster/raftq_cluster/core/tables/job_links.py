@@ -26,11 +26,11 @@ class JobLinks:
 
     def __init__(self) -> None:
         self.followers: dict[str, dict[str, Task]] = {}  # awaited id -> follower's id -> follower
-        # Ids of ended tasks whose followers are not all released yet. Each entry releases a limited number.
+        # Ids of ended tasks that still have followers. Each log entry unblocks a limited number of followers.
         self.ended: set[str] = set()
         self._ended_heap: list[str] = []  # a heap of the ids in ``ended``; may contain stale ids
-        # Ids of tasks that lost a follower in this entry because the follower was deleted or changed.
-        # ``delete_abandoned_questions`` empties the list in the same entry.
+        # Ids of tasks that lost a follower in this log entry because the follower was deleted or changed.
+        # ``State.drop_links`` fills the list, and ``delete_abandoned_questions`` empties it in the same entry.
         self.lost_follower: list[str] = []
 
     def add(self, task: Task) -> None:

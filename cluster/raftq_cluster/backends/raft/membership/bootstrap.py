@@ -3,6 +3,7 @@
     alone     without flags: the node is a cluster of one, at once
     initial   --initial-cluster: the new nodes exchange their data_dir_ids, and each makes the same member list
     join      --join: the node asks any member, until the leader has added it
+    unlisted  --initial-cluster that does not list this node: the node joins as above; without --join, it does not start
 
 In an initial cluster no leader is needed. A node makes the member list only when all nodes have answered, and each node
 stores its data_dir_id on disk before it answers. So all lists are the same, also after a crash. If a node that answers
