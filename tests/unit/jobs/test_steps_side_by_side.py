@@ -189,7 +189,9 @@ def test_a_def_job_can_call_steps_in_threads_of_its_own(jobs):
 def asks_in_threads() -> list[str]:
     job = current_job()
     with ThreadPoolExecutor(2) as threads:
-        return list(threads.map(job.wait_for, ["ada", "bob"]))
+        # Not ``threads.map``: when the first question ends the run, it cancels a call that has not begun.
+        answers = [threads.submit(job.wait_for, name) for name in ("ada", "bob")]
+        return [answer.result() for answer in answers]
 
 
 def test_threads_of_a_def_job_ask_their_questions_at_the_same_time(jobs):
