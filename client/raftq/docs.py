@@ -6,14 +6,13 @@ copy of a doc at one version of its set.
 
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass
-from functools import cached_property
 from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.old_names import renamed
-from raftq.values import decode_json, encode_value
+from raftq.values import cached_value, decode_json, encode_value
 from raftq.wire import documents
 from raftq.wire.durations import Duration, duration_ms
 
@@ -69,7 +68,7 @@ class Doc(Struct, frozen=True, kw_only=True, dict=True):
     value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
     value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
 
-    @cached_property
+    @cached_value
     def value(self) -> Any:
         """The value: decoded JSON, or bytes. None if it is null, or was left out of the listing."""
         if not isinstance(self.value_bytes, UnsetType):

@@ -7,7 +7,6 @@ copy. To save bytes, the answer to a change leaves out what the client already k
 
 from collections.abc import Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
-from functools import cached_property
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -16,7 +15,7 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 from raftq.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, with_doc_value
 from raftq.errors import InvalidRequest
 from raftq.old_names import renamed
-from raftq.values import decode_json
+from raftq.values import cached_value, decode_json
 from raftq.wire import documents
 from raftq.wire.documents import Lost
 from raftq.wire.durations import Duration, duration_ms
@@ -78,7 +77,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         names = [name for name in self.__struct_fields__ if name != "claimed_at"]
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
-    @cached_property
+    @cached_value
     def value(self) -> Any:
         """The value: decoded JSON, or bytes.
 

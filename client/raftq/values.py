@@ -7,6 +7,7 @@ import json
 import sys
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import cached_property
 from numbers import Integral, Rational, Real
 from typing import Any, Final
 
@@ -46,6 +47,7 @@ def to_plain(value: object) -> object:
 
 
 _encode = msgspec.json.Encoder(enc_hook=to_plain).encode
+_decode = msgspec.json.Decoder().decode
 
 
 def encode_value(
@@ -69,13 +71,22 @@ def encode_value(
     return Raw(text), UNSET
 
 
+class cached_value(cached_property[Any]):  # noqa: N801 - a decorator
+    """A ``cached_property`` for ``value``. In Python 3.11, the original takes one lock for all objects of a class."""
+
+    def __get__(self, instance: object, owner: type[Any] | None = None) -> Any:
+        if instance is None:
+            return self
+        return instance.__dict__.setdefault("value", self.func(instance))
+
+
 def decode_json(text: bytes | Raw) -> Any:
     """Decode the JSON text of a value.
 
     Integers that exceed Python's limit for parsing (4,300 digits by default) become floats.
     """
     try:
-        return msgspec.json.decode(text)
+        return _decode(text)
     except msgspec.DecodeError:  # msgspec refuses very large numbers
         return json.loads(bytes(text), parse_int=_parse_integer)
 

@@ -21,6 +21,7 @@ from raftq.jobs.arguments import decode_custom, encode_custom
 from raftq.jobs.batch import Batch, current_batch
 from raftq.jobs.current import check_may_wait, defer_if_same_key
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
+from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, not_kept
 from raftq.jobs.inline import InlineRunner, inlined
 from raftq.jobs.job_state import (
@@ -36,7 +37,6 @@ from raftq.jobs.migration_hints import (
 )
 from raftq.jobs.resources import AsyncResource, Resource
 from raftq.jobs.rules import JobRules, check_limits, exceptions_of, schedule_of
-from raftq.jobs.runs import Middleware, is_async_middleware
 from raftq.jobs.schedule_tasks import schedules_queue
 from raftq.jobs.schedules import Schedule
 from raftq.jobs.worker_setup import worker_of

@@ -102,6 +102,7 @@ class Arguments(Result):
     def __init__(self, function: Callable[..., Any]) -> None:
         self._signature = signature_of(function)
         parameters = self._signature.parameters
+        self._parameters = list(parameters.items())
         self._allowed_keys = {HEADER, *parameters}
         is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
         # For the fast path of _bind. None if a parameter is positional-only, keyword-only, *args or **kwargs.
@@ -111,8 +112,7 @@ class Arguments(Result):
     def _read_hints(self) -> dict[str, Any]:
         hints = super()._read_hints()
         self._types = {
-            name: _type_of(parameter, hints.get(name, Any))
-            for name, parameter in self._signature.parameters.items()
+            name: _type_of(parameter, hints.get(name, Any)) for name, parameter in self._parameters
         }
         for name, type_ in self._types.items():
             _check_hint(type_, name)
@@ -186,15 +186,16 @@ class Arguments(Result):
         """
         if not isinstance(document, dict):
             raise TypeError("the value of a job is an object with its arguments by name")
-        if unknown := document.keys() - self._allowed_keys:
+        if not self._allowed_keys.issuperset(document):
+            unknown = min(document.keys() - self._allowed_keys)
             raise TypeError(
-                f"unknown argument {min(unknown)}; expected one of: {', '.join(self._types)}"
+                f"unknown argument {unknown}; expected one of: {', '.join(self._types)}"
             )
         self._resolve_late_hints()
         positional: list[Any] = []
         named: dict[str, Any] = {}
-        zones = _zones_in(document.get(HEADER))
-        for name, parameter in self._signature.parameters.items():
+        zones = _zones_in(document[HEADER]) if HEADER in document else None
+        for name, parameter in self._parameters:
             if name in document:
                 value = decode(document[name], self._types[name], name, decode_hook)
                 value = with_zones(value, name, zones) if zones else value

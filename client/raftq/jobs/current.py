@@ -318,7 +318,9 @@ class CurrentJob(HintsForeignNames):
         )
 
 
-_current: ContextVar[CurrentJob] = ContextVar("raftq_current_job")
+_current: ContextVar[Callable[[], CurrentJob]] = ContextVar("raftq_current_job")
+enter_job = _current.set
+leave_job = _current.reset
 
 
 def current_job() -> CurrentJob:
@@ -327,16 +329,16 @@ def current_job() -> CurrentJob:
     Raises:
         MisuseError: this function was not called by a job.
     """
-    job = _current.get(None)
+    job = current_job_or_none()
     if job is None:
         raise MisuseError("no job runs here: current_job() is for functions that a worker runs")
     return job
 
 
-current_job_or_none = partial(_current.get, None)
-"""Returns the current job, or None outside of a job."""
-enter_job = _current.set
-leave_job = _current.reset
+def current_job_or_none() -> CurrentJob | None:
+    """Return the current job, or None outside of a job."""
+    get_job = _current.get(None)
+    return None if get_job is None else get_job()
 
 
 def defer_if_same_key(job: "Job[Any]", insert: Insert) -> bool:
@@ -344,7 +346,7 @@ def defer_if_same_key(job: "Job[Any]", insert: Insert) -> bool:
 
     Also record that the current job has enqueued ``job``.
     """
-    current: CurrentJob | None = current_job_or_none()
+    current = current_job_or_none()
     if current is None:
         return False
     if len(current.enqueued) < ENQUEUED_IDS_MAX:
@@ -364,7 +366,7 @@ def check_may_wait(job: "Job[Any]", *, is_over: bool = False) -> None:
     Raises:
         Reject: the caller is a job that may not wait for ``job``.
     """
-    current: CurrentJob | None = current_job_or_none()
+    current = current_job_or_none()
     if current is None:
         return
     is_own_job = job.is_new and job.id in current.enqueued

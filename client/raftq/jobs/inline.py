@@ -21,9 +21,9 @@ from raftq.errors import DependencyError
 from raftq.jobs.current import CurrentJob, check_may_wait, current_job_or_none
 from raftq.jobs.enqueue import send
 from raftq.jobs.functions import JobFunction
+from raftq.jobs.handler import handler_of
 from raftq.jobs.handles import Job
 from raftq.jobs.job_state import replacement
-from raftq.jobs.runs import handler_of
 from raftq.tasks import Change, Insert, Modification, Task
 from raftq.worker.contexts import with_own_sentry_scopes
 from raftq.worker.execution import WorkTimeoutError

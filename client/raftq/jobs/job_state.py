@@ -127,7 +127,7 @@ def header_of(task: Task) -> dict[str, Any]:
 
 def header_of_value(value: object) -> dict[str, Any]:
     """Return the header in a job's value, or an empty dict."""
-    header = value.get(HEADER, {}) if isinstance(value, dict) else {}
+    header = value.get(HEADER) if isinstance(value, dict) else None
     return header if isinstance(header, dict) else {}
 
 

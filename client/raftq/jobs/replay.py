@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftq.jobs import job_state
 from raftq.jobs.arguments import decode_custom
 from raftq.jobs.dependencies import is_job
-from raftq.jobs.runs import handler_of
+from raftq.jobs.handler import handler_of
 from raftq.tasks import Task
 from raftq.worker.handlers import Context
 from raftq.worker.retry_policy import Later, OtherCodeNeeded, headline

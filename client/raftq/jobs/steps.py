@@ -15,8 +15,8 @@ Every kind of step (``call``, ``sleep``, ``map``, ``wait_for``) does the same th
 
 A run ends early if the job has to wait, or if a step has failed and can be retried. The reason is not raised in the
 function, because the function could catch it. Instead, ``_end_run`` records the reason and raises ``FunctionStopped``,
-which ``except Exception`` does not catch; so does each further step. ``__exit__`` suppresses whatever the function then
-raises, and ``raise_end_reason`` raises the actual reason for the worker.
+which ``except Exception`` does not catch; so does each further step. Whatever the function then raises is
+suppressed, and ``raise_end_reason`` raises the actual reason for the worker.
 """
 
 import asyncio
@@ -75,10 +75,14 @@ class StepFailed(Reject):
 
 
 class Steps:
-    """The steps of one run of a job. The function runs inside this context manager."""
+    """The steps of one run of a job."""
 
     def __init__(
-        self, job: "CurrentJob", function: JobFunction[..., Any], context: Context
+        self,
+        job: "CurrentJob",
+        function: JobFunction[..., Any],
+        context: Context,
+        main_caller: object,
     ) -> None:
         self.job = job
         self.function = function
@@ -87,23 +91,21 @@ class Steps:
         self._rows = StepRows(job.header.get(job_state.STEPS, ()))
         self.now_ms = job.task.modified
         """The cluster's time, as of the claim or the last pause."""
-        self._main_caller: object = None
+        self._main_caller = main_caller
         """The asyncio task, or the id of the thread, that runs the job's function itself."""
         self._running: set[Any] = set()
         """One entry for each step in progress: a future in an ``async def`` job, otherwise a placeholder."""
         self._end_reasons: list[Exception] = []
-        """The reasons to end this run early. Concurrent steps can each add one; ``__exit__`` combines them."""
+        """The reasons to end this run early. Concurrent steps can each add one; ``close`` combines them."""
         self._pause_row: Step | None = None  # the row of the latest sleep that ends this run
         self._cached_codec: tuple[object, Result] | None = None
-        self._is_over = False  # once true, each further step raises FunctionStopped
+        self.is_open = False
+        """True from the start of the function to the end of the run. At other times, a step raises FunctionStopped."""
 
-    def __enter__(self) -> None:
-        self.job.steps = self
-        self._main_caller = self._current_caller()
-
-    def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> bool:
-        self._is_over = True
-        if isinstance(failure := only_error(exc), StepFailed) and failure.step in self._rows.all:
+    def close(self, error: BaseException | None) -> bool:
+        """Record that the function has returned, or raised ``error``. Return whether a step has ended the run."""
+        self.is_open = False
+        if isinstance(failure := only_error(error), StepFailed) and failure.step in self._rows.all:
             self._drop_failed_step(failure.step)
         if self._end_reasons:
             self._end_reasons = [self._final_reason()]
@@ -111,7 +113,7 @@ class Steps:
         self._main_caller = None
         self._cached_codec = None
         del self.job
-        return bool(self._end_reasons)  # suppress the exception; see raise_end_reason
+        return bool(self._end_reasons)
 
     def raise_end_reason(self) -> None:
         """Raise the reason why the run has ended early, if it has."""
@@ -251,8 +253,8 @@ class Steps:
 
     async def _match_row(self, call: str, number: int | None = None) -> Step | None:
         """Return the row that an earlier run has stored for this call, or None if the step has to run now."""
-        if self._is_over:
-            raise FunctionStopped("this run of the job is over")
+        if not self.is_open:
+            raise FunctionStopped("a job has steps only while its function runs")
         if _is_in_step.get():
             raise Reject(f"{call} is called in another step: a step cannot have steps")
         is_concurrent = self._is_concurrent()
@@ -406,12 +408,12 @@ class Steps:
         """End the run after the concurrent steps have finished. If ``reason`` is only a pause, more may start first."""
         self._end_reasons.append(reason)
         if not isinstance(reason, Later):
-            self._is_over = True
+            self.is_open = False
         if self._is_async:
             await self._wait_for_concurrent_steps()
-            self._is_over = True
+            self.is_open = False
         elif not self._is_concurrent():  # after a pause in a side thread, the others may continue
-            self._is_over = True
+            self.is_open = False
         raise FunctionStopped("this run of the job is over")
 
     async def _wait_for_concurrent_steps(self) -> None:
@@ -426,7 +428,5 @@ class Steps:
 
     def _is_concurrent(self) -> bool:
         """Return whether the caller is in another asyncio task or thread than the job's function."""
-        return self._current_caller() != self._main_caller
-
-    def _current_caller(self) -> object:
-        return asyncio.current_task() if self._is_async else get_ident()
+        caller = asyncio.current_task() if self._is_async else get_ident()
+        return caller != self._main_caller

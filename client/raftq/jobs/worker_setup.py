@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from raftq.client import AsyncClient
 from raftq.jobs.functions import JobFunction
+from raftq.jobs.handler import handler_of
 from raftq.jobs.job_state import after_failure, replacement, silent_ends
-from raftq.jobs.runs import handler_of
 from raftq.jobs.schedule_tasks import ScheduleRunner, schedules_queue
 from raftq.jobs.stored_code import StoredCode
 from raftq.sync_client import Client

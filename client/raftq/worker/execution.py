@@ -79,9 +79,9 @@ class WorkerServices:
     rules: Callable[[str], QueueRules]
     """Returns the handler and the rules of a queue."""
     on_dependency: HandlerFunction | None
-    on_committing: Callable[[], None]
-    on_settled: Callable[["TaskRun"], None]
-    on_stuck: Callable[[], None]
+    on_change: Callable[[], None]
+    on_stop: Callable[[Exception | None], None]
+    """Stops the worker: as a handler has asked, or with an error, which is a FatalWorker or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
 
 
@@ -89,28 +89,24 @@ class TaskRun:
     """The handling of one task, from its claim to its commit. After ``begin``, callbacks drive the remaining steps.
 
     Almost everything runs in callbacks, because a coroutine for each task would take the event loop more time.
-    ``on_committing`` is called when the task's commit is on its way to a node: the next task can be claimed.
-    ``on_settled`` is called when the task is committed or lost; ``is_settled`` is true from then on. ``on_ended`` is
-    called when the handler has ended too. A handler whose task was lost can continue in its thread, and still counts
+    ``on_change`` is called when ``is_committing`` or ``is_settled`` becomes true. ``on_ended`` is called when the run is
+    settled and the handler has ended too. A handler whose task was lost can continue in its thread, and still counts
     towards the worker's ``concurrency``.
 
     A handler that times out is interrupted. Its lease is renewed until it has ended, so that two runs of the task never
-    overlap. ``on_stuck`` is called if the handler does not end within ``STUCK_S``.
+    overlap. ``on_change`` is also called if the handler does not end within ``STUCK_S``.
     """
 
-    def __init__(self, services: WorkerServices, task: Task) -> None:
-        self.lease = services.leases.hold(task)
+    def __init__(self, services: WorkerServices, task: Task, claimed_s: float) -> None:
+        self.lease = services.leases.hold(task, claimed_s)
         self._context_vars = services.contexts.new()
         self._log = TaskLog(task, self._context_vars)
         self.is_committing = False
-        """Whether the handler has ended and the commit is on its way."""
+        """Whether the handler has ended and the commit is on its way: the next task can be claimed."""
         self.is_settled = False
+        """Whether the task is committed or lost."""
         self.delays_shutdown = True
         """Whether a stopping worker waits for this run. False once the run is settled or its handler is stuck."""
-        self.wants_stop = False
-        """Whether the worker should stop after this task."""
-        self.failure: Exception | None = None
-        """The error that ends the worker: a FatalWorker from the handler, or a bug in raftq."""
         self._services = services
         self._rules = services.rules(task.queue)
         # The function that runs now: the handler, or later the dependency handler. ``_start`` sets these fields.
@@ -158,7 +154,7 @@ class TaskRun:
         except Exception as error:  # noqa: BLE001 - FatalWorker or a bug; the worker raises it
             if isinstance(error, FatalWorker):
                 self._services.counts.abandoned += 1
-            self.failure = error
+            self._services.on_stop(error)
             self._settle()
 
     def _wait_for(self, waiting: Coroutine[Any, Any, None], then: Callable[[], None]) -> None:
@@ -178,7 +174,7 @@ class TaskRun:
         self.lease.on_change = None  # break the reference cycle, which keeps the error alive
         self._stop_watching()
         self._services.leases.drop(self.lease)
-        self._services.on_settled(self)
+        self._services.on_change()
         if self._work is None or self._work.done() or self.lease.ending == "drain":
             self._services.on_ended(self)
         else:  # the handler still runs, and occupies a slot until it ends
@@ -276,7 +272,7 @@ class TaskRun:
             self.lease.task.id,
         )
         self.delays_shutdown = False
-        self._services.on_stuck()
+        self._services.on_change()
 
     def _interruption_error(self) -> Exception:
         """Return the error to record for a handler that was interrupted."""
@@ -364,7 +360,9 @@ class TaskRun:
         if work.cancelled():
             reason = self._interruption_error() if self._has_to_stop else HandlerCancelledError()
             return self._rules.policy.retry_or_move(task, reason)
-        error = only_error(work.exception())
+        error = work.exception()
+        if error is not None:
+            error = only_error(error)
         saw_stop_request = self._has_to_stop and (
             self._handler.is_async or self.lease.context.lost.was_seen
         )
@@ -417,7 +415,7 @@ class TaskRun:
         # An interrupted handler that still runs keeps its slot, so the worker must not claim another task for it.
         if (self._work is None or self._work.done()) and not settlement.then_stop:
             self.is_committing = True
-            self._services.on_committing()
+            self._services.on_change()
 
     def _on_commit_outcome(self, settlement: Settlement, error: Exception | None) -> None:
         """Count a successful commit, or choose the next step after a failed one."""
@@ -431,7 +429,8 @@ class TaskRun:
         else:
             took_s = self._services.clock.monotonic() - self.lease.held_since
             self._log.settled(settlement, took_s)
-        self.wants_stop = settlement.then_stop
+        if settlement.then_stop:
+            self._services.on_stop(None)
         self._settle()
 
     def _on_commit_error(self, settlement: Settlement, error: Exception) -> None:

@@ -199,9 +199,10 @@ class LeaseRenewer:
     def __iter__(self) -> Iterator[Lease]:
         return iter(list(self._leases.values()))
 
-    def hold(self, task: Task) -> Lease:
-        """Start renewing the lease of a newly claimed task."""
-        lease = Lease(task, self._clock.monotonic(), self._wake_for_value)
+    def hold(self, task: Task, claimed_s: float | None = None) -> Lease:
+        """Start renewing the lease of a task that was claimed at that monotonic time, or just now."""
+        now = self._clock.monotonic() if claimed_s is None else claimed_s
+        lease = Lease(task, now, self._wake_for_value)
         self._leases[task.id] = lease
         self._has_leases.set()
         if lease.due_at(RENEW_LATEST) < self._alarm_at:  # a queue can shorten its leases

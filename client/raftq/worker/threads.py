@@ -18,14 +18,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias
-from weakref import WeakSet
 
 _IDLE_NAME: Final = "raftq-handler"
 _Call: TypeAlias = Callable[[], object]
 _QueuedCall: TypeAlias = tuple[_Call, asyncio.Future[Any], str]  # function, future, thread name
 # A call's future, and what the call has returned or raised.
 _Result: TypeAlias = tuple[asyncio.Future[Any], object, BaseException | None]
-_pools: "WeakSet[DaemonThreads]" = WeakSet()  # the pools of all event loops
+_pools: Final[set["DaemonThreads"]] = set()  # of all event loops, until they are stopped
 
 
 async def wait_for_threads(timeout_s: float) -> bool:
@@ -35,7 +34,7 @@ async def wait_for_threads(timeout_s: float) -> bool:
     Each handler is waited for only once: later calls ignore a handler that did not finish in time.
     """
     loop = asyncio.get_running_loop()
-    pools = [pool for pool in _pools if pool.loop is loop]
+    pools = [pool for pool in list(_pools) if pool.loop is loop]
     unfinished = [future for pool in pools for future in pool.running if not future.done()]
     if unfinished:
         await asyncio.wait(unfinished, timeout=timeout_s)
@@ -88,6 +87,7 @@ class DaemonThreads:
 
     def stop(self) -> None:
         """Drop the queued calls, and let each thread end after its current call. Does not wait."""
+        _pools.discard(self)
         with self._lock:
             self._queued.clear()  # otherwise a thread could start another that never ends
             for _ in range(self._thread_count):

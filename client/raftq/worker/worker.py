@@ -8,7 +8,6 @@ starts it only when the run has ended. A stopping worker first *drains*: it lets
 import asyncio
 import logging
 import threading
-from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import replace
@@ -36,6 +35,7 @@ from raftq.worker.outages import log_outages
 from raftq.worker.presence import show_presence
 from raftq.worker.retry_policy import QueueRules, Replacement, RetryPolicy, error_queue_of
 from raftq.worker.signals import call_on_stop_signals, restoring_signal_handlers
+from raftq.worker.slots import Slots
 from raftq.worker.stats import WorkerStats
 from raftq.worker.threads import DaemonThreads
 
@@ -143,12 +143,9 @@ class Worker:
         self._stop_claiming = asyncio.Event()  # stage 1: handlers may finish at their pace
         self._stop_requested = asyncio.Event()  # stage 2: they have ``drain`` to finish
         self._drain_over = asyncio.Event()  # stage 3: they are interrupted
-        self._something_settled = asyncio.Event()  # or has got stuck; wakes a stopping worker
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
         # Claims and runs.
-        self._runs: set[TaskRun] = set()  # from the claim until the run has ended
-        self._not_started: deque[TaskRun] = deque()  # those of them that wait for a free slot
-        self._slot_freed = asyncio.Event()  # a run is committing or has ended; wakes the claims
+        self._slots = Slots(concurrency)
         self._is_full = asyncio.Event()  # set while the worker has no free slot
         self._has_claimed = self._is_authenticated = False  # see ``_is_fatal``
 
@@ -232,7 +229,7 @@ class Worker:
     @property
     def active_runs(self) -> list[TaskRun]:
         """The runs of the tasks that the worker has claimed and not finished. Thread-safe."""
-        return list(self._runs)
+        return list(self._slots.runs)
 
     async def serve(self) -> None:
         """Work until stopped, in the running event loop. Raises the same errors as :meth:`run`.
@@ -261,9 +258,7 @@ class Worker:
                 await self._serve(services)
             finally:
                 self.state = "stopped"
-                self._not_started.clear()
-                for run in self.active_runs:
-                    run.abandon()
+                self._slots.abandon()
         if self._fatal_error is not None:
             raise self._fatal_error
 
@@ -291,10 +286,9 @@ class Worker:
             contexts=TaskContexts(),
             rules=self._rules_of,
             on_dependency=self._on_dependency,
-            on_committing=self._slot_freed.set,
-            on_settled=self._on_settled,
-            on_stuck=self._something_settled.set,
-            on_ended=self._on_ended,
+            on_change=self._slots.notify,
+            on_stop=self._stop_after,
+            on_ended=self._slots.remove,
         )
 
     async def _serve(self, services: WorkerServices) -> None:
@@ -329,9 +323,8 @@ class Worker:
         for claims in claiming:
             claims.cancel()
         await asyncio.wait(claiming)
-        while self._not_started:
-            self._not_started.popleft().release_unstarted()
-        _log.info("claiming no more tasks; still running: %d", len(self._runs))
+        self._slots.release_unstarted()
+        _log.info("claiming no more tasks; still running: %d", len(self._slots.runs))
         await self._wait_for_runs(self._stop_requested.wait())
         await self._drain(services)
 
@@ -344,16 +337,15 @@ class Worker:
         self.state = "running"
         start_hook = self.at_start
         while True:
-            self._slot_freed.clear()
-            room = self._concurrency - sum(not run.is_committing for run in self._runs)
+            room = self._slots.room()
             if self._max_tasks:
                 room = min(room, self._max_tasks - self.counts.claimed)
-                if self.counts.claimed == self._max_tasks and not self._not_started:
+                if self.counts.claimed == self._max_tasks and self._slots.are_all_started():
                     self.stop_when_done()
                     return
             if room <= 0:
                 self._is_full.set()
-                await self._slot_freed.wait()
+                await self._slots.wait_for_change()
                 self._is_full.clear()
                 continue
             try:
@@ -376,16 +368,8 @@ class Worker:
             failures = 0
             self.state, self.last_error = "running", None
             self._has_claimed = True
-            self._add_runs(services, tasks)
-            self._begin_runs()
-
-    def _add_runs(self, services: WorkerServices, tasks: list[Task]) -> None:
-        """Create a run for each task. In ``_claim_forever``, the loop variable would keep the last run alive."""
-        for task in tasks:
-            self.counts.claimed += 1
-            run = TaskRun(services, task)
-            self._runs.add(run)
-            self._not_started.append(run)
+            self.counts.claimed += len(tasks)
+            self._slots.add(services, tasks)
 
     def _is_fatal(self, error: RaftqError) -> bool:
         """Return whether the node refuses the claim for a reason that a retry cannot fix.
@@ -403,36 +387,23 @@ class Worker:
         self.last_error = error
         if self._is_fatal(error):
             _log.error("cannot claim, stopping: %s", error)
-            self._fatal_error = error
-            self.stop()
+            self._stop_after(error)
         else:
             self.state = "retrying"
             _log.warning("cannot claim, trying again: %s", error)
 
-    def _begin_runs(self) -> None:
-        """Start the handlers of claimed tasks, as many as may run at the same time."""
-        while self._not_started and len(self._runs) - len(self._not_started) < self._concurrency:
-            self._not_started.popleft().begin()
-
-    def _on_settled(self, run: TaskRun) -> None:
-        self._something_settled.set()
-        if run.failure is not None:
-            self._fatal_error = self._fatal_error or run.failure
-        if run.failure is not None or run.wants_stop:
-            self.stop()
-
-    def _on_ended(self, run: TaskRun) -> None:
-        self._runs.discard(run)
-        self._begin_runs()
-        self._slot_freed.set()
+    def _stop_after(self, error: Exception | None) -> None:
+        """Stop the worker. ``serve`` then raises the first error that was given here, if any."""
+        self._fatal_error = self._fatal_error or error
+        self.stop()
 
     async def _drain(self, services: WorkerServices) -> None:
         """Wait up to ``drain`` for running handlers, then interrupt the rest and release their tasks."""
-        if self._runs and not self._drain_over.is_set():
+        if self._slots.runs and not self._drain_over.is_set():
             _log.info(
                 "waiting up to %g s for them to end; then other workers get them", self._drain_s
             )
-        for run in self._runs:
+        for run in self._slots.runs:
             run.lease.context.is_worker_stopping = True
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
         for run in self.active_runs:
@@ -459,9 +430,8 @@ class Worker:
                 wait.cancel()
 
     async def _all_settled(self) -> None:
-        while any(run.delays_shutdown for run in self._runs):
-            self._something_settled.clear()
-            await self._something_settled.wait()
+        while any(run.delays_shutdown for run in self._slots.runs):
+            await self._slots.wait_for_change()
 
     async def _serve_with_signals(self) -> None:
         if threading.current_thread() is not threading.main_thread():

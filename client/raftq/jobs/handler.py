@@ -1,0 +1,133 @@
+"""The handler with which a worker runs the jobs of a function: middlewares, the function, and the stages of ``Run``.
+
+Everything here exists twice, for ``def`` and for ``async def``. The rules that both share are in :mod:`raftq.jobs.runs`.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from inspect import isasyncgenfunction, unwrap
+from threading import get_ident
+from typing import Any
+
+from raftq.jobs.current import CurrentJob, enter_job, leave_job
+from raftq.jobs.dependencies import aended_jobs, ended_jobs
+from raftq.jobs.functions import AsyncFunction, JobFunction
+from raftq.jobs.runs import Run
+from raftq.tasks import Modification, Task
+from raftq.worker.execution import WorkTimeoutError
+from raftq.worker.handlers import Context, Handler, uses_context_call
+
+Middleware = Callable[[CurrentJob], Iterator[None]] | Callable[[CurrentJob], AsyncIterator[None]]
+
+
+def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware]) -> Handler:
+    """Return the worker's handler for a job function. It is an ``async def`` if the function is one."""
+
+    async def run_async(task: Task, context: Context) -> Modification | None:
+        run = Run(function, task, context, asyncio.current_task())
+        if commit := run.commit_instead():
+            return commit
+        token = enter_job(run.job)
+        try:
+            if middlewares:
+                async with _around_async(run.job(), middlewares):
+                    await _call_async(function, run)
+            else:
+                await _call_async(function, run)
+        finally:
+            leave_job(token)
+        return run.final_commit()
+
+    @uses_context_call
+    def run_sync(task: Task, context: Context) -> Modification | None:
+        run = Run(function, task, context, get_ident())
+        if commit := run.commit_instead():
+            return commit
+        token = enter_job(run.job)
+        try:
+            if middlewares:
+                with _around(run.job(), middlewares):
+                    _call(function, run, context)
+            else:
+                _call(function, run, context)
+        finally:
+            leave_job(token)
+        return run.final_commit()
+
+    return run_async if isinstance(function, AsyncFunction) else run_sync
+
+
+async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
+    """Decode the arguments, call the function, and encode its result. Middlewares see each error of this."""
+    ids = run.parent_ids
+    args, kwargs = run.arguments(await aended_jobs(function.app, ids) if ids else {})
+    result = None
+    with run:  # suppresses the exception if a step has ended the run early
+        try:
+            result = await function.function(*args, **kwargs)
+        except asyncio.CancelledError as error:
+            raise _reason_of(error) from None
+    run.set_result(result)
+    if run.is_large:
+        await function.app.aask(run.check_result_size)
+
+
+def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
+    ids = run.parent_ids
+    args, kwargs = run.arguments(ended_jobs(function.app, ids) if ids else {})
+    result = None
+    with run:
+        result = context.call(function.function, *args, **kwargs)
+    run.set_result(result)
+    if run.is_large:
+        function.app.ask(run.check_result_size)
+
+
+@contextmanager
+def _around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None]:
+    """Run the ``def`` middlewares around the block, the first one outermost."""
+    failure: Exception | None = None
+    with ExitStack() as stack:
+        for middleware in middlewares:
+            if not is_async_middleware(middleware):
+                stack.enter_context(contextmanager(middleware)(job))  # type: ignore[arg-type]
+        try:
+            yield
+        except Exception as error:
+            failure = error
+            raise
+    if failure is not None:  # a middleware has swallowed the error; the job must still fail
+        raise failure
+
+
+@asynccontextmanager
+async def _around_async(job: CurrentJob, middlewares: Sequence[Middleware]) -> AsyncIterator[None]:
+    failure: Exception | None = None
+    async with AsyncExitStack() as stack:
+        for middleware in middlewares:
+            if is_async_middleware(middleware):
+                around: Any = asynccontextmanager(middleware)  # type: ignore[arg-type] # it is one
+                await stack.enter_async_context(around(job))
+            else:
+                stack.enter_context(contextmanager(middleware)(job))  # type: ignore[arg-type]
+        try:
+            yield
+        except Exception as error:
+            failure = error
+            raise
+    if failure is not None:
+        raise failure
+
+
+def is_async_middleware(middleware: Middleware) -> bool:
+    """Return whether a middleware is an ``async def``. Such a middleware runs only around ``async def`` jobs."""
+    return isasyncgenfunction(unwrap(middleware))
+
+
+def _reason_of(cancelled: asyncio.CancelledError) -> BaseException:
+    """Turn a cancellation by timeout into ``WorkTimeoutError``, so that middlewares see it as in a ``def`` job."""
+    reason = cancelled.args[0] if cancelled.args else None
+    if isinstance(reason, WorkTimeoutError):
+        return reason.with_traceback(cancelled.__traceback__)
+    return cancelled

@@ -1,0 +1,70 @@
+"""Keep the runs of a worker, from the claim until the handler has ended, and let ``concurrency`` of them run at once.
+
+The worker claims the next task as soon as a commit is on its way. So a run may have to wait for the slot of another.
+"""
+
+import asyncio
+from collections import deque
+
+from raftq.tasks import Task
+from raftq.worker.execution import TaskRun, WorkerServices
+
+
+class Slots:
+    """The runs of one worker."""
+
+    def __init__(self, concurrency: int) -> None:
+        self._concurrency = concurrency
+        self.runs: set[TaskRun] = set()
+        self._not_started: deque[TaskRun] = deque()  # those of them that wait for a free slot
+        self._change: asyncio.Event | None = None  # exists while somebody waits for a change
+
+    def add(self, services: WorkerServices, tasks: list[Task]) -> None:
+        """Create a run for each claimed task, and start as many as there are free slots."""
+        claimed_s = services.clock.monotonic()
+        for task in tasks:
+            run = TaskRun(services, task, claimed_s)
+            self.runs.add(run)
+            self._not_started.append(run)
+        self._begin_runs()
+
+    def remove(self, run: TaskRun) -> None:
+        """Give the slot of a run that has ended to the next one."""
+        self.runs.discard(run)
+        self._begin_runs()
+        self.notify()
+
+    def room(self) -> int:
+        """Return how many tasks to claim: one for each slot that is free, or whose run is committing."""
+        return self._concurrency - len([run for run in self.runs if not run.is_committing])
+
+    def are_all_started(self) -> bool:
+        """Return whether no run waits for a slot."""
+        return not self._not_started
+
+    def release_unstarted(self) -> None:
+        """Release the tasks that wait for a slot, because the worker stops."""
+        while self._not_started:
+            self._not_started.popleft().release_unstarted()
+
+    def abandon(self) -> None:
+        """End all runs without a commit."""
+        self._not_started.clear()
+        for run in list(self.runs):
+            run.abandon()
+
+    def notify(self) -> None:
+        """Wake those that wait for a change: a run is committing, is settled, has got stuck, or has ended."""
+        if self._change is not None:
+            self._change.set()
+            self._change = None
+
+    async def wait_for_change(self) -> None:
+        """Wait for the next ``notify``."""
+        if self._change is None:
+            self._change = asyncio.Event()
+        await self._change.wait()
+
+    def _begin_runs(self) -> None:
+        while self._not_started and len(self.runs) - len(self._not_started) < self._concurrency:
+            self._not_started.popleft().begin()
