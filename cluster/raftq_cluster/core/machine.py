@@ -213,25 +213,29 @@ class Machine(State):
         if self.import_progress is not None:
             return [self._run_while_importing(operation) for operation in segment]
         handlers = self.handlers
-        outcomes: list[Outcome] = []
-        append = outcomes.append
-        for operation in segment:
-            if self.outdated:
-                queue_settings.follow_named(self, operation)
-            kind = operation[0]
-            handler = handlers.get(kind)
-            if handler is None:
-                append(_UNKNOWN_KIND)
-            # Every kind below TICK has a key field, so the comparison saves the frequent ones the lookup in the set.
-            elif (kind < TICK or kind not in _KEYLESS) and operation[1]:  # it has a key
-                append(self._run_once(handler, operation))
-            elif is_read or kind not in _ROWS_OPTIONAL:
-                append(handler(self, operation))
-            else:
-                self.needs_rows = False
-                append(handler(self, operation))
-                self.needs_rows = True
+        self.needs_rows = is_read
+        outcomes = [
+            handlers[operation[0]](self, operation)
+            if operation[0] in _ROWS_OPTIONAL and not operation[1] and not self.outdated
+            else self._run_with_rows(operation)
+            for operation in segment
+        ]
+        self.needs_rows = True
         return outcomes
+
+    def _run_with_rows(self, operation: Any) -> Outcome:
+        """Run any operation. ``_run_segment`` itself runs the frequent ones, if they have no idempotency key."""
+        if self.outdated:
+            queue_settings.follow_named(self, operation)
+        kind = operation[0]
+        handler = self.handlers.get(kind)
+        if handler is None:
+            return _UNKNOWN_KIND
+        needed_rows, self.needs_rows = self.needs_rows, True
+        has_key = kind not in _KEYLESS and operation[1]
+        outcome = self._run_once(handler, operation) if has_key else handler(self, operation)
+        self.needs_rows = needed_rows
+        return outcome
 
     def _run_while_importing(self, operation: Any) -> Outcome:
         """Run an operation if it is allowed during an import, and refuse it otherwise."""

@@ -48,6 +48,13 @@ class MachineError(Exception):
 class State:
     """The whole state as of log index ``index`` and log time ``now_ms``."""
 
+    __slots__ = (
+        "_ready", "chain", "copies", "docs", "epoch", "events", "expiring", "failures", "first_versions", "freeing",
+        "gc_index", "grace", "import_progress", "imported", "index", "keys", "links", "needs_rows", "now_ms",
+        "numbered_queues", "outdated", "prng", "queues", "rate_limits", "retried_failures", "rules", "seq",
+        "settings", "sorts_left", "tasks", "timers", "touched", "value_bytes", "wants_digest",
+    )  # fmt: skip
+
     def __init__(self) -> None:
         # The position in the log.
         self.rules = NEWEST  # the version of the rules in force; see ``core.rules``

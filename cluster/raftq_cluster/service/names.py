@@ -39,6 +39,15 @@ def check_id(id_: str, field: str = "id") -> None:
     _check(id_, "an id", field, ID_BYTES_MAX, "id_bytes_max")
 
 
+def check_ids(ids: list[str], path: str) -> None:
+    """Validate the ids of the list at ``path`` in a request. Raises as :func:`check_queue`."""
+    for position, id_ in enumerate(ids):
+        try:
+            check_id(id_)
+        except Refusal:  # only now is the location worth building
+            check_id(id_, f"{path}[{position}].id")
+
+
 def check_group(name: str, field: str = "group") -> None:
     """Validate a group name; "" means no group. Raises as :func:`check_queue`."""
     if name:

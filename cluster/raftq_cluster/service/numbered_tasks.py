@@ -3,6 +3,7 @@
 The integer is called ``serial``: 1, 2, 3 and so on in each queue, never used twice.
 """
 
+from functools import lru_cache
 from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
@@ -14,6 +15,7 @@ from raftq_cluster.service.values import check_value
 
 # Twice as fast as calling a named tuple's class, and needed once or twice per request (scripts/bench, text).
 _new: Final = tuple.__new__
+_CLAIMS_CACHED: Final = 256  # a worker sends the same ``deq`` again and again
 
 NO_TASK = "taskq: no task in queue"
 NO_SUCH_TASK = "taskq: no such task"
@@ -47,6 +49,7 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
     return _new(op.Modify, (op.MODIFY, "", b"", op.ANONYMOUS, (insert,), (), (), ()))
 
 
+@lru_cache(_CLAIMS_CACHED)
 def deq(queue: str) -> op.Claim:
     """Build a claim of one task, with the lease from the queue's settings. Raises as :func:`enq`."""
     check_queue(queue)
@@ -58,5 +61,6 @@ def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.S
     """Build the ack, touch or nack of the task with this integer id. Raises as :func:`enq`."""
     check_queue(queue)
     # The log cannot store larger numbers. Clamping is safe, because no task has so large an id.
-    serial = min(serial, NUMBER_MAX)
+    if serial > NUMBER_MAX:  # noqa: PLR1730 - a call of min costs as much as the rest
+        serial = NUMBER_MAX
     return _new(dialect.Settle, (dialect.SETTLE, "", b"", action, queue, serial, delay_ms))

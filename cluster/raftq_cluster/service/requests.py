@@ -25,6 +25,7 @@ from raftq_cluster.service.names import (
     check_claimant,
     check_group,
     check_id,
+    check_ids,
     check_key,
     check_queue,
 )
@@ -371,10 +372,8 @@ def _arrival_of(
 
 
 def _targets(documents: Iterable[wire.Target], path: str) -> list[op.Target]:
-    targets = []
-    for position, document in enumerate(documents):
-        check_id(document.id, f"{path}[{position}].id")
-        targets.append(op.Target(document.id, document.version))
+    targets = [tuple.__new__(op.Target, (document.id, document.version)) for document in documents]
+    check_ids([target[0] for target in targets], path)
     return targets
 
 

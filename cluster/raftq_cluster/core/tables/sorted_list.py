@@ -18,13 +18,14 @@ T = TypeVar("T")
 class SortedList(Generic[T]):
     """Items, usually tasks, sorted by a key. Keys must be unique, and must not change while the item is a member."""
 
-    __slots__ = ("_bounds", "_key", "_parts", "size")
+    __slots__ = ("_bounds", "_highest", "_key", "_parts", "size")
 
     def __init__(self, key: Callable[[T], Any]) -> None:
         self._key = key
         self.size = 0  # public, because hot paths read it faster than they can call ``len``
         self._parts: list[list[T]] = [[]]
         self._bounds: list[Any] = []  # ``_bounds[i]`` is a lower bound for the keys of part i + 1
+        self._highest: Any = None  # an upper bound for all keys
 
     def __len__(self) -> int:
         return self.size
@@ -34,19 +35,25 @@ class SortedList(Generic[T]):
 
     def add(self, item: T) -> None:
         """Add an item that is not a member yet."""
-        key = self._key(item)
-        number = bisect(self._bounds, key)
-        part = self._parts[number]
-        if part and key < self._key(part[-1]):
-            insort(part, item, key=self._key)
-        else:
+        key_of = self._key
+        key = key_of(item)
+        if not self.size or key > self._highest:  # most items come in order
+            self._highest = key
+            part = self._parts[-1]
             part.append(item)
+        else:
+            part = self._parts[bisect(self._bounds, key)]
+            insort(part, item, key=key_of)
         self.size += 1
         if len(part) > PART_MAX:
-            second = part[PART_MAX // 2 :]
-            del part[PART_MAX // 2 :]
-            self._parts.insert(number + 1, second)
-            self._bounds.insert(number, self._key(second[0]))
+            self._split(bisect(self._bounds, key))
+
+    def _split(self, number: int) -> None:
+        part = self._parts[number]
+        second = part[PART_MAX // 2 :]
+        del part[PART_MAX // 2 :]
+        self._parts.insert(number + 1, second)
+        self._bounds.insert(number, self._key(second[0]))
 
     def remove(self, item: T) -> None:
         """Remove a member."""

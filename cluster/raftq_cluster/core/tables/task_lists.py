@@ -127,7 +127,8 @@ class ReadyTasks(Generic[T]):
         index = self._index
         if index is not None and index.size:
             task = index.take_first()
-            self._swap(task, self._items[index.size])
+            if index.size + 1 < len(self._items):  # else ``_drop`` fills the gap with a sorted task
+                self._swap(task, self._items[index.size])
         else:
             task = self._items[prng.below(len(self._items))]
         self._drop(task)

@@ -46,21 +46,21 @@ class Tally:
 
     def add(self, now_ms: int, events: Sequence[ev.Raw]) -> None:
         """Count the events of an entry."""
-        queues, claimed_at = self.queues, self.claimed_at
+        claimed_at = self.claimed_at
+        queue: object = None
         for event in events:  # plain tuples of varying length, with the fields of ``ev.Event``
-            kind, queue = event[0], event[1]
-            tally = queues.get(queue)
-            if tally is None:
-                tally = self._add_queue(queue)
+            if event[1] is not queue:  # most events are of the same queue as the one before
+                queue = event[1]
+                tally = self.queues.get(event[1]) or self._add_queue(event[1])
+            kind = event[0]
             tally.counts[kind] += 1
             if kind == ev.CLAIMED:
-                id_, worker, waited_ms = event[2], event[4], event[5]
+                _, _, id_, _, worker, waited_ms = event
                 claimed_at[id_] = now_ms
                 tally.waited_ms.append(waited_ms)
                 tally.workers[worker] = None
             elif kind in _ENDS_CLAIM:
-                id_ = event[2]
-                began_ms = claimed_at.pop(id_, None)
+                began_ms = claimed_at.pop(event[2], None)
                 if began_ms is not None and kind in _ENDS_ATTEMPT:
                     tally.ran_ms.append(now_ms - began_ms)
                     if kind != ev.DONE:
