@@ -9,8 +9,8 @@ import hashlib
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from datetime import datetime
-from functools import update_wrapper
-from inspect import isawaitable
+from functools import partial, update_wrapper
+from inspect import isawaitable, iscoroutine
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -186,33 +186,34 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         """
         job, insert = self.prepare(args, kwargs)
         with self.app.around_enqueue(job, insert):
-            in_transaction = self._options.get("connection") is not None
-            if not in_transaction and self.app.try_defer(job, insert):
-                return job
-            if self.app.inline_runner is not None:
-                await self.app.inline_runner.arun([(job, insert)])
-            elif in_transaction:
-                result = self._insert_in_transaction(insert)
-                if isawaitable(result):
-                    await result
-            else:
-                await self.app.client.arun(lambda client: send(client, job, insert))
+            if isawaitable(sending := self._dispatch(job, insert, is_async=True)):
+                await sending
         return job
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
         """The same as :meth:`aenqueue`, for programs without an event loop."""
         job, insert = self.prepare(args, kwargs)
         with self.app.around_enqueue(job, insert):
-            in_transaction = self._options.get("connection") is not None
-            if not in_transaction and self.app.try_defer(job, insert):
-                return job
-            if self.app.inline_runner is not None:
-                self.app.inline_runner.run([(job, insert)])
-            elif in_transaction:
-                self._insert_in_transaction(insert)
-            else:
-                self.app.client.call(lambda client: send(client, job, insert))
+            if iscoroutine(sending := self._dispatch(job, insert, is_async=False)):
+                sending.close()
+                raise TypeError(
+                    f"the job is not enqueued, because the connection is asynchronous: await {self.name}.options(…).aenqueue(…)"
+                )
         return job
+
+    def _dispatch(self, job: Job[Any], insert: Insert, *, is_async: bool) -> object:
+        """Defer the job, run it inline, insert it in a transaction, or send it. The result may need to be awaited."""
+        app = self.app
+        in_transaction = self._options.get("connection") is not None
+        if not in_transaction and app.try_defer(job, insert):
+            return None
+        if (runner := app.inline_runner) is not None:
+            return (runner.arun if is_async else runner.run)([(job, insert)])
+        if in_transaction:
+            return self._insert_in_transaction(insert)
+        return (app.client.arun if is_async else app.client.call)(
+            partial(send, job=job, insert=insert)
+        )
 
     def _insert_in_transaction(self, insert: Insert) -> Any:
         if insert.after:

@@ -375,6 +375,17 @@ async def test_a_job_can_be_part_of_a_transaction(person, database, backend, mon
         charge.options(connection=person).enqueue(9, after=charge.job("7"))
 
 
+@pytest.mark.filterwarnings("ignore:coroutine 'AsyncCursor.execute' was never awaited")
+async def test_enqueue_refuses_an_asynchronous_connection_because_nobody_would_await_the_insert(
+    database, monkeypatch
+):
+    monkeypatch.setattr(functions, "insert_in_transaction", partial(insert, schema=database.schema))
+    ship = App("/shop").job(name="ship")(lambda order: None)
+    async with await psycopg.AsyncConnection.connect(database.dsn) as connection:
+        with pytest.raises(TypeError, match=r"not enqueued.*await ship\.options\(…\)\.aenqueue"):
+            ship.options(connection=connection).enqueue(1)
+
+
 def confirm(order: int) -> None: ...
 
 
