@@ -136,8 +136,7 @@ class LogBackend(ABC):
             raise BackendError(UNAVAILABLE, outcome.detail)
 
     def task_claims(self, id_: str) -> int | None:
-        task = self._machine.tasks.get(id_)
-        return None if task is None else task.work.claims
+        return self._machine.task_claims(id_)
 
     def next_due_ms(self) -> int | None:
         return self._machine.next_due_ms()

@@ -389,6 +389,11 @@ class Machine(State):
         times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.resting.next_ms())
         return min([ms for ms in times if ms is not None], default=None)
 
+    def task_claims(self, id_: str) -> int | None:
+        """Return how often a task was claimed, or None if it does not exist."""
+        task = self.tasks.get(id_)
+        return None if task is None else task.work.claims
+
     # --- reads -----------------------------------------------------------------------------------
 
     def query(self, query: Query, now_ms: int) -> Any:

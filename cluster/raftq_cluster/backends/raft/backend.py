@@ -226,8 +226,7 @@ class RaftBackend:
             raise StoppedError(f"no entry could be logged: {outcome}")
 
     def task_claims(self, id_: str) -> int | None:
-        task = None if self._node is None else self._node.applier.machine.tasks.get(id_)
-        return None if task is None else task.work.claims
+        return None if self._node is None else self._node.applier.machine.task_claims(id_)
 
     def next_due_ms(self) -> int | None:
         return None if self._node is None else self._node.applier.machine.next_due_ms()
