@@ -62,6 +62,18 @@ async def test_a_waiting_claim_gets_its_task_with_the_entry_that_inserts_it(
     group.stop()
 
 
+async def test_the_waiting_worker_is_answered_before_the_producer(handed):
+    group = await _group(handed)
+    group["n1"].engine.claims.wait(7, take())
+    await group.settle()
+    told = group.submit("n1", put("x"))
+    seen = []
+    group["n1"].engine.claims.on_handed = lambda *_: seen.append(len(told.calls))
+    await group.settle()
+    assert (seen, len(told.calls)) == ([0], 1)
+    group.stop()
+
+
 async def test_a_claim_that_waits_no_more_gets_nothing(handed):
     group = await _group(handed)
     for node in ("n1", "n2"):

@@ -216,15 +216,10 @@ class Applier:
 def _call_sinks(
     local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
 ) -> None:
-    """Answer the waiting claims of an entry, so that their workers start sooner, and then the other proposals."""
-    for position, proposal in local.items():
-        _, number = proposal.origin
-        if number < 0:  # a waiting claim, see ``ClaimSharing``
-            call_sink(proposal.sink, index, outcomes[position])
-    for position, proposal in local.items():
-        _, number = proposal.origin
-        if number >= 0:
-            call_sink(proposal.sink, index, outcomes[position])
+    for is_first in (True, False):
+        for position, proposal in local.items():
+            if proposal.is_answered_first == is_first:
+                call_sink(proposal.sink, index, outcomes[position])
 
 
 def _no_proposal(_origin: Origin, _data: bytes) -> None:

@@ -54,7 +54,16 @@ _TOO_LARGE: Final = Refused(
 class Proposal:
     """Operations that go into one log entry together, and the sink that gets their outcomes."""
 
-    __slots__ = ("data", "forwarded_by", "operations", "origin", "sent_term", "sink", "submitted_s")
+    __slots__ = (
+        "data",
+        "forwarded_by",
+        "is_answered_first",
+        "operations",
+        "origin",
+        "sent_term",
+        "sink",
+        "submitted_s",
+    )
 
     def __init__(self, operations: Sequence[Operation], data: bytes, sink: Sink) -> None:
         self.operations = operations
@@ -64,6 +73,7 @@ class Proposal:
         self.forwarded_by = ""  # a node id; "" if the proposal's client is connected to this node
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
+        self.is_answered_first = False  # before the other proposals of its entry
 
     @property
     def number(self) -> int:
