@@ -41,12 +41,13 @@ class Run:
         self._context = context
         self._caller = caller
         self._header = job_state.header_of(task)
-        self._keep_ms: int | None = self._header.get(job_state.KEEP_MS, function.rules.keep_ms)
+        # ``Any``, because other programs can write a header, and the compiled build would check a type.
+        self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.rules.keep_ms)
         self._is_in_function = False
         # What ``job`` has made. If two threads make one at the same time, both use the first.
         self._jobs: list[CurrentJob] = []
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
-        self.parent_ids: list[str] | None = self._header.get(job_state.JOBS)
+        self.parent_ids: Any = self._header.get(job_state.JOBS)
         """The ids of the jobs among the arguments."""
         self.is_large = False
         """Whether the result is larger than the default limit of nodes."""
@@ -153,6 +154,6 @@ class Run:
             return None
         return self.job().final_commit(kept)
 
-    def _move_to_done(self, keep_ms: int) -> Change:
+    def _move_to_done(self, keep_ms: Any) -> Change:
         fields = {**self._result, **self.job().new_fields}
         return job_state.move_to_done(self._task, self._function.queue, keep_ms, **fields)

@@ -1,0 +1,61 @@
+"""A run makes its ``CurrentJob`` only when somebody asks for it. Nobody must notice that."""
+
+from collections.abc import Iterator
+from contextvars import Context, copy_context
+
+import pytest
+
+from raftq import App, CurrentJob, current_job
+from raftq.worker.interrupts import FunctionStopped
+
+
+def test_a_middleware_and_the_function_have_the_same_job_and_the_function_has_steps():
+    app, seen = App("/shop"), list[object]()
+
+    @app.middleware
+    def notes(job: CurrentJob) -> Iterator[None]:
+        seen.append(job)
+        yield
+
+    @app.job
+    def pay() -> None:
+        seen.extend([current_job(), current_job().step(len, "abc")])
+
+    with app.inline():
+        pay.enqueue()
+    assert seen == [seen[0], seen[0], 3]
+
+
+def test_a_middleware_has_no_steps():
+    app, calls = App("/shop"), list[str]()
+
+    @app.middleware
+    def tries(job: CurrentJob) -> Iterator[None]:
+        with pytest.raises(FunctionStopped, match="only while its function runs"):
+            job.step(calls.append, "before")
+        yield
+        with pytest.raises(FunctionStopped, match="only while its function runs"):
+            job.step(calls.append, "after")
+
+    @app.job
+    def pay() -> None:
+        calls.append("function")
+
+    with app.inline():
+        pay.enqueue()
+    assert calls == ["function"]
+
+
+def test_code_that_asks_for_its_job_only_after_the_end_gets_it_without_steps():
+    app, left_behind = App("/shop"), list[Context]()
+
+    @app.job
+    def pay() -> None:
+        left_behind.append(copy_context())  # as a thread or an asyncio task would
+
+    with app.inline():
+        enqueued = pay.enqueue()
+    job = left_behind[0].run(current_job)
+    assert job.id == enqueued.id
+    with pytest.raises(FunctionStopped):
+        job.step(len, "abc")
