@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq.backoff import Backoff
-from raftq.client import AsyncClient
+from raftq.client import PARTS_MAX, AsyncClient
 from raftq.clock import Clock
 from raftq.errors import OutcomeUnknown, RaftqError, TooBusy
 from raftq.tasks import Change, Insert, Modification, Target, Task
@@ -23,7 +23,8 @@ from raftq.transport.api import WAITS_FOR_ROOM
 from raftq.worker.retry_policy import Parts
 from raftq.worker.stats import WorkerStats
 
-MERGED_COMMITS_MAX: Final = 200  # the most commits that are merged into one request
+# The most commits that are merged into one request, unless all of them only delete their tasks. Then it is PARTS_MAX.
+MERGED_COMMITS_MAX: Final = 200
 RETRY: Final = Backoff(0.1, 5.0)  # the pauses between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last pause can double that time.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
@@ -89,8 +90,10 @@ class Committer:
         try:
             await asyncio.sleep(0)  # let the worker prepare its next claim, to share one write
             while self._waiting:
-                batch = self._waiting[:MERGED_COMMITS_MAX]
-                del self._waiting[:MERGED_COMMITS_MAX]
+                batch = self._waiting[:PARTS_MAX]
+                if any(isinstance(commit.parts, Modification) for commit in batch):
+                    batch = batch[:MERGED_COMMITS_MAX]
+                del self._waiting[: len(batch)]
                 await self._send(batch)
         finally:
             self._is_sending = False

@@ -37,7 +37,7 @@ def cluster() -> Cluster:
     return Cluster()
 
 
-async def commit(committer: Committer, parts: Modification) -> None:
+async def commit(committer: Committer, parts: Modification | Target) -> None:
     told = asyncio.get_running_loop().create_future()
     committer.submit(parts, told.set_result)
     if (error := await told) is not None:
@@ -62,6 +62,18 @@ async def test_what_ends_while_a_commit_is_under_way_goes_together(
         cluster.gate.release()
     assert await done == [None] * 6
     assert [count for count, _ in cluster.asked] == [4, 2]
+
+
+@pytest.mark.parametrize(
+    ("first", "requests"),
+    [(Target("t", 1), [1_000, 1]), (Modification(deletes=[Target("t", 1)]), [200, 801])],
+)
+async def test_more_go_together_if_they_only_delete_their_tasks(cluster, clock, first, requests):
+    committer = Committer(cluster, clock, WorkerStats())
+    cluster.gate = asyncio.Semaphore(2)
+    others = [Target(f"t{n}", 1) for n in range(1_000)]
+    await asyncio.gather(*[commit(committer, parts) for parts in (first, *others)])
+    assert [count for count, _ in cluster.asked] == requests
 
 
 async def test_one_that_is_refused_spoils_nothing(cluster: Cluster, clock: ManualClock) -> None:
