@@ -144,7 +144,6 @@ async def test_the_collector_does_not_look_through_what_a_large_snapshot_has_to_
         for seen in gc.get_objects()
         if id(seen) not in before and type(seen) is list and len(seen) >= LARGE_STATE_TASKS
     ]
-    gc.unfreeze()
     assert log.upkeep._task is not None
     await log.upkeep_done()
     assert large == []
