@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import pytest
 from tests.support.node_process import NodeProcess, child_environment
+from tests.support.process_end import pidfd_open
 
 import raftq
 
@@ -119,7 +120,7 @@ def test_a_killed_supervisor_leaves_no_worker_not_even_a_frozen_one(shop: Shop) 
         until(lambda: len(children.read_text().split()) == 3)  # two workers, and their guard
         job = shop.enqueue("trouble", "frozen and alone")
         until((shop.folder / "frozen and alone").exists)
-        ends = [os.pidfd_open(int(pid)) for pid in children.read_text().split()]
+        ends = [pidfd_open(int(pid)) for pid in children.read_text().split()]
         supervisor.send_signal(signal.SIGKILL)
         for end in ends:
             assert select.select([end], [], [], PATIENCE_S)[0]  # the process has ended

@@ -11,6 +11,7 @@ import textwrap
 
 import click
 import pytest
+from tests.support.process_end import pidfd_open
 from tests.support.raftq_command import invoke, task
 from tests.support.recording_client import RecordingClient
 
@@ -158,7 +159,7 @@ def test_a_command_ends_when_it_writes_to_a_closed_pipe():
 
 def ends_soon(pid: int) -> bool:
     try:
-        process = os.pidfd_open(pid)
+        process = pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.process_end import pidfd_open
 from tests.support.working import PATIENCE_S, Held, serving, until
 
 from raftq import Worker
@@ -148,7 +149,7 @@ async def test_what_a_dead_worker_has_left_running_is_killed(tmp_path, monkeypat
     # In a group of its own, as a shell with job control puts it, and its parent dies first.
     script = f"trap '' TERM; set -m; (sleep 600 & echo $! > {fifo}); kill -9 $$"
     process = WorkerProcess(["/bin/bash", "-c", script])
-    orphan = os.pidfd_open(int(fifo.read_text()))
+    orphan = pidfd_open(int(fifo.read_text()))
     async with asyncio.timeout(PATIENCE_S):
         while process.poll() is None:
             await asyncio.sleep(0)
