@@ -1,8 +1,9 @@
 """A node with tokens and something in each state, and a browser for its web page."""
 
+import shutil
 from typing import Literal
 
-from playwright.sync_api import Browser, ConsoleMessage, Page, expect
+from playwright.sync_api import Browser, ConsoleMessage, Page, Playwright, expect
 
 from raftq import Client, Task
 from tests.support.node_process import NodeProcess
@@ -17,6 +18,14 @@ Traceback (most recent call last):
 KeyError: {HOSTILE}"""
 WAIT_MS = 60_000  # a machine that others keep busy
 expect.set_options(timeout=WAIT_MS)
+
+
+def launch_browser(playwright: Playwright) -> Browser:
+    """Start Chromium. Its headless shell is preferred, because that opens a page in a third of the time."""
+    program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    return playwright.chromium.launch(
+        executable_path=program, args=["--no-sandbox", "--disable-gpu"]
+    )
 
 
 class Shop:

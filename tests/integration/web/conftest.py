@@ -1,6 +1,5 @@
 """A shop for all tests of the web page in a module."""
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,7 +7,7 @@ import pytest
 from playwright.sync_api import sync_playwright
 from tests.support.node_process import NodeProcess
 from tests.support.tokens import secret_of, write_tokens
-from tests.support.web_shop import HOSTILE, Shop
+from tests.support.web_shop import HOSTILE, Shop, launch_browser
 
 from raftq import Client, Credentials, Insert
 
@@ -23,9 +22,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         Client(node.text_url, credentials=Credentials(token=secret_of("ada"))) as client,
         sync_playwright() as playwright,
     ):
-        browser = playwright.chromium.launch(
-            executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
-        )
+        browser = launch_browser(playwright)
         schedule = {"queue": "/shop/report", "schedule": "0 3 * * *", "timezone": "Europe/Berlin"}
         client.put("/shop/schedules", schedule, delay="1h")
         client.put_many(Insert("/shop/mail", {"to": HOSTILE}) for _ in range(3))

@@ -1,6 +1,5 @@
 """The web page is live: one event stream tells all tabs of a browser that something has happened."""
 
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from tests.support.cluster_process import ClusterProcess, until
 from tests.support.node_process import NodeProcess
 from tests.support.shared_address import SharedAddress
 from tests.support.tokens import secret_of, write_tokens
+from tests.support.web_shop import launch_browser
 
 from raftq import Client, Credentials
 
@@ -26,9 +26,7 @@ HIDE = """() => {
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(
-            executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
-        )
+        yield launch_browser(playwright)
 
 
 def without_old_age(route: Route) -> None:

@@ -1,11 +1,10 @@
 """The web page tells what happens to the cluster, and its buttons go on working while the leader dies."""
 
-import shutil
 from pathlib import Path
 
 from playwright.sync_api import expect, sync_playwright
 from tests.support.cluster_process import ClusterProcess
-from tests.support.web_shop import Shop
+from tests.support.web_shop import Shop, launch_browser
 
 from raftq import Client
 
@@ -19,9 +18,7 @@ def test_a_page_that_is_open_outlives_the_leader(tmp_path: Path) -> None:
         with Client(cluster.text_url(here)) as client:
             task = client.put("/shop/charge", {"order": 7})
             client.modify(changes=[task.change(queue="/shop/charge/err", delay=0, err="no")])
-            browser = playwright.chromium.launch(
-                executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
-            )
+            browser = launch_browser(playwright)
             page = browser.new_page()
             page.set_default_timeout(WAIT_MS)
             errors: list[str] = []

@@ -1,6 +1,5 @@
 """People sign in on the web page with their company's accounts, and lose nothing when a sign-in ends."""
 
-import shutil
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,7 +12,7 @@ from tests.support.cluster_process import until
 from tests.support.node_process import NodeProcess
 from tests.support.sign_on import SignOn, serving
 from tests.support.tokens import secret_of, write_tokens
-from tests.support.web_shop import WAIT_MS
+from tests.support.web_shop import WAIT_MS, launch_browser
 
 from raftq import Client, Credentials
 
@@ -59,9 +58,7 @@ def node(provider: SignOn, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 @pytest.fixture(scope="module")
 def page() -> Iterator[Page]:
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(
-            executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
-        )
+        browser = launch_browser(playwright)
         page = browser.new_page()
         page.set_default_timeout(WAIT_MS)
         yield page
