@@ -5,6 +5,7 @@
 has each version process so many tasks through three nodes, of which one that leads is killed twice, and says what was found.
 """
 
+import os
 import subprocess
 import sys
 import tempfile
@@ -33,7 +34,11 @@ def python_of(version: str) -> Path:
     folder = REPOSITORY / ".venv-entroq" / version
     if not (folder / "ready").exists():
         made = subprocess.run(
-            [REPOSITORY / "scripts" / "entroq-clients"], capture_output=True, text=True, check=False
+            [REPOSITORY / "scripts" / "entroq-clients"],
+            env={**os.environ, "PYTHON": sys.executable},
+            capture_output=True,
+            text=True,
+            check=False,
         )
         assert made.returncode == 0, made.stderr
     return folder / "bin" / "python"
