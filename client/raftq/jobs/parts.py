@@ -7,14 +7,16 @@ twice.
 import dataclasses
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from raftq.batches import batches
 from raftq.client import AsyncClient
-from raftq.errors import DependencyError, TooLarge
+from raftq.errors import DependencyError, NotFound, TooLarge
 from raftq.failed_tasks import modify_skipping_conflicts
 from raftq.jobs import job_state
+from raftq.jobs.held_tasks import DELETE, Decision, change_held
 from raftq.jobs.losses import Zones
 from raftq.tasks import Insert, Task
 
@@ -58,14 +60,15 @@ async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Inse
     pending = list(batches(inserts, lambda insert: insert.value))
     while pending:
         chunk = pending.pop(0)
+        parent = await client.tasks(id=job_id, omit_values=True)
         try:
-            await client.modify(
-                inserts=chunk, depends=await client.tasks(id=job_id, omit_values=True)
-            )
-        except DependencyError as error:  # some parts exist, or the job was renewed meanwhile
-            if any(part.reason == "shard" for part in error.failed):
+            await client.modify(inserts=chunk, depends=parent)
+        except DependencyError as error:
+            if any(conflict.reason == "shard" for conflict in error.failed):
                 raise
-            failed = {part.id for part in error.failed}
+            # Either an earlier run has inserted some parts, or the parent's lease was renewed since it was read.
+            # In both cases, send the parts that do not exist again.
+            failed = {conflict.id for conflict in error.failed}
             if rest := [insert for insert in chunk if insert.id not in failed]:
                 pending.insert(0, rest)
         except TooLarge:  # an operator can lower operations_max
@@ -85,24 +88,31 @@ async def read_parts(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]
 
 
 async def cancel_parts(client: AsyncClient, job: Task, first_step: int = 1) -> None:
-    """Cancel the parts of a job's steps from ``first_step`` on, recursively. Their workers stop running parts."""
-    steps = job_state.header_of(job).get(job_state.STEPS, ())
-    for step in steps[max(first_step, 1) - 1 :]:
-        is_unfinished_map = step.get("parts") and step.get("until")  # fields of step_rows.Step
-        if not is_unfinished_map:
-            continue
-        parts = await read_parts(client, part_ids(step["parts"], step["count"]))
-        deletes = []
-        for part in parts.values():
-            await cancel_parts(client, part)
-            # With now_ms=0, a claimed part counts as held even if its lease has expired.
-            if not job_state.is_held(part, part.queue, now_ms=0):
-                deletes.append(part.delete())
-                continue
-            with suppress(DependencyError):  # the part has changed or ended meanwhile
-                stopped = job_state.cancel_running(part)
-                await client.modify(changes=[stopped], claimant=part.claimant)
-        await modify_skipping_conflicts(client, deletes=deletes)
+    """Cancel the parts of a job, and their own parts. Only steps from ``first_step`` on count; the first one is 1."""
+    for number, step in enumerate(job_state.header_of(job).get(job_state.STEPS, ()), 1):
+        # These are fields of ``step_rows.Step``. A map has an origin, and no end time once it has its results.
+        origin, is_waiting = step.get("parts"), step.get("until")
+        if number >= first_step and origin and is_waiting:
+            await _cancel_each(client, part_ids(origin, step["count"]))
+
+
+async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
+    """Delete most parts in a few requests. Then cancel the rest one by one: those that a worker has claimed by then."""
+    parts = await read_parts(client, ids)
+    deletes = [part for part in parts.values() if _cancellation(part) == DELETE]
+    await modify_skipping_conflicts(client, deletes=deletes)
+    for id_ in await read_parts(client, list(parts)):
+        with suppress(NotFound):
+            cancelled = await change_held(client, partial(client.task, id_), _cancellation)
+            parts[id_] = cancelled or parts[id_]  # it may have begun a map meanwhile
+    for part in parts.values():
+        await cancel_parts(client, part)
+
+
+def _cancellation(part: Task) -> Decision:
+    """Return how to cancel a part. A claimed one is told to stop even if its lease has expired: it may still run."""
+    is_claimed = job_state.is_held(part, part.queue, now_ms=0)  # at time 0 no lease has expired
+    return job_state.cancel_running(part) if is_claimed else DELETE
 
 
 def has_ended(part: Task) -> bool:

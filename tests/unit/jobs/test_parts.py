@@ -8,7 +8,7 @@ import pytest
 from tests.support.raftq_command import Opened, invoke
 
 from raftq import App, AsyncClient, Insert, JobFailed, Reject, current_job
-from raftq.jobs import parts
+from raftq.jobs import job_state, parts
 from raftq.testing import AppInMemory
 
 app = App("/shop")
@@ -132,6 +132,31 @@ def test_parts_that_a_job_enqueues_just_before_it_is_cancelled_do_not_run(jobs, 
     assert job.cancel()
     jobs.advance("1d")
     assert packed == []
+
+
+@pytest.mark.parametrize("was_claimed", [False, True])
+def test_a_part_that_a_worker_claims_or_renews_during_the_cancellation_is_cancelled_too(
+    jobs, monkeypatch, was_claimed
+):
+    app.client.configure("/shop/pack", paused=True)
+    job, read_parts = order.enqueue(1), parts.read_parts
+    jobs.advance()
+
+    async def then_a_worker_acts(client, ids):
+        monkeypatch.setattr(parts, "read_parts", read_parts)
+        read = await read_parts(client, ids)
+        (part,) = read.values()
+        if was_claimed:
+            await client.modify(changes=[part.change(lease="1m")])
+            read = await read_parts(client, ids)
+            (part,) = read.values()
+        await client.modify(changes=[part.change(lease="1m")])
+        return read
+
+    monkeypatch.setattr(parts, "read_parts", then_a_worker_acts)
+    assert job.cancel()
+    (part,) = app.client.tasks("/shop/pack")
+    assert job_state.is_over(part, "/shop/pack")
 
 
 @app.job
