@@ -122,19 +122,21 @@ class AppInMemory:
     async def _wait_until_idle(self, client: AsyncClient, worker: Worker) -> None:
         """Wait until no job is running, and none can start at the current time."""
         now_ms = self.queue.clock.time_ms()
+        busy: list[str] = []
         try:
             async with asyncio.timeout(JOBS_TIMEOUT_S):
                 pause_s = 0.0
-                while any(
-                    _has_work(queue, now_ms) for queue in await client.queues(exact=worker.queues)
-                ):
+                while busy := [
+                    queue.name
+                    for queue in await client.queues(exact=worker.queues)
+                    if _has_work(queue, now_ms)
+                ]:
                     await asyncio.sleep(pause_s)
                     await settle(TURNS)
                     pause_s = PAUSE_S
         except TimeoutError:
-            busy_queues = ", ".join(sorted({run.lease.task.queue for run in worker.active_runs}))
             raise TimeoutError(
-                f"jobs of {busy_queues} have not ended within {JOBS_TIMEOUT_S:g} s of real time:"
+                f"jobs of {', '.join(busy)} have not ended within {JOBS_TIMEOUT_S:g} s of real time:"
                 " the clock of the test does not move while they run"
             ) from None
 
