@@ -194,10 +194,11 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         """The same as :meth:`aenqueue`, for programs without an event loop."""
         job, insert = self.prepare(args, kwargs)
         with self.app.around_enqueue(job, insert):
-            if iscoroutine(sending := self._dispatch(job, insert, is_async=False)):
-                sending.close()
+            if isawaitable(sending := self._dispatch(job, insert, is_async=False)):
+                if iscoroutine(sending):
+                    sending.close()
                 raise TypeError(
-                    f"the job is not enqueued, because the connection is asynchronous: await {self.name}.options(…).aenqueue(…)"
+                    f"enqueue cannot use an asynchronous connection: await {self.name}.options(…).aenqueue(…)"
                 )
         return job
 

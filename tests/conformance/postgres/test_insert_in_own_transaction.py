@@ -382,7 +382,9 @@ async def test_enqueue_refuses_an_asynchronous_connection_because_nobody_would_a
     monkeypatch.setattr(functions, "insert_in_transaction", partial(insert, schema=database.schema))
     ship = App("/shop").job(name="ship")(lambda order: None)
     async with await psycopg.AsyncConnection.connect(database.dsn) as connection:
-        with pytest.raises(TypeError, match=r"not enqueued.*await ship\.options\(…\)\.aenqueue"):
+        with pytest.raises(
+            TypeError, match=r"asynchronous connection: await ship\.options\(…\)\.aenqueue"
+        ):
             ship.options(connection=connection).enqueue(1)
 
 
