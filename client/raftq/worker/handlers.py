@@ -18,7 +18,7 @@ from msgspec import UNSET
 from raftq.errors import DependencyError
 from raftq.signatures import signature_of
 from raftq.tasks import Modification, Task
-from raftq.worker.interrupts import FunctionStopped, call_directly, catch_system_exit
+from raftq.worker.interrupts import FunctionStopped, call_directly
 from raftq.worker.threads import DaemonThreads
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
@@ -202,11 +202,19 @@ class HandlerFunction:
         """
         passed = arguments[: self.arguments]
         if self.is_async:
-            work = catch_system_exit(self.call(*passed))
+            work = _catch_system_exit(self.call(*passed))
             return threads.loop.create_task(work, name=name or None, context=context)
         if self.uses_context_call:
             return threads.start(lambda: self.call(*passed), context, name)
         return threads.start(lambda: call(self.call, *passed), context, name)
+
+
+async def _catch_system_exit(work: Awaitable[Any]) -> Any:
+    """Turn ``sys.exit()`` in a handler into an ordinary failure. Otherwise it would stop the event loop."""
+    try:
+        return await work
+    except SystemExit as error:
+        raise RuntimeError(f"the handler raised {error!r}") from error
 
 
 def uses_context_call(handler: HandlerT) -> HandlerT:

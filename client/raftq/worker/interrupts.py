@@ -8,7 +8,7 @@ CPython and ``ctypes``; without them, the function keeps running.
 import logging
 import sys
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, Final
 
 _NO_RESULT: Final = object()
@@ -75,17 +75,6 @@ class InterruptibleCall:
 def call_directly(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a function without making it interruptible."""
     return function(*args, **kwargs)
-
-
-async def catch_system_exit(work: Awaitable[Any]) -> Any:
-    """Turn ``sys.exit()`` in a handler into an ordinary failure. Otherwise it would stop the event loop.
-
-    This is the coroutine of a handler's asyncio task. It is not compiled, so that debuggers can follow it to the handler.
-    """
-    try:
-        return await work
-    except SystemExit as error:
-        raise RuntimeError(f"the handler raised {error!r}") from error
 
 
 def _discard_pending(thread: int) -> None:
