@@ -7,7 +7,6 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from inspect import isasyncgenfunction, unwrap
-from threading import get_ident
 from typing import Any
 
 from raftq.jobs.current import CurrentJob, enter_job, leave_job
@@ -25,7 +24,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
     """Return the worker's handler for a job function. It is an ``async def`` if the function is one."""
 
     async def run_async(task: Task, context: Context) -> Modification | None:
-        run = Run(function, task, context, asyncio.current_task())
+        run = Run(function, task, context)
         if commit := run.commit_instead():
             return commit
         token = enter_job(run.job)
@@ -41,7 +40,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
 
     @uses_context_call
     def run_sync(task: Task, context: Context) -> Modification | None:
-        run = Run(function, task, context, get_ident())
+        run = Run(function, task, context)
         if commit := run.commit_instead():
             return commit
         token = enter_job(run.job)
@@ -87,14 +86,14 @@ def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
 @contextmanager
 def _around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None]:
     """Run the ``def`` middlewares around the block, the first one outermost."""
-    failure: Exception | None = None
+    failure: BaseException | None = None
     with ExitStack() as stack:
         for middleware in middlewares:
             if not is_async_middleware(middleware):
                 stack.enter_context(contextmanager(middleware)(job))  # type: ignore[arg-type]
         try:
             yield
-        except Exception as error:
+        except BaseException as error:
             failure = error
             raise
     if failure is not None:  # a middleware has swallowed the error; the job must still fail
@@ -103,7 +102,7 @@ def _around(job: CurrentJob, middlewares: Sequence[Middleware]) -> Iterator[None
 
 @asynccontextmanager
 async def _around_async(job: CurrentJob, middlewares: Sequence[Middleware]) -> AsyncIterator[None]:
-    failure: Exception | None = None
+    failure: BaseException | None = None
     async with AsyncExitStack() as stack:
         for middleware in middlewares:
             if is_async_middleware(middleware):
@@ -113,7 +112,7 @@ async def _around_async(job: CurrentJob, middlewares: Sequence[Middleware]) -> A
                 stack.enter_context(contextmanager(middleware)(job))  # type: ignore[arg-type]
         try:
             yield
-        except Exception as error:
+        except BaseException as error:
             failure = error
             raise
     if failure is not None:

@@ -20,7 +20,7 @@ from raftq.jobs.changed_code import unfit_error
 from raftq.jobs.current import CurrentJob, Reject
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
-from raftq.jobs.steps import Steps
+from raftq.jobs.steps import Steps, current_caller
 from raftq.tasks import Change, Modification, Task
 from raftq.values import encode_value
 from raftq.worker.handlers import Context
@@ -31,19 +31,16 @@ _LAZY_TYPES: Final = (Awaitable, Generator, AsyncGenerator)
 
 
 class Run:
-    """One run of a function. ``caller`` is the asyncio task, or the id of the thread, in which it runs."""
+    """One run of a function."""
 
-    def __init__(
-        self, function: JobFunction[..., Any], task: Task, context: Context, caller: object
-    ) -> None:
+    def __init__(self, function: JobFunction[..., Any], task: Task, context: Context) -> None:
         self._function = function
         self._task = task
         self._context = context
-        self._caller = caller
         self._header = job_state.header_of(task)
         # ``Any``, because other programs can write a header, and the compiled build would check a type.
         self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.rules.keep_ms)
-        self._is_in_function = False
+        self._caller: object = None  # the asyncio task or thread that is in the function now
         # What ``job`` has made. If two threads make one at the same time, both use the first.
         self._jobs: list[CurrentJob] = []
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
@@ -56,8 +53,9 @@ class Run:
         """Return what ``current_job`` gives. It is made at the first call, because most functions never ask for it."""
         if not self._jobs:
             job = CurrentJob(self._function, self._task, self._context, self._header)
-            job.steps = Steps(job, self._function, self._context, self._caller)
-            job.steps.is_open = self._is_in_function
+            job.steps = Steps(job, self._function, self._context)
+            if self._caller is not None:
+                job.steps.open(job, self._caller)
             self._jobs.append(job)
         return self._jobs[0]
 
@@ -106,14 +104,16 @@ class Run:
 
     def __enter__(self) -> None:
         """Allow steps."""
-        self._is_in_function = True
+        self._caller = current_caller(self._function)
         if self._jobs:
-            self.job().steps.is_open = True
+            self.job().steps.open(self.job(), self._caller)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         """Allow no more steps. If a step has ended the run, suppress the error: ``set_result`` raises the reason."""
-        self._is_in_function = False
-        return bool(self._jobs) and self.job().steps.close(error)
+        has_job = bool(self._jobs)  # first, because another thread may be making one
+        # This also avoids a reference cycle: an asyncio task has the error, whose traceback has this object.
+        self._caller = None
+        return has_job and self.job().steps.close(error)
 
     def set_result(self, result: object) -> None:
         """Check and encode the function's result. This runs inside the middlewares, so that they see an error."""

@@ -78,20 +78,15 @@ class Steps:
     """The steps of one run of a job."""
 
     def __init__(
-        self,
-        job: "CurrentJob",
-        function: JobFunction[..., Any],
-        context: Context,
-        main_caller: object,
+        self, job: "CurrentJob", function: JobFunction[..., Any], context: Context
     ) -> None:
-        self.job = job
         self.function = function
         self.context = context
         self._is_async = isinstance(function, AsyncFunction)
         self._rows = StepRows(job.header.get(job_state.STEPS, ()))
         self.now_ms = job.task.modified
         """The cluster's time, as of the claim or the last pause."""
-        self._main_caller = main_caller
+        self._main_caller: object = None
         """The asyncio task, or the id of the thread, that runs the job's function itself."""
         self._running: set[Any] = set()
         """One entry for each step in progress: a future in an ``async def`` job, otherwise a placeholder."""
@@ -99,12 +94,17 @@ class Steps:
         """The reasons to end this run early. Concurrent steps can each add one; ``close`` combines them."""
         self._pause_row: Step | None = None  # the row of the latest sleep that ends this run
         self._cached_codec: tuple[object, Result] | None = None
-        self.is_open = False
-        """True from the start of the function to the end of the run. At other times, a step raises FunctionStopped."""
+        self._is_open = False  # while it is false, a step raises FunctionStopped
+
+    def open(self, job: "CurrentJob", main_caller: object) -> None:
+        """Allow steps, because the function runs. The job and this object refer to each other only until ``close``."""
+        self.job = job
+        self._main_caller = main_caller
+        self._is_open = True
 
     def close(self, error: BaseException | None) -> bool:
         """Record that the function has returned, or raised ``error``. Return whether a step has ended the run."""
-        self.is_open = False
+        self._is_open = False
         if isinstance(failure := only_error(error), StepFailed) and failure.step in self._rows.all:
             self._drop_failed_step(failure.step)
         if self._end_reasons:
@@ -148,7 +148,9 @@ class Steps:
         """Run the coroutine of a step synchronously, for a ``def`` job. In such a job it blocks and never suspends."""
         if self._is_async:
             step.close()
-            raise Reject(f"{self.job.name} is an async def: write await job.astep(…), asleep(…)")
+            raise Reject(
+                f"{self.function.name} is an async def: write await job.astep(…), asleep(…)"
+            )
         try:
             step.send(None)
         except StopIteration as stop:
@@ -253,7 +255,7 @@ class Steps:
 
     async def _match_row(self, call: str, number: int | None = None) -> Step | None:
         """Return the row that an earlier run has stored for this call, or None if the step has to run now."""
-        if not self.is_open:
+        if not self._is_open:
             raise FunctionStopped("a job has steps only while its function runs")
         if _is_in_step.get():
             raise Reject(f"{call} is called in another step: a step cannot have steps")
@@ -408,12 +410,12 @@ class Steps:
         """End the run after the concurrent steps have finished. If ``reason`` is only a pause, more may start first."""
         self._end_reasons.append(reason)
         if not isinstance(reason, Later):
-            self.is_open = False
+            self._is_open = False
         if self._is_async:
             await self._wait_for_concurrent_steps()
-            self.is_open = False
+            self._is_open = False
         elif not self._is_concurrent():  # after a pause in a side thread, the others may continue
-            self.is_open = False
+            self._is_open = False
         raise FunctionStopped("this run of the job is over")
 
     async def _wait_for_concurrent_steps(self) -> None:
@@ -428,5 +430,9 @@ class Steps:
 
     def _is_concurrent(self) -> bool:
         """Return whether the caller is in another asyncio task or thread than the job's function."""
-        caller = asyncio.current_task() if self._is_async else get_ident()
-        return caller != self._main_caller
+        return current_caller(self.function) != self._main_caller
+
+
+def current_caller(function: JobFunction[..., Any]) -> object:
+    """Return the current asyncio task if a job's function is an ``async def``, and otherwise the id of the thread."""
+    return asyncio.current_task() if isinstance(function, AsyncFunction) else get_ident()

@@ -1,12 +1,14 @@
 """Middlewares that are ``async def``, around jobs that are."""
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
 import raftq
 from raftq import App
+from raftq.testing import AppInMemory
 
 
 @pytest.mark.asyncio
@@ -40,3 +42,25 @@ async def test_a_middleware_can_wait_around_jobs_that_can_too() -> None:
             await count.aenqueue(1)
         await add.aenqueue(2)
     assert seen == ["before count", "timing", "after 1", "timing", "add 2"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_job_that_exits_has_failed_even_if_a_middleware_swallows_everything(is_async):
+    other = App("/exits")
+
+    @other.middleware
+    def swallows(_job: raftq.CurrentJob) -> Iterator[None]:
+        with contextlib.suppress(BaseException):
+            yield
+
+    def leave() -> None:
+        raise SystemExit(3)
+
+    async def aleave() -> None:
+        leave()
+
+    function = other.job(attempts=1, keep="1h")(aleave if is_async else leave)
+    with AppInMemory(other) as jobs:
+        job = function.enqueue()
+        jobs.advance()
+        assert job.status().state == "failed"

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 from tests.support.working import serving, until
 
-from raftq import App, Reject, current_job
-from raftq.testing import ManualClock, MemoryQueue
+from raftq import App, CurrentJob, Reject, current_job
+from raftq.testing import AppInMemory, ManualClock, MemoryQueue
 
 clock = ManualClock()
 queue = MemoryQueue(clock=clock)
@@ -81,3 +81,21 @@ async def test_the_variables_of_a_failed_run_are_freed_at_once(how: str) -> None
             await until(lambda: worker.counts.moved or worker.counts.retried)
             # The thread lets go of the error after it has told the loop, which can be faster.
             await until(lambda: not alive)
+
+
+@pytest.mark.usefixtures("nothing_collects")
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_run_that_never_asks_for_its_job_leaves_nothing_behind(fails: bool) -> None:
+    app = App("/shop")
+
+    @app.job(attempts=1, keep="1h")
+    async def report() -> None:
+        if fails:
+            work("raises")
+
+    before = {id(each) for each in gc.get_objects() if type(each) is CurrentJob}
+    with AppInMemory(app) as jobs:
+        report.enqueue()
+        jobs.advance()
+    assert not alive
+    assert {id(each) for each in gc.get_objects() if type(each) is CurrentJob} <= before
