@@ -287,3 +287,12 @@ def test_an_empty_claim_with_an_unknown_key_is_answered_without_a_log_entry() ->
     table = TaskTable()
     keyed = claim("/a", key="k", mark=b"mark")
     assert table.machine.answer_without_entry([keyed], table.now_ms) == [Claimed(())]
+
+
+def test_the_machine_says_how_often_a_task_was_claimed() -> None:
+    table = TaskTable()
+    row = table.insert("/a")
+    assert table.machine.task_claims(row.id) == 0
+    table.claim("/a")
+    assert table.machine.task_claims(row.id) == 1
+    assert table.machine.task_claims("unknown") is None
