@@ -351,3 +351,17 @@ def test_a_job_that_is_over_and_not_kept_differs_from_one_that_never_was(jobs):
 def test_an_inline_job_that_is_over_says_so():
     with app.inline(), pytest.raises(raftq.NotKept, match="a worker ended"):
         forgotten.enqueue().status()
+
+
+def test_enqueue_refuses_a_connection_that_answers_with_any_awaitable():
+    class Answer:
+        def __await__(self) -> Iterator[None]:
+            yield
+
+    class Connection:
+        def fetchval(self, *_arguments: object) -> Answer:
+            return Answer()
+
+    ship = App("/shop").job(name="ship")(lambda: None)
+    with pytest.raises(TypeError, match="asynchronous connection"):
+        ship.options(connection=Connection()).enqueue()
