@@ -122,21 +122,22 @@ class AppInMemory:
     async def _wait_until_idle(self, client: AsyncClient, worker: Worker) -> None:
         """Wait until no job is running, and none can start at the current time."""
         now_ms = self.queue.clock.time_ms()
-        busy: list[str] = []
+
+        async def busy_queues() -> list[str]:
+            queues = await client.queues(exact=worker.queues)
+            return [queue.name for queue in queues if _has_work(queue, now_ms)]
+
         try:
             async with asyncio.timeout(JOBS_TIMEOUT_S):
                 pause_s = 0.0
-                while busy := [
-                    queue.name
-                    for queue in await client.queues(exact=worker.queues)
-                    if _has_work(queue, now_ms)
-                ]:
+                while await busy_queues():
                     await asyncio.sleep(pause_s)
                     await settle(TURNS)
                     pause_s = PAUSE_S
         except TimeoutError:
+            names = ", ".join(await busy_queues())
             raise TimeoutError(
-                f"jobs of {', '.join(busy)} have not ended within {JOBS_TIMEOUT_S:g} s of real time:"
+                f"jobs of {names} have not ended within {JOBS_TIMEOUT_S:g} s of real time:"
                 " the clock of the test does not move while they run"
             ) from None
 

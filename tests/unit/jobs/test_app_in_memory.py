@@ -154,6 +154,17 @@ def test_a_job_that_does_not_end_is_an_error(monkeypatch):
         go_on.set()
 
 
+def test_the_error_names_the_queue_of_a_job_that_another_client_holds(monkeypatch):
+    monkeypatch.setattr(jobs, "JOBS_TIMEOUT_S", 0.0)
+    other = App("/other")
+    held = other.job(name="held")(lambda: None)
+    with AppInMemory(other) as tested:
+        held.enqueue()
+        other.client.claim(held.queue)
+        with pytest.raises(TimeoutError, match="jobs of /other/held have not ended"):
+            tested.advance()
+
+
 def test_jobs_of_several_apps_use_each_other(raftq_jobs):
     pictures, pages = App("/pictures"), App("/pages")
 
