@@ -62,3 +62,15 @@ def test_a_node_that_may_have_ended_just_now_is_waited_for():
     told.members[0].last_contact_ms = 900
     ran = invoke(RecordingClient(cluster=told), "cluster", "wait", "--for", "0s")
     assert (ran.code, ran.err) == (5, "n1 has not been heard from yet\n")
+
+
+def test_a_learner_that_is_behind_does_not_keep_a_voter_from_stopping():
+    told = cluster()
+    first = told.members[0]
+    told.members += [
+        msgspec.structs.replace(first, id="n2", role="follower"),
+        msgspec.structs.replace(first, id="n3", role="follower"),
+        msgspec.structs.replace(first, id="n4", role="learner", applied=1),
+    ]
+    ran = invoke(RecordingClient(cluster=told), "cluster", "wait", "--for", "0s", "--without", "n1")
+    assert (ran.code, ran.err) == (0, "the other nodes can go on without n1\n")

@@ -1,6 +1,10 @@
 """``raftq cluster wait``: wait until all nodes have caught up, or until the cluster can lose a certain node.
 
 Use it between the steps of an upgrade, and before an orchestrator such as Kubernetes stops a node.
+
+A node is *up to date* if it has applied the log up to the *target index*: the highest index that any node had applied
+in the first answer. The target stays fixed, because a busy cluster's followers are always a little behind. The node
+must also have been heard from since the command began, because it may have stopped just before.
 """
 
 import time
@@ -20,7 +24,12 @@ POLL_S: Final = 0.2
 
 
 @click.command(
-    "wait", cls=Verb, examples=("raftq cluster wait --for 10m", "raftq cluster wait --without n1")
+    "wait",
+    cls=Verb,
+    examples=(
+        "raftq cluster wait --for 10m",
+        "raftq cluster wait --without n1 --url raftq://n1:7979",
+    ),
 )
 @click.option(
     "--for",
@@ -42,15 +51,16 @@ POLL_S: Final = 0.2
 def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
     """Wait until there is a leader and all nodes are up to date.
 
-    With --without, the command ends at once if NODE does not answer, or is no longer a member.
-    The exit code is 5 if this takes longer than --for. The message names the nodes that are
-    missing.
+    The exit code is 5 if this takes longer than --for. The message says what is missing.
+
+    With --without, --url must be the address of NODE itself: if no node answers, the command assumes
+    that NODE has stopped, and succeeds. It also succeeds at once if NODE is a learner or no member,
+    or if there are only one or two voters, because waiting would not help.
     """
     from raftq.errors import RaftqError
 
     began_s = time.monotonic()
-    deadline_s = began_s + timeout_s
-    target_index = 0  # the highest log index in the first answer; later entries are not waited for
+    target_index = 0
     with invocation.client(long_running=True) as client:
         while True:
             try:
@@ -59,52 +69,49 @@ def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
                 if not error.retryable:
                     raise
                 if leaving:
-                    invocation.say(f"{leaving} does not answer, so nothing waits for it")
+                    invocation.say(f"assuming that {leaving} has stopped: {error}")
                     return OK
                 missing = [str(error)]
             else:
                 target_index = target_index or max(member.applied for member in cluster.members)
-                waited_s = time.monotonic() - began_s
-                missing = _unmet_conditions(cluster, target_index, waited_s, leaving)
-                if leaving and _can_stop(cluster, leaving, behind=len(missing)):
-                    invocation.say(f"the other nodes can go on without {leaving}")
+                behind = _nodes_behind(cluster, target_index, time.monotonic() - began_s)
+                if leaving and (reason := _why_node_can_stop(cluster, leaving, behind)):
+                    invocation.say(reason)
                     return OK
+                missing = [] if cluster.leader else ["there is no leader"]
+                missing += [f"{node} {state}" for node, state in behind.items() if node != leaving]
                 if not missing:
                     invocation.say("all nodes have caught up")
                     return OK
-            if time.monotonic() >= deadline_s:
+            if time.monotonic() - began_s >= timeout_s:
                 invocation.say("; ".join(missing))
                 return UNAVAILABLE
             time.sleep(POLL_S)
 
 
-def _can_stop(cluster: "ClusterReply", leaving: str, behind: int) -> bool:
-    """Return whether ``leaving`` can stop although ``behind`` other nodes are not up to date.
-
-    With one or two voters, the remaining nodes can never be a majority, so there is nothing to wait for.
-    """
-    voters = [member.id for member in cluster.members if member.role != "learner"]
-    if leaving not in voters or len(voters) < 3:
-        return True
-    staying = len(voters) - 1 - behind
-    return bool(cluster.leader) and staying > len(voters) / 2
-
-
-def _unmet_conditions(
-    cluster: "ClusterReply", target_index: int, waited_s: float, leaving: str
-) -> list[str]:
-    """Return what the command still waits for, as one sentence for each node.
-
-    A node counts only if it has been in contact since the command began, because it may have stopped just before.
-    """
-    missing = [] if cluster.leader else ["there is no leader"]
+def _nodes_behind(cluster: "ClusterReply", target_index: int, waited_s: float) -> dict[str, str]:
+    """Return the nodes that are not up to date, each with its state in words: ``{"n2": "is lost"}``."""
+    behind = {}
     for member in cluster.members:
-        if member.id == leaving:
-            continue
+        was_ever_heard = member.last_contact_ms >= 0
         if member.role == "lost":
-            missing.append(f"{member.id} is lost")
-        elif not 0 <= member.last_contact_ms <= waited_s * 1_000:
-            missing.append(f"{member.id} has not been heard from yet")
+            behind[member.id] = "is lost"
+        elif not was_ever_heard or member.last_contact_ms > waited_s * 1_000:
+            behind[member.id] = "has not been heard from yet"
         elif member.applied < target_index:
-            missing.append(f"{member.id} is {target_index - member.applied} log entries behind")
-    return missing
+            behind[member.id] = f"is {target_index - member.applied} log entries behind"
+    return behind
+
+
+def _why_node_can_stop(cluster: "ClusterReply", leaving: str, behind: dict[str, str]) -> str:
+    """Return why the node ``leaving`` need not wait any longer, or "" if it must."""
+    # The role "lost" hides whether a node votes. Counting a lost learner as a voter can only make the wait longer.
+    voters = {member.id for member in cluster.members if member.role != "learner"}
+    if leaving not in voters:
+        return f"{leaving} is no voter, so the other nodes do not need it"
+    if len(voters) < 3:
+        return f"there is no majority without {leaving}, and waiting would not change that"
+    staying = voters - {leaving} - behind.keys()
+    if cluster.leader and len(staying) > len(voters) / 2:
+        return f"the other nodes can go on without {leaving}"
+    return ""
