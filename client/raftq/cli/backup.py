@@ -6,10 +6,9 @@ A new file gets its final name only when it is complete.
 import asyncio
 import os
 import secrets
-import stat
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
@@ -82,8 +81,8 @@ def opened_for_writing(path: str, *, force: bool) -> Iterator[Callable[[bytes], 
         sys.stdout.buffer.flush()
         return
     target = Path(path)
-    with suppress(FileNotFoundError):
-        if not stat.S_ISREG(target.stat().st_mode):  # a pipe, or /dev/null
+    if target.exists():
+        if not target.is_file():  # a pipe, or /dev/null
             with target.open("wb") as device:
                 yield device.write
             return

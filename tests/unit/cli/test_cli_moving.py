@@ -173,3 +173,11 @@ def test_nodes_that_tell_no_http_port_must_be_named():
     with pytest.raises(Unavailable, match="pass one in the URL") as error:
         http_addresses("raftq://a:1", members(""))
     assert isinstance(error.value, RaftqError)
+
+
+def test_an_error_while_writing_to_a_device_is_passed_on():
+    with (
+        pytest.raises(FileNotFoundError, match="other"),
+        opened_for_writing("/dev/null", force=False),
+    ):
+        raise FileNotFoundError("other")
