@@ -73,3 +73,10 @@ def test_the_command_for_the_rest_has_the_options_that_you_have_given(tmp_path):
 def test_if_nothing_is_stored_the_whole_input_can_be_repeated(batches, options):
     client = failing_after(batches, TooBusy("busy"))
     assert "tail" not in invoke(client, "put", "q", "--lines", *options, stdin=BATCHES).err
+
+
+def test_the_command_for_the_rest_does_not_show_the_token():
+    client = failing_after(1, TooBusy("busy"))
+    ran = invoke(client, "put", "q", "--lines", "--url", "raftqs://rq_secret@h:1", stdin=BATCHES)
+    assert "--url 'raftqs://***@h:1'" in ran.err
+    assert "rq_secret" not in ran.err

@@ -124,15 +124,22 @@ def _put_lines(invocation: Invocation, queue: str, lines: Iterator[_Line]) -> No
         except Exception as error:
             if count and not invocation.dry_run:
                 failed_key = getattr(error, "idempotency_key", "") or key
-                _print_resume_hint(queue, count, last_line, failed_key)
+                _print_resume_hint(invocation, queue, count, last_line, failed_key)
             raise
 
 
-def _print_resume_hint(queue: str, count: int, last_line: int, key: str) -> None:
+def _print_resume_hint(
+    invocation: Invocation, queue: str, count: int, last_line: int, key: str
+) -> None:
     """Print which lines were stored, and a command for the rest. ``key`` prevents storing the failed batch twice."""
     from shlex import join
 
+    from raftq.transport.urls import split_secret
+
     args = options_as_typed(click.get_current_context(), "file", "lines", "idempotency_key")
+    _, token = split_secret(invocation.resolved_url)
+    if token:
+        args = [arg.replace(f"://{token}@", "://***@") for arg in args]
     if key:
         args += ["--idempotency-key", key]
     click.echo(
