@@ -2,7 +2,7 @@
 
 The command gets the task's value on stdin, and its other fields in variables named ``RAFTQ_TASK_…``. Its exit code says
 what happens to the task. If the task is lost or released, or the worker is killed, the command and all its child
-processes are ended.
+processes are ended. If the command exits by itself, the processes that it leaves running get SIGTERM.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ TRY_AGAIN: Final = 75  # EX_TEMPFAIL of sysexits.h
 ERR_BYTES_MAX: Final = 8 * 1024  # how much of the end of stderr is stored as the task's error
 _CHUNK_BYTES: Final = 64 * 1024
 _GRACE_S: Final = 5.0  # the wait between SIGTERM and SIGKILL, and the wait for stderr to close
+_POLL_S: Final = 0.02  # how often to check whether a process group has ended
 
 
 class Executor:
@@ -158,11 +159,15 @@ def _error_text(code: int, tail: bytes) -> str:
 
 
 async def _terminate(process: asyncio.subprocess.Process) -> None:
-    """Terminate the command's process group. Use SIGKILL if the command does not exit in time."""
+    """Send SIGTERM to the command's process group. If the command was still running, SIGKILL follows after a time."""
+    was_running = process.returncode is None
     _signal_group(process, signal.SIGTERM)
     try:
         async with asyncio.timeout(_GRACE_S):
             await process.wait()
+            # Children can outlive the shell.
+            while was_running and _signal_group(process, 0):  # noqa: ASYNC110 - no event reports their end
+                await asyncio.sleep(_POLL_S)
     except TimeoutError:
         _signal_group(process, signal.SIGKILL)
         await process.wait()
@@ -176,9 +181,13 @@ async def _collect_stderr(copying: "asyncio.Task[bytes]") -> bytes:
     return await copying
 
 
-def _signal_group(process: asyncio.subprocess.Process, number: int) -> None:
-    with suppress(ProcessLookupError):
+def _signal_group(process: asyncio.subprocess.Process, number: int) -> bool:
+    """Return whether the signal has reached a process of the command. Signal 0 only tests that."""
+    try:
         os.killpg(process.pid, number)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
 
 
 def environment(url: str) -> dict[str, Any]:

@@ -469,3 +469,20 @@ def test_a_worker_and_its_jobs_share_no_connection_because_each_has_an_event_loo
     client = open_client("raftq://127.0.0.1:1")
     first, second = client.open_async(), client.open_async()
     assert first._calls._transport is not second._calls._transport
+
+
+@pytest.mark.slow
+def test_a_child_that_ignores_sigterm_is_killed_when_the_task_is_lost(tmp_path, monkeypatch):
+    monkeypatch.setattr("raftq.cli.exec_handler._GRACE_S", 0.01)
+    pid = tmp_path / "pid"
+    command = f"trap '' TERM; sleep 60 & trap - TERM; echo $! > {pid}.new; mv {pid}.new {pid}; wait"
+
+    async def lose() -> None:
+        running = asyncio.create_task(Executor(command, PATH)(task()))
+        while not pid.exists():
+            await asyncio.sleep(0)
+        running.cancel()
+        await asyncio.wait({running})
+
+    asyncio.run(lose())
+    assert ends_soon(int(pid.read_text()))
