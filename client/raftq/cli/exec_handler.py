@@ -153,7 +153,9 @@ def _task_variables(task: Task) -> dict[str, str]:
 def _error_text(code: int, tail: bytes) -> str:
     """Return the task's error. It begins with the last line of stderr, because listings show only its first line."""
     stderr = tail.decode(errors="replace").strip()
-    status = f"exit code {code}" if code > 0 else f"ended by {signal.Signals(-code).name}"
+    status = f"exit code {code}" if code > 0 else f"ended by signal {-code}"
+    with suppress(ValueError):  # an exit code, or a real-time signal, which has no name
+        status = f"ended by {signal.Signals(-code).name}"
     before, _, last = stderr.rpartition("\n")
     return (f"{status}: {last}" if last else status) + (f"\n{stderr}" if before else "")
 

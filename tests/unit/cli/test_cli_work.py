@@ -486,3 +486,9 @@ def test_a_child_that_ignores_sigterm_is_killed_when_the_task_is_lost(tmp_path, 
 
     asyncio.run(lose())
     assert ends_soon(int(pid.read_text()))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs real-time signals")
+def test_a_signal_without_a_name_is_reported_by_its_number():
+    with pytest.raises(MoveError, match=r"^ended by signal 40$"):
+        execute("kill -40 $$")
