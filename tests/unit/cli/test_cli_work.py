@@ -492,3 +492,9 @@ def test_a_child_that_ignores_sigterm_is_killed_when_the_task_is_lost(tmp_path, 
 def test_a_signal_without_a_name_is_reported_by_its_number():
     with pytest.raises(MoveError, match=r"^ended by signal 40$"):
         execute("kill -40 $$")
+
+
+@pytest.mark.parametrize("option", [("--attempts", "3"), ("--work-timeout", "10s")])
+def test_a_worker_of_jobs_refuses_the_options_that_it_would_ignore(option):
+    ran = invoke(RecordingClient(), "work", "shop", *option)
+    assert (ran.code, "need --exec or --handler" in ran.err) == (2, True)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 
 import click
+from click.core import ParameterSource
 
 from raftq.cli.commands import Verb
 from raftq.cli.error_messages import ERROR, OK
@@ -186,6 +187,14 @@ def command(
 
 
 def _check_options(shell_command: str | None, handler: str | None, options: WorkerOptions) -> None:
+    has_attempts = (
+        click.get_current_context().get_parameter_source("attempts") is not ParameterSource.DEFAULT
+    )
+    runs_jobs = shell_command is None and handler is None
+    if runs_jobs and (has_attempts or options["work_timeout"] is not None):
+        raise click.UsageError(
+            "--attempts and --work-timeout need --exec or --handler. For jobs, set them in @app.job."
+        )
     if shell_command is None:
         return
     if handler is not None:
