@@ -58,11 +58,14 @@ def _parse_lines(lines: Iterable[str]) -> Iterator[TaskRef]:
             continue
         try:
             document = json.loads(text)
-            yield TaskRef(document["id"], document.get("version"))
-        except (ValueError, KeyError, TypeError):
+        except ValueError:
+            document = {}
+        id_, version = document.get("id"), document.get("version")
+        if not (isinstance(id_, str) and isinstance(version, int | None)):
             raise click.UsageError(
                 f"Line {number} of stdin is neither an id nor a JSON object with an id."
-            ) from None
+            )
+        yield TaskRef(id_, version)
 
 
 def resolve_versions(client: "Client", refs: Sequence[TaskRef]) -> list[Any]:

@@ -451,3 +451,9 @@ def test_tasks_need_a_queue_or_ids():
     assert client.calls == [
         ("tasks", (), {"queue": "", "claimant": "bob", "id": ["a", "b"], "limit": 100, "omit_values": True})
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize("line", ['{"id": 5}', '{"id": "a", "version": "1"}'])
+def test_a_target_with_a_wrong_type_is_named_by_its_line(line):
+    ran = invoke(RecordingClient(), "done", "-", stdin=line)
+    assert (ran.code, "Line 1 of stdin" in ran.err) == (2, True)
