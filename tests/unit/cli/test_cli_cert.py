@@ -212,3 +212,10 @@ def test_peers_go_on_with_what_they_have_while_files_do_not_fit(tmp_path):
     contexts.refresh(always=True)
     assert contexts.failure == ""
     shake_hands(contexts.server, contexts.client)
+
+
+def test_a_certificate_for_a_client_leaves_that_of_the_node_alone(tmp_path):
+    make(tmp_path, "n1=queue1.example.org")
+    before = (tmp_path / "n1.pem").read_bytes()
+    make(tmp_path, "--client", "reports")
+    assert (tmp_path / "n1.pem").read_bytes() == before

@@ -87,8 +87,8 @@ def dev(
     """Create a certificate authority, and certificates for nodes and clients.
 
     NODE is the --node-id of a node. HOST is a name or an address by which clients reach it; the
-    node's own name, localhost, 127.0.0.1 and ::1 are always included. Without NODE there is one
-    certificate, for n1.
+    node's own name, localhost, 127.0.0.1 and ::1 are always included. Without NODE and
+    --client, the node is n1.
 
     \b
     File                    Give it to
@@ -100,7 +100,8 @@ def dev(
     If you run the command again, it keeps the authority and renews the certificates. Running nodes
     load the new files by themselves. The paths of all files are printed on stdout, one on each line.
     """  # noqa: D301 - click reads the backspace
-    nodes = _parse_nodes((*node_args, *node_options) or ("n1",))
+    default_nodes = () if clients else ("n1",)
+    nodes = _parse_nodes((*node_args, *node_options) or default_nodes)
     client_names = list(clients) or ["client"]
     _check_names([node.name for node in nodes] + client_names)
     for path in _create_certificates(Path(out), nodes, client_names, days):
