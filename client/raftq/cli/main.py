@@ -79,9 +79,11 @@ def _report_usage_error(error: click.ClickException) -> int:
 
 
 def _report_failure(error: Exception) -> int:
+    from raftq.errors import RaftqError
+
     if os.environ.get(DEBUG_VARIABLE):
         raise error
-    if hasattr(error, "code"):  # a RaftqError; isinstance would need a slow import
+    if isinstance(error, RaftqError):
         for line in error_messages.explain(error):
             click.echo(line, err=True)
         return error_messages.exit_code_of(error)

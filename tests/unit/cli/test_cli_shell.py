@@ -273,3 +273,12 @@ def test_completion_is_a_script_for_the_shell(shell):
     ran = invoke(RecordingClient(), "completion", shell)
     assert ran.code == 0
     assert "_RAFTQ_COMPLETE" in ran.out
+
+
+def test_a_foreign_error_with_a_code_is_not_taken_for_one_of_the_cluster():
+    class ForeignError(Exception):
+        code = 404
+
+    client = RecordingClient(cluster=ForeignError("gone"))
+    assert invoke(client, "check")[:2] == (3, "UNKNOWN: gone\n")
+    assert invoke(client, "cluster").err.startswith("raftq: ForeignError: gone\n")

@@ -133,8 +133,8 @@ def command(
             report = _check_with_fallback(invocation, queues, thresholds)
             report.findings.extend(_check_url(invocation))
     except Exception as error:  # noqa: BLE001 - the monitoring system always needs a status line
-        # The errors of raftq have a code. Any other error says nothing about the cluster.
-        severity = CRITICAL if hasattr(error, "code") else UNKNOWN
+        # Only a RaftqError says something about the cluster.
+        severity = CRITICAL if isinstance(error, RaftqError) else UNKNOWN
         report = Report([Finding(severity, str(error))])
     return _print_report(report)
 
