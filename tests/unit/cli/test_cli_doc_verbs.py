@@ -101,3 +101,19 @@ def test_a_document_of_parts_about_docs_is_applied_as_it_stands(tmp_path):
     ((request, _key),) = (given for name, given, _ in client.calls if name == "send_modification")
     assert json.loads(encode(request, "json")) == document
     assert ran.err == "3 changes of docs made\n"
+
+
+def test_put_says_that_the_secondary_key_differs():
+    ran = invoke(
+        RecordingClient(docs=[DOC]),
+        "doc",
+        "put",
+        "/ns",
+        "k",
+        "1",
+        "--id",
+        "d",
+        "--secondary-key",
+        "x",
+    )
+    assert "has the key 'k' and the secondary key ''" in ran.err

@@ -125,8 +125,9 @@ def put(
     with invocation.client() as client:
         existing: list[Doc] = client.docs(namespace, id=id_, omit_values=True) if id_ else []
         for doc in existing:  # at most one
-            if doc.key != doc_key or (doc.secondary_key or "") != secondary_key:
-                raise click.UsageError(f"The doc {id_} has the key {doc.key}; keys never change.")
+            if doc.key != doc_key or doc.secondary_key != secondary_key:
+                keys = f"the key {doc.key!r} and the secondary key {doc.secondary_key!r}"
+                raise click.UsageError(f"The doc {id_} has {keys}; keys never change.")
         insert = DocInsert(namespace, doc_key, new_value, secondary_key=secondary_key, id=id_)
         result = client.modify(
             doc_inserts=() if existing else (insert,),
