@@ -104,3 +104,11 @@ def test_tasks_that_will_be_tried_again_are_counted_apart():
     assert "\n  7 in mail/err: Refused: order …" in ran.err
     assert "\x1b" not in ran.err
     assert json.loads(invoke(client, "failures", "--retrying").out)["tasks"] == 7
+
+
+def test_the_limit_counts_only_the_errors_that_match():
+    client = RecordingClient(
+        failures=lambda _prefix, limit, **_: [REFUSED, RETRIED, RETRIED][:limit]
+    )
+    ran = invoke(client, "failures", "--limit", "1", "--err", "boom")
+    assert json.loads(ran.out)["error"] == "boom"

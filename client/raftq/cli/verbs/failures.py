@@ -54,8 +54,9 @@ def command(
     with invocation.client() as client:
         if why:
             return _print_explanation(invocation, client, queue, err, retrying=retrying)
-        failures = client.failures(queue or (), limit, retried=retrying)
-        invocation.printer.rows(FAILURES, [failure for failure in failures if err in failure.error])
+        failures = client.failures(queue or (), ERRORS_MAX if err else limit, retried=retrying)
+        matching = [failure for failure in failures if err in failure.error]
+        invocation.printer.rows(FAILURES, matching[:limit])
         if not retrying:
             _report_retrying(invocation, client, queue)
     return OK
