@@ -112,3 +112,10 @@ def test_the_limit_counts_only_the_errors_that_match():
     )
     ran = invoke(client, "failures", "--limit", "1", "--err", "boom")
     assert json.loads(ran.out)["error"] == "boom"
+
+
+def test_the_hint_at_retried_tasks_keeps_the_queue_and_the_error():
+    ran = invoke(RecordingClient(failures=[REFUSED, RETRIED]), "failures", "mail", "--err", "boom")
+    assert ran.err.startswith(
+        "7 more tasks have an error and will be tried again: raftq failures mail --retrying --err boom\n"
+    )

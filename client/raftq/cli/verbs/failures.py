@@ -1,5 +1,6 @@
 """``raftq failures``: count failed tasks by error, and explain an error."""
 
+import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -58,7 +59,7 @@ def command(
         matching = [failure for failure in failures if err in failure.error]
         invocation.printer.rows(FAILURES, matching[:limit])
         if not retrying:
-            _report_retrying(invocation, client, queue)
+            _report_retrying(invocation, client, queue, err)
     return OK
 
 
@@ -84,13 +85,17 @@ def _print_explanation(
     return OK
 
 
-def _report_retrying(invocation: Invocation, client: "Client", queue: str) -> None:
+def _report_retrying(invocation: Invocation, client: "Client", queue: str, err: str) -> None:
     """Report how many more tasks have an error but will be retried, and their most frequent error."""
     failures = client.failures(queue or (), ERRORS_MAX, retried=True)
+    failures = [failure for failure in failures if err in failure.error]
     if tasks := sum(failure.tasks for failure in failures):
         most_frequent = failures[0]
         subject = "1 more task has" if tasks == 1 else f"{tasks} more tasks have"
-        invocation.say(f"{subject} an error and will be tried again: raftq failures --retrying")
+        hint = ["raftq", "failures", queue, "--retrying", *(["--err", err] if err else [])]
+        invocation.say(
+            f"{subject} an error and will be tried again: {shlex.join(filter(None, hint))}"
+        )
         error = most_frequent.error or "different errors"
         invocation.say(printable(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}"))
 
