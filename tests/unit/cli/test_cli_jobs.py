@@ -293,3 +293,11 @@ def test_jobs_are_cancelled_by_state_after_a_question(queue, jobs):
     assert run(queue, "cancel", "/shop", "--all", "--yes").code == 4
     assert run(queue, "cancel", "/shop", "/other", "--all", "--yes").code == 2
     assert jobs["failed"].status().state == "failed"
+
+
+def test_the_hint_at_retried_jobs_keeps_the_filters(queue, client):
+    client.put("/shop/mail", {"to": "ada"})
+    (task,) = client.claim("/shop/mail")
+    client.modify(changes=[task.change(delay="1m", attempt=1, err="no route")])
+    ran = run(queue, "jobs", "/shop", "--failed", "--err", "no route", "--text", "ada")
+    assert ran.err.endswith(": raftq jobs /shop --retrying --err 'no route' --text ada\n")

@@ -1,5 +1,6 @@
 """``raftq jobs``: count jobs by function and state, or list those in a state."""
 
+import shlex
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -123,7 +124,8 @@ def _report_retrying(
     retrying = sum(len(page) for page in find_jobs(client, path, "retrying", err, text))
     if retrying:
         subject = "1 job has" if retrying == 1 else f"{retrying} jobs have"
-        hint = f"raftq jobs {path} --retrying" if path else "raftq jobs --retrying"
+        filters = (["--err", err] if err else []) + (["--text", text] if text else [])
+        hint = shlex.join(filter(None, ["raftq", "jobs", path, "--retrying", *filters]))
         invocation.say(f"{subject} failed and will be tried again: {hint}")
 
 
