@@ -301,3 +301,13 @@ def test_the_hint_at_retried_jobs_keeps_the_filters(queue, client):
     client.modify(changes=[task.change(delay="1m", attempt=1, err="no route")])
     ran = run(queue, "jobs", "/shop", "--failed", "--err", "no route", "--text", "ada")
     assert ran.err.endswith(": raftq jobs /shop --retrying --err 'no route' --text ada\n")
+
+
+def test_the_longest_running_job_is_found_beyond_the_limit(queue, client):
+    oldest = client.put("/shop/report", 0)
+    client.claim("/shop/report", lease="1h")
+    queue.clock.jump(5_000)
+    for number in range(2):
+        client.put("/shop/mail", number)
+        client.claim("/shop/mail", lease="1h")
+    assert run(queue, "jobs", "--running", "--limit", "1", "-o", "id").out == f"{oldest.id}\n"

@@ -103,10 +103,10 @@ def _list_jobs(
     jobs: list[Task] = []
     for tasks in find_jobs(client, path, state, err, text, omit_values=False):
         jobs += tasks
-        if len(jobs) > limit:
+        if state == "running":  # keep those that have run longest; any page may have them
+            jobs = sorted(jobs, key=lambda job: job.claimed_at or job.at)[: limit + 1]
+        elif len(jobs) > limit:
             break
-    if state == "running":
-        jobs.sort(key=lambda job: job.claimed_at or job.at)  # longest running first
     kind = JOBS if state else JOBS_WITH_STATE
     invocation.printer.rows(kind, jobs[:limit], now_ms=client.time())
     if path and not jobs:
