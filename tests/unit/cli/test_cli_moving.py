@@ -181,3 +181,9 @@ def test_an_error_while_writing_to_a_device_is_passed_on():
         opened_for_writing("/dev/null", force=False),
     ):
         raise FileNotFoundError("other")
+
+
+@pytest.mark.parametrize("flag", ["--paused", "--replace"])
+def test_abandon_takes_no_flag_of_an_import(flag):
+    ran = invoke(RecordingClient(), "import", "--abandon", flag)
+    assert (ran.code, "--abandon alone" in ran.err) == (2, True)

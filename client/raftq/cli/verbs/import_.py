@@ -60,7 +60,7 @@ def command(
     stops with an error, run it again with the same file: it continues where it stopped. With
     tokens, this needs admin on *.
     """
-    if abandon == bool(path) or (abandon and is_check):
+    if abandon == bool(path) or (abandon and (is_check or is_paused or replaces)):
         raise click.UsageError("Give a FILE, or --abandon alone.")
     if abandon:
         _abandon(invocation)
