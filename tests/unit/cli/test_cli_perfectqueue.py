@@ -113,3 +113,13 @@ def test_help_and_completion_know_the_commands_beside_the_path(queue):
     complete = ShellComplete(root, {}, "raftq", "_RAFTQ_COMPLETE")
     assert [item.value for item in complete.get_completions(["jobs"], "s")] == ["submit"]
     assert "--user" in [item.value for item in complete.get_completions(["jobs", "submit"], "--u")]
+
+
+def test_a_finished_job_or_an_unknown_schedule_is_no_reason_to_upgrade(queue):
+    run(queue, "submit", "k1", "mail", "{}")
+    run(queue, "force-finish", "k1")
+    for ran in (
+        run(queue, "cancel-request", "k1"),
+        invoke(Opened(queue), "schedules", "pause", "x"),
+    ):
+        assert (ran.code, "upgrade" in ran.err) == (4, False)

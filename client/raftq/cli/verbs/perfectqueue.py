@@ -201,7 +201,7 @@ def _end_job(invocation: Invocation, id_: str, end: Callable[["Job[None]"], bool
         app_path, _, name = queue.rpartition("/")
         function = App(app_path, client).job(name=name)(_placeholder)
         if not end(Job(function, id_)):
-            raise NotFound(f"{id_} has finished already", code="not_found")
+            raise NotFound(f"{id_} has finished already")
 
 
 def _placeholder() -> None:

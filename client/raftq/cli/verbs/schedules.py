@@ -234,8 +234,7 @@ def _refuse_unknown(names: set[str]) -> None:
 
     if names:
         raise NotFound(
-            f"there is no schedule {', '.join(sorted(names))}; raftq schedules lists them",
-            code="not_found",
+            f"there is no schedule {', '.join(sorted(names))}; raftq schedules lists them"
         )
 
 
