@@ -123,3 +123,9 @@ def test_a_finished_job_or_an_unknown_schedule_is_no_reason_to_upgrade(queue):
         invoke(Opened(queue), "schedules", "pause", "x"),
     ):
         assert (ran.code, "upgrade" in ran.err) == (4, False)
+
+
+def test_an_empty_section_of_the_configuration_is_a_usage_error(queue):
+    Path("config/perfectqueue.yml").write_text("development:\n")
+    ran = run(queue, "list")
+    assert (ran.code, "development has no settings" in ran.err) == (2, True)

@@ -63,9 +63,11 @@ def _read_config(ctx: click.Context, param: click.Parameter, path: Path | None) 
         raise click.UsageError("The configuration file needs PyYAML: pip install pyyaml") from error
     try:
         environments = yaml.safe_load((path or CONFIG).read_text("utf-8"))
-        config: dict[str, Any] = environments[ctx.meta["environment"]]
+        config = environments[ctx.meta["environment"]]
     except (OSError, ValueError, TypeError, KeyError, yaml.YAMLError) as error:
         raise click.UsageError(f"{path or CONFIG}: {type(error).__name__}: {error}") from error
+    if not isinstance(config, dict):
+        raise click.UsageError(f"{path or CONFIG}: {ctx.meta['environment']} has no settings.")
     return config
 
 
