@@ -42,13 +42,15 @@ def error_queue(queue: str) -> str:
     return queue.encode()[:room_bytes].decode(errors="ignore") + ERROR_QUEUE_SUFFIX
 
 
-async def requeue_tasks(client: "AsyncClient", ids: Sequence[str], to: str) -> int:
+async def requeue_tasks(
+    client: "AsyncClient", ids: Sequence[str], to: str, *, dry_run: bool = False
+) -> int:
     """Requeue the tasks with these ids, all or none. Return their number."""
     tasks = await client.tasks(id=ids, limit=len(ids), omit_values=True)
     if len(tasks) < len(set(ids)):
         missing = set(ids) - {task.id for task in tasks}
         raise NotFound(f"there is no task {', '.join(sorted(missing))}")
-    await client.modify(changes=[_requeue_change(task, to) for task in tasks])
+    await client.modify(changes=[_requeue_change(task, to) for task in tasks], dry_run=dry_run)
     return len(tasks)
 
 

@@ -311,3 +311,12 @@ def test_the_longest_running_job_is_found_beyond_the_limit(queue, client):
         client.put("/shop/mail", number)
         client.claim("/shop/mail", lease="1h")
     assert run(queue, "jobs", "--running", "--limit", "1", "-o", "id").out == f"{oldest.id}\n"
+
+
+@pytest.mark.parametrize(
+    ("states", "code"), [(["failed"], 0), (["waiting"], 2), (["failed", "none"], 4)]
+)
+def test_a_dry_run_of_requeue_ends_as_the_real_run_does(queue, jobs, states, code):
+    ids = [jobs[state].id if state in jobs else state for state in states]
+    assert run(queue, "requeue", "--dry-run", *ids).code == code
+    assert run(queue, "requeue", *ids).code == code

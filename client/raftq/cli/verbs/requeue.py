@@ -78,11 +78,16 @@ def command(
 def _requeue_ids(
     invocation: Invocation, client: "Client", ids: tuple[str, ...], to: str, step: int | None
 ) -> int:
+    from raftq.cli.targets import read_tasks
+    from raftq.failed_tasks import requeue_tasks
+
     _reject_queue_name(client, ids[0])
-    if invocation.dry_run:
-        return len(client.tasks(id=ids, limit=len(ids), omit_values=True))
+    if step and invocation.dry_run:
+        return len(read_tasks(client, ids))
     if step:
         return sum(_requeue_from_step(client, id_, step) for id_ in ids)
+    if invocation.dry_run:
+        return client.run(partial(requeue_tasks, ids=ids, to=to, dry_run=True))
     return client.requeue(id=ids, to=to)
 
 
