@@ -457,3 +457,9 @@ def test_tasks_need_a_queue_or_ids():
 def test_a_target_with_a_wrong_type_is_named_by_its_line(line):
     ran = invoke(RecordingClient(), "done", "-", stdin=line)
     assert (ran.code, "Line 1 of stdin" in ran.err) == (2, True)
+
+
+def test_rm_of_a_queue_refuses_an_idempotency_key():
+    client = RecordingClient()
+    assert invoke(client, "rm", "--queue", "q", "--yes", "--idempotency-key", "k").code == 2
+    assert not client.calls

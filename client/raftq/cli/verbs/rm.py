@@ -54,6 +54,8 @@ def command(
         raise click.UsageError("Name tasks, or a queue with --queue.")
     if any(errors) and not queue:
         raise click.UsageError("--err and --error choose among the tasks of a --queue.")
+    if queue and invocation.idempotency_key:
+        raise click.UsageError("--queue deletes in many requests: leave out --idempotency-key.")
     with invocation.client() as client:
         if queue:
             return _purge_queue(invocation, client, queue, errors)
