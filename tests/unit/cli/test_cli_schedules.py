@@ -144,3 +144,11 @@ def test_what_is_no_schedule_is_named_and_set_aside(jobs):
         ]  # fmt: skip
         jobs.advance()
         assert {task.id for task in client.tasks("/shop/schedules/err")} == {"odd", "bad"}
+
+
+def test_resuming_a_schedule_that_is_not_paused_keeps_its_overdue_run(jobs):
+    jobs.advance()
+    before = run(jobs.queue).out
+    jobs.queue.clock.jump(86_400_000)
+    assert run(jobs.queue, "resume", "/shop/report").out == before
+    assert run(jobs.queue).out == before

@@ -212,20 +212,25 @@ def _set_paused(invocation: Invocation, names: tuple[str, ...], *, is_paused: bo
 
     with invocation.client() as client:
         now_ms = client.time()
-        changes = []
+        changes, unchanged = [], []
         unknown = set(names)
         for task in _read_schedules(invocation, client, ""):
             schedule = read_schedule(task)
             if {task.id, schedule.queue}.isdisjoint(names):
                 continue
             unknown -= {task.id, schedule.queue}
+            if schedule.paused == is_paused:  # a new due time would drop a run that is overdue
+                unchanged.append(task)
+                continue
             updated = replace(schedule, paused=is_paused).with_next_due(now_ms)
             # A schedule without further runs becomes ready now, so that a worker deletes it.
             at = now_ms if updated.due is None else updated.due
             changes.append(task.change(value=updated.value(), at=at))
         _refuse_unknown(unknown)
-        result = client.modify(changes=changes, dry_run=invocation.dry_run)
-        _print_schedules(invocation, client, result.changed)
+        changed = (
+            client.modify(changes=changes, dry_run=invocation.dry_run).changed if changes else []
+        )
+        _print_schedules(invocation, client, [*changed, *unchanged])
 
 
 def _refuse_unknown(names: set[str]) -> None:
