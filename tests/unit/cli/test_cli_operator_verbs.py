@@ -480,3 +480,13 @@ def test_ctrl_c_is_how_watching_ends(verb):
 def iter_of(*values):
     remaining = list(values)
     return lambda: remaining.pop(0)
+
+
+def test_tail_goes_on_after_a_gap_that_comes_before_the_first_matching_event():
+    def events(after, **_query):
+        if after == "7-1":
+            raise EventsGone("too old")
+        return EventsReply(events=EVENTS[:1] if after == "0" else [], cursor="7-1")
+
+    ran = invoke(RecordingClient(events=events), "tail", "--since", "3-1", "--count", "1")
+    assert (ran.code, ran.err) == (0, "raftq: events were missed: too old\n")

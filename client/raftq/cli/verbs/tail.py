@@ -64,7 +64,7 @@ def command(
                     after=cursor, prefix=prefix, id=ids, kind=kinds, wait=_WAIT_S, limit=limit
                 )
             except EventsGone as gone:
-                if since and not printed:  # the cursor in --since is too old
+                if since and cursor == since:  # the cursor in --since is too old
                     raise
                 invocation.say(f"raftq: events were missed: {gone.detail}")
                 cursor = "0"  # the oldest event that the node still has
