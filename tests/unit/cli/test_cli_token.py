@@ -1,5 +1,6 @@
 """``raftq token new``: the secret on stdout, its entry in the file, and never the one in the other."""
 
+import os
 import re
 
 import pytest
@@ -79,3 +80,23 @@ def test_a_file_that_cannot_be_written_is_one_line_and_no_secret(tmp_path):
 
 def test_the_group_alone_shows_what_there_is():
     assert "new" in invoke(RecordingClient(), "token").out
+
+
+def test_the_file_keeps_its_owner_and_its_mode_whatever_the_umask(tmp_path):
+    file = tmp_path / "tokens.toml"
+    file.write_text("# ours\n")
+    file.chmod(0o640)
+    if os.geteuid() == 0:
+        os.chown(file, 10_001, 10_002)
+    before = file.stat()
+    umask = os.umask(0o077)
+    try:
+        assert new("a", "--file", str(file)).code == 0
+    finally:
+        os.umask(umask)
+    after = file.stat()
+    assert (after.st_uid, after.st_gid, after.st_mode) == (
+        before.st_uid,
+        before.st_gid,
+        before.st_mode,
+    )

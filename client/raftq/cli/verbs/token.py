@@ -86,10 +86,15 @@ def _append(path: Path, entry: str) -> None:
 
     try:
         before = path.read_text() if path.exists() else ""
-        mode = path.stat().st_mode & 0o777 if before else _PRIVATE_MODE
         temporary = path.with_name(f".{path.name}.new")
         temporary.unlink(missing_ok=True)
-        with open(temporary, "x", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+        with open(
+            temporary, "x", opener=lambda name, flags: os.open(name, flags, _PRIVATE_MODE)
+        ) as file:
+            if path.exists():  # keep owner and mode, so that the node can still read the file
+                old = path.stat()
+                os.fchown(file.fileno(), old.st_uid, old.st_gid)
+                os.fchmod(file.fileno(), old.st_mode & 0o777)
             file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
             file.flush()
             os.fsync(file.fileno())
