@@ -16,11 +16,10 @@ import click
 
 
 class Entry(NamedTuple):
-    """One subcommand: its module in ``verbs``, its summary for the help, and its attribute in that module."""
+    """One subcommand."""
 
-    module: str
-    summary: str
-    attribute: str = "command"
+    location: str  # MODULE:FUNCTION in the package ``verbs``; MODULE alone means MODULE:command
+    summary: str  # its line in the help
 
 
 VERBS: Final[dict[str, dict[str, Entry]]] = {
@@ -123,8 +122,9 @@ def _remember_raw_args(ctx: click.Context, args: list[str]) -> None:
 
 def load(entry: Entry) -> click.Command:
     """Import a subcommand."""
-    module = import_module(f"raftq.cli.verbs.{entry.module}")
-    command: click.Command = getattr(module, entry.attribute)
+    module_name, _, function_name = entry.location.partition(":")
+    module = import_module(f"raftq.cli.verbs.{module_name}")
+    command: click.Command = getattr(module, function_name or "command")
     return command
 
 

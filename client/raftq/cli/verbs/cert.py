@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from raftq.cli.certificates import Pair
 
 _VERBS: Final = {
-    "Verbs": {"dev": Entry("cert", "Make a private authority and certificates of nodes", "dev")}
+    "Verbs": {"dev": Entry("cert:dev", "Make a private authority and certificates of nodes")}
 }
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # the format of a node id
 _HOST: Final = re.compile(r"[A-Za-z0-9*._:-]{1,253}")

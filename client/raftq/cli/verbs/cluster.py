@@ -10,17 +10,17 @@ from raftq.cli.invocation import Invocation, connection_options, output_option, 
 
 _VERBS: Final = {
     "Verbs": {
-        "status": Entry("cluster", "Show the nodes (the default)", "status"),
-        "time": Entry("cluster", "Show the time of the log", "time"),
-        "verify": Entry("verify", "Compare the states of all nodes", "verify"),
-        "wait": Entry("wait", "Wait until all nodes have caught up", "wait"),
-        "add": Entry("members", "Add a node that is waiting to join", "add"),
-        "remove": Entry("members", "Remove a member", "remove"),
-        "ban": Entry("members", "Remove a node, and bar its name from joining again", "ban"),
-        "promote": Entry("members", "Let a learner vote", "promote"),
-        "replace": Entry("members", "Let another node take a member's place", "replace"),
-        "transfer": Entry("members", "Make another node the leader", "transfer"),
-        "upgrade": Entry("members", "Enable the new features of this version", "upgrade"),
+        "status": Entry("cluster:status", "Show the nodes (the default)"),
+        "time": Entry("cluster:time", "Show the time of the log"),
+        "verify": Entry("verify:verify", "Compare the states of all nodes"),
+        "wait": Entry("wait:wait", "Wait until all nodes have caught up"),
+        "add": Entry("members:add", "Add a node that is waiting to join"),
+        "remove": Entry("members:remove", "Remove a member"),
+        "ban": Entry("members:ban", "Remove a node, and bar its name from joining again"),
+        "promote": Entry("members:promote", "Let a learner vote"),
+        "replace": Entry("members:replace", "Let another node take a member's place"),
+        "transfer": Entry("members:transfer", "Make another node the leader"),
+        "upgrade": Entry("members:upgrade", "Enable the new features of this version"),
     }
 }
 

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 
 _VERBS: Final = {
     "Docs": {
-        "list": Entry("doc", "List docs of a namespace", "list_docs"),
-        "put": Entry("doc", "Insert a doc, or change it", "put"),
-        "rm": Entry("doc", "Delete docs by id", "remove"),
-        "namespaces": Entry("doc", "Count docs by namespace", "namespaces"),
+        "list": Entry("doc:list_docs", "List docs of a namespace"),
+        "put": Entry("doc:put", "Insert a doc, or change it"),
+        "rm": Entry("doc:remove", "Delete docs by id"),
+        "namespaces": Entry("doc:namespaces", "Count docs by namespace"),
     }
 }
 

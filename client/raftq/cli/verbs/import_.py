@@ -8,13 +8,11 @@ from raftq.cli.commands import BranchingVerb, Entry
 from raftq.cli.invocation import Invocation, connection_options, output_option, yes_option
 
 _BACKLOGS: Final = {
-    "celery": Entry("import_backlog", "Move the tasks of Celery from Redis or RabbitMQ", "celery"),
-    "rq": Entry("import_backlog", "Move the jobs of RQ from Redis", "rq"),
-    "taskmaster": Entry(
-        "import_backlog", "Move the jobs of Taskmaster from PostgreSQL", "taskmaster"
-    ),
+    "celery": Entry("import_backlog:celery", "Move the tasks of Celery from Redis or RabbitMQ"),
+    "rq": Entry("import_backlog:rq", "Move the jobs of RQ from Redis"),
+    "taskmaster": Entry("import_backlog:taskmaster", "Move the jobs of Taskmaster from PostgreSQL"),
     "perfectqueue": Entry(
-        "import_backlog", "Move the tasks of PerfectQueue from MySQL", "perfectqueue"
+        "import_backlog:perfectqueue", "Move the tasks of PerfectQueue from MySQL"
     ),
 }
 

@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 
 _PERFECTQUEUE: Final = {
-    "list": Entry("perfectqueue", "List all jobs, with the columns of PerfectQueue", "list_"),
-    "submit": Entry("perfectqueue", "Enqueue a job, unless its key is taken", "submit"),
-    "cancel-request": Entry("perfectqueue", "Cancel a job", "cancel_request"),
-    "force-finish": Entry("perfectqueue", "Mark an unfinished job as finished", "force_finish"),
-    "run": Entry("perfectqueue", "Run the jobs of a Python module", "run"),
-    "init": Entry("perfectqueue", "Do nothing, because raftq needs no tables", "init"),
+    "list": Entry("perfectqueue:list_", "List all jobs, with the columns of PerfectQueue"),
+    "submit": Entry("perfectqueue:submit", "Enqueue a job, unless its key is taken"),
+    "cancel-request": Entry("perfectqueue:cancel_request", "Cancel a job"),
+    "force-finish": Entry("perfectqueue:force_finish", "Mark an unfinished job as finished"),
+    "run": Entry("perfectqueue:run", "Run the jobs of a Python module"),
+    "init": Entry("perfectqueue:init", "Do nothing, because raftq needs no tables"),
 }
 
 

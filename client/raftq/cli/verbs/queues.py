@@ -10,10 +10,10 @@ from raftq.cli.invocation import Invocation, connection_options, table_options
 QUEUES_MAX: Final = 100_000  # the most queues that one request can list
 _VERBS: Final = {
     "Settings": {
-        "settings": Entry("queue_settings", "List the settings", "show"),
-        "set": Entry("queue_settings", "Change settings, such as the order or the lease", "change"),
-        "pause": Entry("queue_settings", "Stop claims from queues", "pause"),
-        "resume": Entry("queue_settings", "Allow claims again", "resume"),
+        "settings": Entry("queue_settings:show", "List the settings"),
+        "set": Entry("queue_settings:change", "Change settings, such as the order or the lease"),
+        "pause": Entry("queue_settings:pause", "Stop claims from queues"),
+        "resume": Entry("queue_settings:resume", "Allow claims again"),
     }
 }
 

@@ -26,10 +26,10 @@ VALUES_PER_READ_MAX: Final = 60
 NAMES_SHOWN_MAX: Final = 10  # the most function names to list in the warning about an unknown job
 _VERBS: Final = {
     "Change": {
-        "add": Entry("schedules", "Run a job regularly", "add"),
-        "pause": Entry("schedules", "Skip the runs of schedules until you resume them", "pause"),
-        "resume": Entry("schedules", "Let paused schedules run again", "resume"),
-        "rm": Entry("schedules", "Delete schedules", "remove"),
+        "add": Entry("schedules:add", "Run a job regularly"),
+        "pause": Entry("schedules:pause", "Skip the runs of schedules until you resume them"),
+        "resume": Entry("schedules:resume", "Let paused schedules run again"),
+        "rm": Entry("schedules:remove", "Delete schedules"),
     }
 }
 
