@@ -1,6 +1,6 @@
 """The columns of the tables that the command prints: headers, order, alignment and text.
 
-Each table, such as ``TASKS``, is a :class:`Kind` that a verb passes to ``Printer.rows``.
+Each table, such as ``TASKS``, is a :class:`TableLayout` that a verb passes to ``Printer.rows``.
 
 Values, errors and names are untrusted input. Control characters in them are escaped, so that a task cannot manipulate
 your terminal.
@@ -58,8 +58,8 @@ class Column(NamedTuple):
     spare: bool = False  # may be dropped, rightmost first, if the terminal is too narrow
 
 
-class Kind(NamedTuple):
-    """One kind of row, such as tasks or queues."""
+class TableLayout(NamedTuple):
+    """How to print one kind of row, such as tasks or queues."""
 
     noun: str  # for the line below the table, such as "3 tasks"
     key: str  # the field that ``-o id`` prints
@@ -153,13 +153,13 @@ _TASK_COLUMNS: Final = (
     Column("modified", "MODIFIED", _time_field("modified"), wide=True),
     Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
 )
-TASKS: Final = Kind(
+TASKS: Final = TableLayout(
     noun="task",
     key="id",
     columns=(*_TASK_COLUMNS, Column("value", "VALUE", _value, chars_min=10)),
     document=task_document,
 )
-TASKS_WITHOUT_VALUES: Final = Kind(
+TASKS_WITHOUT_VALUES: Final = TableLayout(
     noun="task",
     key="id",
     columns=_TASK_COLUMNS,
@@ -174,19 +174,19 @@ _DOC_COLUMNS: Final = (
     Column("claimant", "CLAIMANT", _field("claimant"), chars_min=12, only_if_any=True),
     Column("modified", "MODIFIED", _time_field("modified"), wide=True),
 )
-DOCS: Final = Kind(
+DOCS: Final = TableLayout(
     noun="doc",
     key="id",
     columns=(*_DOC_COLUMNS, Column("value", "VALUE", _value, chars_min=10)),
     document=doc_document,
 )
-DOCS_WITHOUT_VALUES: Final = Kind(
+DOCS_WITHOUT_VALUES: Final = TableLayout(
     noun="doc",
     key="id",
     columns=_DOC_COLUMNS,
     document=lambda doc: doc_document(doc, with_value=False),
 )
-NAMESPACES: Final = Kind(
+NAMESPACES: Final = TableLayout(
     noun="namespace",
     key="name",
     columns=(
@@ -227,7 +227,7 @@ def _last_asked(worker: "Worker", now_ms: int) -> str:
     return f"{format_duration(silent_ms)} ago{busy}"
 
 
-QUEUES: Final = Kind(
+QUEUES: Final = TableLayout(
     noun="queue",
     key="name",
     columns=(
@@ -243,7 +243,7 @@ QUEUES: Final = Kind(
     ),
     document=queue_document,
 )
-WORKERS: Final = Kind(
+WORKERS: Final = TableLayout(
     noun="worker",
     key="name",
     columns=(
@@ -254,7 +254,7 @@ WORKERS: Final = Kind(
     ),
     document=worker_document,
 )
-FAILURES: Final = Kind(
+FAILURES: Final = TableLayout(
     noun="error",
     key="queue",
     columns=(
@@ -268,7 +268,7 @@ FAILURES: Final = Kind(
     document=failure_document,
 )
 # The rows of `raftq import celery` and the like: a MoveCounts for each queue.
-MOVED: Final = Kind(
+MOVED: Final = TableLayout(
     noun="queue",
     key="queue",
     columns=(
@@ -323,13 +323,13 @@ _JOB_DETAIL_COLUMNS: Final = (
     Column("created", "CREATED", _time_field("created"), wide=True),
     Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
 )
-JOBS: Final = Kind(
+JOBS: Final = TableLayout(
     noun="job", key="id", columns=(*_JOB_NAME_COLUMNS, *_JOB_DETAIL_COLUMNS), document=job_document
 )
 JOBS_WITH_STATE: Final = JOBS._replace(
     columns=(*_JOB_NAME_COLUMNS, Column("state", "STATE", _job_state), *_JOB_DETAIL_COLUMNS)
 )
-JOB_COUNTS: Final = Kind(
+JOB_COUNTS: Final = TableLayout(
     noun="function",
     key="name",
     columns=(
@@ -349,7 +349,7 @@ JOB_COUNTS: Final = Kind(
     ),
     document=job_counts_document,
 )
-SCHEDULES: Final = Kind(
+SCHEDULES: Final = TableLayout(
     noun="schedule",
     key="id",
     columns=(
@@ -395,7 +395,7 @@ def _clock(member: "Member", _now_ms: int) -> str:
     return offset if member.clock == "ok" else f"{member.clock} {offset}"
 
 
-MEMBERS: Final = Kind(
+MEMBERS: Final = TableLayout(
     noun="node",
     key="id",
     columns=(
@@ -415,7 +415,7 @@ MEMBERS: Final = Kind(
     document=member_document,
 )
 # The rows of `raftq cluster verify`.
-VERIFIED: Final = Kind(
+VERIFIED: Final = TableLayout(
     noun="node",
     key="id",
     columns=(

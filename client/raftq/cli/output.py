@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from raftq.cli.columns import Column, Kind
+from raftq.cli.columns import Column, TableLayout
 from raftq.cli.documents import Document
 from raftq.wire.printable import printable
 
@@ -46,7 +46,7 @@ class Printer:
 
     def rows(
         self,
-        kind: Kind,
+        layout: TableLayout,
         rows: Sequence[Any],
         *,
         now_ms: int = 0,
@@ -56,22 +56,22 @@ class Printer:
         """Write rows.
 
         Args:
-            kind: the type of the rows, which defines the columns.
+            layout: the columns, and how a row becomes JSON.
             rows: objects of the client library.
             now_ms: the time of the log, for ages in tables.
             footer: whether to say how many there are.
             total: the number of all rows, if ``rows`` is truncated; otherwise 0. Truncation is reported on stderr in
                 every format.
         """
-        self._check_columns(kind)
-        _WRITERS[self.fmt](self, kind, rows, now_ms)
+        self._check_columns(layout)
+        _WRITERS[self.fmt](self, layout, rows, now_ms)
         if self._quiet:
             return
         if total > len(rows):
-            click.echo(f"{len(rows)} of {total} {kind.noun}s; --limit N shows more", err=True)
+            click.echo(f"{len(rows)} of {total} {layout.noun}s; --limit N shows more", err=True)
         elif footer and self.is_table:
             plural = "" if len(rows) == 1 else "s"
-            click.echo(f"{len(rows)} {kind.noun}{plural}", err=True)
+            click.echo(f"{len(rows)} {layout.noun}{plural}", err=True)
 
     def report_omitted(self, headers: Sequence[str]) -> None:
         """Report on stderr which columns were dropped because the terminal is too narrow."""
@@ -83,31 +83,33 @@ class Printer:
         indent = None if self.fmt == "jsonl" else 2
         click.echo(json_text(document, indent))
 
-    def _check_columns(self, kind: Kind) -> None:
-        known = [column.name for column in kind.columns]
+    def _check_columns(self, layout: TableLayout) -> None:
+        known = [column.name for column in layout.columns]
         for name in self.columns:
             if name not in known:
                 raise click.UsageError(
-                    f"A {kind.noun} has no column {name}; it has {', '.join(known)}."
+                    f"A {layout.noun} has no column {name}; it has {', '.join(known)}."
                 )
 
-    def visible_columns(self, kind: Kind, rows: Sequence[Any], now_ms: int) -> list[Column]:
+    def visible_columns(
+        self, layout: TableLayout, rows: Sequence[Any], now_ms: int
+    ) -> list[Column]:
         """Return the columns to show in a table."""
-        by_name = {column.name: column for column in kind.columns}
+        by_name = {column.name: column for column in layout.columns}
         if self.columns:
             return [by_name[name] for name in self.columns]
         if self.fmt == "wide":
-            return list(kind.columns)
-        default_columns = [column for column in kind.columns if not column.wide]
+            return list(layout.columns)
+        default_columns = [column for column in layout.columns if not column.wide]
         return [
             column
             for column in default_columns
             if not column.only_if_any or any(column.show(row, now_ms) for row in rows)
         ]
 
-    def documents(self, kind: Kind, rows: Sequence[Any]) -> list[Document]:
+    def documents(self, layout: TableLayout, rows: Sequence[Any]) -> list[Document]:
         """Return the rows as JSON documents, limited to the fields in ``--columns``."""
-        documents = [kind.document(row) for row in rows]
+        documents = [layout.document(row) for row in rows]
         if not self.columns:
             return documents
         wanted = [name for column in self.columns for name in (column, f"{column}_b64")]
@@ -116,10 +118,10 @@ class Printer:
         ]
 
 
-def _write_table(printer: Printer, kind: Kind, rows: Sequence[Any], now_ms: int) -> None:
+def _write_table(printer: Printer, layout: TableLayout, rows: Sequence[Any], now_ms: int) -> None:
     texts = {
         column: [column.show(row, now_ms) for row in rows]
-        for column in printer.visible_columns(kind, rows, now_ms)
+        for column in printer.visible_columns(layout, rows, now_ms)
     }
     width_max = _available_width()
     has_default_columns = printer.fmt == "table" and not printer.columns
@@ -196,26 +198,26 @@ def _width_range(column: Column, texts: Sequence[str]) -> tuple[int, int]:
     return max(truncated, len(column.header)), widest
 
 
-def _write_json(printer: Printer, kind: Kind, rows: Sequence[Any], _now_ms: int) -> None:
-    click.echo(json_text(printer.documents(kind, rows), 2))
+def _write_json(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
+    click.echo(json_text(printer.documents(layout, rows), 2))
 
 
-def _write_jsonl(printer: Printer, kind: Kind, rows: Sequence[Any], _now_ms: int) -> None:
-    for document in printer.documents(kind, rows):
+def _write_jsonl(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
+    for document in printer.documents(layout, rows):
         click.echo(json_text(document))
 
 
-def _write_csv(printer: Printer, kind: Kind, rows: Sequence[Any], _now_ms: int) -> None:
-    names = list(printer.columns) or [column.name for column in kind.columns]
+def _write_csv(printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
+    names = list(printer.columns) or [column.name for column in layout.columns]
     writer = csv.writer(sys.stdout, lineterminator="\n")
     writer.writerow(names)
-    for document in printer.documents(kind, rows):
+    for document in printer.documents(layout, rows):
         writer.writerow([_cell(document.get(name, document.get(f"{name}_b64"))) for name in names])
 
 
-def _write_ids(_printer: Printer, kind: Kind, rows: Sequence[Any], _now_ms: int) -> None:
+def _write_ids(_printer: Printer, layout: TableLayout, rows: Sequence[Any], _now_ms: int) -> None:
     for row in rows:
-        click.echo(str(getattr(row, kind.key)))
+        click.echo(str(getattr(row, layout.key)))
 
 
 def _cell(value: Any) -> str:
@@ -229,7 +231,7 @@ def json_text(value: Any, indent: int | None = None) -> str:
     return printable(json.dumps(value, ensure_ascii=False, indent=indent), keep="\n")
 
 
-_WRITERS: Final[dict[str, Callable[[Printer, Kind, Sequence[Any], int], None]]] = {
+_WRITERS: Final[dict[str, Callable[[Printer, TableLayout, Sequence[Any], int], None]]] = {
     "table": _write_table,
     "wide": _write_table,
     "json": _write_json,

@@ -107,8 +107,8 @@ def _list_jobs(
             jobs = sorted(jobs, key=lambda job: job.claimed_at or job.at)[: limit + 1]
         elif len(jobs) > limit:
             break
-    kind = JOBS if state else JOBS_WITH_STATE
-    invocation.printer.rows(kind, jobs[:limit], now_ms=client.time())
+    layout = JOBS if state else JOBS_WITH_STATE
+    invocation.printer.rows(layout, jobs[:limit], now_ms=client.time())
     if path and not jobs:
         warn_if_unknown_path(invocation, client, path)
     if len(jobs) > limit:

@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from raftq.cli.close_names import warn_if_unmatched
-from raftq.cli.columns import Column, Kind
+from raftq.cli.columns import Column, TableLayout
 from raftq.cli.commands import Verb
 from raftq.cli.documents import settings_document
 from raftq.cli.invocation import (
@@ -49,7 +49,9 @@ def _column(setting: Setting) -> Column:
 
 
 _PATTERN: Final = Column("pattern", "PATTERN", lambda row, _now_ms: row.pattern)
-_ROWS: Final = Kind("pattern", "pattern", (_PATTERN, *map(_column, SETTINGS)), settings_document)
+_ROWS: Final = TableLayout(
+    "pattern", "pattern", (_PATTERN, *map(_column, SETTINGS)), settings_document
+)
 
 
 def _setting_options(function: Function) -> Function:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from raftq import Client, Task
-    from raftq.cli.columns import Kind
+    from raftq.cli.columns import TableLayout
     from raftq.wire.events import Worker
 
     TasksByClaimant: TypeAlias = Mapping[str, Sequence[Task]]
@@ -66,7 +66,7 @@ def _claimed_tasks(client: "Client", workers: "Sequence[Worker]") -> "TasksByCla
     return claimed
 
 
-def _table_with_running(claimed: "TasksByClaimant | None") -> "Kind":
+def _table_with_running(claimed: "TasksByClaimant | None") -> "TableLayout":
     """Return the table of workers with a column RUNNING: the number of tasks, and how long the oldest has run."""
     from raftq.cli.columns import WORKERS, Column
     from raftq.cli.documents import worker_document
