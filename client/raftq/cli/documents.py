@@ -1,4 +1,7 @@
-"""Turn rows into JSON documents with the fields of the API. Times are RFC 3339 in UTC."""
+"""Turn rows into JSON documents with the fields of the API. Times are RFC 3339 in UTC.
+
+Imports are inside functions, so that a command loads only what it prints.
+"""
 
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -47,6 +50,8 @@ _TIME_FIELDS: Final = frozenset(
         "unused_since", "first", "last",
     }
 )  # fmt: skip
+# Times in which 0 means unknown or not applicable. It is printed as null.
+_OPTIONAL_TIME_FIELDS: Final = frozenset({"ended_at", "claimed_at", "first", "last"})
 
 
 def task_document(task: "Task", *, with_value: bool = True) -> Document:
@@ -114,9 +119,9 @@ def schedule_document(task: "Task") -> Document:
         "next": None if is_inactive else rfc3339(task.at),
         "arguments": schedule.arguments,
         **{
-            name: rfc3339(value) if name in _TIME_FIELDS else value
+            name: _json_value(name, value)
             for name, value in schedule.value().items()
-            if name not in {"queue", "due"}
+            if name not in {"queue", "due"}  # "job" and "next" take their place
         },
         "err": task.err,
     }
@@ -140,8 +145,7 @@ def worker_document(worker: "Worker") -> Document:
 def failure_document(failure: "Failure") -> Document:
     """Describe how many tasks failed with an error. A time that the node does not know is null."""
     names = ("error", "queue", "origin", "tasks", "first", "last", "examples")
-    document = _fields(failure, names)
-    return document | {name: None for name in ("first", "last") if not getattr(failure, name)}
+    return _fields(failure, names)
 
 
 def explanation_document(explanation: "FailureReply") -> Document:
@@ -192,6 +196,6 @@ def _fields(row: object, names: tuple[str, ...]) -> Document:
 
 
 def _json_value(name: str, value: Any) -> Any:
-    if name in {"ended_at", "claimed_at"} and not value:  # 0 means not applicable, or unknown
+    if name in _OPTIONAL_TIME_FIELDS and not value:
         return None
     return rfc3339(value) if name in _TIME_FIELDS and value is not None else value

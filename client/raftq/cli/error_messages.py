@@ -4,7 +4,10 @@
 """
 
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from raftq.errors import RaftqError
 
 OK: Final = 0
 ERROR: Final = 1
@@ -13,7 +16,7 @@ CONFLICT: Final = 3
 NOTHING: Final = 4  # no such task; a claim that found nothing
 UNAVAILABLE: Final = 5  # no quorum, no leader, or no reachable node
 DENIED: Final = 6
-UNKNOWN: Final = 7
+OUTCOME_UNKNOWN: Final = 7
 INTERRUPTED: Final = 130  # 128 + SIGINT, as shells report it
 BROKEN_PIPE: Final = 141  # 128 + SIGPIPE
 
@@ -70,35 +73,33 @@ _ADVICE: Final[dict[str, Advice]] = {
 }
 
 
-def exit_code_of(error: Exception) -> int:
+def exit_code_of(error: "RaftqError") -> int:
     """Return the exit code for an error of the client library."""
     return _advice(error).exit_code
 
 
-def _advice(error: Exception) -> Advice:
-    code = getattr(error, "code", "")
-    if code == "outcome_unknown":
+def _advice(error: "RaftqError") -> Advice:
+    if error.code == "outcome_unknown":
         key = getattr(error, "idempotency_key", "")
         next_step = f"run the command again with --idempotency-key {key}" if key else ""
-        return Advice(UNKNOWN, next_step)
-    if code == "store_full" and getattr(error, "limit_name", "") == "tasks_max":
+        return Advice(OUTCOME_UNKNOWN, next_step)
+    if error.code == "store_full" and error.limit_name == "tasks_max":
         return _QUEUE_FULL
-    return _ADVICE.get(code, Advice(ERROR))
+    return _ADVICE.get(error.code, Advice(ERROR))
 
 
-def explain(error: Exception) -> Iterator[str]:
+def explain(error: "RaftqError") -> Iterator[str]:
     """Yield the lines that explain an error of the client library to the user."""
     advice = _advice(error)
-    field = getattr(error, "field", "")
-    where = f" (field {field})" if field else ""
-    failed = getattr(error, "failed", ())
-    detail = "nothing was changed" if failed else getattr(error, "detail", "") or error
+    where = f" (field {error.field})" if error.field else ""
+    failed = getattr(error, "failed", ())  # the parts of a DependencyError
+    detail = "nothing was changed" if failed else error.detail
     yield f"raftq: {detail}{where}"
     for part in failed:
         yield f"  {_describe_failed_part(part)}"
     if advice.next:
         yield f"  next: {advice.next}"
-    yield f"  code: {getattr(error, 'code', 'internal')} (exit {advice.exit_code})"
+    yield f"  code: {error.code} (exit {advice.exit_code})"
 
 
 def _describe_failed_part(part: Any) -> str:

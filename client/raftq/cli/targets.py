@@ -7,16 +7,15 @@ current version.
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.tasks import Task
+    from raftq.tasks import Target, Task
 
 STDIN: Final = "-"
-IDS_PER_READ_MAX: Final = 1_000  # the most task ids that one request may name
 TARGET_HELP: Final = "TARGET is ID, ID@VERSION, or - for JSON lines on stdin."
 
 
@@ -68,7 +67,7 @@ def _parse_lines(lines: Iterable[str]) -> Iterator[TaskRef]:
         yield TaskRef(id_, version)
 
 
-def resolve_versions(client: "Client", refs: Sequence[TaskRef]) -> list[Any]:
+def resolve_versions(client: "Client", refs: Sequence[TaskRef]) -> list["Target"]:
     """Return (id, version) targets. Versions that were not given are read from the cluster.
 
     Raises:
@@ -76,7 +75,7 @@ def resolve_versions(client: "Client", refs: Sequence[TaskRef]) -> list[Any]:
     """
     from raftq.tasks import Target
 
-    unversioned = [target.id for target in refs if target.version is None]
+    unversioned = [ref.id for ref in refs if ref.version is None]
     tasks_by_id = {task.id: task for task in read_tasks(client, unversioned)}
     return [
         Target(id_, tasks_by_id[id_].version if version is None else version)
@@ -85,14 +84,14 @@ def resolve_versions(client: "Client", refs: Sequence[TaskRef]) -> list[Any]:
 
 
 def read_targets(client: "Client", refs: Sequence[TaskRef]) -> list["Task"]:
-    """Read the named tasks. A version that the user gave replaces the current one, so that the node checks it.
+    """Read the named tasks without their values. A version that the user gave is kept, so that the node checks it.
 
     Raises:
         NotFound: there is no such task.
     """
     import msgspec
 
-    tasks = read_tasks(client, [target.id for target in refs])
+    tasks = read_tasks(client, [ref.id for ref in refs])
     return [
         task if version is None else msgspec.structs.replace(task, version=version)
         for task, (_id, version) in zip(tasks, refs, strict=True)
@@ -100,17 +99,14 @@ def read_targets(client: "Client", refs: Sequence[TaskRef]) -> list["Task"]:
 
 
 def read_tasks(client: "Client", ids: Sequence[str], *, omit_values: bool = True) -> list["Task"]:
-    """Read tasks by id, in this order.
+    """Read tasks by id, in this order, and by default without their values.
 
     Raises:
         NotFound: at least one is missing; the error names them all.
     """
     from raftq.errors import NotFound
 
-    tasks: list[Task] = []
-    for start in range(0, len(ids), IDS_PER_READ_MAX):
-        batch = list(ids[start : start + IDS_PER_READ_MAX])
-        tasks += client.tasks(id=batch, limit=len(batch), omit_values=omit_values)
+    tasks = client.tasks(id=list(ids), limit=len(ids), omit_values=omit_values) if ids else []
     found_ids = {task.id for task in tasks}
     missing = [id_ for id_ in ids if id_ not in found_ids]
     if missing:

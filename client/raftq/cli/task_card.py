@@ -35,8 +35,8 @@ def task_card(task: "Task", reason: "Reason", now_ms: int) -> str:
 
 
 def _fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
-    """Yield the label and the text of each line. ``header`` has what raftq stores in a job's value."""
-    header = header_of(task)
+    """Yield the label and the text of each field."""
+    header = header_of(task)  # what raftq itself stores in a job's value
     yield "id", f"{task.id}, version {task.version}"
     yield "queue", printable(task.queue.removesuffix(DONE_SUFFIX))
     if task.group:
@@ -81,7 +81,7 @@ def _progress_fields(
     if (note := header.get(NOTE)) is not None:
         yield "note", _indent(_format_value(note))
     if steps := header.get(STEPS):
-        yield "steps", "\n".join(_step_lines(steps, now_ms))
+        yield "steps", _indent("\n".join(_step_lines(steps, now_ms)))
         if is_running:
             yield "", f"{len(steps) + 1} running: it is shown when it has a result"
 
@@ -90,8 +90,7 @@ def _step_lines(steps: list[dict[str, Any]], now_ms: int) -> Iterator[str]:
     """Yield a line for each step of a job, with its number and its result or error."""
     for number, step in enumerate(steps, 1):
         line = printable(f"{number} {step['call']}{_step_outcome(step, now_ms)}")
-        indent = " " * _LABEL_CHARS if number > 1 else ""
-        yield indent + (line if len(line) <= _LINE_CHARS else line[: _LINE_CHARS - 1] + "…")
+        yield line if len(line) <= _LINE_CHARS else line[: _LINE_CHARS - 1] + "…"
 
 
 def _step_outcome(step: dict[str, Any], now_ms: int) -> str:
@@ -107,7 +106,7 @@ def _step_outcome(step: dict[str, Any], now_ms: int) -> str:
 
 
 def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple[str, str]]:
-    """Yield the state of a task that has not ended: with the reason why it waits, or with the time when that ends."""
+    """Yield the state: with the reason if the task is blocked or ready, with a time if it is delayed or claimed."""
     state = task_state(task, now_ms)
     is_blocked_or_ready = task.after or task.at <= now_ms
     yield "state", f"{state}: {printable(reason.text)}" if is_blocked_or_ready else state

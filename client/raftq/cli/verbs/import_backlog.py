@@ -4,8 +4,10 @@ The readers in ``adapters/backlogs`` are generators. While ``_move`` consumes th
 that they leave behind, by reason.
 """
 
+from collections import Counter
 from collections.abc import Iterable
 from contextlib import nullcontext
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import click
@@ -15,8 +17,6 @@ from raftq.cli.error_messages import ERROR, OK
 from raftq.cli.invocation import Invocation, connection_options, dry_run_option, table_options
 
 if TYPE_CHECKING:
-    from collections import Counter
-
     from raftq import Client
     from raftq.adapters.backlogs.moving import MoveCounts, PendingTask
     from raftq.adapters.celery.layout import Location
@@ -60,9 +60,6 @@ def celery(
     it has not moved before. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon
     as raftq has it, and stderr lists what was not moved.
     """
-    from collections import Counter
-    from itertools import chain
-
     from raftq.adapters.backlogs.celery_redis import read_tasks
     from raftq.adapters.backlogs.celery_results import read_results
     from raftq.adapters.celery.layout import parse_location
@@ -70,7 +67,7 @@ def celery(
     not_moved = Counter[str]()
     # --url is Celery's broker_url here, so it also says where in raftq the tasks go. The client needs only the nodes.
     location = parse_location(invocation.resolved_url)
-    invocation.url = location.nodes or ""
+    invocation.url = location.nodes or ""  # "" means the default URL
     if source.startswith(("amqp://", "amqps://", "pyamqp://")):
         result_docs = read_results(results, location) if results else ()
         return _move_from_rabbitmq(invocation, source, management, location, result_docs)
@@ -89,9 +86,6 @@ def _move_from_rabbitmq(
     location: "Location",
     results: "Iterable[DocInsert]",
 ) -> int:
-    from collections import Counter
-    from itertools import chain
-
     from raftq.adapters.backlogs import celery_rabbitmq as rabbitmq
 
     not_moved = Counter[str]()
@@ -106,6 +100,7 @@ def _move_from_rabbitmq(
         tasks = rabbitmq.read_tasks(broker, location, management_api, not_moved)
         items: Iterable[PendingTask | DocInsert] = chain(results, tasks)
         status = _move(invocation, items, not_moved=not_moved)
+        # RabbitMQ could forget the last deletions if the connection closed at once.
         rabbitmq.finish_deleting(broker, management_api)
         return status
 
@@ -129,8 +124,6 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
     because they wait for other jobs. stderr shows how many were not moved, and which features the
     moved jobs have lost, such as callbacks.
     """
-    from collections import Counter
-
     from raftq.adapters.backlogs.rq_redis import read_tasks
     from raftq.cli.user_code import load_apps, use_nodes_of
 
@@ -192,7 +185,7 @@ def _move(
     invocation: Invocation,
     items: "Iterable[PendingTask | DocInsert]",
     *,
-    not_moved: "Counter[str] | None" = None,
+    not_moved: Counter[str] | None = None,
     client: "Client | None" = None,
     counts: "dict[str, MoveCounts] | None" = None,
 ) -> int:
@@ -205,8 +198,6 @@ def _move(
         client: a client to use instead of opening one.
         counts: rows to print for tasks that the caller has counted itself.
     """
-    from collections import Counter
-
     from raftq.adapters.backlogs.moving import move
     from raftq.cli.columns import MOVED
 

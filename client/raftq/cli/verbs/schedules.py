@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftq import Client, Task
 
 SCHEDULES_MAX: Final = 10_000  # the most schedules of one app that are listed
-# Tasks to read in one request; a response holds 64 values of the maximum size.
+# Tasks to read in one request. A response holds 64 values of the maximum size; this leaves room for the other fields.
 VALUES_PER_READ_MAX: Final = 60
 NAMES_SHOWN_MAX: Final = 10  # the most function names to list in the warning about an unknown job
 _VERBS: Final = {
@@ -147,7 +147,8 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
     from raftq.cli.job_search import functions_under, served_functions
 
     known = served_functions(client) | set(functions_under(client, ""))
-    known.update(functions_under(client, job))  # a policy agent allows only what a request names
+    # Ask by name too, because a node with --authorize may hide a queue from a listing of all queues.
+    known.update(functions_under(client, job))
     if job not in known:
         others = f"; known are {', '.join(sorted(known)[:NAMES_SHOWN_MAX])}" if known else ""
         invocation.say(f"is the name right? {job} has no jobs and no known worker{others}")
@@ -272,9 +273,9 @@ def _read_schedules(invocation: Invocation, client: "Client", prefix: str) -> "l
 
 
 def _print_schedules(invocation: Invocation, client: "Client", tasks: "list[Task]") -> None:
-    from raftq.cli.columns import SCHEDULES
+    from raftq.cli import columns
 
     now_ms = client.time() if invocation.printer.is_table else 0
-    invocation.printer.rows(SCHEDULES, tasks, now_ms=now_ms)
+    invocation.printer.rows(columns.SCHEDULES, tasks, now_ms=now_ms)
     if invocation.dry_run:
         invocation.say("dry run, nothing was changed")

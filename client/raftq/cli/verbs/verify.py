@@ -1,7 +1,7 @@
 """``raftq cluster verify``: compare the states of all nodes."""
 
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -9,6 +9,10 @@ from raftq.cli.commands import Verb
 from raftq.cli.error_messages import ERROR, OK, UNAVAILABLE
 from raftq.cli.invocation import Invocation, connection_options, table_options
 
+if TYPE_CHECKING:
+    from raftq.wire.verification import VerifyReply
+
+_UNCHECKED_STATES: Final = ("pending", "silent", "none")  # see MemberDigest
 # How long to wait for all digests. A busy node needs about 15 s for each million tasks.
 TIMEOUT_S: Final = 300.0
 
@@ -34,14 +38,14 @@ def verify(invocation: Invocation) -> int:
     _show(invocation, result)
     if _nodes_in_state(result, "different"):
         return ERROR
-    return UNAVAILABLE if _nodes_in_state(result, "pending", "silent", "none") else OK
+    return UNAVAILABLE if _nodes_in_state(result, *_UNCHECKED_STATES) else OK
 
 
-def _nodes_in_state(result: Any, *states: str) -> list[str]:
+def _nodes_in_state(result: "VerifyReply", *states: str) -> list[str]:
     return [member.id for member in result.members if member.state in states]
 
 
-def _show(invocation: Invocation, result: Any) -> None:
+def _show(invocation: Invocation, result: "VerifyReply") -> None:
     from raftq.cli.columns import VERIFIED
     from raftq.cli.documents import verification_document
 
@@ -51,7 +55,7 @@ def _show(invocation: Invocation, result: Any) -> None:
     else:
         printer.document(verification_document(result))
     different = _nodes_in_state(result, "different")
-    missing = _nodes_in_state(result, "pending", "silent", "none")
+    missing = _nodes_in_state(result, *_UNCHECKED_STATES)
     if different:
         names = ", ".join(different)
         invocation.say(f"nodes with other data at log index {result.entry}: {names}")
