@@ -274,7 +274,7 @@ def mutation_options(function: Function) -> Function:
     key = _shared_option(
         "--idempotency-key",
         metavar="KEY",
-        help="Retry safely: the same key gives the first answer again.",
+        help="Retry safely: a change with the same key is not made twice.",
     )
     return dry_run_option(key(function))
 

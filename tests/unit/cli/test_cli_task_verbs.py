@@ -179,7 +179,7 @@ def test_claim_passes_queues_lease_wait_and_limit_on():
 
 
 def test_a_claim_that_finds_nothing_exits_with_4_and_prints_nothing():
-    assert invoke(RecordingClient(), "claim", "a") == (4, "", "no task had arrived\n")
+    assert invoke(RecordingClient(), "claim", "a") == (4, "", "no task could be claimed\n")
 
 
 def test_a_dry_claim_claims_nothing_and_tells_what_is_ready():

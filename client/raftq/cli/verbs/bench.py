@@ -46,8 +46,16 @@ class Result(NamedTuple):
     show_default=True,
     help="Cycles that run at the same time.",
 )
-@click.option("--for", "length_s", type=DURATION, default="5s", show_default=True)
-@click.option("--size", type=click.IntRange(0, 1 << 20), default=64, show_default=True)
+@click.option(
+    "--for", "length_s", type=DURATION, default="5s", show_default=True, help="How long to measure."
+)
+@click.option(
+    "--size",
+    type=click.IntRange(0, 1 << 20),
+    default=64,
+    show_default=True,
+    help="Bytes in each value.",
+)
 @click.option(
     "--queue",
     default="raftq-bench",
@@ -60,7 +68,7 @@ class Result(NamedTuple):
 def command(invocation: Invocation, in_flight: int, length_s: float, size: int, queue: str) -> None:
     """Measure how many tasks a second can be inserted, claimed and deleted.
 
-    The tasks go through --queue, which is empty afterwards.
+    The tasks go through --queue, which must be empty. An interrupted run can leave tasks in it.
     """
     printer = invocation.printer
     with invocation.client(long_running=True) as client:
@@ -83,7 +91,7 @@ async def _measure(
 
     durability = (await client.cluster()).durability
     if any(stats.tasks for stats in await client.queues(exact=queue)):
-        raise click.UsageError(f"{queue} holds tasks already; choose another --queue.")
+        raise click.UsageError(f"{queue} holds tasks already; empty it, or choose another --queue.")
     latencies_s: list[float] = []
     start = time.perf_counter()
     try:

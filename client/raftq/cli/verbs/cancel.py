@@ -50,7 +50,7 @@ def command(
     *,
     everything: bool,
 ) -> int:
-    """Delete tasks by their ids, or the jobs of an app or function, even while a worker runs them.
+    """Cancel tasks by their ids, or the jobs of an app or function, even while a worker runs them.
 
     The worker notices when it next renews the lease, and stops the work. A synchronous function can
     only be stopped while it runs Python code, so a blocking call in a library finishes first. Work
@@ -159,7 +159,7 @@ def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     from raftq.jobs.held_tasks import DELETE
     from raftq.jobs.job_state import CANCELLED, cancel_running, header_of, is_held
 
-    # With now_ms=0, a job counts as running even if its lease has expired.
+    # With now_ms=0, a job counts as running even if its lease has expired: its function may not have ended.
     is_running_job = task.queue in job_queues and is_held(task, task.queue, now_ms=0)
     if not is_running_job:
         return DELETE

@@ -38,7 +38,13 @@ from raftq.cli.option_types import DURATION
     show_default=True,
     help="Wait up to this time for a task.",
 )
-@click.option("--limit", type=click.IntRange(1, 1000), default=1, show_default=True)
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 1000),
+    default=1,
+    show_default=True,
+    help="The most tasks to claim.",
+)
 @claimant_option
 @mutation_options
 @table_options
@@ -50,7 +56,7 @@ def command(
     """Claim up to --limit tasks from any QUEUE, and print them with their values.
 
     The exit code is 4 if there is no ready task. --dry-run shows from which queues tasks would
-    come.
+    come; it ignores their rates and their limits on running tasks.
     """
     from raftq.cli.columns import QUEUES, TASKS
     from raftq.cli.reports import report_count
@@ -71,7 +77,7 @@ def command(
             idempotency_key=invocation.idempotency_key,
         )
         if not tasks:
-            invocation.say("no task had arrived")
+            invocation.say("no task could be claimed")
             return NOTHING
         now_ms = client.time() if printer.is_table else 0
         printer.rows(TASKS, tasks, now_ms=now_ms)

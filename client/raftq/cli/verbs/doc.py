@@ -112,7 +112,7 @@ def put(
 ) -> None:
     """Insert a doc under KEY. If --id names an existing doc, change its value instead.
 
-    VALUE is JSON or a single word. The command is refused if another client has locked the docs
+    VALUE is JSON or plain text. The command is refused if another client has locked the docs
     of this key.
     """
     from raftq.cli.columns import DOCS_WITHOUT_VALUES

@@ -41,7 +41,8 @@ def command(
 ) -> None:
     """Move tasks to the error queue (QUEUE/err), or run them again later with --retry-in.
 
-    The text in --err is stored in the task. --retry-in counts one more failure.
+    The text in --err replaces the task's last error. --retry-in counts one more failure, and leaves the
+    task in its queue, even in an error queue: raftq requeue moves it back.
     """
     from raftq.cli.reports import report_rows
     from raftq.cli.targets import parse_targets, read_targets

@@ -48,7 +48,7 @@ def command(
     """Count failed tasks by error, the most frequent error first.
 
     Errors that differ only in numbers and ids are counted together. QUEUE is the name of a queue, or
-    its beginning.
+    its beginning. If no task has failed for good, --why explains an error of tasks that will be tried again.
     """
     from raftq.cli.columns import FAILURES
 
@@ -96,7 +96,7 @@ def _report_retrying(invocation: Invocation, client: "Client", queue: str, err: 
         invocation.say(
             f"{subject} an error and will be tried again: {shlex.join(filter(None, hint))}"
         )
-        error = most_frequent.error or "different errors"
+        error = most_frequent.error or "different errors"  # see Failure
         invocation.say(printable(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}"))
 
 

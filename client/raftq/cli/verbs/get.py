@@ -27,14 +27,16 @@ _PROGRESS_EVENTS: Final = {"changed", "renewed"}
 )
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 @click.option("--value", "value_only", is_flag=True, help="Write the value and nothing else.")
-@click.option("--history", is_flag=True, help="Show the events of the tasks, even of deleted ones.")
+@click.option(
+    "--history", is_flag=True, help="Show only the events of the tasks, even of deleted ones."
+)
 @table_options
 @connection_options
 @click.pass_obj
 def command(
     invocation: Invocation, ids: tuple[str, ...], *, value_only: bool, history: bool
 ) -> None:
-    """Show everything about tasks. The exit code is 4 if one of them does not exist."""
+    """Show everything about tasks. The exit code is 4 if one of them does not exist, except with --history."""
     from raftq.cli.columns import TASKS
     from raftq.cli.targets import read_tasks
 
@@ -49,7 +51,7 @@ def command(
         if value_only:
             for task in tasks:
                 _write_value(task.value)
-        elif printer.fmt == "table" and not printer.columns:
+        elif printer.fmt == "table" and not printer.columns:  # -o wide and --columns give rows
             now_ms = client.time()
             click.echo("\n\n".join(_describe(client, task, now_ms) for task in tasks))
         else:
@@ -90,7 +92,9 @@ def _dependency_lines(client: "Client", task: "Task", now_ms: int, level: int = 
         id=task.after[:DEPENDENCIES_SHOWN], limit=DEPENDENCIES_SHOWN, omit_values=True
     )
     for other in shown:
-        state = "failed" if other.origin else task_state(other, now_ms)
+        state = (
+            "failed" if other.origin else task_state(other, now_ms)
+        )  # only failed tasks have an origin
         yield "  " * level + printable(f"{other.id}  {other.queue}  {state}")
         yield from _dependency_lines(client, other, now_ms, level + 1)
     if more := len(task.after) - len(shown):

@@ -35,7 +35,7 @@ _BACKLOGS: Final = {
     "--paused",
     "is_paused",
     is_flag=True,
-    help="Pause all queues until 'raftq queues set * --open'.",
+    help="Pause all queues. To resume them: raftq queues set '*' --open",
 )
 @click.option("--replace", "replaces", is_flag=True, help="First delete everything in the store.")
 @click.option("--abandon", is_flag=True, help="Empty a store in which an import was not finished.")
@@ -82,7 +82,8 @@ def _import(
     )
 
     with os_errors_as_bad_file(path):
-        if is_check or path != STDIO:  # stdin can be read only once
+        # Check a whole file before the import begins. That is not possible for stdin, which can be read only once.
+        if is_check or path != STDIO:
             header, footer = backup.check(read_chunks(path))
             if is_check:
                 report(invocation, "checked", header.id, footer)

@@ -1,4 +1,7 @@
-"""``raftq jobs``: count jobs by function and state, or list those in a state."""
+"""``raftq jobs``: count jobs by function and state, or list those in a state.
+
+Its subcommands, such as ``raftq jobs submit``, replace those of the tool ``perfectqueue``.
+"""
 
 import shlex
 from typing import TYPE_CHECKING, Final
@@ -75,8 +78,8 @@ def command(
 ) -> None:
     """Show how many jobs of each function are in each state, or list the jobs in one state.
 
-    PATH is the path of an app or of a function, or the beginning of the name of any queue. A
-    function without jobs is shown while a worker runs it.
+    PATH is the path of an app or of a function. For the counts, the beginning of any queue's name
+    will do. A function without jobs is shown while a worker runs it.
     """
     if err and not (state or text):
         state = "failed"
@@ -141,6 +144,7 @@ def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     served = [
         name for name in served_functions(client) if not path or name.startswith(tuple(prefixes))
     ]
+    # Without a path, hide the queues whose names cannot be those of functions.
     counts = [
         row
         for row in count_jobs(queues, served)

@@ -1,11 +1,14 @@
 """``raftq cluster add|remove|ban|promote|replace|transfer|upgrade``: change the members, the leader or the log format."""
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
 from raftq.cli.commands import Verb
 from raftq.cli.invocation import Invocation, connection_options, table_options, yes_option
+
+if TYPE_CHECKING:
+    from raftq.wire.membership import ClusterReply
 
 
 @click.command("add", cls=Verb, examples=("raftq cluster add 10.0.0.4:7678",))
@@ -51,7 +54,7 @@ def remove(invocation: Invocation, node: str) -> None:
 def ban(invocation: Invocation, node: str, undo: bool) -> None:
     """Remove a node, and bar its name from joining again.
 
-    Use it if somebody else has the node's key. NODE need not be a member any more.
+    Use it if somebody else has the private key of the node's certificate. NODE need not be a member any more.
     """
     if not undo:
         invocation.confirm(f"Remove node {node}, and bar it from joining again?")
@@ -126,7 +129,7 @@ def upgrade(invocation: Invocation) -> None:
         _report(invocation, cluster, f"log format {cluster.log_format} is in use")
 
 
-def _report(invocation: Invocation, cluster: Any, message: str) -> None:
+def _report(invocation: Invocation, cluster: "ClusterReply", message: str) -> None:
     from raftq.cli.columns import MEMBERS
     from raftq.cli.documents import cluster_document
 

@@ -80,7 +80,7 @@ def command(
 ) -> None:
     """Insert a task into QUEUE.
 
-    VALUE is JSON or a single word. Without VALUE, it is read from --file or from stdin.
+    VALUE is JSON or plain text. Without VALUE, it is read from --file or from stdin.
     """
     from raftq.cli.reports import report_rows
 

@@ -2,8 +2,8 @@
 
 These subcommands change only the settings that you name, and then show all settings of the pattern.
 
-``set`` changes one pattern. ``pause`` and ``resume`` apply to every queue that the pattern matches, so they also remove
-the field ``paused`` from the settings of longer patterns.
+``set`` changes one pattern. ``pause`` and ``resume`` apply to every queue that the pattern matches, so they also unset
+``paused`` in longer patterns: ``pause`` where it is false, ``resume`` wherever it is set.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -107,11 +107,11 @@ def change(invocation: Invocation, /, pattern: str, *, clear: bool, **options: A
     named = {name: value for name, value in options.items() if value is not None}
     # In ``changes``, None removes a setting.
     changes: Any = {name: None if _is_zero(value) else value for name, value in named.items()}
-    if (clear and changes) or not (clear or changes):
-        raise click.UsageError("Say what to set, or --clear.")
+    if clear == bool(changes):
+        raise click.UsageError("Give either settings or --clear.")
     with invocation.client() as client:
-        before = Settings(pattern=pattern) if clear else _settings_of(client.settings(), pattern)
-        _configure(invocation, client, before, changes)
+        kept = Settings(pattern=pattern) if clear else _settings_of(client.settings(), pattern)
+        _configure(invocation, client, kept, changes)  # with --clear, ``changes`` is empty
 
 
 def _is_zero(value: object) -> bool:
@@ -213,11 +213,11 @@ def _settings_of(rows: "Sequence[Settings]", pattern: str) -> Settings:
 
 
 def _configure(
-    invocation: Invocation, client: "Client", before: Settings, changes: Changes
+    invocation: Invocation, client: "Client", kept: Settings, changes: Changes
 ) -> Settings:
     """Change the given settings of a pattern, or remove all if ``changes`` is empty. Print and return the result."""
     fields = {name: UNSET if value is None else value for name, value in fields_of(changes).items()}
-    after = replace(before, **fields)
+    after = replace(kept, **fields)
     _store(invocation, client, after.pattern, changes, invocation.idempotency_key)
     invocation.printer.rows(_ROWS, [after], footer=False)
     prefix = "dry run, nothing was changed: would be " if invocation.dry_run else ""

@@ -28,7 +28,7 @@ from raftq.cli.targets import TARGET_HELP
 @connection_options
 @click.pass_obj
 def command(invocation: Invocation, args: tuple[str, ...], delay: float) -> None:
-    """Make claimed tasks ready again, without counting a failure."""
+    """Make claimed or delayed tasks ready, without counting a failure."""
     from raftq.cli.reports import report_rows
     from raftq.cli.targets import parse_targets, read_targets
 

@@ -23,7 +23,7 @@ from raftq.cli.invocation import Invocation, connection_options
 def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
     """Answer the question NAME of a job, even before the job asks it. Each question has one answer.
 
-    VALUE is JSON or a single word, by default true. The exit code is 4 if there is an answer already, or
+    VALUE is JSON or plain text, by default true. The exit code is 4 if there is an answer already, or
     the job is over.
     """
     from raftq.cli.verbs.put import parse_value

@@ -51,7 +51,8 @@ def command(
 ) -> None:
     """Print a line for each event when it happens: for all tasks, or for some. Ctrl-C ends it.
 
-    If a node fails, the command continues at another one and misses nothing.
+    If a node fails, the command continues at another one. If that node no longer has all events since
+    the failure, stderr says that some were missed.
     """
     from raftq.errors import EventsGone
 

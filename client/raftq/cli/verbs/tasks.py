@@ -38,7 +38,7 @@ def command(
     *,
     values: bool,
 ) -> None:
-    """List the tasks of QUEUE, or tasks by id."""
+    """List the tasks of QUEUE, tasks by id, or the tasks that wait for another one."""
     from raftq.cli.columns import TASKS, TASKS_WITHOUT_VALUES
 
     if not (queue or ids or after):

@@ -35,7 +35,9 @@ _QUIT_KEYS: Final = frozenset((b"q", b"Q", b"\x04"))  # the last one is Ctrl-D
 @click.option(
     "--prefix", multiple=True, metavar="TEXT", help="Only queues whose names begin like this."
 )
-@click.option("--interval", type=DURATION, default="1s", show_default=True)
+@click.option(
+    "--interval", type=DURATION, default="1s", show_default=True, help="Time between updates."
+)
 @click.option("--count", type=click.IntRange(1), help="Stop after this number of updates.")
 @connection_options
 @click.pass_obj
@@ -160,7 +162,7 @@ def _format_ms(ms: int) -> str:
 
 def _sleep(seconds: float) -> bool:
     time.sleep(seconds)
-    return False
+    return False  # without a terminal, the user cannot press a key to quit
 
 
 def _read_key(fd: int, seconds: float) -> bytes:

@@ -94,12 +94,12 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
     type=click.IntRange(0),
     default=20,
     show_default=True,
-    help="Failures until a task moves to the error queue; 0: no limit.",
+    help="With --exec or --handler: failures until a task moves to the error queue; 0: no limit.",
 )
 @click.option(
     "--work-timeout",
     type=DURATION,
-    help="Stop the work on a task after this time, and count a failure.",
+    help="With --exec or --handler: stop the work on a task after this time, and count a failure.",
 )
 @click.option(
     "--drain",
@@ -168,10 +168,12 @@ def command(
     with ExitStack() as stack:
         # Unlike other commands, a worker gets a random claimant name by default, so that two workers of one user are
         # different claimants.
-        client = invocation.client(long_running=True, claimant=invocation.claimant or None)
-        connect = partial(stack.enter_context, client)  # not called if the apps have a client
+        client_context = invocation.client(long_running=True, claimant=invocation.claimant or None)
+        open_client = partial(
+            stack.enter_context, client_context
+        )  # unused if the apps have a client
         try:
-            worker = _make_worker(invocation, connect, names, shell_command, handler, options)
+            worker = _make_worker(invocation, open_client, names, shell_command, handler, options)
         except click.UsageError as error:
             if isinstance(runner, SignalledWorker) or not options["reload"]:
                 raise
@@ -285,7 +287,7 @@ def _run(
 
 def _make_worker(
     invocation: Invocation,
-    connect: Callable[[], "Client"],
+    open_client: Callable[[], "Client"],
     names: tuple[str, ...],
     shell_command: str | None,
     handler: str | None,
@@ -305,13 +307,13 @@ def _make_worker(
 
         invocation.export_to_environment()  # jobs may enqueue jobs of other apps, which need the same nodes
         apps = load_apps(names)
-        client = use_nodes_of(apps, invocation) or connect()
+        client = use_nodes_of(apps, invocation) or open_client()
         try:
             return worker_of(apps, client=client, **common)
         except (InvalidRequest, ValueError) as error:
             raise click.UsageError(f"{', '.join(names)}: {error}") from error
     return Worker(
-        connect(),
+        open_client(),
         *names,
         handler=_make_handler(invocation, shell_command, handler),
         attempts=options["attempts"],
