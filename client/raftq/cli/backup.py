@@ -1,4 +1,4 @@
-"""Write and read the files of ``raftq export`` and ``raftq import``, and print the result.
+"""What ``raftq export`` and ``raftq import`` share: find the nodes, write and read the file, print the result.
 
 A new file gets its final name only when it is complete.
 """
@@ -41,7 +41,8 @@ def resolve_nodes(invocation: Invocation) -> tuple[Credentials, list[Address]]:
     url = invocation.resolved_url
     names = ("token_file", "ca", "cert", "key")
     files = {name: getattr(invocation, name) for name in names}
-    credentials = Credentials(**files).with_defaults(split_secret(url)[1])
+    _, token_in_url = split_secret(url)
+    credentials = Credentials(**files).with_defaults(token_in_url)
 
     def cluster() -> "ClusterReply":
         with invocation.client() as client:
@@ -59,11 +60,9 @@ def os_errors_as_bad_file(path: str) -> Iterator[None]:
     """
     try:
         yield
-    except BrokenPipeError:
+    except (BrokenPipeError, RaftqError):  # main handles both; ConnectionLost is an OSError too
         raise
     except OSError as error:
-        if isinstance(error, RaftqError):
-            raise
         raise RaftqError(f"{path}: {error.strerror or error}", code=BAD_FILE) from error
 
 
@@ -141,7 +140,7 @@ def report(
     *,
     is_stdout_in_use: bool = False,
 ) -> None:
-    """Print the counts and the digest: as JSON on stdout, or as text on stderr for tables or if stdout is in use."""
+    """Print the counts and the digest as JSON on stdout. With ``-o table``, or if stdout is in use, use stderr."""
     counts: dict[str, Any] = msgspec.to_builtins(summary.counts)
     printer = invocation.printer
     if printer.is_table or is_stdout_in_use:

@@ -43,6 +43,9 @@ class Pair(NamedTuple):
 class Authority:
     """The authority in a folder. It is created if there is none.
 
+    A certificate's files are named after its node or client. The name must not be ``ca``, because the authority's own
+    files would be replaced.
+
     Args:
         folder: created if it does not exist.
         now: the time from which new certificates are valid.

@@ -72,13 +72,14 @@ def _unknown_queue_message(name: str, names: "Iterable[str]") -> str:
 def _known_queues(client: "Client", wanted: str) -> set[str]:
     """Return the known queues: those with tasks or a worker, and those of functions with failed or kept jobs.
 
-    ``wanted`` is the name or prefix that the user typed.
+    ``wanted`` is the name or prefix that the user typed, perhaps without the leading slash of an app.
     """
     from raftq.jobs.counts import queue_of_function
 
     queues = client.queues(limit=_QUEUES_MAX)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
-    # Keep this request just before served_queues, because the node lists workers with the rights of the last read.
+    # Keep this request just before served_queues: such a node lists workers with the rights that the agent gave for
+    # the previous read (``service/policy_authorization.py``).
     named = client.queues(prefix=[wanted, f"/{wanted.lstrip('/')}"], exact=[wanted])
     names = {queue.name for queue in (*queues, *named)} | served_queues(client)
     return names | {queue_of_function(name) for name in names}

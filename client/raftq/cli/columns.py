@@ -41,12 +41,12 @@ Formatter: TypeAlias = Callable[[Any, int], str]
 _ERROR_CHARS_MAX: Final = 80  # longer errors are truncated in tables
 _ERROR_CHARS_MIN: Final = 24  # a narrow terminal may truncate errors down to this length
 _VALUE_CHARS_MAX: Final = 60  # longer values are truncated in tables; JSON has them in full
-# A worker that has not asked for tasks for this long is busy or gone.
+# A worker that has not asked for tasks for this long is shown as busy. `raftq workers` hides it if it holds no task.
 SILENCE_MS_MAX: Final = 10_000
 
 
 class Column(NamedTuple):
-    """One column of a table. ``name`` is its field in the JSON document, and its name for ``--columns``."""
+    """One column of a table. ``name`` is its name for ``--columns``, and selects that JSON field if there is one."""
 
     name: str
     header: str
@@ -119,7 +119,7 @@ def task_state(task: "Task", now_ms: int) -> str:
         return f"ready {format_duration(now_ms - task.at)}"
     if task.after:
         return "blocked"
-    if task.claimed_at:
+    if task.claimed_at:  # the node does not always know it
         return f"claimed for {format_duration(now_ms - task.claimed_at)}"
     left = format_duration(task.at - now_ms)
     # At version 0, the claimant is only the client that inserted the task (as in EntroQ), and holds no lease.

@@ -95,14 +95,14 @@ _SYNONYMS: Final = {
 }
 
 # The key in click's ``Context.meta`` for the raw arguments of each command.
-_RAW_ARGS_KEY: Final = "raftq.words"
+_RAW_ARGS_KEY: Final = "raftq.raw_args"
 
 
 def options_as_typed(ctx: click.Context, *excluded: str) -> list[str]:
     """Return the options of the current command line as they were typed, for use in a suggested command.
 
     click keeps only converted values, such as 300.0 for ``5m``, so the raw arguments are parsed again. ``excluded``
-    are the names of parameters to leave out.
+    are the names of parameters to leave out. Options with ``multiple=True`` are not supported.
     """
     options: list[str] = []
     for context in (ctx.find_root(), ctx):  # options before the verb, then after it
@@ -111,7 +111,7 @@ def options_as_typed(ctx: click.Context, *excluded: str) -> list[str]:
         values, _, params = parser.parse_args([*raw_args])  # a copy, because it consumes the list
         for param in dict.fromkeys(params):  # a repeated option is listed several times
             if isinstance(param, click.Option) and param.name not in excluded:
-                long_name = param.opts[-1]
+                long_name = max(param.opts, key=len)
                 options += [long_name] if param.is_flag else [long_name, values[param.name]]
     return options
 
@@ -181,7 +181,10 @@ class BranchingVerb(Verb):
         leading_options: Sequence[str] = (),
         **kwargs: Any,
     ) -> None:
-        """``leading_options`` are options with a value that may come before the name of a subcommand."""
+        """The help lists the subcommands, ``entries``, under the heading ``title``.
+
+        ``leading_options`` are options with a value that may come before the name of a subcommand.
+        """
         super().__init__(*args, **kwargs)
         self.title = title
         self.entries = entries
@@ -201,6 +204,7 @@ class BranchingVerb(Verb):
         index = 0
         while index < len(args) and args[index] in self.leading_options:
             index += 2  # the option and its value
+        # PerfectQueue writes force_finish for our force-finish.
         name = args[index].replace("_", "-") if index < len(args) else ""
         if name not in self.entries:
             return super().make_context(info_name, args, parent, **extra)

@@ -22,7 +22,7 @@ def event_text(event: "Event", *, for_people: bool, with_id: bool = True) -> str
         return printable(encode(event, "json").decode())
     queues = " → ".join(printable(name) for name in (event.queue, event.to) if name)
     parts = [local_clock(event.at), f"{event.kind:<{_KIND_CHARS}}"]
-    parts += [event.id] if event.id and with_id else []
+    parts += [printable(event.id)] if event.id and with_id else []
     parts.append(queues)
     if event.by:
         parts.append(f"by {printable(event.by)}")

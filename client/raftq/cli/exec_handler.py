@@ -80,7 +80,7 @@ class Executor:
                 process_group=0,  # Ctrl-C must reach only the worker, which lets the command finish
                 preexec_fn=orphan_guard.announcer(),
             )
-        orphan_guard.guard(process.pid)
+        orphan_guard.guard(process.pid)  # announcer() told only the guard process that runs now
         stderr.close_write_end()
         return process
 

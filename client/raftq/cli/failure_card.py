@@ -47,6 +47,7 @@ def _fields(explanation: "FailureReply", now_ms: int) -> Iterator[tuple[str, lis
     changes = [_describe_change(change, failure.first) for change in explanation.before]
     yield "before", changes or ["nothing is known to have changed"]
     # A common value or group means nothing unless there are other tasks, which did not fail, to compare with.
+    # ``others_of`` is the number of such tasks.
     traits = [
         trait
         for trait in explanation.shared

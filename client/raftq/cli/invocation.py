@@ -47,8 +47,8 @@ def open_client(url: str, *, unreachable_s: float | None = None, **options: Any)
     from raftq.transport.factory import open_transport
     from raftq.transport.failover import Timeouts
 
-    # Client has no argument for unreachable_s, so it needs a transport that was built here. Do that only when needed:
-    # a worker opens a second client in its own event loop, which would share this transport with the first.
+    # Client has no argument for unreachable_s, so the transport is built here. A transport belongs to one event loop,
+    # and a worker opens a second client in another loop. So workers must pass no unreachable_s (``long_running``).
     if unreachable_s is not None:
         timeouts = Timeouts(unreachable_s=unreachable_s)
         credentials = options.pop("credentials", None)
@@ -71,7 +71,7 @@ class Invocation:
         self.token_file = ""
         self.ca = ""
         self.cert = ""
-        self.key = ""
+        self.key = ""  # the file with the private key of ``cert``
         # The output.
         self.output = ""
         self.columns: tuple[str, ...] = ()
@@ -89,7 +89,7 @@ class Invocation:
         return self.url or DEFAULT_URL
 
     def export_to_environment(self) -> None:
-        """Export the shared options as environment variables, so that user code and child processes use them too."""
+        """Export URL, credentials and release as environment variables, for user code and child processes."""
         for name in ("url", "token_file", "ca", "cert", "key", "release"):
             if value := getattr(self, name):
                 os.environ[f"RAFTQ_{name.upper()}"] = value
@@ -101,8 +101,8 @@ class Invocation:
         """Yield a client, and close it afterwards. Errors of the library propagate.
 
         Args:
-            long_running: the command should survive a restart of the nodes. So do not give up after ``UNREACHABLE_S``
-                if no node accepts a connection. ``--timeout`` has the same effect.
+            long_running: the command should survive a restart of the nodes. Without this or ``--timeout``, a call
+                gives up after ``UNREACHABLE_S`` if no node accepts a connection.
             default_timeout_s: how long a call may take if ``--timeout`` was not given.
             options: passed on to ``Client``.
         """

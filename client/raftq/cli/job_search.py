@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     # A column of ``raftq jobs``: a job state, except that scheduled jobs with an error count as "retrying".
     DisplayState: TypeAlias = State | Literal["retrying"]
 
-Function = TypeVar("Function", bound=Callable[..., Any])
+Command = TypeVar("Command", bound=Callable[..., Any])
 
 # Suffix of the queue that holds an app's schedules, which are not jobs.
 SCHEDULES: Final = "/schedules"
@@ -31,10 +31,10 @@ FINAL_STATES: Final[dict["DisplayState", str]] = {
 }
 
 
-def state_options(states: dict["DisplayState", str]) -> Callable[[Function], Function]:
+def state_options(states: dict["DisplayState", str]) -> Callable[[Command], Command]:
     """Add a flag for each state."""
 
-    def add(function: Function) -> Function:
+    def add(function: Command) -> Command:
         for state, meaning in reversed(states.items()):
             text = f"Only jobs that are {meaning}."
             function = click.option(f"--{state}", "state", flag_value=state, help=text)(function)
@@ -66,13 +66,14 @@ def functions_under(client: "Client", path: str) -> list[str]:
     """Return the queues of an app's functions, or of one function. The leading slash is optional; "" means all."""
     from raftq.jobs.counts import count_jobs
 
-    paths = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []
-    names = [counts.name for counts in count_jobs(client.queues(prefix=paths, limit=100_000))]
+    spellings = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []
+    queues = client.queues(prefix=spellings, limit=100_000)  # the most that a node lists
+    names = [counts.name for counts in count_jobs(queues)]  # QUEUE/err counts as QUEUE
     names = [name for name in names if not name.endswith(SCHEDULES)]
     if not path:
         return [name for name in names if may_be_function(name)]
     # Compare whole path segments: /shop contains /shop/report, but not /shopping/report.
-    folders = tuple(f"{prefix}/" for prefix in paths)
+    folders = tuple(f"{prefix}/" for prefix in spellings)
     return [name for name in names if f"{name}/".startswith(folders)]
 
 

@@ -74,7 +74,10 @@ def _report_usage_error(error: click.ClickException) -> int:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftq"
     click.echo(f"{path}: {error.format_message()}", err=True)
-    click.echo(f"  next: {getattr(error, 'advice', f'{path} --help')}", err=True)
+    advice = getattr(
+        error, "advice", f"{path} --help"
+    )  # some of ours have it: BrokenModule, BadLine
+    click.echo(f"  next: {advice}", err=True)
     return error.exit_code if isinstance(error, click.UsageError) else error_messages.USAGE
 
 
@@ -92,7 +95,7 @@ def _report_failure(error: Exception) -> int:
         click.echo("raftq: an argument is not valid UTF-8", err=True)
         return error_messages.USAGE
     if isinstance(error, OSError):  # such as a full disk: not a bug in raftq
-        where = error.filename or "the output could not be written"
+        where = error.filename or "the output could not be written"  # the likeliest cause
         click.echo(f"raftq: {where}: {error.strerror or error}", err=True)
         return error_messages.ERROR
     click.echo(f"raftq: {type(error).__name__}: {error}", err=True)

@@ -7,7 +7,7 @@ import click
 from raftq.cli.times import parse_moment_ms
 from raftq.wire.durations import duration_s
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # ParamType is not generic in all versions of click that we support
     NumberType = click.ParamType[int]
     SecondsType = click.ParamType[float]
 else:

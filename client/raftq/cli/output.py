@@ -31,7 +31,7 @@ class Printer:
     Args:
         fmt: table, wide, json, jsonl, csv or id.
         columns: the fields to print, in order; empty: the default ones of the format.
-        quiet: print no line below tables.
+        quiet: print no counts or other notes on stderr.
     """
 
     def __init__(self, fmt: str, columns: Sequence[str] = (), *, quiet: bool = False) -> None:
@@ -61,7 +61,7 @@ class Printer:
             now_ms: the time of the log, for ages in tables.
             footer: whether to say how many there are.
             total: the number of all rows, if ``rows`` is truncated; otherwise 0. Truncation is reported on stderr in
-                every format.
+                every format, unless ``quiet`` is set.
         """
         self._check_columns(layout)
         _WRITERS[self.fmt](self, layout, rows, now_ms)
@@ -112,6 +112,7 @@ class Printer:
         documents = [layout.document(row) for row in rows]
         if not self.columns:
             return documents
+        # A document has bytes under another name: value_b64 instead of value.
         wanted = [name for column in self.columns for name in (column, f"{column}_b64")]
         return [
             {name: document[name] for name in wanted if name in document} for document in documents
@@ -153,7 +154,7 @@ def _available_width() -> int:
 
 
 def drop_spare_columns(texts: dict[Column, list[str]], width_max: int) -> list[str]:
-    """Remove spare columns from ``texts``, rightmost first, until the table fits ``width_max``. Return their headers."""
+    """Remove columns marked ``spare``, rightmost first, until ``texts`` fits ``width_max``. Return their headers."""
     min_widths = {}
     for column, cells in texts.items():
         narrowest, _ = _width_range(column, cells)

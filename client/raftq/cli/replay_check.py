@@ -26,10 +26,12 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
     """Import the apps in ``modules``, and replay all their unfinished jobs."""
     invocation.export_to_environment()  # the replayed code may call other apps, which need the same nodes
     apps = load_apps(modules)
-    with use_nodes_of(apps, invocation) or invocation.client() as client:
+    client_of_apps = use_nodes_of(apps, invocation)  # may set the URL instead
+    with client_of_apps or invocation.client() as client:
         for app in apps:
             app.follow(client)
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
+        # Ask the cluster, because it may have jobs of functions that the new code lacks.
         queues = {queue for app in apps for queue in functions_under(client, app.path)}
         return [_replay_queue(client, queue, functions.get(queue)) for queue in sorted(queues)]
 

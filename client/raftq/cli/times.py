@@ -16,6 +16,7 @@ def parse_moment_ms(text: str) -> int:
 
     Raises:
         ValueError: the text is not a time, or the time is before 1970.
+        OverflowError: the time is after the year 9999.
     """
     if _EPOCH_MS.fullmatch(text):
         return int(text)

@@ -1,4 +1,4 @@
-"""Import the apps and handlers that a command line names, and explain why an import fails."""
+"""Import the apps and handlers that a command line names, explain why an import fails, and find the apps' nodes."""
 
 import os
 import sys
@@ -23,7 +23,7 @@ SKIPPED_PREFIXES: Final = ("__main__", "test_", "tests", "conftest")
 class BrokenModule(click.UsageError):
     """A module of the user cannot be imported, or has nothing that a worker could run."""
 
-    advice = "change the module, then start the worker again"
+    advice = "change the module, then start the worker again"  # main prints it
 
     def __init__(self, where: str, error: Exception) -> None:
         super().__init__(f"{where}: {_describe_import_error(error)}")
@@ -46,7 +46,8 @@ def load_apps(names: tuple[str, ...]) -> "list[App]":
             value
             for module in _import_recursively(name)
             for value in vars(module).values()
-            if issubclass(type(value), App)  # isinstance would load Django's settings
+            # isinstance would read __class__, which makes a lazy proxy such as Django's settings load itself.
+            if issubclass(type(value), App)
         ]
         if not module_apps:
             raise click.UsageError(f"{name} has no raftq.App.")

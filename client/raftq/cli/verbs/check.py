@@ -221,6 +221,7 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
 def _finding(need: "Need", now_ms: int) -> Finding:
     """Convert a problem that a node reports to a finding that says what is wrong, since when, and why."""
     age = f", for {format_duration(max(0, now_ms - need.since))}" if need.since else ""
+    # ``before`` says what happened just before the problem began, which is often its cause.
     reasons = [text.rstrip(".") for text in (need.why, need.before) if text]
     why = f" ({'. '.join(reasons)})" if reasons else ""
     next_step = "" if need.do == "raftq check" else need.do  # the user has just run that command
@@ -282,7 +283,7 @@ def wall_clock_ms() -> int:
 def _check_time(cluster_ms: int) -> Iterator[Finding]:
     """Warn if the cluster's time differs from the local clock.
 
-    Such an offset can last long, because the log time approaches the wall clock by only 1 % of the elapsed time.
+    Such an offset can last long, because the log time corrects itself by at most 1 s in 100 s.
     """
     ahead_ms = cluster_ms - wall_clock_ms()
     if abs(ahead_ms) > CLOCK_OFFSET_MS_MAX:

@@ -1,4 +1,4 @@
-"""``raftq cluster``: show the nodes and the time of the log. ``members`` has the subcommands that change them."""
+"""``raftq cluster``: show the nodes and the time of the log. ``members.py`` has the subcommands that change them."""
 
 from typing import Final
 

@@ -87,11 +87,11 @@ def _function_queue(config: Mapping[str, Any], type_: str) -> str:
 @click.pass_obj
 def list_(invocation: Invocation, config: dict[str, Any]) -> None:
     """List the jobs of the table in the configuration file, or of all apps, as perfectqueue does."""
-    app = f"/{config['table']}/" if "table" in config else ""
+    prefix = f"/{config['table']}/" if "table" in config else ""
     with invocation.client() as client:
-        jobs = sorted(_all_jobs(client, app), key=lambda job: job.at)
+        jobs = sorted(_all_jobs(client, prefix), key=lambda job: job.at)
         now_ms = client.time()
-    for row in (HEADERS, *(_row(job, app, now_ms) for job in jobs)):
+    for row in (HEADERS, *(_row(job, prefix, now_ms) for job in jobs)):
         click.echo(ROW_FORMAT.format(*row))
     click.echo(f"{len(jobs)} entries.")
 
@@ -201,22 +201,24 @@ def _end_job(invocation: Invocation, id_: str, end: Callable[["Job[None]"], bool
     with invocation.client() as client:
         queue = queue_of_function(client.task(id_).queue)
         app_path, _, name = queue.rpartition("/")
+        # A Job handle needs a function with the job's name. It is never run here.
         function = App(app_path, client).job(name=name)(_placeholder)
         if not end(Job(function, id_)):
             raise NotFound(f"{id_} has finished already")
 
 
 def _placeholder() -> None:
-    """Do nothing. A ``Job`` handle needs a function, but this command never runs it."""
+    """Do nothing."""
 
 
-def _all_jobs(client: "Client", app: str) -> "Iterator[Task]":
+def _all_jobs(client: "Client", prefix: str) -> "Iterator[Task]":
+    """Yield the jobs, also failed and finished ones, in the queues whose names begin with ``prefix``."""
     from raftq.cli.job_search import SCHEDULES, may_be_function
     from raftq.cli.verbs.queues import QUEUES_MAX
     from raftq.jobs.counts import queue_of_function
     from raftq.page_calls import FIRST
 
-    for queue in client.queues(prefix=app, limit=QUEUES_MAX):
+    for queue in client.queues(prefix=prefix, limit=QUEUES_MAX):
         holds_jobs = may_be_function(queue_of_function(queue.name))
         if not holds_jobs or queue.name.endswith(SCHEDULES):
             continue
@@ -227,7 +229,7 @@ def _all_jobs(client: "Client", app: str) -> "Iterator[Task]":
             cursor = page.next
 
 
-def _row(job: "Task", app: str, now_ms: int) -> tuple[str, ...]:
+def _row(job: "Task", prefix: str, now_ms: int) -> tuple[str, ...]:
     """Return the cells of a job, in the order of ``HEADERS``."""
     from raftq.jobs.arguments import HEADER
     from raftq.jobs.counts import queue_of_function
@@ -241,7 +243,7 @@ def _row(job: "Task", app: str, now_ms: int) -> tuple[str, ...]:
         data = {name: value for name, value in data.items() if name != HEADER}
     return (
         job.id,
-        queue.removeprefix(app),
+        queue.removeprefix(prefix),
         job.group,
         state,
         created,

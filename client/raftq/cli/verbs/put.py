@@ -118,7 +118,7 @@ def _put_lines(invocation: Invocation, queue: str, lines: Iterator[_Line]) -> No
                 )
                 count += len(batch)
                 last_line = batch[-1].number
-                # Each batch is a separate request, so it needs its own idempotency key.
+                # The next batch is another request, so it needs its own key: KEY.1, KEY.2 and so on.
                 key = f"{invocation.idempotency_key}.{number}" if key else ""
                 report_rows(invocation, client, result.inserted, "put")
         except Exception as error:
@@ -235,4 +235,5 @@ def parse_value(body: bytes) -> Any:
 
 
 def _reject_constant(name: str) -> None:
+    """Refuse NaN and Infinity, which Python accepts although they are not JSON."""
     raise ValueError(name)

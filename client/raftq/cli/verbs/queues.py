@@ -61,7 +61,7 @@ def command(
     with invocation.client() as client:
         queues = client.queues(prefix=list(prefix), exact=list(exact), sort=sort, limit=limit)
         total = len(queues)
-        if total == limit < QUEUES_MAX:
+        if total == limit < QUEUES_MAX:  # there may be more, so count them
             total = len(client.queues(prefix=list(prefix), exact=list(exact), limit=QUEUES_MAX))
         now_ms = client.time() if printer.is_table else 0
         printer.rows(QUEUES, queues, now_ms=now_ms, total=total)

@@ -59,7 +59,7 @@ def command(
     """
     from raftq.cli.reports import report_count
 
-    by_queue = everything or any(errors)
+    by_queue = everything or errors.substring or errors.short_error
     if by_queue and len(args) > 1:
         raise click.UsageError("Name one queue with --all, --err or --error.")
     if step and (by_queue or to):
@@ -103,10 +103,10 @@ def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
     def requeue(task: "Task") -> "Change | None":
         return requeued(task, task.origin or queue_of_function(task.queue), now_ms, step)
 
-    async def restart(client: "AsyncClient") -> bool:
-        before = await change_held(client, partial(client.task, id_), requeue)
+    async def restart(async_client: "AsyncClient") -> bool:
+        before = await change_held(async_client, partial(async_client.task, id_), requeue)
         if before is not None:
-            await cancel_parts(client, before, step)
+            await cancel_parts(async_client, before, step)  # the repeated steps make new ones
         return before is not None
 
     return client.run(restart)
@@ -120,6 +120,7 @@ def _requeue_all(
     from raftq.failed_tasks import ERROR_QUEUE_SUFFIX, error_queue
 
     first = client.tasks(name, limit=1, omit_values=True)
+    # An error queue can have any name, but only its tasks have an origin.
     is_error_queue = name.endswith(ERROR_QUEUE_SUFFIX) or (first and first[0].origin)
     functions = [] if is_error_queue else functions_under(client, name)
     if not functions:
@@ -150,7 +151,7 @@ def _retry_now(
     if invocation.dry_run:
         pages = pages_of(client, queue, "scheduled")
         return sum(awaits_retry(task, errors) for tasks in pages for task in tasks)
-    return client.run(lambda client: retry_now(client, queue, errors, to))
+    return client.run(lambda async_client: retry_now(async_client, queue, errors, to))
 
 
 def _reject_queue_name(client: "Client", name: str) -> None:

@@ -52,7 +52,7 @@ def command(
 
     if bool(args) == bool(queue):
         raise click.UsageError("Name tasks, or a queue with --queue.")
-    if any(errors) and not queue:
+    if (errors.substring or errors.short_error) and not queue:
         raise click.UsageError("--err and --error choose among the tasks of a --queue.")
     if queue and invocation.idempotency_key:
         raise click.UsageError("--queue deletes in many requests: leave out --idempotency-key.")
@@ -79,7 +79,7 @@ def _purge_queue(
     def count_deletable() -> int:
         stats = client.queues(exact=[queue], limit=1)
         unclaimed_count = stats[0].tasks - stats[0].claimed if stats else 0
-        if unclaimed_count and any(errors):  # only a scan can count the tasks that match a filter
+        if unclaimed_count and (errors.substring or errors.short_error):  # a filter needs a scan
             return sum(len(page) for page in unclaimed(client, queue, errors))
         return unclaimed_count
 

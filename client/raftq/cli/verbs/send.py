@@ -31,16 +31,19 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
     from raftq.jobs.questions import send, step_of
 
     answer = parse_value(value.encode())
-    if answer == value and value.lower() in {"false", "none", "no", "n"}:
+    is_plain_text = answer == value  # it is not JSON, such as no or False
+    if is_plain_text and value.lower() in {"false", "none", "no", "n"}:
         raise click.UsageError(
             f"{value} would be a string, which a job treats as true: write false, or '\"{value}\"' for the text."
         )
     with invocation.client() as client:
         job = client.task(id_)
         queue = queue_of_function(job.queue)
-        is_asked = step_of(job, name)
+        is_asked = step_of(job, name) is not None
         is_sent = client.run(
-            lambda client: send(client, lambda: client.task(id_), queue, name, answer)
+            lambda async_client: send(
+                async_client, lambda: async_client.task(id_), queue, name, answer
+            )
         )
     if not is_sent:
         click.echo("there is an answer already, or the job is over", err=True)

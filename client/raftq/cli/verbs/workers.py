@@ -84,6 +84,6 @@ def _table_with_running(claimed: "TasksByClaimant | None") -> "TableLayout":
         count = None if claimed is None else len(claimed.get(worker.name, ()))
         return worker_document(worker) | {"running": count}
 
-    *first, queues = WORKERS.columns
-    columns = (*first, Column("running", "RUNNING", running), queues)
+    name, node, asked, queues = WORKERS.columns
+    columns = (name, node, asked, Column("running", "RUNNING", running), queues)
     return WORKERS._replace(columns=columns, document=document)
