@@ -38,6 +38,7 @@ class StuckQueues(NamedTuple):
 
     since_ms: int
     limit: int
+    grants: Grants | None = None  # the caller's rights; None if it may read everything
 
 
 class Tasks(NamedTuple):

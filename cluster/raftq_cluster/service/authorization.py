@@ -165,7 +165,7 @@ class AuthorizedService:
                 self._require(rights.READ, query.queue)
             case queries.Digest():
                 self._require(rights.ADMIN, EVERYWHERE)
-            case queries.Failures() | queries.OneFailure():
+            case queries.Failures() | queries.OneFailure() | queries.StuckQueues():
                 if not covers(self._grants, rights.READ, EVERYWHERE):
                     return query._replace(grants=self._grants)
         return query
@@ -173,8 +173,6 @@ class AuthorizedService:
     def _visible_part(self, query: Question, value: Any) -> Any:
         """Return the answer to a query without the rows that the token may not see."""
         match query:
-            case queries.StuckQueues():
-                return [row for row in value if allows(self._grants, rights.READ, row.name)]
             case queries.AllSettings():
                 either = rights.READ | rights.ADMIN  # an admin must see the settings to change them
                 return [row for row in value if overlaps(self._grants, either, row.pattern)]

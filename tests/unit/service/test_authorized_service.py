@@ -296,3 +296,9 @@ async def test_a_listing_is_narrowed_to_what_both_the_question_and_the_rights_ma
     asked: queries.Queues, shown: queries.Queues | None
 ) -> None:
     assert readable(asked, parse_grants(["read:/a/*", "read:/b", "all:/c/x"][:2])) == shown
+
+
+async def test_hidden_queues_do_not_use_up_the_limit_on_stuck_queues() -> None:
+    async with House() as house:
+        answer = await house.restricted("read:/b").read(queries.StuckQueues(2**52, limit=1))
+        assert [queue.name for queue in answer.value] == ["/b"]

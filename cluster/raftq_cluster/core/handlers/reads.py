@@ -90,6 +90,7 @@ def _stuck_queues(
             if (at := queue.oldest_ready_at()) is not None
             and (queue.paused or at < query.since_ms)
             and not queue.name.endswith(ERRORS)
+            and (query.grants is None or allows(query.grants, READ, queue.name))
         ]
         oldest = nsmallest(query.limit, oldest + stuck)
         yield
