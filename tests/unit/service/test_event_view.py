@@ -216,3 +216,17 @@ async def test_the_history_of_a_short_id_is_looked_up_in_its_own_entries_only(
     )
     assert len((await node.view.history("a")).events) == 2
     assert read == [2, 8]
+
+
+@pytest.mark.parametrize(
+    ("filters", "counted"), [({"prefix": ["/mail"]}, ["/mail/out"]), ({"id": ["a"]}, [])]
+)
+async def test_counts_match_the_filters_of_the_request(
+    filters: dict[str, Any], counted: list[str]
+) -> None:
+    node = Node()
+    node.entry("a", queue="/mail/out")
+    node.entry("b", queue="/shop")
+    node.now_ms += 1_000
+    reply = await node.view.read(EventsRequest(after="0", kind=["counts"], **filters))
+    assert [name for event in reply.events for name in event.counts] == counted

@@ -69,6 +69,8 @@ class EventFilter(NamedTuple):
 def filter_of(request: EventsRequest) -> EventFilter:
     """Return the filter for the events that a request asks for."""
     kinds = set(map(KINDS.index, request.kind)) or set(range(COUNTS))
+    if request.id:
+        kinds.discard(COUNTS)  # counts are of no single task
     id_ = msgpack.encode(request.id[0]) if len(request.id) == 1 else b""
     return EventFilter(mask_of(kinds), tuple(request.prefix), frozenset(request.id), id_)
 
@@ -227,7 +229,9 @@ class EventView:
             why = f"events up to {known_from} are not kept any more: read the current tasks, and continue from there"
             raise Refusal(EVENTS_GONE, why, index=self.index)
         scan = self._scan_window(begin, event_filter, limit)
-        return self._with_counts(scan, begin) if event_filter.has_kind(COUNTS) else scan
+        return (
+            self._with_counts(scan, begin, event_filter) if event_filter.has_kind(COUNTS) else scan
+        )
 
     def _scan_window(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
         """Collect events until there are ``limit``, or ``SCAN_BYTES`` are decoded, or the entries run out."""
@@ -247,9 +251,11 @@ class EventView:
             decoded_bytes += len(entry.data)
         return _Scan(found, scanned_to, is_end=scanned_to >= window.end)
 
-    def _with_counts(self, scan: _Scan, begin: Cursor) -> _Scan:
+    def _with_counts(self, scan: _Scan, begin: Cursor, event_filter: EventFilter) -> _Scan:
         """Merge the ``counts`` events of the scanned range into a scan, in the order of their cursors."""
-        counts = self._count_events(begin, None if scan.is_end else scan.cursor)
+        counts = self._count_events(
+            begin, None if scan.is_end else scan.cursor, event_filter.prefixes
+        )
         if not counts:
             return scan
         found = sorted(scan.found + counts, key=itemgetter(0))
@@ -267,7 +273,9 @@ class EventView:
             if visible is not None and event_filter.matches(visible):
                 yield position, _document(position, entry.at, visible)
 
-    def _count_events(self, begin: Cursor, end: Cursor | None) -> _EventsWithCursors:
+    def _count_events(
+        self, begin: Cursor, end: Cursor | None, prefixes: tuple[str, ...]
+    ) -> _EventsWithCursors:
         """Return a ``counts`` event for each second between two cursors. If ``end`` is None, go up to the present."""
         rates = self._feed.rates
         if end is None:
@@ -278,16 +286,20 @@ class EventView:
             if position <= begin or (end is not None and position > end):
                 continue
             counts = queues
-            if self._grants is not None:
-                visible = [name for name in queues if name != OTHERS and self._may_read(name)]
-                counts = {name: queues[name] for name in visible}
+            if self._grants is not None or prefixes:
+                counts = {
+                    name: queues[name] for name in queues if self._shows_counts_of(name, prefixes)
+                }
             if counts:
                 event = Event(cursor=cursor_text(position), at=at, kind="counts", counts=counts)
                 found.append((position, event))
         return found
 
-    def _may_read(self, queue: str) -> bool:
-        return self._grants is None or allows(self._grants, READ, queue)
+    def _shows_counts_of(self, queue: str, prefixes: tuple[str, ...]) -> bool:
+        if queue == OTHERS:  # this sum can include queues that are hidden or not asked for
+            return False
+        is_wanted = not prefixes or queue.startswith(prefixes)
+        return is_wanted and (self._grants is None or allows(self._grants, READ, queue))
 
 
 def _visible_part(event: ev.Event, grants: Grants) -> ev.Event | None:
