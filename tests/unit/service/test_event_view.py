@@ -230,3 +230,10 @@ async def test_counts_match_the_filters_of_the_request(
     node.now_ms += 1_000
     reply = await node.view.read(EventsRequest(after="0", kind=["counts"], **filters))
     assert [name for event in reply.events for name in event.counts] == counted
+
+
+async def test_events_of_a_queue_with_a_longer_name_do_not_use_up_the_limit() -> None:
+    node = Node()
+    events = [(ev.INSERTED, "/mail/out", "a", 0, ""), (ev.INSERTED, "/mail", "b", 0, "")]
+    node.feed.applied(1, node.now_ms, events)
+    assert [event.id for event in await node.view.of_queue("/mail", "inserted", 0, 1)] == ["b"]

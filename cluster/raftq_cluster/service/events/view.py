@@ -54,13 +54,14 @@ class EventFilter(NamedTuple):
     ids: frozenset[str] = frozenset()
     # An encoded queue name or id that all wanted events contain. Entries without it are skipped without decoding.
     text: bytes = b""
+    queue: str = ""  # the exact name of the queue in which the task was; "" for any
 
     def has_kind(self, kind: int) -> bool:
         return bool(self.kinds & (1 << kind))
 
     def matches(self, event: ev.Event) -> bool:
-        """Return whether an event matches the ids and prefixes. Its kind is not checked here."""
-        if self.ids and event.id not in self.ids:
+        """Return whether an event matches the ids, the queue and the prefixes. Its kind is not checked here."""
+        if (self.ids and event.id not in self.ids) or (self.queue and event.queue != self.queue):
             return False
         names = self.prefixes
         return not names or event.queue.startswith(names) or event.to.startswith(names)
@@ -188,9 +189,10 @@ class EventView:
         If ``ids`` is not empty, only the events of these tasks are returned.
         """
         kinds = mask_of({KINDS.index(kind)})
-        event_filter = EventFilter(kinds, (queue,), frozenset(ids), text=msgpack.encode(queue))
-        found = await self._between(begin_ms, None, event_filter, limit)
-        return [event for event in found if event.queue == queue]
+        event_filter = EventFilter(
+            kinds, ids=frozenset(ids), text=msgpack.encode(queue), queue=queue
+        )
+        return await self._between(begin_ms, None, event_filter, limit)
 
     async def changes_of_settings(self, begin_ms: int, end_ms: int) -> list[Event]:
         """Return the changes of settings between two log times, with the same limited effort as :meth:`of_queue`."""
