@@ -12,7 +12,7 @@ In this module, a ``Need`` is one right on one queue pattern or namespace.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from raftq_cluster.auth.policy_agent import Need, PolicyAgent
 from raftq_cluster.auth.tokens import Principal
@@ -35,6 +35,11 @@ from raftq_cluster.service.waiters import NO_TASKS
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
 # After a refusal, the agent is asked about each missing right separately, unless more than this many are missing.
 SEPARATE_CHECKS_MAX: Final = 10
+_LISTING_TOO_WIDE: Final = (
+    f"the policy does not allow all of this list: ask for at most {SEPARATE_CHECKS_MAX} names"
+    f" or {SEPARATE_CHECKS_MAX // 2} prefixes at a time"
+)
+_Listing: TypeAlias = queries.Queues | queries.LargestQueues | queries.Namespaces
 
 
 class PolicyService(AuthorizedService):
@@ -128,7 +133,7 @@ class PolicyService(AuthorizedService):
         """Return a service with the token's rights, plus those that the agent grants for these requests.
 
         Raises:
-            Refusal: ``unavailable``: the agent or the leader does not answer.
+            Refusal: ``unavailable``: the agent or the leader does not answer; ``forbidden``: a listing is too wide.
         """
         needs: set[Need] = set()
         for request in map(_unwrap, requests):
@@ -137,17 +142,26 @@ class PolicyService(AuthorizedService):
         missing = [need for need in needs if not covers(self._grants, need.right, need.pattern)]
         # If the claimant is "HOLDER BY", the agent is told BY, the client that really acts.
         claimant = getattr(requests[0], "claimant", "").rpartition(" ")[2]
-        granted = await self._granted_rights(claimant, missing) if missing else ()
+        is_listing = isinstance(requests[0], _Listing)
+        granted = (
+            await self._granted_rights(claimant, missing, is_listing=is_listing) if missing else ()
+        )
         principal = self.principal._replace(grants=(*self._grants, *granted))
         return AuthorizedService(self._service, principal, digest=self._digest, waits=self._waits)
 
-    async def _granted_rights(self, claimant: str, missing: Sequence[Need]) -> Grants:
+    async def _granted_rights(
+        self, claimant: str, missing: Sequence[Need], *, is_listing: bool
+    ) -> Grants:
         """Return the rights that the agent grants."""
         if await self._ask_agent(claimant, missing):
             return _grants_of(missing)
-        if len(missing) > SEPARATE_CHECKS_MAX:
-            return ()
-        return await self._rights_granted_alone(claimant, missing)
+        if len(missing) <= SEPARATE_CHECKS_MAX:
+            return await self._rights_granted_alone(claimant, missing)
+        if (
+            is_listing
+        ):  # without the grants, the client would take a shortened list for a complete one
+            raise Refusal("forbidden", _LISTING_TOO_WIDE)
+        return ()
 
     async def _rights_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
         """After the agent has refused a set of rights, ask about each, and return those that it allows.

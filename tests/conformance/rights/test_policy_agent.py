@@ -227,3 +227,13 @@ async def test_the_same_question_is_asked_once_a_second(tmp_path: Path) -> None:
         assert len(asked) == 2
         await room.agent.close()
         await room.service.stop()
+
+
+async def test_a_list_with_too_many_refused_prefixes_is_refused_and_not_empty(
+    tmp_path: Path,
+) -> None:
+    async with example_agent() as url, room_with(tmp_path, url) as room:
+        prefixes = ["/shared", "/a", "/b", "/c", "/d", "/e"]
+        assert await room.ask("alice", "queues", prefix=prefixes[:5]) == "ok"
+        answer = await room.ask("alice", "queues", prefix=prefixes)
+        assert answer.startswith("403 the policy does not allow all of this list")
