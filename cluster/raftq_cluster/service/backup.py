@@ -149,9 +149,11 @@ class IncomingFile:
             Refusal: ``bad_request``: the file is damaged or truncated; ``invalid``: a record is
                 invalid; ``store_full``.
         """
-        while isinstance(frame := await self._read_frame(), Part):
-            self._check_room()
-            yield _decode_part(frame)
+        # Read on after the footer, so that the reader refuses any bytes that follow it.
+        while (frame := await self._read_frame()) is not None:
+            if isinstance(frame, Part):
+                self._check_room()
+                yield _decode_part(frame)
         self._check_complete()
 
     def digest(self) -> str:

@@ -3,6 +3,7 @@
 import asyncio
 import inspect
 import json
+from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
@@ -296,3 +297,17 @@ async def test_a_listing_whose_values_pass_the_limit_is_refused_by_its_name():
     short = wire.TasksRequest(queue="/a", value_bytes_max=4)
     _, reply = await call(service, VERBS["tasks"], short, "json")
     assert sorted(task.value_b64 or b"" for task in reply.tasks) == [b"", b"", b"123"]
+
+
+async def test_an_import_is_refused_if_another_chunk_follows_its_footer() -> None:
+    service = Service(HeldBackend())
+    await service.start()
+    file = b"".join([chunk async for chunk in service.export()])
+
+    async def twice() -> AsyncIterator[bytes]:
+        yield file
+        yield file
+
+    with pytest.raises(Refusal, match="unexpected data after the footer"):
+        await service.import_state(twice())
+    await service.stop()
