@@ -5,7 +5,8 @@ from tests.support.held_backend import HeldBackend
 from tests.support.task_table import change, claim, modify, target
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.service.events.releases import JUST_BEFORE_MS
+from raftq_cluster.service.events.rates import QueueHistory
+from raftq_cluster.service.events.releases import JUST_BEFORE_MS, PERIODS_MAX
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.needs_attention import needs_of
 
@@ -43,3 +44,11 @@ async def test_a_release_is_blamed_if_errors_began_when_it_took_over(runs, blame
     (need,) = (await needs_of(service))[1]
     assert need.before.partition(":")[0] == (blamed and f"Since release {blamed}")
     await service.stop()
+
+
+async def test_a_release_that_works_all_the_time_outlasts_many_short_ones() -> None:
+    steady = "vm-1.1.0123abcd+steady"
+    history = QueueHistory(0)
+    for number in range(PERIODS_MAX + 2):
+        history.add(number * 1_000, [0, 2, 0, 0, 0], [steady, f"vm-2.1.0123abcd+{number}"])
+    assert [period.is_change for period in history.periods if period.worker == steady] == [False]

@@ -40,4 +40,6 @@ def updated_periods(periods: list[Period], at: int, workers: Iterable[str]) -> l
         elif release:
             periods.append(Period(worker, at, at, is_change=bool(recent)))
             recent[release] = len(periods) - 1
+    if len(periods) > PERIODS_MAX:
+        periods.sort(key=lambda period: period.until)  # keep those that were active last
     return periods[-PERIODS_MAX:]
