@@ -117,6 +117,7 @@ class MemberStatus(NamedTuple):
     disk_hangs: bool = False  # a disk write has been pending for too long
     # Time since ``is_full`` or ``disk_hangs`` last changed; None if this node has seen no change.
     disk_ms: int | None = None
+    is_voter: bool = True  # False for a learner, also while its role is "lost"
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,7 +36,8 @@ def _leader_needs(status: Status) -> Iterator[Need]:
             node=status.node,
         )
     elif not status.leader:
-        lost = " or ".join(member.id for member in status.members if member.role == "lost")
+        voters = [member for member in status.members if member.is_voter]
+        lost = " or ".join(member.id for member in voters if member.role == "lost")
         yield Need(
             kind="leader",
             severity="critical",
@@ -74,7 +75,7 @@ def _member_needs(status: Status, now_ms: int) -> Iterator[Need]:
 
 def _disk_and_clock_needs(status: Status, now_ms: int) -> Iterator[Need]:
     reachable = [member for member in status.members if member.role != "lost"]
-    has_room = any(not member.is_full and member.role != "learner" for member in reachable)
+    has_room = any(member.is_voter and not member.is_full for member in reachable)
     meanwhile = "other nodes lead and take the new tasks" if has_room else "new tasks are refused"
     for member in reachable:
         id_, offset_ms = member.id, member.clock_offset_ms
@@ -125,7 +126,7 @@ def _advice_for_lost_node(member: MemberStatus, status: Status) -> str:
 
 def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
     """Return a sentence that says how many more nodes can fail before the majority is lost."""
-    voters = [member for member in members if member.role != "learner"]
+    voters = [member for member in members if member.is_voter]
     lost = sum(member.role == "lost" or member.disk_hangs for member in voters)
     spare = (len(voters) - 1) // 2 - lost
     if spare < 0:

@@ -16,6 +16,7 @@ from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.trends import FAILED_IN_A_ROW_MIN, FAILED_MIN, RECENT_STEPS
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.needs_attention import LATE_MS, UNSERVED_MS, needs_of
+from raftq_cluster.service.node_needs import node_needs
 from raftq_cluster.service.refusals import Refusal
 
 pytestmark = pytest.mark.asyncio
@@ -467,3 +468,13 @@ async def test_a_late_queue_whose_limit_is_reached_needs_no_more_workers() -> No
     assert "The limit of the queue a is 1/h, and its next task" in late.why
     assert late.do.endswith("raftq queues set a --rate NUMBER/s")
     await service.stop()
+
+
+async def test_a_lost_learner_does_not_lower_the_number_of_nodes_that_can_fail() -> None:
+    voters = [MemberStatus(f"n{n}", "follower", "", "", "", 1, 0, 0, "") for n in (1, 2, 3)]
+    learner = MemberStatus("n4", "lost", "", "", "", 1, 0, 9_000, "", is_voter=False)
+    status = replace(HeldBackend().status(), members=(*voters, learner))
+    (lost,) = node_needs(status, START_MS)
+    assert "work stops" not in lost.why
+    no_leader, _lost = node_needs(replace(status, leader=""), START_MS)
+    assert "n4" not in no_leader.do

@@ -210,6 +210,7 @@ class MemberStatuses:
             is_full=report.is_full,
             disk_hangs=report.disk_hangs,
             disk_ms=disk_ms,
+            is_voter=member.voter,
         )
 
     def _own_report(self) -> PeerStatus:
