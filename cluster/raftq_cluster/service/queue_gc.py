@@ -64,6 +64,8 @@ class Collector:
 
     async def sweep(self) -> None:
         """Delete everything that has expired, if this node is the leader."""
+        if not self._is_leader():
+            return
         loop = asyncio.get_running_loop()
         started_s = loop.time()
         try:

@@ -140,3 +140,11 @@ async def test_a_service_has_a_collector_while_it_runs() -> None:
     assert running()
     await service.stop()
     assert not running()
+
+
+async def test_a_node_that_does_not_lead_counts_no_sweep() -> None:
+    backend = Backend()
+    backend.leader = "n2"
+    collecting = Collector(backend)
+    await collecting.sweep()
+    assert collecting.sweeps == 0
