@@ -78,8 +78,11 @@ class Turns:
         start = calls.popleft()
         if calls:
             self._waiting[owner] = calls  # round-robin: move this owner to the end
-        self._take_turn()
-        start()
+        try:
+            start()
+        finally:
+            # After ``start``, so that a coroutine that it wakes calls ``began`` before the next turn is given.
+            self._take_turn()
 
 
 def _grant(turn: asyncio.Future[None]) -> None:

@@ -194,3 +194,25 @@ async def test_where_clients_cannot_be_told_apart_any_number_of_long_changes_is_
     for _ in range(2 * IN_PROGRESS_MAX):
         await asyncio.wait_for(turns.wait_for_turn(NO_TOKEN), 30)
         turns.began(NO_TOKEN)
+
+
+@pytest.mark.asyncio
+async def test_the_end_of_one_long_change_lets_only_one_more_begin() -> None:
+    turns, begun, may_end = Turns(), list[int](), asyncio.Event()
+
+    async def change(number: int) -> None:
+        async with turns.hold_turn("greedy"):
+            begun.append(number)
+            await may_end.wait()
+
+    for _ in range(IN_PROGRESS_MAX):
+        turns.began("greedy")
+    async with asyncio.TaskGroup() as group:
+        for number in range(2):
+            group.create_task(change(number))
+        await asyncio.sleep(0)
+        turns.ended("greedy")
+        for _ in range(10):
+            await asyncio.sleep(0)
+        may_end.set()
+        assert begun == [0]
