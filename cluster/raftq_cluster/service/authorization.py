@@ -101,11 +101,15 @@ class AuthorizedService:
             on_outcomes(self._service.status().index, ())
 
     async def run(self, operations: Sequence[Operation]) -> tuple[int, Sequence[Outcome]]:
+        """Like :meth:`submit`, and remove the values of changed tasks that the token may neither read nor claim.
+
+        Only the EntroQ dialect sends such values to its client. It calls this method, and its outcomes are always
+        ``Transacted``. All other replies leave the values of changed tasks out, so :meth:`submit` need not filter.
+        """
         index, outcomes = await submitted(self.submit, operations)
         return index, list(map(self._without_hidden_values, outcomes))
 
     def _without_hidden_values(self, outcome: Outcome) -> Outcome:
-        """Remove the values of changed tasks that the token may neither read nor claim."""
         if not isinstance(outcome, Transacted) or not outcome.changed:
             return outcome
         return outcome._replace(
@@ -145,38 +149,36 @@ class AuthorizedService:
             Refusal: ``forbidden``, or what :meth:`Service.read` raises.
         """
         match query:
+            # The answers to these queries are filtered.
             case queries.Tasks():
                 return await self._read_tasks(query, stale=stale)
             case TaskPage():
                 return await self._read_page(query, stale=stale)
             case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
                 return await self._read_names(query, stale=stale)
+            case queries.AllSettings():
+                return await self._read_settings(query, stale=stale)
+            # The state machine applies the grants to these.
             case queries.DryRun():
                 return await self._read_dry_run(query, stale=stale)
-        answer = await self._read(self._authorized_query(query), stale=stale)
-        return Answer(answer.index, self._visible_part(query, answer.value))
+            case queries.Failures() | queries.OneFailure() | queries.StuckQueues():
+                if not covers(self._grants, rights.READ, EVERYWHERE):
+                    query = query._replace(grants=self._grants)
+            # All others are answered completely, or refused.
+            case _:
+                self._require_for(query)
+        return await self._read(query, stale=stale)
 
-    def _authorized_query(self, query: Question) -> Question:
-        """Refuse a query for which the token lacks a right, or add the token's grants if the query filters by them."""
+    def _require_for(self, query: Question) -> None:
         match query:
             case queries.Docs():
                 self._require(rights.READ, query.namespace)
             case queries.GroupUse():
                 self._require(rights.READ, query.queue)
-            case queries.Digest():
+            case queries.Time():
+                pass  # needs no right
+            case _:
                 self._require(rights.ADMIN, EVERYWHERE)
-            case queries.Failures() | queries.OneFailure() | queries.StuckQueues():
-                if not covers(self._grants, rights.READ, EVERYWHERE):
-                    return query._replace(grants=self._grants)
-        return query
-
-    def _visible_part(self, query: Question, value: Any) -> Any:
-        """Return the answer to a query without the rows that the token may not see."""
-        match query:
-            case queries.AllSettings():
-                either = rights.READ | rights.ADMIN  # an admin must see the settings to change them
-                return [row for row in value if overlaps(self._grants, either, row.pattern)]
-        return value
 
     async def _read_tasks(self, query: queries.Tasks, *, stale: bool) -> Answer:
         if covers(self._grants, rights.READ, EVERYWHERE):
@@ -184,7 +186,8 @@ class AuthorizedService:
         if query.queue:
             self._require(rights.READ, query.queue)
             return await self._read(query, stale=stale)
-        # Apply the limit after filtering, because a list that hidden tasks have shortened would reveal them.
+        # A query without a queue names ids. Read all of them and apply the limit after filtering, because a list that
+        # hidden tasks have shortened would reveal them.
         everything = query._replace(limit=max(query.limit, len(query.ids)))
         answer = await self._read(everything, stale=stale)
         rows = [row for row in answer.value if allows(self._grants, rights.READ, row.queue)]
@@ -215,7 +218,14 @@ class AuthorizedService:
             return Answer((await self._read(queries.Time(), stale=stale)).index, nothing)
         return await self._read(type(query)(*narrowed), stale=stale)
 
+    async def _read_settings(self, query: queries.AllSettings, *, stale: bool) -> Answer:
+        answer = await self._read(query, stale=stale)
+        either = rights.READ | rights.ADMIN  # an admin must see the settings to change them
+        rows = [row for row in answer.value if overlaps(self._grants, either, row.pattern)]
+        return Answer(answer.index, rows)
+
     async def _read_dry_run(self, query: queries.DryRun, *, stale: bool) -> Answer:
+        """Check in the same two places as for a real run: the inserts and docs here, existing tasks in the state machine."""
         checked = self.checked(query.modify)
         if isinstance(checked, Refused):
             return Answer(self._service.status().index, checked)
