@@ -33,7 +33,7 @@ _REMOVED_DETAIL: Final = "this token is not known any more"
 
 
 class Admission(NamedTuple):
-    """The service with the rights of a token. It is valid until the tokens file changes."""
+    """The service with the rights of a token. It is valid until ``Authenticator.generation`` changes."""
 
     service: ServiceApi
     digest: str  # the hash of the token, by which its rights are looked up again
@@ -76,7 +76,7 @@ class Authenticator:
 
     @property
     def generation(self) -> int:
-        """A number that changes with the tokens file. Pass an admission of an older generation to :meth:`renew`."""
+        """A number that grows when the tokens file changes or a signed token expires. Then call :meth:`renew`."""
         return 0 if self._tokens is None else self._tokens.generation
 
     def admit(self, secret: str) -> Admission:
@@ -120,7 +120,7 @@ class Authenticator:
         """Get a token from the identity provider for a person who signs in on the web page.
 
         Raises:
-            Refusal: ``unauthenticated``; ``unavailable`` if the provider does not answer.
+            Refusal: ``unauthenticated``; ``unavailable`` if the provider does not answer; ``not_found`` without tokens.
         """
         if self._tokens is None:
             raise Refusal("not_found", "clients of this node need no token")
@@ -147,8 +147,9 @@ class Authenticator:
         principal = self._tokens.find(digest)
         if principal is None:
             return Refused(UNAUTHENTICATED, _REMOVED_DETAIL)
-        # PolicyService rechecks its own waiting claims, because their rights may come from the policy agent.
-        return claim_refusal(principal, claim) if self._restricted is AuthorizedService else None
+        # With a policy agent, the right may come from the agent, so ``PolicyService`` rechecks its own waiting claims.
+        has_agent = self._restricted is not AuthorizedService
+        return None if has_agent else claim_refusal(principal, claim)
 
 
 class Unauthenticated(AuthorizedService):
@@ -156,7 +157,7 @@ class Unauthenticated(AuthorizedService):
 
     def __init__(self, service: Service) -> None:
         super().__init__(service, Principal(NO_TOKEN, ()))
-        # Otherwise the shards would answer its queries, as for a token without rights.
+        # Otherwise the shards would treat it as a token without rights, and not refuse it as ``unauthenticated``.
         self.shards = None
 
     def checked(self, operation: Operation) -> Refused:

@@ -30,10 +30,10 @@ class AuthorizedWaits:
     def begin(
         self, owner: str, digest: str, claim: Claim, wait_ms: int, sink: Sink
     ) -> Callable[[], None]:
-        """Claim and wait as :meth:`Service.claim` does, for the token with the name ``owner`` and hash ``digest``."""
+        """Start :meth:`Service.claim` for the token with this name and hash. Return the function that cancels it."""
         self._last_number += 1
         number = self._last_number
-        is_answered = False
+        is_answered = False  # ``Service.claim`` can call the sink before it returns
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             nonlocal is_answered
@@ -56,6 +56,7 @@ class AuthorizedWaits:
         index = self._service.status().index
         for number, (digest, claim, sink, cancel) in list(self._waits.items()):
             refused = refusal_for(digest, claim)
+            # The sink of an earlier wait in this loop may have ended this one.
             if refused is not None and self._waits.pop(number, None) is not None:
                 cancel()
                 sink(index, [refused])

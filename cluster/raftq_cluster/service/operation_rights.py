@@ -6,8 +6,8 @@ rights into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks
 therefore cannot be used to evade the check.
 
 An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request. In the log, ``key`` has
-the form "KEY TOKEN", which is how the state machine learns the token's name (see ``core.operations``). Without an
-idempotency key it stays "", except in a claim of docs, where it becomes " TOKEN".
+the form "KEY TOKEN" since log format 2, which is how the state machine learns the token's name (see
+``core.operations``). Without an idempotency key it stays "", except in a claim of docs, where it becomes " TOKEN".
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -37,7 +37,7 @@ class Caller(NamedTuple):
 
     name: str
     grants: Grants  # pairs of a queue pattern and a bit mask of rights
-    key_suffix: str = ""  # " TOKEN"; "" while the log format has no names in keys
+    key_suffix: str = ""  # " TOKEN"; "" in log format 1
 
 
 def key_suffix_of(principal: Principal) -> str:
@@ -128,7 +128,8 @@ def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Re
     else:
         checked = _with_token_key(caller, claim)
     if not claim.key:
-        # The state machine needs the token's name anyway, because locks on empty sets count against the token's quota.
+        # The key " TOKEN" only tells the state machine the token's name. It needs the name because a token can claim
+        # only a limited number of doc keys that have no docs.
         checked = checked._replace(key=caller.key_suffix)
     return checked  # type: ignore[no-any-return] # a ClaimDocs or a Restricted
 
@@ -153,10 +154,12 @@ def _authorize_configure(caller: Caller, configure: op.Configure) -> Operation |
     return _with_token_key(caller, configure._replace(claimant=configure.claimant or caller.name))
 
 
-def _authorize_change_settings(caller: Caller, change: Any) -> Operation | Refused:
+def _authorize_change_settings(caller: Caller, change: op.ChangeSettings) -> Operation | Refused:
+    """Check the settings inside. Only the outer key and mark count, because the state machine ignores the inner ones."""
     settings = _authorize_configure(caller, change.settings)
     if isinstance(settings, Refused):
         return settings
+    assert isinstance(settings, op.Configure)
     return _with_token_key(caller, change._replace(settings=settings))
 
 

@@ -1,8 +1,14 @@
 """Let a policy agent decide about what the tokens file does not allow.
 
-For each request, the node finds which rights it needs on which queues and namespaces. If the token has them, the agent is
-not asked. Otherwise the agent decides about those that are missing, all together. If it allows them, the request is done
-with exactly these rights in addition to the token's own. :mod:`raftq_cluster.service.authorization` and the state machine
+For each request, the node finds which rights it needs on which queues and namespaces, and which of them the token lacks.
+
+1. If none is missing, the agent is not asked.
+2. Otherwise the agent is asked about all missing rights together. If it allows them, they are granted.
+3. If it refuses, it is asked about each right alone, and those that it allows are granted. An operation is then still
+   refused, but its error names a right that is really missing. A listing, or a read of tasks by id, is filtered
+   instead of refused: it returns the queues or tasks that these grants cover.
+
+An ``AuthorizedService`` then does the request, with the token's own rights plus the granted ones. It and the state machine
 check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
 
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
@@ -33,7 +39,7 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
-# After a refusal, the agent is asked about each missing right separately, unless more than this many are missing.
+# If more rights than this are missing, step 3 is skipped and none is granted, because each costs a query to the agent.
 SEPARATE_CHECKS_MAX: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {SEPARATE_CHECKS_MAX} names"
@@ -66,7 +72,7 @@ class PolicyService(AuthorizedService):
         self._agent = agent
         self._submit_lock = asyncio.Lock()  # keeps operations in the order of their submission
         self._tasks: set[asyncio.Task[None]] = set()
-        self._reader = AuthorizedService(service, principal)  # has the rights of the last read
+        self._last_reader = AuthorizedService(service, principal)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
         """Submit operations from an asyncio task, because the agent's answer must be awaited."""
@@ -104,12 +110,16 @@ class PolicyService(AuthorizedService):
     async def read(self, query: Question, *, stale: bool = False) -> Answer:
         reader = await self._service_for(query)
         answer = await reader.read(query, stale=stale)
-        self._reader = reader
+        self._last_reader = reader
         return answer
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
-        """Return the workers visible with the rights of the last read, as ``waiting_reasons`` needs after a read."""
-        return self._reader.workers()
+        """Return the workers that are visible with the rights of this token's latest :meth:`read`.
+
+        This method cannot await the agent. To see the workers of a queue that only the agent allows, read that queue
+        first, and await nothing in between, because another read would replace the rights.
+        """
+        return self._last_reader.workers()
 
     # --- inside -------------------------------------------------------------------------------
 
@@ -140,7 +150,8 @@ class PolicyService(AuthorizedService):
             queues = await self._queues_of(_tasks_in(request))
             needs.update(_needs(request, queues, self._service.log_format()))
         missing = [need for need in needs if not covers(self._grants, need.right, need.pattern)]
-        # If the claimant is "HOLDER BY", the agent is told BY, the client that really acts.
+        # The agent takes one claimant, so the first request stands for all. A claimant of two names, "HOLDER BY",
+        # means that the client BY acts for the holder of a task (see ``op.Modify``). The agent is told BY.
         claimant = getattr(requests[0], "claimant", "").rpartition(" ")[2]
         is_listing = isinstance(requests[0], _Listing)
         granted = (
@@ -164,18 +175,16 @@ class PolicyService(AuthorizedService):
         return ()
 
     async def _rights_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
-        """After the agent has refused a set of rights, ask about each, and return those that it allows.
-
-        The request still lacks a right. But with the others granted, its error names one that is really missing.
-        """
-        # Also ask about reading, because the error may give details only about queues that the client may read.
+        """Ask about each of the rights that the agent has refused together, and return the grants for those it allows."""
+        # Also ask about reading, because an error may give details only about queues that the client may read.
         reads = [need._replace(right=READ) for need in missing]
         allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
-        refused = _grants_of(need for need in missing if need not in allowed)
+        refused = [need for need in missing if need not in allowed]
         if not refused:
             return ()  # the agent refuses only their combination, so granting each would evade it
-        # A grant covers both a queue and a namespace of that name, so drop it if the agent has refused either.
-        return [grant for grant in _grants_of(allowed) if grant not in refused]
+        # Unlike a need, a grant covers both the queue and the namespace of a name. Drop it if either was refused.
+        refused_grants = _grants_of(refused)
+        return [grant for grant in _grants_of(allowed) if grant not in refused_grants]
 
     async def _ask_agent(self, claimant: str, needs: Sequence[Need]) -> bool:
         answer = await self._agent.allows(self.principal, claimant, needs)
@@ -211,12 +220,12 @@ def _tasks_in(request: Any) -> Sequence[str]:
     match request:
         case op.Modify() | op.Transact():
             parts: Sequence[Any] = (*request.changes, *request.deletes, *request.depends)
-            named = [id_ for id_, *_ in parts]
             links = request.links if isinstance(request, op.Transact) else ()
-            return named + [id_ for _position, ids in links for id_ in ids]
+            awaited = [id_ for _position, after in links for id_ in after]  # the field ``after``
+            return [id_ for id_, *_other_fields in parts] + awaited
         case op.Renew():
             return [id_ for id_, _version in request.targets]
-        case op.ClaimDocs(task=(id_, _, _)) if id_:
+        case op.ClaimDocs(task=(id_, _version, _queue)) if id_:
             return [id_]
         case queries.Tasks(queue=""):
             return request.ids
@@ -254,7 +263,8 @@ def _needs_to_read(query: Any, queues: Mapping[str, str]) -> Iterator[Need]:
         case queries.Docs():
             yield Need(READ, query.namespace, is_namespace=True)
         case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
-            # A policy for "/shop/" refuses the prefix "/shop". Also ask for "/shop/*", to list at least those queues.
+            # A policy for "/shop/" refuses the prefix "/shop", which also matches "/shopping". So add "/shop/*": step 3
+            # can grant it alone, and the listing then has at least the queues below "/shop/".
             patterns = [f"{prefix}*" for prefix in query.prefixes]
             patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
             for pattern in (*query.names, *patterns):
