@@ -131,7 +131,7 @@ class Service:
         if self.shares.waiters.taken:
             for operation in operations:
                 if isinstance(operation, Forget):
-                    self._waiters.withdraw(operation.keys)
+                    self._waiters.before_forget(operation.keys)
         if self._stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
@@ -218,7 +218,7 @@ class Service:
 
     def check_due(self) -> None:
         """Submit a tick if a delayed task is due and a claim waits. For tests that have their own clock."""
-        self._waiters.check_due()
+        self._waiters.ticks.check_due()
 
     # --- queries and events -------------------------------------------------------------------
 

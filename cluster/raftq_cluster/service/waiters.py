@@ -19,7 +19,7 @@ caller decides whether to claim (see ``shards/waiting``). A caller that leaves t
 wakes the next waiter.
 
 A delayed task, or one whose lease has expired, becomes ready only when a log entry advances the log time. So while
-claims wait, one timer is set for the next such time, and submits an empty operation, a *tick*.
+claims wait, ``TickTimer`` submits an empty operation, a *tick*, at the next such time.
 
 ``workers`` tracks the clients that wait here.
 """
@@ -69,6 +69,56 @@ class _Waiter:
         self.sink: Sink | None = sink  # None after the answer, or after cancellation
 
 
+class TickTimer:
+    """While claims wait, submits a tick when the next delayed task or lease is due.
+
+    ``waiting`` is the live table of ``Waiters``. This class only looks whether it is empty.
+    """
+
+    def __init__(self, backend: Backend, waiting: dict[str, dict[int, _Waiter]]) -> None:
+        self._backend = backend
+        self._waiting = waiting
+        self._timer: asyncio.TimerHandle | None = None
+        self._due_ms: int | None = None  # the log time for which the timer is set
+        self._ticked_ms: int | None = None  # the due time of the tick in flight, if any
+
+    def schedule(self, overdue_delay_ms: int = 0) -> None:
+        """Set the timer for the next due time, or clear it if no claim waits or a tick is in flight.
+
+        If that time has already passed, the timer fires after ``overdue_delay_ms``.
+        """
+        needs_timer = self._waiting and self._ticked_ms is None
+        due_ms = self._backend.next_due_ms() if needs_timer else None
+        if due_ms == self._due_ms:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._due_ms = due_ms
+        if due_ms is not None:
+            delay_ms = due_ms - self._backend.now_ms()
+            loop = asyncio.get_running_loop()
+            delay_ms = delay_ms if delay_ms > 0 else overdue_delay_ms
+            self._timer = loop.call_later(delay_ms / 1000, self.check_due)
+
+    def check_due(self) -> None:
+        """If the due time has come, submit a tick. Otherwise set the timer again."""
+        due_ms = self._due_ms
+        if due_ms is not None and due_ms <= self._backend.now_ms():
+            self._ticked_ms = due_ms
+            self.schedule()  # with a tick in flight, this only clears the timer
+            self._backend.submit([op.Tick()], self._after_tick)
+        elif due_ms is not None:
+            self._due_ms = None  # otherwise ``schedule`` would assume that the timer is set
+            self.schedule()
+
+    def _after_tick(self, index: int, outcomes: object) -> None:
+        del index, outcomes
+        ticked_ms, self._ticked_ms = self._ticked_ms, None
+        # If the same task is still due, there is no leader or its clock is behind this node's. Retry after a pause.
+        self.schedule(RETRY_MS if self._backend.next_due_ms() == ticked_ms else 0)
+
+
 class Waiters:
     """All waiting claims of a node. Use it from one event loop only."""
 
@@ -89,10 +139,7 @@ class Waiters:
         # A logical clock, which tells whether a task arrived after a claim was submitted.
         self._ready_calls = 0  # counts the calls of ``on_ready``
         self._arrivals: dict[str, int] = {}  # queue -> that count at its last arrival
-        # Ticks. While one is in flight, no timer is set.
-        self._due_timer: asyncio.TimerHandle | None = None
-        self._due_ms: int | None = None  # the log time for which the timer is set
-        self._ticked_ms: int | None = None  # the due time of the tick in flight, if any
+        self.ticks = TickTimer(backend, self._by_queue)
 
     def _workers_elsewhere(self) -> Iterable[WorkerStatus]:
         return chain.from_iterable(member.workers for member in self._backend.status().members)
@@ -111,6 +158,8 @@ class Waiters:
         The caller must have taken one unit of the shared limit for ``owner``; it is given back when the wait ends.
         ``sink`` gets the outcome. Returns a function that cancels the wait: ``sink`` is then never called, and tasks
         that were claimed meanwhile are released. The worker then counts as ended, unless you pass ``is_gone=False``.
+
+        With ``only_watches``, only tasks that become ready from now on end the wait. Look for earlier ones yourself.
         """
         self._last_order += 1
         # A claim with the limit 0 takes no task. With it, a busy worker shows that it is still there.
@@ -130,7 +179,7 @@ class Waiters:
         if claim.limit:
             if not only_watches:
                 self._submit_claims([waiter])
-            self.schedule_tick()
+            self.ticks.schedule()
         return partial(self._cancel, waiter)
 
     def on_ready(self, ready: Ready) -> None:
@@ -148,61 +197,32 @@ class Waiters:
                 self._choose(name, count, woken)
         if woken:
             self._wake_chosen(woken.values())
-        self.schedule_tick()
+        self.ticks.schedule()
 
     def on_handed(self, index: int, order: int, claim: op.Claim, outcome: Outcome) -> None:
-        """Handle the outcome of a waiting claim that the backend put into the log entry that inserted its task.
-
-        If the waiter is idle, this is its outcome. If it is gone or its own claim is in flight, the tasks are released.
-        The exception is a claim in flight with an idempotency key, because that claim gets these same tasks.
-        """
+        """Handle the outcome of a waiting claim that the backend put into the log entry that inserted its task."""
         waiter = self._by_queue.get(claim.queues[0], {}).get(order)
-        if waiter is not None and not waiter.in_flight:
+        if waiter is None:  # the wait has ended meanwhile
+            self.give_back(claim, outcome)
+        elif not waiter.in_flight:
+            # If the claim found nothing, earlier arrivals are no reason to submit it: ``on_ready`` has handled them.
             waiter.submitted_at = self._ready_calls
             self._on_outcome(waiter, index, outcome)
-        elif waiter is None or not claim.key:
+        elif not claim.key:
+            # The waiter's own claim is in flight, and will answer it. With a key, that claim gets these same tasks.
+            # Without a key, it gets other tasks, so these must be released.
             self.give_back(claim, outcome)
 
-    def schedule_tick(self, overdue_delay_ms: int = 0) -> None:
-        """If claims are waiting, set a timer for the next arrival time, at which a tick advances the log time.
-
-        If that time has already passed, the timer fires after ``overdue_delay_ms``.
-        """
-        needs_timer = self._by_queue and self._ticked_ms is None
-        due_ms = self._backend.next_due_ms() if needs_timer else None
-        if due_ms == self._due_ms:
-            return
-        if self._due_timer is not None:
-            self._due_timer.cancel()
-            self._due_timer = None
-        self._due_ms = due_ms
-        if due_ms is not None:
-            delay_ms = due_ms - self._backend.now_ms()
-            loop = asyncio.get_running_loop()
-            delay_ms = delay_ms if delay_ms > 0 else overdue_delay_ms
-            self._due_timer = loop.call_later(delay_ms / 1000, self.check_due)
-
-    def check_due(self) -> None:
-        """If the next delayed task is due, submit a tick so that it becomes ready. Otherwise set the timer again."""
-        due_ms = self._due_ms
-        if due_ms is not None and due_ms <= self._backend.now_ms():
-            self._ticked_ms = due_ms
-            self.schedule_tick()  # with a tick in flight, this only clears the timer
-            self._backend.submit([op.Tick()], self._after_tick)
-        elif due_ms is not None:
-            self._due_ms = None  # otherwise ``schedule_tick`` would assume that the timer is set
-            self.schedule_tick()
-
-    def withdraw(self, keys: Sequence[str]) -> None:
-        """End the waiting claims with these idempotency keys, because their clients have withdrawn them."""
+    def before_forget(self, keys: Sequence[str]) -> None:
+        """End the waiting claims with these idempotency keys. Call it before you submit the ``Forget`` of the keys."""
         for key in keys:
             for waiter in list(self._by_key.get(key, ())):
-                self.workers.note_withdrawal(waiter.claim.claimant, waiter.wait)
+                self.workers.note_cancelled(waiter.claim.claimant, waiter.wait)
                 self._time_out(waiter)
                 is_idle = not (waiter.in_flight or waiter.only_watches)
                 if is_idle and self._backend.status().log_format >= _WITHDRAW_FORMAT:
-                    # A log entry in flight may already claim a task for this waiter. Withdraw the claim now, because
-                    # its task cannot be released once the key is deleted.
+                    # The backend may have put this waiter's claim into an entry that is not applied yet. ``Withdraw``
+                    # finds the claimed tasks by the key, so it must be in the log before the ``Forget`` deletes it.
                     self._backend.submit([op.Withdraw(op.WITHDRAW, key)], discard_outcomes)
 
     def answer_all(self) -> None:
@@ -212,21 +232,14 @@ class Waiters:
             waiters.update(waiting)
         for waiter in waiters.values():
             self._time_out(waiter)
-        self.schedule_tick()
+        self.ticks.schedule()
 
     def give_back(self, claim: op.Claim, outcome: Outcome) -> None:
-        """Release the tasks claimed for a caller that is gone, unless it has received them by repeating the claim."""
-        if outcome == WOKEN:  # a watcher that does not claim passes the wake-up on
+        """Undo an outcome that its caller will not use: release its tasks, or pass ``WOKEN`` on to the next waiter."""
+        if outcome == WOKEN:
             self._wake(claim.queues)
         elif release := release_operations(claim, outcome, self._backend.status().log_format):
             self._backend.submit(release, discard_outcomes)
-
-    def _after_tick(self, index: int, outcomes: object) -> None:
-        """Set the timer for the next arrival."""
-        del index, outcomes
-        ticked_ms, self._ticked_ms = self._ticked_ms, None
-        # If the same task is still due, there is no leader or its clock is behind this node's. Retry after a pause.
-        self.schedule_tick(RETRY_MS if self._backend.next_due_ms() == ticked_ms else 0)
 
     def _choose(self, name: str, count: int, woken: dict[int, _Waiter]) -> None:
         """Add up to ``count`` idle waiters of a queue to ``woken``, the oldest first."""
@@ -318,14 +331,14 @@ class Waiters:
         waiter.sink = None
         waiter.ended = True
         if is_gone:
-            self.workers.note_withdrawal(waiter.claim.claimant, waiter.wait)
+            self.workers.note_cancelled(waiter.claim.claimant, waiter.wait)
         if not waiter.in_flight:
             self._remove(waiter)
 
     def _remove(self, waiter: _Waiter) -> None:
         waiter.timer.cancel()
         self._backend.stop_waiting(waiter.order)
-        waiter.wait.ended_ms = self._backend.now_ms()
+        waiter.wait.closed_ms = self._backend.now_ms()
         self._limit.give_back(waiter.owner)
         for name in waiter.claim.queues:
             waiting = self._by_queue.get(name)
@@ -342,7 +355,10 @@ class Waiters:
 
 
 def release_operations(claim: op.Claim, outcome: Outcome, log_format: int) -> list[op.Operation]:
-    """Return the operations that release the tasks that a claim got; [] if it got none."""
+    """Return the operations that release the tasks that a claim got; [] if it got none.
+
+    ``Withdraw`` is preferred, because it does nothing if the client has received the tasks by repeating the claim.
+    """
     if not _is_fresh_claim(outcome) or not outcome.tasks:
         return []
     if claim.key and log_format >= _WITHDRAW_FORMAT:

@@ -1,8 +1,11 @@
 """Track the workers that poll this node: their names, their queues, and when they last asked for tasks.
 
-A *worker* is a client that makes waiting claims. It has *ended* when it withdraws its last waiting claim, or when the
-connection of that claim breaks. A fully busy raftq worker keeps a claim with the limit 0 waiting. Other busy clients
-make no claims, so only the tasks that they hold show that they are still alive.
+A *worker* is a client that makes waiting claims. Each such claim is a *wait*, which *closes* when it gets a task, times
+out or is cancelled. A client cancels a wait by sending ``Forget`` for its key, or by losing its connection. The worker
+has *ended* only if its last open wait was cancelled, because after a task or a timeout it will probably claim again.
+
+A raftq worker without a free slot still shows that it is alive: it waits with a claim for 0 tasks. Other busy clients
+make no claims, so only the tasks that they hold show that they are alive.
 
 Nodes exchange their lists of workers. Each node also repeats the ended workers of the other nodes, because a node
 loses its own list when it restarts.
@@ -26,25 +29,25 @@ NAMES_MAX: Final = 5_000
 
 
 class Wait:
-    """A claim that waits for tasks, or has waited. ``Waiters`` sets ``ended_ms`` when it removes the claim."""
+    """A claim that waits for tasks, or has waited."""
 
-    __slots__ = ("ended_ms", "is_busy", "queues")
+    __slots__ = ("closed_ms", "is_busy", "queues")
 
     def __init__(self, queues: tuple[str, ...], *, is_busy: bool) -> None:
         self.queues = queues
-        self.is_busy = is_busy  # the claim has the limit 0
-        self.ended_ms: int | None = None  # when the wait ended; None while it lasts
+        self.is_busy = is_busy  # the claim asks for 0 tasks
+        self.closed_ms: int | None = None  # None while the wait is open
 
 
 class _Worker:
-    """What this node knows about one worker. The end of a wait does not end the worker, because it may claim again."""
+    """What this node knows about one worker."""
 
-    __slots__ = ("left_ms", "since_ms", "waits")
+    __slots__ = ("ended_ms", "since_ms", "waits")
 
     def __init__(self, since_ms: int) -> None:
         self.since_ms = since_ms  # when it was first seen
-        self.waits: list[Wait] = []  # newest first; one for each list of queues and ``is_busy``
-        self.left_ms = 0  # when it withdrew its last claim, or 0; this is ``WorkerStatus.ended_at``
+        self.waits: list[Wait] = []  # newest first
+        self.ended_ms = 0  # 0 if it has not ended
 
 
 class Workers:
@@ -60,9 +63,13 @@ class Workers:
         self._refreshed_ms = 0  # when that cache was refreshed
 
     def begin(self, name: str, queues: tuple[str, ...], *, is_busy: bool) -> Wait:
-        """Record that a worker begins to wait. The caller sets ``ended_ms`` of the result when the wait ends."""
+        """Record that a worker begins to wait. Set ``closed_ms`` of the result when the wait closes.
+
+        The new wait replaces an earlier one for the same queues, even an open one, which may be left over from a dead
+        connection. A claim for 0 tasks and a real claim do not replace each other, so both must close to end the worker.
+        """
         worker = self._known.pop(name, None)
-        if worker is None or worker.left_ms:
+        if worker is None or worker.ended_ms:
             worker = _Worker(self._first_seen_ms(name, worker))
         wait = Wait(queues, is_busy=is_busy)
         others = [old for old in worker.waits if old.queues != queues or old.is_busy != is_busy]
@@ -83,15 +90,15 @@ class Workers:
         since_here_ms = previous.since_ms if previous else now_ms
         return min(now_ms, since_here_ms, self._since_elsewhere.get(name, now_ms))
 
-    def note_withdrawal(self, name: str, wait: Wait) -> None:
-        """Record that a worker has withdrawn a claim. If it has no other waiting claim, the worker has ended."""
+    def note_cancelled(self, name: str, wait: Wait) -> None:
+        """Close a wait that its worker has cancelled. If the worker has no other open wait, it has ended."""
         worker = self._known.get(name)
         if worker is None or wait not in worker.waits:
             return
         now_ms = self._now_ms()
-        wait.ended_ms = now_ms
-        if all(other.ended_ms is not None for other in worker.waits):
-            worker.left_ms = now_ms
+        wait.closed_ms = now_ms
+        if all(other.closed_ms is not None for other in worker.waits):
+            worker.ended_ms = now_ms
 
     def statuses(self) -> list[WorkerStatus]:
         """Return this node's workers, most recently active first, followed by the ended workers of other nodes."""
@@ -111,16 +118,16 @@ class Workers:
     def _local_statuses(self) -> Iterator[WorkerStatus]:
         now_ms = self._now_ms()
         for name, worker in reversed(self._known.items()):
-            cutoff_ms = now_ms - (ENDED_MS if worker.left_ms else QUIET_MS)
-            recent = [wait for wait in worker.waits if (wait.ended_ms or now_ms) >= cutoff_ms]
+            cutoff_ms = now_ms - (ENDED_MS if worker.ended_ms else QUIET_MS)
+            recent = [wait for wait in worker.waits if (wait.closed_ms or now_ms) >= cutoff_ms]
             if recent:
                 # A claim that still waits is asking now.
-                asked_ms = max(wait.ended_ms or now_ms for wait in recent)
+                asked_ms = max(wait.closed_ms or now_ms for wait in recent)
                 queues = tuple(dict.fromkeys(chain.from_iterable(wait.queues for wait in recent)))
                 yield WorkerStatus(
                     name=name or ANONYMOUS,
                     since=worker.since_ms,
                     asked_at=asked_ms,
                     queues=queues,
-                    ended_at=worker.left_ms,
+                    ended_at=worker.ended_ms,
                 )
