@@ -3,6 +3,9 @@
 A task has failed *for good* when it has no attempt left. Errors often begin with a deployment, so each report names a
 *suspect* if there is one: a worker with new code that started shortly before the first failure. A *release* is the
 version of a worker's code, which is part of the worker's name.
+
+A ``Failure`` counts the tasks with one error. Its ``queue`` is where they are now. For tasks that have failed for good,
+that is the error queue, and ``origin`` is the queue in which they failed.
 """
 
 from collections import defaultdict
@@ -17,10 +20,11 @@ from raftq_cluster.core.queries import Failures
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.client_names import place_of, release_of
 from raftq_cluster.service.events.rates import STEP_MS
-from raftq_cluster.service.events.releases import JUST_BEFORE_MS, Period
+from raftq_cluster.service.events.releases import PAUSE_MAX_MS, Period
 from raftq_cluster.service.events.trends import FailingQueue
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence
+SUSPECT_MS: Final = 120_000  # a worker that started less than this before an error is a suspect
 RECONNECT_MS: Final = 30_000  # time that workers need to reconnect to a restarted node
 FAILURES_MAX: Final = 10_000  # distinct errors examined; more than a node keeps
 NEEDS_PER_KIND_MAX: Final = 20  # problems of one kind that are reported
@@ -44,14 +48,19 @@ async def error_needs(service: ServiceApi, status: Status, now_ms: int) -> list[
 def _workers_with_new_code(
     workers: Sequence[tuple[str, WorkerStatus]], status: Status, now_ms: int
 ) -> list[WorkerStatus]:
-    """Return the workers that may run new code, because their release was not already serving the same queues."""
+    """Return the workers that may run new code.
+
+    A worker's code is not new if another worker with the same release and queues ran within ``PAUSE_MAX_MS`` before it
+    started. Without a release, it always counts as new. Workers that appeared right after their node started are left
+    out, because they may only have reconnected.
+    """
     node_started = {member.id: now_ms - member.up_ms for member in status.members if member.up_ms}
     ran_until: dict[tuple[str, frozenset[str]], int] = {}  # by release and queues
     new_workers = []
     for node, worker in sorted(workers, key=lambda item: item[1].since):
         release = release_of(worker.name)
         code = release, frozenset(worker.queues)
-        is_new = not release or ran_until.get(code, 0) < worker.since - JUST_BEFORE_MS
+        is_new = not release or ran_until.get(code, 0) < worker.since - PAUSE_MAX_MS
         may_have_reconnected = worker.since <= node_started.get(node, 0) + RECONNECT_MS
         if is_new and not may_have_reconnected:
             new_workers.append(worker)
@@ -66,6 +75,7 @@ def _stand_in(queue: str, period: Period) -> WorkerStatus:
         since=period.since,
         asked_at=period.until,
         queues=(queue,),
+        # A margin, because the start of the failures is known only to ``STEP_MS``, and ``_retry_need`` rounds it up.
         ended_at=period.until + STEP_MS,
     )
 
@@ -77,8 +87,8 @@ def _suspect_worker(
     new = [
         worker
         for worker in suspects
-        if 0 <= began_at - worker.since < JUST_BEFORE_MS
-        and (worker.ended_at or began_at) >= began_at
+        if 0 <= began_at - worker.since < SUSPECT_MS
+        and (not worker.ended_at or worker.ended_at >= began_at)
         and queue in worker.queues
     ]
     return max(new, key=lambda worker: (worker.since, worker.name), default=None)
@@ -109,15 +119,15 @@ def _failure_needs(
 ) -> Iterator[Need]:
     """Report new errors, and old errors that still occur while many attempts in their queue fail."""
     failing_since = {queue.name: queue.since for queue in failing}
-    current = [
-        failure
-        for failure in failed_for_good
-        if failure.queue
-        and (
-            failure.first > now_ms - NEW_MS
-            or failure.last >= failing_since.get(failure.origin, now_ms)
-        )
-    ]
+
+    def is_current(failure: Failure) -> bool:
+        if not failure.queue:  # the sum of the errors that did not fit into the node's table
+            return False
+        is_new = failure.first > now_ms - NEW_MS
+        since = failing_since.get(failure.origin)
+        return is_new or (since is not None and failure.last >= since)
+
+    current = [failure for failure in failed_for_good if is_current(failure)]
     for failure in current[:NEEDS_PER_KIND_MAX]:
         suspect = _suspect_worker(failure.origin, failure.first, suspects)
         yield Need(
@@ -162,8 +172,10 @@ def _retry_need(
     done = queue.ended - queue.failed  # each successful attempt ends one task
     subject = _share_text(tasks_to_retry + given_up, done)
     others = f"{done} other tasks were done" if done else "no task was done"
-    # ``since`` is rounded down: to a second if all attempts fail, otherwise to a step. Take the latest possible time.
-    began_at = queue.since + (STEP_MS if done else 1_000) - 1
+    # ``since`` is rounded down (see ``FailingQueue``). Take the latest time that it can stand for. Otherwise a worker
+    # that started just before the first failure would seem to have started after it, and would not be suspected.
+    precision_ms = STEP_MS if done else 1_000
+    began_at = queue.since + precision_ms - 1
     suspect = _suspect_worker(queue.name, began_at, suspects)
     return Need(
         kind="retried",

@@ -111,7 +111,6 @@ class Service:
         """Refuse new operations from now on, and answer all waiting requests. Idempotent."""
         self._stopping = True
         self.end_waits()
-        self._feed.watches.wake_all()
         self._feed.close()
 
     async def stop(self) -> None:

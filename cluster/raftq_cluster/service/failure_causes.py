@@ -1,7 +1,8 @@
 """Explain one error: what its tasks have in common, and what changed just before the first of them failed.
 
 A *trait* is something that tasks can share: a field of their value, their group, or the worker, host or release that
-ran them. A trait is reported if the failed tasks have it significantly more often than other tasks of their queue.
+ran them. A trait is reported if the failed tasks have it significantly more often than other tasks of their queue. If
+there are no other tasks, or the caller may not read them, it is enough that half of the failed tasks have the trait.
 
 Only a sample of tasks and events is examined, so the answer takes as long for a million tasks as for a hundred.
 """
@@ -82,7 +83,7 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
         looked_at=len(failed),
         others=len(others),
         shared=shared[:TRAITS_MAX],
-        before=await _changes_before(service, failure) if failure.first else [],
+        before=await _changes_before(service, failure) if failure.first else [],  # 0: unknown
         since=service.events().since_ms,
     )
     return answer.index, reply
@@ -121,10 +122,7 @@ def _traits(row: TaskRow) -> Iterator[Trait]:
 
 
 def _shared_traits(failed: Sequence[Traits], others: Sequence[Traits]) -> Iterator[SharedTrait]:
-    """Yield the traits that at least half of the failed tasks have, and other tasks significantly less often.
-
-    If there are no other tasks to compare with, the first condition is enough.
-    """
+    """Yield the traits that at least half of the failed tasks have, and other tasks significantly less often."""
     if len(failed) < TASKS_MIN:
         return
     among_others = _count(others)
@@ -202,7 +200,7 @@ async def _changes_before(service: ServiceApi, failure: Failure) -> list[PriorCh
     """Return the changes of settings, workers and nodes shortly before the first failure, the latest first."""
     begin_ms = failure.first - JUST_BEFORE_MS
     changes = [
-        PriorChange(kind=event.kind, at=event.at, name=event.queue, by=event.by)  # type: ignore[arg-type] # valid here
+        PriorChange(kind=event.kind, at=event.at, name=event.queue, by=event.by)  # type: ignore[arg-type] # settings only
         for event in await service.events().changes_of_settings(begin_ms, failure.first)
         if matches(event.queue, failure.origin)
     ]

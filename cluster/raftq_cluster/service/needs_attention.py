@@ -3,7 +3,8 @@
 Each problem is a ``Need``: what is wrong, why, and what to do about it. The web page, ``raftq check`` and the alerts
 all show this list. All reads use this node's own state, so the list is also available when there is no leader.
 
-This module finds the problems of queues. ``node_needs`` finds those of nodes, and ``error_needs`` the failing tasks.
+``needs_of`` makes the whole list. The problems of nodes come from ``node_needs``, and failing tasks from
+``error_needs``. The rest of this module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -25,7 +26,8 @@ from raftq_cluster.service.unserved_queues import UNSERVED_MS, seen_at, unserved
 from raftq_cluster.service.waiting_reasons import blocking_limit, reason_of, restart_advice
 
 LATE_MS: Final = 300_000  # a queue is late if a task has been ready for longer
-BACKLOG_MS: Final = 30_000  # a growing queue is late if claiming its backlog would take longer
+# A growing queue is late if claiming its backlog would take longer, and a task has been ready for ``UNSERVED_MS``.
+BACKLOG_MS: Final = 30_000
 QUEUES_MAX: Final = 2_000  # queues examined, those with the oldest ready tasks first
 SEVERITIES: Final = ("critical", "warning", "note")
 
@@ -47,7 +49,8 @@ async def needs_of(service: ServiceApi) -> tuple[int, list[Need]]:
             kind="leader", severity="critical", what=what, why=refusal.detail, do="raftq check"
         )
         return status.index, [need]
-    write_needs = await commit_needs(service, status)  # its test write also advances the log time
+    # Its test write also advances the log time, so the read below sees tasks that became ready on an idle node.
+    write_needs = await commit_needs(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, QUEUES_MAX), stale=True)
     queues: list[QueueStats] = answer.value
@@ -95,7 +98,7 @@ async def _late_queue_needs(
 ) -> list[Need]:
     """Report the queues whose tasks wait too long, or soon will because more are inserted than claimed."""
     growing = service.events().statistics().growing()
-    late = []
+    late: list[tuple[int, QueueStats, Pace | None]] = []  # with a pace if the queue falls behind
     for queue in queues:
         since = queue.oldest_ready_at or 0
         pace = growing.get(queue.name)

@@ -131,7 +131,11 @@ def _fault_tolerance_text(members: Sequence[MemberStatus]) -> str:
     spare = (len(voters) - 1) // 2 - lost
     if spare < 0:
         return ""  # the need about the missing leader covers this
-    return f"{spare} more may fail." if spare else "If one more node fails, work stops."
+    return (
+        f"Work goes on even if {spare} more of the nodes should fail."
+        if spare
+        else "If one more node fails, work stops."
+    )
 
 
 async def commit_needs(service: ServiceApi, status: Status) -> list[Need]:

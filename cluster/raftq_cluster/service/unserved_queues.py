@@ -35,14 +35,14 @@ async def unserved_queues(
     for worker in workers:
         for name in worker.queues:
             served_by[name].append(worker)
-    # A cache by worker name, because a worker can serve many queues.
-    holds_tasks: dict[str, bool] = {}
+    # A cache, because a worker can serve many queues.
+    is_busy_by_name: dict[str, bool] = {}
 
     async def is_any_busy(candidates: Sequence[WorkerStatus]) -> bool:
         for worker in candidates:
-            if not worker.ended_at and worker.name not in holds_tasks:
-                holds_tasks[worker.name] = await _holds_tasks(service, worker)
-        return any(holds_tasks.get(worker.name) for worker in candidates)
+            if not worker.ended_at and worker.name not in is_busy_by_name:
+                is_busy_by_name[worker.name] = await _holds_tasks(service, worker)
+        return any(is_busy_by_name.get(worker.name) for worker in candidates)
 
     async def is_unserved(queue: QueueStats, its_workers: Sequence[WorkerStatus]) -> bool:
         return (
@@ -65,7 +65,8 @@ async def _is_abandoned(
     """Return whether all claimed tasks of a queue are held by workers that have ended."""
     ended = {worker.name for worker in workers if worker.ended_at}
     rows = await claimed_tasks(service, queue)
-    return len(rows) < CLAIMED_TASKS_MAX and all(row.claimant in ended for row in rows)
+    has_all_rows = len(rows) < CLAIMED_TASKS_MAX  # otherwise a live worker may hold the others
+    return has_all_rows and all(row.claimant in ended for row in rows)
 
 
 def seen_at(worker: WorkerStatus) -> int:

@@ -4,7 +4,7 @@ A *verb* is a kind of request, such as ``claim``. An operation verb has two func
 document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
 submit many requests in one batch. A query verb has a coroutine function, ``run``.
 
-The ``run`` functions are here, each named after its verb. ``requests`` has ``build``, and ``responses`` has ``render``.
+The ``run`` functions are here, each named after its verb. ``requests`` has ``build``, and ``responses`` most of ``render``.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Done, Outcome, TaskRow
 from raftq_cluster.service import requests, responses
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.events.view import EventView
+from raftq_cluster.service.events.view import EventView, parse_cursor
 from raftq_cluster.service.failure_causes import explain
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.long_replies import convert_rows
@@ -106,7 +106,7 @@ async def call(service: ServiceApi, verb: Verb, document: Any, fmt: Format) -> R
 
 
 async def _dry_run(service: ServiceApi, document: wire.ModifyRequest, fmt: Format) -> Result:
-    await service.wait_for_turn()
+    await service.wait_for_turn()  # building a large modification blocks the event loop
     modify = requests.modify_of(service, document, fmt)
     answer = await service.read(queries.DryRun(modify))
     return answer.index, responses.render_modify(answer.index, answer.value, fmt)
@@ -216,7 +216,9 @@ async def _read_newer(
     """Read a task as soon as it has a newer version or is deleted, or when ``wait_ms`` has passed."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + document.wait_ms / 1_000
-    any_change = not document.while_in
+    any_change = (
+        not document.while_in
+    )  # with it, changes that keep queue and claimant do not matter
     while True:
         # Subscribe before the read, so that no change is missed between the read and the wait.
         change = service.next_change(document.id, any_change=any_change)
@@ -227,7 +229,7 @@ async def _read_newer(
                 return answer
             await asyncio.wait({change}, timeout=left_s)
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
-            # state is newer than the last answer.
+            # state is newer than the last answer. Otherwise this node may have missed events, so ask as at first.
             is_stale = document.consistency == "stale" or (change.done() and change.result())
         finally:
             change.cancel()
@@ -279,8 +281,8 @@ async def _namespaces(service: ServiceApi, document: docs.NamespacesRequest, _: 
 
 async def _events(service: ServiceApi, document: events.EventsRequest, _: Format) -> Result:
     reply = await service.events().read(document)
-    index, _dash, _number = reply.cursor.partition("-")
-    return int(index), reply
+    index, _number = parse_cursor(reply.cursor)
+    return index, reply
 
 
 async def _history(service: ServiceApi, document: events.HistoryRequest, _: Format) -> Result:

@@ -25,11 +25,11 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return why a task is not running. ``now_ms`` is the log time. Errors of ``service.read`` propagate."""
     if task.after:
         return await _dependency_reason(service, task, now_ms)
-    if gc_after_ms(task.queue) == 0:
+    if _has_ended(task):
         return Reason(code="ended", text="it has ended, and is kept for a while", until=task.at)
     if task.at > now_ms:
         return _not_due_reason(task, format_duration(task.at - now_ms))
-    if task.origin:
+    if _has_failed_for_good(task):
         do = f"correct the cause; then: {command_line('raftq requeue', task.id)}"
         return Reason(code="failed", text="it has failed for good", do=do)
     query = Queues(prefixes=(), names=(task.queue,), limit=1)
@@ -53,8 +53,8 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) ->
     for row in awaited:
         if QUESTION in row.queue:
             return _question_reason(task, row, now_ms)
-    failed = [row.id for row in awaited if row.origin]
-    retried = [row.id for row in awaited if _has_failed(row)]
+    failed = [row.id for row in awaited if _has_failed_for_good(row)]
+    retried = [row.id for row in awaited if _has_error(row)]
     shown_id = (failed or retried or ids)[0]
     state, do = "", ""
     if failed:
@@ -68,7 +68,7 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) ->
 
 
 def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
-    """Return the reason for a job in ``job.wait_for``. The question's queue contains the name that the job waits for."""
+    """Return the reason for a job in ``job.wait_for``. Its question is in a queue such as "/shop/order/ask=NAME;gc=1"."""
     name = question.queue.partition(QUESTION)[2].partition(";")[0]
     text = f'it waits for the answer "{name}", for {format_duration(question.at - now_ms)} more'
     do = command_line("raftq send", task.id, name, "true")
@@ -76,21 +76,35 @@ def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
-    if task.claimant and task.version:
+    if task.claimant and task.version:  # at version 0, the claimant only shows who inserted it
         return Reason(code="running", text=f"a worker has it: {task.claimant}")
-    if _has_failed(task):
+    if _has_error(task):
         return Reason(
             code="retry", text=f"it has failed, and runs again in {due_in}", until=task.at
         )
-    if task.err:
+    if _needs_other_code(task):
         text = f"it {OTHER_CODE}; the next try is in {due_in}"
         return Reason(code="other_code", text=text, until=task.at)
     return Reason(code="delayed", text=f"it is due in {due_in}", until=task.at)
 
 
-def _has_failed(task: TaskRow) -> bool:
-    """Return whether a task has an error, other than the note that it did not match a worker's code."""
-    return task.err != "" and not task.err.endswith(OTHER_CODE)
+def _has_ended(task: TaskRow) -> bool:
+    """Return whether a task is in a queue with ``gc=0``, such as "QUEUE/done/gc=0", which holds finished jobs."""
+    return gc_after_ms(task.queue) == 0
+
+
+def _has_failed_for_good(task: TaskRow) -> bool:
+    """Return whether a task is in an error queue. Only then does it have an ``origin``, the queue that it came from."""
+    return task.origin != ""
+
+
+def _needs_other_code(task: TaskRow) -> bool:
+    """Return whether ``err`` is no failure, but the note that the job "waits for a worker whose code it fits"."""
+    return task.err.endswith(OTHER_CODE)
+
+
+def _has_error(task: TaskRow) -> bool:
+    return task.err != "" and not _needs_other_code(task)
 
 
 def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
@@ -138,7 +152,9 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
         ended = f"the last one ended {format_duration(now_ms - seen_at(last))} ago: {last.name}"
         text = f"no worker takes tasks from {name}; {ended}"
         return Reason(code="no_worker", text=text, do=restart_advice(last.name))
-    if not queue.claimed and all(worker.ended_at for worker in workers if name in worker.queues):
+    has_live_worker = any(name in worker.queues and not worker.ended_at for worker in workers)
+    if not queue.claimed and not has_live_worker:
+        # The queue has never had a worker, or its last one ended too recently for the queue to count as unserved.
         do = "start a worker for it with raftq work, unless these are external jobs"
         return Reason(code="no_worker", text=f"no worker takes tasks from {name}", do=do)
     do = "start more workers, or raise their --concurrency"

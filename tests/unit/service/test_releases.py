@@ -6,7 +6,7 @@ from tests.support.task_table import change, claim, modify, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.events.rates import QueueHistory
-from raftq_cluster.service.events.releases import JUST_BEFORE_MS, PERIODS_MAX
+from raftq_cluster.service.events.releases import PAUSE_MAX_MS, PERIODS_MAX
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.needs_attention import needs_of
 
@@ -22,7 +22,7 @@ MINUTE_MS = 60_000
         ([("1", 0), ("2", 5_000, "fails"), ("1", 5_000)], "2"),  # a roll-back
         ([("1", 0), ("2", 5_000), ("1", 5_000), ("1", MINUTE_MS, "fails")], ""),
         ([("1", 0), *[("2", MINUTE_MS)] * 3, ("2", MINUTE_MS, "fails")], ""),
-        ([("1", 0), ("2", 2 * JUST_BEFORE_MS, "fails")], ""),  # much else has changed, too
+        ([("1", 0), ("2", 2 * PAUSE_MAX_MS, "fails")], ""),  # much else has changed, too
         ([("2", 0, "fails")], ""),
     ],
 )

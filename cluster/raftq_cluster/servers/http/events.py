@@ -57,7 +57,7 @@ async def stream_events(
     await response.prepare(request)
     if request.method == "HEAD":
         return response
-    stream = _Stream(response, cursor_text(view.begin(last_id or document.after)))
+    stream = _Stream(response, cursor_text(view.start_cursor(last_id or document.after)))
     try:
         await stream.begin()
         while not context.limits.is_draining:
@@ -98,7 +98,7 @@ class _Stream:
         except Refusal as refusal:
             if refusal.code != EVENTS_GONE:
                 raise
-            self._cursor = cursor_text(view.begin("0"))
+            self._cursor = cursor_text(view.start_cursor("0"))
             return self._cursor_event("missed")
         self._cursor = reply.cursor
         if reply.events:

@@ -46,8 +46,8 @@ class Durations:
         self._waited: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
         self._ran: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
 
-    def add(self, at: int, queue: str, tally: QueueTally) -> None:
-        """Add the durations that were tallied for a queue in the second ``at``."""
+    def add(self, at_ms: int, queue: str, tally: QueueTally) -> None:
+        """Add the durations that were tallied for a queue in the second that begins at ``at_ms``."""
         if not (tally.waited_ms or tally.ran_ms):
             return
         waited, ran = Counter(tally.waited_ms), Counter(tally.ran_ms)
@@ -56,7 +56,7 @@ class Durations:
         for ms, count in ran.items():
             self._ran[queue].add(ms, count)
         if queue != OTHERS:  # which has no percentiles
-            quarter = _current_quarter(self._track(queue), at)
+            quarter = _current_quarter(self._track(queue), at_ms)
             _add_to_buckets(quarter.waited, waited)
             _add_to_buckets(quarter.ran, ran)
 
@@ -98,8 +98,8 @@ class Durations:
         ]
 
 
-def _current_quarter(quarters: deque[_Quarter], at: int) -> _Quarter:
-    number = at // QUARTER_MS
+def _current_quarter(quarters: deque[_Quarter], at_ms: int) -> _Quarter:
+    number = at_ms // QUARTER_MS
     if not quarters or quarters[-1].number != number:
         quarters.append(_Quarter(number, waited=_empty_buckets(), ran=_empty_buckets()))
     return quarters[-1]
@@ -123,7 +123,7 @@ def bucket_of(ms: int) -> int:
 
 def middle_of(bucket: int) -> int:
     """Return the duration in the middle of a bucket, in ms. Bucket 36 holds 96 to 103 ms, and its middle is 100."""
-    # What halving leaves is 8 to 15, so it accounts for one of the groups of 8 buckets.
+    # bucket = halvings * 8 + left, and ``left`` is 8 to 15 after any halving. So bucket // 8 is halvings + 1.
     halvings = max(0, bucket // BUCKETS_PER_DOUBLING - 1)
     left = bucket - halvings * BUCKETS_PER_DOUBLING
     width_ms = 1 << halvings

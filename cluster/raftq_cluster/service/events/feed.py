@@ -37,7 +37,8 @@ class Watches:
     def next_change(self, id_: str, *, any_change: bool = True) -> asyncio.Future[bool]:
         """Return a future that completes when a task should be read again. Cancel it when you stop waiting.
 
-        Its result is True if an event woke it. If ``any_change`` is false, events of the kind ``CHANGED`` are ignored.
+        Its result is True if an event woke it. If ``any_change`` is false, events of the kind ``CHANGED``, such as a new
+        value, are ignored. Claims, retries, moves and deletions still wake the caller.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[bool] = loop.create_future()
@@ -62,7 +63,7 @@ class Watches:
         # Few events are watched. This filter runs in C, so the others cost no step of the interpreter.
         is_watched = map(waiting.__contains__, map(_id_of, events))
         for event in compress(events, is_watched):
-            kind, id_ = event[0], event[2]
+            kind, id_ = event[0], event[2]  # the fields of ``core.events.Event``
             for future, any_change in waiting[id_].items():
                 if any_change or kind != CHANGED:
                     _finish(future, True)
@@ -99,25 +100,27 @@ class EventFeed:
         """Discard the events, because the state has jumped to this log index, for example by loading a snapshot."""
         self.window.restart(index, now_ms)
         self.rates.tally.claimed_at.clear()  # the events that end these claims may be missed
-        self.wake()
+        self._wake_readers()
         self.watches.wake_all()
 
     def applied(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         """Take the events of the log entry ``index``."""
         self.rates.add(now_ms, events, self.window.end)  # first, because it needs the old ``end``
         if self.rates.finished_second is not None:
+            # Later, because with very many queues it would delay this entry's answers by milliseconds.
             asyncio.get_running_loop().call_soon(self.rates.add_up)
         self.window.add(index, now_ms, events)
         if self._readers:
-            self.wake()
+            self._wake_readers()
         if len(self.watches):
             self.watches.wake(events)
 
     def close(self) -> None:
-        """Wake all readers and mark the feed as closed, because the node is stopping."""
+        """Wake all readers and watches, and mark the feed as closed, because the node is stopping."""
         self.is_closed = True
         self.turns.close()
-        self.wake()
+        self.watches.wake_all()
+        self._wake_readers()
 
     def next_events(self, owner: str) -> asyncio.Future[None]:
         """Return a future that completes when there may be new events. Cancel it when you stop waiting.
@@ -137,8 +140,7 @@ class EventFeed:
         self._readers.discard(future)
         self._readers_limit.give_back(owner)
 
-    def wake(self) -> None:
-        """Wake all readers that wait for new events."""
+    def _wake_readers(self) -> None:
         for future in self._readers:
             if not future.done():
                 future.set_result(None)

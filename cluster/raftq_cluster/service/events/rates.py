@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED, Raw
 from raftq_cluster.service.events.durations import Durations, sum_of_arrays
-from raftq_cluster.service.events.releases import Period, updated_periods
+from raftq_cluster.service.events.releases import Period, update_periods
 from raftq_cluster.service.events.tally import QUEUES_MAX, QueueTally, Tally
 from raftq_cluster.service.events.window import Cursor
 
@@ -89,14 +89,15 @@ class QueueHistory:
 
     def __init__(self, step: int) -> None:
         self.series = Series(step)
-        self.failed_in_a_row = 0  # retried attempts since the last success
+        # Attempts that ended in a retry since the last success. ``error_needs`` reports last attempts separately.
+        self.failed_in_a_row = 0
         self.failing_since = 0  # the time of the first of those attempts
         self.periods: list[Period] = []  # when each release of the workers' code served the queue
 
     def add(self, at: int, row: Sequence[int], workers: Iterable[str]) -> None:
         """Add the counts of the second ``at``, and the workers that were seen in it."""
         self.series.add(at // STEP_MS, row)
-        self.periods = updated_periods(self.periods, at, workers)
+        update_periods(self.periods, at, workers)
         _inserted, _claimed, done, retried, _failed = row
         if done:
             self.failed_in_a_row = 0
@@ -123,7 +124,8 @@ class WorkRates:
     def __init__(self) -> None:
         # The statistics.
         self.seconds: deque[Second] = deque(maxlen=SECONDS_MAX)
-        self.histories: dict[str, QueueHistory] = {}  # by queue, least recently used first
+        # By queue, least recently used first. ``tally`` shares this dict, to see which queues have statistics already.
+        self.histories: dict[str, QueueHistory] = {}
         self._series_of_all = Series(0)
         self._totals: dict[str, list[int]] = {}  # a row for each queue, since the node started
         self._durations = Durations()
@@ -135,21 +137,21 @@ class WorkRates:
     def add(self, now_ms: int, events: Sequence[Raw], end: Cursor) -> None:
         """Count the events of a log entry."""
         if now_ms // 1_000 != self._current_second:
-            self._close_second(end)
+            self._set_tally_aside(end)
             self._current_second = now_ms // 1_000
         self.tally.add(now_ms, events)
 
     def end_second(self, now_ms: int, end: Cursor) -> None:
-        """Close the current second if the clock has passed it without a new entry, and add up its counts."""
+        """End the current second if the clock has passed it without a new entry, and add up its counts."""
         if now_ms // 1_000 > self._current_second:
-            self._close_second(end)
+            self._set_tally_aside(end)
         self.add_up()
 
-    def _close_second(self, end: Cursor) -> None:
-        """Set the tally aside for ``add_up``, even if its second is not over yet."""
+    def _set_tally_aside(self, end: Cursor) -> None:
+        """Turn the tally into ``finished_second``, even if its second is not over yet."""
         self.add_up()
         if self.tally.queues:
-            # The counts get the cursor of one more event in the last entry, so that readers get them after its events.
+            # The counts get a cursor just after the last event, so that readers get them next (see ``view``).
             index, number = end
             self.finished_second = _FinishedSecond(
                 cursor=(index, number + 1),
@@ -180,13 +182,13 @@ class WorkRates:
 
     def durations(self, end: Cursor) -> Durations:
         """Return the durations, including the current second."""
-        self._close_second(end)
+        self._set_tally_aside(end)
         self.add_up()
         return self._durations
 
     def totals(self, end: Cursor) -> Mapping[str, Sequence[int]]:
         """Return the counts of each queue since the node started."""
-        self._close_second(end)
+        self._set_tally_aside(end)
         self.add_up()
         return self._totals
 

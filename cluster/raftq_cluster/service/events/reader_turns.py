@@ -1,4 +1,4 @@
-"""Let the readers of events search one after the other, and limit the CPU time that they use together."""
+"""Let clients search the stored events one after the other, and limit the CPU time that these readers use together."""
 
 import asyncio
 from collections import defaultdict
@@ -55,5 +55,5 @@ class ReaderTurns:
             try:
                 yield
             finally:
-                used_s = (loop.time() - began_at) / CPU_SHARE
-                self._used_until = max(self._used_until, began_at) + used_s
+                turn_s = loop.time() - began_at
+                self._used_until = max(self._used_until, began_at) + turn_s / CPU_SHARE

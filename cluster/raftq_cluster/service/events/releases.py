@@ -9,8 +9,7 @@ from typing import Final, NamedTuple
 
 from raftq_cluster.service.client_names import release_of
 
-# A worker that started at most this long before an error may have caused it. A longer pause also ends a ``Period``.
-JUST_BEFORE_MS: Final = 120_000
+PAUSE_MAX_MS: Final = 120_000  # a release that has not worked for longer counts as gone
 PERIODS_MAX: Final = 8  # periods that are kept for each queue
 
 
@@ -23,15 +22,15 @@ class Period(NamedTuple):
     is_change: bool  # another release worked on the queue just before
 
 
-def updated_periods(periods: list[Period], at: int, workers: Iterable[str]) -> list[Period]:
-    """Return a queue's periods, updated with the workers that claimed or failed tasks in the second ``at``.
+def update_periods(periods: list[Period], at: int, workers: Iterable[str]) -> None:
+    """Update a queue's periods with the workers that claimed or failed tasks in the second that begins at ``at`` (ms).
 
-    Use the result in place of ``periods``, which this function changes too.
+    Workers without a release in their name are ignored.
     """
     recent = {  # release -> position of its current period
         release_of(period.worker): position
         for position, period in enumerate(periods)
-        if period.until >= at - JUST_BEFORE_MS
+        if period.until >= at - PAUSE_MAX_MS
     }
     for worker in workers:
         release = release_of(worker)
@@ -42,4 +41,4 @@ def updated_periods(periods: list[Period], at: int, workers: Iterable[str]) -> l
             recent[release] = len(periods) - 1
     if len(periods) > PERIODS_MAX:
         periods.sort(key=lambda period: period.until)  # keep those that were active last
-    return periods[-PERIODS_MAX:]
+        del periods[:-PERIODS_MAX]

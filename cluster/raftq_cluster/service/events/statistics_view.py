@@ -13,7 +13,7 @@ from raftq_cluster.service.refusals import refusal_of
 
 
 class StatisticsView:
-    """The statistics as one client sees them. ``EventView.statistics`` makes it, and has the same arguments."""
+    """The statistics as one client sees them. ``now_ms`` returns the log time; ``grants=None`` may read everything."""
 
     def __init__(self, feed: EventFeed, now_ms: Callable[[], int], grants: Grants | None) -> None:
         self._feed = feed
@@ -56,7 +56,7 @@ class StatisticsView:
         return {name: pace for name, pace in paces.items() if self._may_read(name)}
 
     def new_releases(self) -> list[tuple[str, Period]]:
-        """Return ``(queue, period)`` for each release that has taken over a queue from another release."""
+        """Return ``(queue, period)`` for each release (version) of the workers that took over a queue from another."""
         return [
             (queue, period)
             for queue, history in self._rates_at(self._now_ms()).histories.items()
@@ -72,6 +72,7 @@ class StatisticsView:
             is_named = not (prefixes or names) or queue in names or queue.startswith(prefixes)
             return is_named and self._may_read(queue)
 
+        # Unlike the other statistics, these include the current second.
         durations = self._feed.rates.durations(self._feed.window.end)
         return DurationsReply(queues=durations.report(self._now_ms(), is_wanted, request.limit))
 

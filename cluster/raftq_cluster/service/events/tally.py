@@ -1,4 +1,4 @@
-"""Count the events of one second for each queue, in a single pass that serves both ``rates`` and ``durations``.
+"""Count the events of one second for each queue, in one pass for the modules ``rates``, ``durations`` and ``releases``.
 
 A node keeps separate statistics for at most ``QUEUES_MAX`` queues. Creating them for a queue takes as long as several
 operations. So once that limit is reached, only ``NEW_QUEUES_MAX`` new queues are admitted each second, and the rest are
@@ -12,7 +12,7 @@ from typing import Final
 from raftq.wire.events import OTHERS
 from raftq_cluster.core import events as ev
 
-QUEUES_MAX: Final = 1_000  # queues with their own statistics; the least recently used is evicted
+QUEUES_MAX: Final = 1_000  # queues for which ``rates`` and ``durations`` keep statistics
 NEW_QUEUES_MAX: Final = 100  # new queues admitted each second once QUEUES_MAX is reached
 CLAIMED_MAX: Final = 100_000  # running tasks whose claim time is remembered
 _KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
@@ -30,13 +30,17 @@ class QueueTally:
         self.counts = [0] * _KIND_COUNT  # indexed by kind
         self.waited_ms: list[int] = []
         self.ran_ms: list[int] = []
-        # An ordered set of the workers that claimed a task or failed one, for ``releases``. A failure counts because
-        # it can come long after the claim, and its release must be known at that time to be suspected.
+        # An ordered set of the workers that claimed a task or failed one. ``releases`` learns from it which version of
+        # the workers' code ran when. Claims alone would not show that a version still ran when a long task failed.
         self.workers: dict[str, None] = {}
 
 
 class Tally:
-    """Counts events until ``take`` is called. ``known`` has the queues that already have their own statistics."""
+    """Counts events until ``take`` is called.
+
+    The keys of ``known`` are the queues that already have their own statistics. This class only reads that mapping.
+    ``WorkRates`` adds queues to it, and evicts the least recently used.
+    """
 
     def __init__(self, known: Mapping[str, object]) -> None:
         self.queues: dict[str, QueueTally] = {}
@@ -48,7 +52,8 @@ class Tally:
         """Count the events of an entry."""
         claimed_at = self.claimed_at
         queue: object = None
-        for event in events:  # plain tuples of varying length, with the fields of ``ev.Event``
+        # For speed, events are plain tuples that are read by position: 0 kind, 1 queue, 2 task id, 4 claimant.
+        for event in events:
             if event[1] is not queue:  # most events are of the same queue as the one before
                 queue = event[1]
                 tally = self.queues.get(event[1]) or self._add_queue(event[1])

@@ -25,8 +25,9 @@ GROWING_STEPS: Final = 3
 class FailingQueue(NamedTuple):
     """A queue in which many attempts fail.
 
-    The failures began at ``since``. Of the ``ended`` attempts since then, or in the last five minutes, ``failed`` have
-    failed. If both numbers are equal, no task has succeeded in that time.
+    The failures began at ``since``. Of ``ended`` attempts, ``failed`` have failed. If all recent attempts have failed,
+    both count from ``since``, which is rounded down to a second. Otherwise they cover at most the last five minutes,
+    and ``since`` is rounded down to a step.
     """
 
     since: int
@@ -49,7 +50,7 @@ def failing_queues(rates: WorkRates, now_ms: int) -> list[FailingQueue]:
         _failing_always(name, history) or _failing_often(name, history.series, step)
         for name, history in rates.histories.items()
     ]
-    return sorted(filter(None, queues), reverse=True)
+    return sorted(filter(None, queues), key=lambda queue: (queue.since, queue.name), reverse=True)
 
 
 def _failing_always(name: str, history: QueueHistory) -> FailingQueue | None:
@@ -62,9 +63,8 @@ def _failing_always(name: str, history: QueueHistory) -> FailingQueue | None:
 def _failing_often(name: str, series: Series, step: int) -> FailingQueue | None:
     series.advance_to(step)
     first_step = _first_failing_step(series, step)
-    if (
-        first_step == step
-    ):  # there is no failure, or only in the current step, which may be transient
+    # There is no failure, or only in the current step, which may be transient.
+    if first_step == step:
         return None
     steps = range(max(first_step, step - RECENT_STEPS + 1), step + 1)
     failed = sum(_failures_at(series, past_step) for past_step in steps)

@@ -3,7 +3,9 @@
 The *window* holds the recent events, and a *cursor* is a position in it (see ``window``). Readers search the window in
 short *turns*, one reader at a time, because a search blocks the event loop.
 
-Events of the kind ``counts`` are not in the window. They are made from ``rates``, one for each second.
+Events of the kind ``counts`` are not in the window. They are made from ``rates``, one for each second, and get a cursor
+that no other event has. If a second ends with the third event of log entry 7, its counts get the cursor (7, 4). That
+sorts before all events of entry 8, so one cursor tells how far a reader has come in both kinds.
 """
 
 import asyncio
@@ -25,9 +27,9 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.shares import NO_TOKEN
 
 EVENTS_GONE: Final = "events_gone"
-# Indexed by the core's event numbers; ``counts`` is last.
-KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+KINDS: Final[tuple[Kind, ...]] = get_args(Kind)  # indexed by the core's event numbers
 COUNTS: Final = KINDS.index("counts")
+_ALL_BUT_COUNTS: Final = frozenset(range(len(KINDS))) - {COUNTS}
 COUNTS_POLL_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
 SCAN_BYTES: Final = 32 * 1024  # bytes of events decoded in one turn; takes 1 to 2 ms
 BEHIND_ENTRIES: Final = 100  # a reader with more unread entries is far behind; see ReaderTurns
@@ -69,7 +71,7 @@ class EventFilter(NamedTuple):
 
 def filter_of(request: EventsRequest) -> EventFilter:
     """Return the filter for the events that a request asks for."""
-    kinds = set(map(KINDS.index, request.kind)) or set(range(COUNTS))
+    kinds = set(map(KINDS.index, request.kind)) or set(_ALL_BUT_COUNTS)
     if request.id:
         kinds.discard(COUNTS)  # counts are of no single task
     id_ = msgpack.encode(request.id[0]) if len(request.id) == 1 else b""
@@ -121,12 +123,12 @@ class EventView:
         """Return the counts and durations that this client may see."""
         return StatisticsView(self._feed, self._now_ms, self._grants)
 
-    def begin(self, after: str) -> Cursor:
-        """Parse a request's cursor. "" means after the newest event, and index 0 means before the oldest."""
+    def start_cursor(self, after: str) -> Cursor:
+        """Return the position for a request's ``after``. "" means only new events, and "0" all that the node has."""
         window = self._feed.window
         if not after:
             return window.end
-        return _parse_cursor(after) or window.since
+        return parse_cursor(after) if _is_position(after) else window.since
 
     async def read(self, request: EventsRequest) -> EventsReply:
         """Return the matching events as soon as there are any, or none after ``wait_ms``.
@@ -134,9 +136,9 @@ class EventView:
         Raises:
             Refusal: ``events_gone``; ``too_busy``.
         """
-        event_filter, cursor = filter_of(request), self.begin(request.after)
+        event_filter, cursor = filter_of(request), self.start_cursor(request.after)
         await self._refuse_if_beyond_log(cursor)
-        has_cursor = _parse_cursor(request.after) is not None
+        must_miss_nothing = _is_position(request.after)
         poll_s = COUNTS_POLL_S if event_filter.has_kind(COUNTS) else math.inf
         loop = asyncio.get_running_loop()
         deadline = loop.time() + request.wait_ms / 1_000
@@ -148,7 +150,7 @@ class EventView:
                 async with self._feed.turns.wait_for_turn(self._owner, is_behind=is_behind):
                     if self._feed.is_closed:
                         return EventsReply(events=[], cursor=cursor_text(cursor))
-                    if not has_cursor:  # without a cursor, dropped events are not an error
+                    if not must_miss_nothing:  # skip what the window has dropped meanwhile
                         cursor = max(cursor, self._feed.window.since)
                     found, cursor, is_end = self._scan(cursor, event_filter, request.limit)
                 now = loop.time()
@@ -162,7 +164,7 @@ class EventView:
 
     async def _refuse_if_beyond_log(self, cursor: Cursor) -> None:
         index, _number = cursor
-        # This node may only lag behind, so ask the leader before refusing.
+        # Perhaps this node is merely lagging, so ask the leader before refusing.
         if index > self.index and index > await self._latest_index():
             why = f"the log does not reach {cursor_text(cursor)}: the cursor belongs to another cluster"
             raise Refusal(EVENTS_GONE, why, index=self.index)
@@ -249,12 +251,18 @@ class EventView:
             if next(matching, None) is not None:  # it does not fit, so the next turn must find it
                 last_cursor, _event = found[-1]
                 return _Scan(found, last_cursor, is_end=False)
-            decoded_to = (entry.log_index, entry.last)
+            decoded_to = (entry.log_index, entry.event_count)
             decoded_bytes += len(entry.data)
         return _Scan(found, scanned_to, is_end=scanned_to >= window.end)
 
     def _with_counts(self, scan: _Scan, begin: Cursor, event_filter: EventFilter) -> _Scan:
         """Merge the ``counts`` events of the scanned range into a scan, in the order of their cursors."""
+        rates = self._feed.rates
+        # Bring ``rates.seconds`` up to date first. Otherwise the reader's cursor would pass a second that is not in it
+        # yet. And on an idle node, no log entry ends the last second.
+        if scan.is_end:
+            rates.end_second(self._now_ms(), self._feed.window.end)
+        rates.add_up()
         counts = self._count_events(
             begin, None if scan.is_end else scan.cursor, event_filter.prefixes
         )
@@ -269,7 +277,7 @@ class EventView:
     ) -> Iterator[tuple[Cursor, Event]]:
         for number, event in entry.events():
             position = (entry.log_index, number)
-            if position <= begin or not event_filter.kinds & (1 << event.kind):
+            if position <= begin or not event_filter.has_kind(event.kind):
                 continue
             visible = event if self._grants is None else _visible_part(event, self._grants)
             if visible is not None and event_filter.matches(visible):
@@ -279,12 +287,8 @@ class EventView:
         self, begin: Cursor, end: Cursor | None, prefixes: tuple[str, ...]
     ) -> _EventsWithCursors:
         """Return a ``counts`` event for each second between two cursors. If ``end`` is None, go up to the present."""
-        rates = self._feed.rates
-        if end is None:
-            rates.end_second(self._now_ms(), self._feed.window.end)
-        rates.add_up()
         found: _EventsWithCursors = []
-        for position, at, queues in rates.seconds:
+        for position, at, queues in self._feed.rates.seconds:
             if position <= begin or (end is not None and position > end):
                 continue
             counts = queues
@@ -335,10 +339,15 @@ def _document(position: Cursor, at: int, event: ev.Event) -> Event:
     )
 
 
-def _parse_cursor(text: str) -> Cursor | None:
-    """Parse "INDEX-NUMBER" or "INDEX". Return None for "" and for index 0, which name no position."""
+def _is_position(after: str) -> bool:
+    """Return whether a request's ``after`` is a position in the log. "" and the log index 0 are not."""
+    return after != "" and parse_cursor(after)[0] != 0
+
+
+def parse_cursor(text: str) -> Cursor:
+    """Parse "INDEX-NUMBER" or "INDEX"."""
     index, _, number = text.partition("-")
-    return (int(index), int(number or 0)) if int(index or 0) else None
+    return int(index), int(number or 0)
 
 
 def cursor_text(cursor: Cursor) -> str:

@@ -18,7 +18,7 @@ WINDOW_BYTES: Final = 16 * 2**20
 # Estimated memory overhead of each entry, in addition to its encoded events.
 ENTRY_BYTES: Final = 200
 # One call of ``after`` scans a *piece* of the window, which takes about a millisecond. A piece is 1/PIECES of the
-# entries, so it has fewer entries if they are large. It has at least PIECE_MIN and at most PIECE_MAX.
+# entries, but at least PIECE_MIN and at most PIECE_MAX. So if the window holds few large entries, a piece has few too.
 PIECE_MIN: Final = 100
 PIECE_MAX: Final = 1_000
 PIECES: Final = 32
@@ -37,7 +37,7 @@ class Entry(NamedTuple):
     """The events of a log entry."""
 
     log_index: int
-    last: int  # number of the last event, from 1
+    event_count: int
     at: int  # log time
     kinds: int  # bit mask of the kinds of its events
     data: bytes
@@ -67,11 +67,15 @@ class EventWindow:
 
     @property
     def end(self) -> Cursor:
-        """The cursor after the newest event, which is ``(log_index, last)`` of the newest entry."""
+        """The cursor after the newest event, which is ``(log_index, event_count)`` of the newest entry."""
         return self._entries[-1][:2] if self._entries else self.since
 
     def restart(self, index: int, now_ms: int) -> None:
-        """Discard all events, and begin again after the log entry ``index``."""
+        """Discard all events, and begin again after the log entry ``index``.
+
+        The number of that entry's events is unknown. So the window begins at ``(index, 0)``, and accepts any cursor in
+        the entry. Otherwise it would refuse readers that are up to date.
+        """
         self._entries, self._bytes = [], 0
         self.since, self.since_ms = (index, 0), now_ms
 
@@ -87,7 +91,8 @@ class EventWindow:
         """Scan a limited number of entries after a cursor.
 
         Returns the entries that have one of ``kinds`` (a bit mask) and contain ``text``, and the cursor where the scan
-        ended.
+        ended. This filter is coarse: ``text`` can match any bytes of an entry, and the first entry can have events
+        before the cursor. So the caller must check each event.
         """
         begin = self._position_after(cursor)
         count = min(max(PIECE_MIN, len(self._entries) // PIECES), PIECE_MAX)
@@ -113,9 +118,9 @@ class EventWindow:
     def _drop_oldest(self) -> None:
         count, target_bytes = 0, self._bytes_max - self._bytes_max // DROPPED_PART
         while self._bytes > target_bytes:
-            _index, _last, _at, _kinds, data = self._entries[count]
+            _index, _event_count, _at, _kinds, data = self._entries[count]
             self._bytes -= len(data) + ENTRY_BYTES
             count += 1
         last = Entry._make(self._entries[count - 1])
-        self.since, self.since_ms = (last.log_index, last.last), last.at
+        self.since, self.since_ms = (last.log_index, last.event_count), last.at
         del self._entries[:count]
