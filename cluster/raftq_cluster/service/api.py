@@ -35,8 +35,9 @@ class Shards(Protocol):
     def split(
         self, operations: list[Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[Operation], list[Any]]]:
-        """Group operations by shard, each with its tag. Submit each group alone, so that a slow shard delays no other.
+        """Group operations by shard. Submit each group alone, so that a slow shard delays no other.
 
+        ``tags`` has one item for each operation, such as the future for its outcome, and is grouped in the same way.
         ``is_one_queue`` says that all operations name the same queue, which saves looking at each.
         """
         ...
@@ -44,12 +45,12 @@ class Shards(Protocol):
     async def ask(
         self, client: "ServiceApi", verb: Any, document: Any, fmt: Any
     ) -> tuple[int, Any]:
-        """Answer a query as ``verbs.call`` does, by asking the shards that have the data."""
+        """Return the log index and the reply from the shards that have the data. Arguments are as for ``verbs.call``."""
         ...
 
 
 class ServiceApi(Protocol):
-    """See :class:`~raftq_cluster.service.facade.Service` for each method."""
+    """What a server can do for one client."""
 
     limits: Limits
 
@@ -67,6 +68,10 @@ class ServiceApi(Protocol):
 
     def status(self) -> Status:
         """Return the backend's status: the cluster as this node sees it."""
+        ...
+
+    def cluster(self) -> Status:
+        """Return :meth:`status` with this node's addresses, workers and warnings added."""
         ...
 
     async def wait_for_turn(self) -> None:
@@ -133,8 +138,4 @@ class ServiceApi(Protocol):
 
     async def abandon_import(self) -> AbandonReply:
         """Delete the data of an unfinished import."""
-        ...
-
-    def cluster(self) -> Status:
-        """Return :meth:`status` with this node's addresses, workers and warnings added."""
         ...

@@ -138,7 +138,7 @@ class AuthorizedService:
             return self._service.status().index, checked
         assert isinstance(checked, Claim)
         begin = partial(self._waits.begin, self.owner, self._digest, checked, wait_ms)
-        return await self._service.await_claim(checked, begin)
+        return await self._service.result_of_wait(checked, begin)
 
     # --- queries and events -------------------------------------------------------------------
 
@@ -225,7 +225,7 @@ class AuthorizedService:
         return Answer(answer.index, rows)
 
     async def _read_dry_run(self, query: queries.DryRun, *, stale: bool) -> Answer:
-        """Check in the same two places as for a real run: the inserts and docs here, existing tasks in the state machine."""
+        """Check rights as for a real run: for inserts and docs here, for existing tasks in the state machine."""
         checked = self.checked(query.modify)
         if isinstance(checked, Refused):
             return Answer(self._service.status().index, checked)

@@ -74,7 +74,7 @@ async def export_file(backend: Backend, *, stale: bool = False) -> AsyncIterator
     except BackendError as error:
         raise Refusal(error.code, error.detail) from error
     finally:
-        await records.aclose()  # type: ignore[attr-defined] # they are generators
+        await records.aclose()  # type: ignore[attr-defined] # ``export`` is a generator
 
 
 def _header(backend: Backend, head: Record) -> Header:
@@ -117,8 +117,9 @@ class IncomingFile:
         self._frames: list[Frame] = []
         self.is_paused = is_paused
         self.replaces = replaces
+        # ``open`` sets these from the header.
         self.id = ""
-        self.seq = 0
+        self.seq = 0  # the last insertion number of the exporting store
 
     async def open(self) -> Header:
         """Read the header.
@@ -187,7 +188,7 @@ def _decode_part(part: Part) -> list[Record]:
         _check_length(records)
         check_records(records)
         for record in records:
-            _check_record(record)
+            _check_names_and_counters(record)
     except CodecError as error:
         raise Refusal("invalid", f"part {part.number} of the file: {error}") from error
     except Refusal as error:
@@ -200,7 +201,7 @@ def _check_length(records: Sequence[Any]) -> None:
         raise Refusal("invalid", f"{len(records)} records are too many for one part")
 
 
-def _check_record(record: Sequence[Any]) -> None:
+def _check_names_and_counters(record: Sequence[Any]) -> None:
     """Refuse a record with a name that would be invalid in a request, or with a counter above ``COUNT_MAX``."""
     kind = record[0]
     if kind in (snapshot.READY, snapshot.WAITING):

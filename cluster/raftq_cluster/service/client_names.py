@@ -8,7 +8,8 @@ import re
 from typing import Final
 
 _parse_name: Final = re.compile(
-    r"(?:.*@(?P<machine>.+)|(?P<host>.+)\.(?P<process>\d+)\.[0-9a-f]{8}(?:\+(?P<release>.+))?)"
+    r".*@(?P<user_host>.+)"  # USER@HOST
+    r"|(?P<host>.+)\.(?P<process>\d+)\.[0-9a-f]{8}(?:\+(?P<release>.+))?"  # HOST.PID.RANDOM+RELEASE
 ).fullmatch
 
 
@@ -21,7 +22,7 @@ def is_process(name: str) -> bool:
 def host_of(name: str) -> str:
     """Return the host of a client; "" if its name contains none."""
     match = _parse_name(name)
-    return (match["machine"] or match["host"]) if match else ""
+    return (match["user_host"] or match["host"]) if match else ""
 
 
 def place_of(worker: str) -> str:

@@ -1,4 +1,7 @@
-"""Turn documents into the parts of operations that concern docs; see :mod:`raftq_cluster.service.requests`."""
+"""Turn documents into the parts of operations that concern docs; see :mod:`raftq_cluster.service.requests`.
+
+A *set* is all docs with the same namespace and key. They are claimed together.
+"""
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format

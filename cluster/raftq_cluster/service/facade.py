@@ -67,7 +67,7 @@ class Service:
         ids: returns a new task id at each call, unique across all nodes and restarts.
     """
 
-    owner: str = NO_TOKEN
+    owner: str = NO_TOKEN  # for ``ServiceApi``; ``AuthorizedService`` passes its own as an argument
     shards: Shards | None = None
 
     def __init__(
@@ -134,7 +134,7 @@ class Service:
         if self._stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
-        # The first comparison only saves a call.
+        # An old log format cannot hold rare fields such as ``expires_ms``: drop them. The first test saves a call.
         if self._log_format < NEWEST and self.log_format() < _RARE_FIELDS_FORMAT:
             operations = list(map(without_rare_fields, operations))
         full = self._refusal_if_full()
@@ -183,9 +183,9 @@ class Service:
 
     async def wait_claim(self, claim: Claim, wait_ms: int) -> tuple[int, Outcome]:
         """Claim as :meth:`claim` does, and return the log index and outcome. Cancellation releases any tasks."""
-        return await self.await_claim(claim, partial(self.claim, claim, wait_ms))
+        return await self.result_of_wait(claim, partial(self.claim, claim, wait_ms))
 
-    async def await_claim(
+    async def result_of_wait(
         self, claim: Claim, begin: Callable[[Sink], Callable[[], None]]
     ) -> tuple[int, Outcome]:
         """Like :meth:`wait_claim`, but ``begin(sink)`` starts the wait, so that the caller can wrap :meth:`claim`."""
@@ -208,7 +208,7 @@ class Service:
         return result
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
-        """Release the tasks that were claimed for a caller that is gone."""
+        """Undo an outcome that its caller will not use; see :meth:`Waiters.give_back`."""
         self._waiters.give_back(claim, outcome)
 
     def end_waits(self) -> None:
@@ -273,7 +273,7 @@ class Service:
         return EventView(self._feed, self._backend.now_ms, self._latest_index)
 
     async def _latest_index(self) -> int:
-        """Return the current log index. If no leader confirms it, return a number above every index."""
+        """Return the current log index. Without a leader, return a huge one, so that no cursor is refused as too new."""
         try:
             return (await self.read(Time())).index
         except Refusal:
@@ -357,7 +357,7 @@ class Service:
         await self._call_backend(self._backend.change_members(change))
 
     async def verify(self, entry: int) -> Verification:
-        """Have all nodes compute a digest of their state, and compare the digests; see :meth:`Backend.verify`.
+        """Compare digests of the states of all nodes. ``entry`` is 0 to start, or the log index of a run to poll.
 
         Raises:
             Refusal: ``unavailable`` or ``outcome_unknown``.
@@ -477,7 +477,7 @@ def _forbid_growth(operation: Operation, limit: tuple[str, int]) -> Operation:
         operation
     ):
         return operation
-    bare = operation._replace(key="", mark=b"")  # the wrapper carries key and mark
+    bare = operation._replace(key="", mark=b"")  # the wrapper carries the idempotency fields
     return op.WhenFull(op.WHEN_FULL, operation.key, operation.mark, limit, bare)
 
 

@@ -21,7 +21,7 @@ _LOW_DIGITS: Final = [f"{number:02x}" for number in range(256)]
 def id_source(prefix: str | None = None) -> Callable[[], str]:
     """Return a function that returns a new id at each call.
 
-    With a ``prefix``, an id is that prefix and a hexadecimal counter, so the ids are the same in every run.
+    Tests pass a ``prefix``. An id is then that prefix and a hexadecimal counter: the same in every run, and guessable.
     """
     if prefix is not None:
         return (f"{prefix}{number:x}" for number in count(1)).__next__

@@ -18,7 +18,8 @@ Converted = TypeVar("Converted")
 
 ROWS_AT_ONCE: Final = 1_000
 PIECE_BYTES: Final = 256 * 1024
-_EMPTY_LIST: Final[dict[Format, bytes]] = {"json": b":[]", "msgpack": b"\x90"}  # after its key
+# What follows the name of a field whose value is an empty list.
+_EMPTY_LIST: Final[dict[Format, bytes]] = {"json": b":[]", "msgpack": b"\x90"}
 _SEPARATOR: Final[dict[Format, bytes]] = {"json": b",", "msgpack": b""}  # between two items
 
 
@@ -33,7 +34,7 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
 
 
 async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
-    """Encode a reply as a list of pieces, usually just one. Their total size is added to ``unread``.
+    """Encode a reply as a list of pieces, usually just one. ``unread``, which must be 0, is set to their total size.
 
     Raises:
         Refusal: ``too_busy``: the reply exceeds the client's share of ``sending_bytes_max``.
@@ -69,7 +70,7 @@ def drain_pieces(pieces: list[bytes], unread: Holding) -> Iterator[bytes]:
 
 
 def _long_list_field(reply: Reply) -> str:
-    """Return the name of the reply's first list field with more than one item; "" if there is none."""
+    """Return the name of the reply's first list with two or more items, each of which can be a megabyte; or ""."""
     for name in reply.__struct_fields__:
         value = getattr(reply, name)
         if isinstance(value, list) and len(value) > 1:

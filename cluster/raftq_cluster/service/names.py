@@ -40,11 +40,11 @@ def check_id(id_: str, field: str = "id") -> None:
 
 
 def check_ids(ids: list[str], path: str) -> None:
-    """Validate the ids of the list at ``path`` in a request. Raises as :func:`check_queue`."""
+    """Validate the field ``id`` of each object in the list at ``path``. Raises as :func:`check_queue`."""
     for position, id_ in enumerate(ids):
         try:
             check_id(id_)
-        except Refusal:  # only now is the location worth building
+        except Refusal:  # raise again with the location, which is too slow to build for every id
             check_id(id_, f"{path}[{position}].id")
 
 

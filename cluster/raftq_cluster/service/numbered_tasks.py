@@ -17,8 +17,9 @@ from raftq_cluster.service.values import check_value
 _new: Final = tuple.__new__
 _CLAIMS_CACHED: Final = 256  # a worker sends the same ``deq`` again and again
 
-NO_TASK = "taskq: no task in queue"
-NO_SUCH_TASK = "taskq: no such task"
+# TaskQ's own error texts, which the text server and the TaskQ dialect send word for word.
+NO_TASK: Final = "taskq: no task in queue"
+NO_SUCH_TASK: Final = "taskq: no such task"
 
 
 def enq(service: Builder, queue: str, body: bytes) -> op.Modify:

@@ -8,7 +8,7 @@ For each request, the node finds which rights it needs on which queues and names
    refused, but its error names a right that is really missing. A listing, or a read of tasks by id, is filtered
    instead of refused: it returns the queues or tasks that these grants cover.
 
-An ``AuthorizedService`` then does the request, with the token's own rights plus the granted ones. It and the state machine
+An ``AuthorizedService`` then does the request, with the token's rights plus the granted ones. It and the state machine
 check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
 
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
@@ -40,6 +40,7 @@ from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
 # If more rights than this are missing, step 3 is skipped and none is granted, because each costs a query to the agent.
+# A listing is then refused. A read by id is not, because the error would show that hidden tasks exist.
 SEPARATE_CHECKS_MAX: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {SEPARATE_CHECKS_MAX} names"
@@ -175,7 +176,7 @@ class PolicyService(AuthorizedService):
         return ()
 
     async def _rights_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
-        """Ask about each of the rights that the agent has refused together, and return the grants for those it allows."""
+        """Ask about each of the rights that the agent has refused together, and grant those that it allows."""
         # Also ask about reading, because an error may give details only about queues that the client may read.
         reads = [need._replace(right=READ) for need in missing]
         allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]

@@ -1,7 +1,7 @@
 """Delete the contents of expired queues and namespaces (those with ``gc=`` in their names) in the background.
 
-Every ``PAUSE_S`` the leader looks for such names and submits deletions of ``PIECE`` tasks and docs each, one after the
-other, so that other operations are not delayed. The state machine decides what is deleted
+Every ``PAUSE_S`` the leader looks for such names and deletes their contents. One log entry deletes at most ``PIECE``
+items, so that other operations are not delayed. The state machine decides what is deleted
 (:mod:`raftq_cluster.core.handlers.queue_gc`). Source: EntroQ's collector.
 """
 
@@ -36,7 +36,7 @@ class Collector:
         self._backend = backend
         self._sleep = sleep
         self._task: asyncio.Task[None] | None = None
-        self._turn = 0
+        self._turn = 0  # with very many names, it selects those that the next search examines
         self.tasks = 0
         self.docs = 0
         self.malformed = 0
@@ -63,7 +63,7 @@ class Collector:
             await self.sweep()
 
     async def sweep(self) -> None:
-        """Delete everything that has expired, if this node is the leader."""
+        """If this node is the leader, delete expired contents until a search finds no more."""
         if not self._is_leader():
             return
         loop = asyncio.get_running_loop()

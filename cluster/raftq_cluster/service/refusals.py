@@ -36,6 +36,7 @@ class Refusal(Exception):  # noqa: N818 - a refusal is an answer, not always an 
         self.limit = limit
         self.limit_name = limit_name
         self.failed: Sequence[Failed] = ()
+        # No retry is suggested after an unknown outcome, because without an idempotency key it could do the work twice.
         retry_later = CODES[code].retryable and code != "outcome_unknown"
         self.retry_after_ms = RETRY_AFTER_MS if retry_later else None
 
@@ -106,5 +107,6 @@ def _failed_part(part: Failed) -> FailedPartDocument:
         claimant=part.claimant if is_claimed else UNSET,
         until=part.until if is_claimed else UNSET,
         namespace=namespace or UNSET,
+        # "" is a valid key for a part that names a set. For a part that names a doc by id, it means "unknown".
         key=key if namespace and (key or not part.id) else UNSET,
     )

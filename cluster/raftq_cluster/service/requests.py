@@ -73,7 +73,8 @@ def claim_of(service: Builder, document: wire.ClaimRequest, fmt: Format) -> op.C
         document.limit,
         False,  # serial: whether to claim by integer id
     )
-    return claim._replace(mark=mark_of(document.idempotency_key, claim)) if claim.key else claim
+    # The test only saves a copy.
+    return claim._replace(mark=mark_of(claim.key, claim)) if claim.key else claim
 
 
 def modify_of(
@@ -82,7 +83,8 @@ def modify_of(
     """Build a ``Modify``, or a ``Transact`` if the request has docs, links or resets. Raises as :func:`claim_of`.
 
     A repeated request must get the same mark at every node. So there are three steps: draft, mark, ids. The *draft* is
-    the operation without the ids that this node generates, and without ``by``, which earlier versions leave out.
+    the operation without the ids that this node generates. It also lacks ``by``, the client that acts on the claimant's
+    behalf, because older nodes compute the mark without it.
     """
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
@@ -161,6 +163,7 @@ def _claimant_with_by(document: wire.ModifyRequest) -> str:
     if not by or by == claimant:
         return claimant
     check_claimant(by, "by")
+    # Only changes and deletes can act on a task that the claimant holds.
     return f"{claimant} {by}" if document.changes or document.deletes else claimant
 
 
@@ -245,6 +248,7 @@ def forget_of(service: Builder, document: wire.ForgetRequest, fmt: Format) -> op
 
 
 def _check_parts(document: wire.ModifyRequest, other_parts: int, limits: Limits) -> None:
+    """Check the number of *parts* of a modification: its inserts, changes, deletes and so on."""
     parts = len(document.inserts) + len(document.changes)
     parts += len(document.deletes) + len(document.depends) + other_parts
     if not parts:
@@ -372,13 +376,13 @@ def _arrival_of(
 
 
 def _targets(documents: Iterable[wire.Target], path: str) -> list[op.Target]:
-    targets = [tuple.__new__(op.Target, (document.id, document.version)) for document in documents]
+    targets = [_new(op.Target, (document.id, document.version)) for document in documents]
     check_ids([target[0] for target in targets], path)
     return targets
 
 
 def mark_of(key: str, operation: op.Operation) -> bytes:
-    """Return the fingerprint of an operation that has an idempotency key; b"" if it has no key."""
+    """Validate an idempotency key, and return the operation's fingerprint; b"" if there is no key."""
     if not key:
         return b""
     check_key(key)

@@ -61,7 +61,7 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         error=mask_error(first_line(row.err)) if row.err else UNSET,
         group=row.group or UNSET,
     )
-    rare: Sequence[Any] = row.rare
+    rare: Sequence[Any] = row.rare  # in the order of ``RARE_FIELDS``; can be shorter
     for position, value in enumerate(rare):
         setattr(task, RARE_FIELDS[position], value or UNSET)
     if with_value:
@@ -75,7 +75,7 @@ def failure_document(failure: Failure) -> events.Failure:
 
 
 def _tasks(rows: Sequence[TaskRow], fmt: Format, *, with_value: bool) -> list[wire.Task]:
-    if not rows:
+    if not rows:  # a common case, and faster than the comprehension
         return []
     return [task_document(row, fmt, with_value=with_value) for row in rows]
 
@@ -176,6 +176,7 @@ def _embed_value(document: wire.Task | wire.Doc, value: bytes, kind: int, fmt: F
 
 def queue_document(stats: QueueStats) -> Queue:
     """Return the document for a queue's statistics."""
+    # Unlike the other fields that can be None, ``oldest_ready_at`` is always sent.
     document: dict[str, Any] = {"oldest_ready_at": None, **_present_fields(stats)}
     return Queue(**document)
 

@@ -24,8 +24,9 @@ LONG_READS_AT_ONCE: Final = 4
 class SharedLimit:
     """A limit on what the clients of a node hold at the same time.
 
-    One owner can have the fraction ``share`` of what the others leave. So there is always something left, however many
-    owners take as much as they can. An owner that holds nothing can take whatever is free.
+    One owner can have the fraction ``share`` of what the others leave. So something is left for the next owner.
+    The exception is an owner that holds nothing: it can take whatever is free, so that its first request always has a
+    chance.
 
     Args:
         name: the name of the limit, for errors.
@@ -55,8 +56,8 @@ class SharedLimit:
         return left_by_others * numerator // denominator
 
     def has_room(self, owner: str) -> bool:
-        """Return whether an owner holds nothing, or less than its share."""
-        held = self._by_owner.get(owner) if self.taken else None
+        """Return whether an owner may go on: it holds less than its share, or nothing (even if no room is left)."""
+        held = self._by_owner.get(owner) if self.taken else None  # the test only saves time
         return not held or held < self.share_of(owner)
 
     def take(self, owner: str, amount: int = 1) -> Refused | None:
@@ -177,6 +178,6 @@ class Shares:
         )
         """For each owner, the semaphore that limits its slow queries."""
         self.turns = Turns()
-        """The turns of slow queries and dry runs."""
+        """Lets one slow query or dry run start in each iteration of the event loop."""
         self.change_turns = Turns()
-        """The turns of modifications with many parts, and of long batches of the text protocol."""
+        """The same for modifications with many parts, and for long batches of the text protocol."""

@@ -1,5 +1,7 @@
 """Start one slow request in each iteration (*turn*) of the event loop, so that short requests run in between.
 
+A request is *slow* if it blocks the loop for milliseconds, as a long list or a modification with many parts does.
+
 The *owner* of a request is the name of its client's token, and owners are served round-robin. An owner with
 ``IN_PROGRESS_MAX`` requests in progress waits until one of them ends, because its entries in the log delay the later
 requests of all other clients. On a node without tokens, the only owner is "", which has no such limit.
@@ -12,11 +14,14 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
-IN_PROGRESS_MAX: Final = 4  # large modifications of one owner that are submitted but not finished
+IN_PROGRESS_MAX: Final = 4  # requests of one owner between ``began`` and ``ended``
 
 
 class Turns:
-    """Decides which slow request starts next. Use it from one event loop only."""
+    """Decides which slow request starts next. Use it from one event loop only.
+
+    Only :meth:`hold_turn` counts a request as in progress. With the other methods, call :meth:`began` yourself.
+    """
 
     def __init__(self) -> None:
         self._waiting: dict[str, deque[Callable[[], None]]] = {}

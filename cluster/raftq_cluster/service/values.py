@@ -1,4 +1,4 @@
-"""Turn values and error texts from documents into the bytes that are stored."""
+"""Read the fields of documents: turn values into the bytes that are stored, and check their size and that of errors."""
 
 from typing import TypeVar
 
@@ -61,7 +61,7 @@ def value_of(
 
 
 def check_err(err: str, limits: Limits, path: str = "") -> None:
-    """Refuse an error text that is too long. Raises as :func:`check_value`."""
+    """Refuse an error text that is too long. ``path`` locates its task in the request. Raises as :func:`check_value`."""
     # A character has at most 4 bytes, so a short text need not be encoded.
     if len(err) * 4 > limits.err_bytes_max and len(err.encode()) > limits.err_bytes_max:
         what, field = "the error text is too long", f"{path}.err".removeprefix(".")

@@ -4,7 +4,7 @@ A *verb* is a kind of request, such as ``claim``. An operation verb has two func
 document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
 submit many requests in one batch. A query verb has a coroutine function, ``run``.
 
-The ``run`` functions are here, each named after its verb. ``requests`` has ``build``, and ``responses`` most of ``render``.
+The ``run`` functions are here, named after their verbs. ``requests`` has ``build``, ``responses`` most of ``render``.
 """
 
 import asyncio

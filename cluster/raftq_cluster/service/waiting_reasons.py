@@ -68,7 +68,7 @@ async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) ->
 
 
 def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
-    """Return the reason for a job in ``job.wait_for``. Its question is in a queue such as "/shop/order/ask=NAME;gc=1"."""
+    """Return the reason for a job in ``job.wait_for``. Its question is in the queue "QUEUE/ask=NAME;gc=1"."""
     name = question.queue.partition(QUESTION)[2].partition(";")[0]
     text = f'it waits for the answer "{name}", for {format_duration(question.at - now_ms)} more'
     do = command_line("raftq send", task.id, name, "true")
@@ -94,7 +94,7 @@ def _has_ended(task: TaskRow) -> bool:
 
 
 def _has_failed_for_good(task: TaskRow) -> bool:
-    """Return whether a task is in an error queue. Only then does it have an ``origin``, the queue that it came from."""
+    """Return whether a task has an ``origin``, which it gets when it moves to another queue with an error."""
     return task.origin != ""
 
 

@@ -107,8 +107,7 @@ class EventFeed:
         """Take the events of the log entry ``index``."""
         self.rates.add(now_ms, events, self.window.end)  # first, because it needs the old ``end``
         if self.rates.finished_second is not None:
-            # Later, because with very many queues it would delay this entry's answers by milliseconds.
-            asyncio.get_running_loop().call_soon(self.rates.add_up)
+            asyncio.get_running_loop().call_soon(self.rates.add_up)  # it can take milliseconds
         self.window.add(index, now_ms, events)
         if self._readers:
             self._wake_readers()

@@ -25,9 +25,9 @@ GROWING_STEPS: Final = 3
 class FailingQueue(NamedTuple):
     """A queue in which many attempts fail.
 
-    The failures began at ``since``. Of ``ended`` attempts, ``failed`` have failed. If all recent attempts have failed,
-    both count from ``since``, which is rounded down to a second. Otherwise they cover at most the last five minutes,
-    and ``since`` is rounded down to a step.
+    The failures began at ``since``. Of ``ended`` attempts, ``failed`` have failed. If ``FAILED_IN_A_ROW_MIN``
+    is reached, both count from ``since``, which is rounded down to a second. Otherwise they cover at most the last five
+    minutes, and ``since`` is rounded down to a step.
     """
 
     since: int

@@ -277,7 +277,8 @@ class EventView:
     ) -> Iterator[tuple[Cursor, Event]]:
         for number, event in entry.events():
             position = (entry.log_index, number)
-            if position <= begin or not event_filter.has_kind(event.kind):
+            # This is ``has_kind`` without a call for each event.
+            if position <= begin or not event_filter.kinds & (1 << event.kind):
                 continue
             visible = event if self._grants is None else _visible_part(event, self._grants)
             if visible is not None and event_filter.matches(visible):
