@@ -22,7 +22,9 @@ from tests.support.backlog_import import run_import
 import raftq
 from raftq.adapters.backlogs import celery_rabbitmq, tables
 from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, move
+from raftq.docs import DocInsert
 from raftq.testing import MemoryQueue
+from raftq.wire.documents import FailedPart
 
 LATER = datetime.now(UTC) + timedelta(days=2)
 
@@ -251,3 +253,29 @@ def test_unfinished_jobs_of_perfectqueue_keep_their_keys(cluster, client, monkey
     assert (task.value, task.group) == ({"to": "ada"}, "acme")
     (later,) = client.tasks("/jobs/resize", state="delayed")
     assert later.value == {"size": 3}
+
+
+def test_a_task_whose_id_another_task_has_is_refused_and_stays_in_the_other_queue(client):
+    client.modify(inserts=[raftq.Insert("other", id="a")])
+    deleted: list[str] = []
+    found = [
+        PendingTask(id_, raftq.Insert("q", id=id_), partial(deleted.append, id_)) for id_ in "ab"
+    ]
+    for outcome in ("moved", "moved_earlier"):
+        counts: dict[str, MoveCounts] = {}
+        move(client, found, counts, Counter())
+        assert counts == {"q": MoveCounts("q", found=2, refused=1, **{outcome: 1})}
+    assert deleted == ["b", "b"]
+
+
+def test_a_task_of_another_shard_than_its_marker_does_not_count_as_moved(cluster, client):
+    failed = [FailedPart("insert", 0, "", "shard")]
+    cluster.fail_next("modify", raftq.DependencyError(failed=failed))
+    assert moved(client, "a") == [MoveCounts("q", found=1, refused=1)]
+
+
+def test_a_doc_is_moved_although_its_id_exists_in_another_namespace(client):
+    docs = [DocInsert(namespace, "x", id="x") for namespace in ("/a", "/b")]
+    move(client, docs[:1], {}, Counter())
+    move(client, docs, {}, Counter())
+    assert len(client.docs("/b")) == 1

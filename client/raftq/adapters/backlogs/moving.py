@@ -144,8 +144,8 @@ def _insert(
 ) -> Iterator[tuple[_Entry, _Outcome]]:
     """Insert the new entries of a batch. Yield each entry with its outcome.
 
-    The cluster inserts all of a request or nothing. If some entries exist, the error names them, and the others are
-    sent again. If an entry is invalid or too large, the batch is halved until that entry is alone.
+    The cluster inserts all of a request or nothing. If the docs of some entries exist, the other entries are sent
+    again. After any other refusal, the batch is halved until the refused entry is alone.
     """
     try:
         client.modify(
@@ -154,15 +154,13 @@ def _insert(
             claimant=CLAIMANT,
             dry_run=dry_run,
         )
-    except DependencyError as error:
-        existing_ids = _existing_doc_ids(batch, error)
-        yield from ((entry, "moved_earlier") for entry in batch if entry.doc.id in existing_ids)
-        new = [entry for entry in batch if entry.doc.id not in existing_ids]
-        if new:
-            yield from _insert(client, new, skipped, dry_run)
-    except (InvalidRequest, TooLarge) as error:
-        if len(batch) == 1:
-            skipped[error.detail] += 1
+    except (DependencyError, InvalidRequest, TooLarge) as error:
+        if existing := _positions_of_existing_docs(error):
+            yield from ((batch[position], "moved_earlier") for position in sorted(existing))
+            if new := [entry for position, entry in enumerate(batch) if position not in existing]:
+                yield from _insert(client, new, skipped, dry_run)
+        elif len(batch) == 1:
+            skipped[str(error) if isinstance(error, DependencyError) else error.detail] += 1
             yield batch[0], "refused"
         else:
             middle = len(batch) // 2
@@ -172,15 +170,10 @@ def _insert(
         yield from ((entry, "moved") for entry in batch)
 
 
-def _existing_doc_ids(batch: list[_Entry], error: DependencyError) -> set[str | None]:
-    """Return the doc ids of the entries that ``error`` refuses, because their doc or their task's id exists."""
-    with_task = [entry for entry in batch if entry.task is not None]
-    ids = set()
-    for failed in error.failed:
-        # The index is a position in the request's list of task inserts, or in its list of doc inserts.
-        entries = with_task if failed.part == "insert" else batch
-        ids.add(entries[failed.index].doc.id)
-    return ids
+def _positions_of_existing_docs(error: RaftqError) -> set[int]:
+    """Return the positions of the doc inserts that were refused because the doc exists."""
+    failed = error.failed if isinstance(error, DependencyError) else []
+    return {part.index for part in failed if part.part == "doc_insert" and part.reason == "exists"}
 
 
 def _marker_doc(source_id: str) -> DocInsert:
