@@ -20,8 +20,9 @@ from tests.support import imported_jobs
 from tests.support.backlog_import import run_import
 
 import raftq
-from raftq.adapters.backlogs import celery_rabbitmq, tables
+from raftq.adapters.backlogs import celery_rabbitmq, celery_results, tables
 from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, move
+from raftq.adapters.celery.layout import parse_location
 from raftq.docs import DocInsert
 from raftq.testing import MemoryQueue
 from raftq.wire.documents import FailedPart
@@ -279,3 +280,13 @@ def test_a_doc_is_moved_although_its_id_exists_in_another_namespace(client):
     move(client, docs[:1], {}, Counter())
     move(client, docs, {}, Counter())
     assert len(client.docs("/b")) == 1
+
+
+@pytest.mark.slow
+def test_results_of_tasks_whose_ids_end_like_the_keys_of_a_chord_are_read(redis_server):
+    url = f"{redis_server}/9"
+    keys = ["celery-task-meta-boot.s", "celery-task-meta-main.c"]
+    with Redis.from_url(url) as redis:
+        redis.mset(dict.fromkeys(keys, "{}"))
+    docs = celery_results.read_results(url, parse_location("raftq://"))
+    assert {doc.id for doc in docs} == set(keys)

@@ -32,11 +32,13 @@ def read_results(url: str, location: Location) -> Iterator[DocInsert]:
         for key in redis.scan_iter(match=f"{prefix}*", count=PAGE_SIZE, _type="string"):
             name = key.decode()
             value, ttl_ms = redis.pipeline().get(key).pttl(key).execute()
-            if value is None or name.endswith((ADDED_SUFFIX, CLAIM_SUFFIX)):
+            is_of_group = prefix == GROUP_PREFIX  # a task's id may end like the key of a chord
+            if value is None or (is_of_group and name.endswith((ADDED_SUFFIX, CLAIM_SUFFIX))):
                 continue
-            lifetime_ms = min(max(ttl_ms, 0), LEASE_MS_MAX)  # Redis reports "never expires" as -1
+            # "Never expires" is -1 in Redis, and 0 for ExpiringDocs.
+            lifetime_ms = min(max(ttl_ms, 0), LEASE_MS_MAX)
             docs = ExpiringDocs(location.results, lifetime_ms)
-            if name.endswith(SIZE_SUFFIX):
+            if is_of_group and name.endswith(SIZE_SUFFIX):
                 chord_key = name.removesuffix(SIZE_SUFFIX)
                 yield from _read_chord(redis, Chords(docs), chord_key, size=int(value))
             else:
