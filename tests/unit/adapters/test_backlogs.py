@@ -290,3 +290,17 @@ def test_results_of_tasks_whose_ids_end_like_the_keys_of_a_chord_are_read(redis_
         redis.mset(dict.fromkeys(keys, "{}"))
     docs = celery_results.read_results(url, parse_location("raftq://"))
     assert {doc.id for doc in docs} == set(keys)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "matches"),
+    [
+        ("#.feed.#", True),
+        ("0.#.1.feed", True),
+        ("*.*.feed", True),
+        ("#.feed.*", False),
+        ("#.eed", False),
+    ],
+)
+def test_a_hash_in_a_topic_binding_stands_for_any_number_of_words(pattern, matches):
+    assert celery_rabbitmq._matches(pattern, "0.1.feed") == matches

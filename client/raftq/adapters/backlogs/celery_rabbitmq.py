@@ -155,10 +155,10 @@ def _bound_queues(bindings: list[dict[str, Any]], exchange: str, routing_key: st
 
 
 def _matches(pattern: str, routing_key: str) -> bool:
-    """Return whether a routing key matches the pattern of a topic binding: ``*`` is one word, ``#`` any text."""
-    wildcards = {"*": r"[^.]+", "#": ".*"}
-    words = (wildcards.get(word) or re.escape(word) for word in pattern.split("."))
-    return re.fullmatch(r"\.".join(words), routing_key) is not None
+    """Return whether a routing key matches a topic binding's pattern: ``*`` is one word, ``#`` zero or more."""
+    wildcards = {"*": r"[^.]*\.", "#": r"(?:[^.]*\.)*"}  # each word with the dot after it
+    words = (wildcards.get(word) or re.escape(f"{word}.") for word in pattern.split("."))
+    return re.fullmatch("".join(words), f"{routing_key}.") is not None
 
 
 def _convert_message(message: Any, queue: str) -> Message:
