@@ -43,3 +43,15 @@ async def test_a_binding_is_deleted_although_another_one_is_written_meanwhile(mo
         monkeypatch.setattr(client, "modify", too_late)
         await bindings.unbind(client, "news", old)
         assert await bindings.table(client, "news") == [new]
+
+
+@pytest.mark.asyncio
+async def test_a_binding_that_another_process_has_just_deleted_is_stored_again():
+    mine, theirs = (Bindings(parse_location("raftq://")) for _ in range(2))
+    binding = Binding("", "", "q", is_transient=False)
+    async with MemoryQueue(clock=ManualClock()).async_client() as client:
+        await theirs.bind(client, "news", binding)
+        assert await mine.table(client, "news") == [binding]
+        await theirs.unbind(client, "news", binding)
+        await mine.bind(client, "news", binding)
+        assert await theirs.table(client, "news") == [binding]

@@ -78,7 +78,7 @@ class Bindings:
 
     async def bind(self, client: AsyncClient, exchange: str, binding: Binding) -> None:
         """Store the binding of a permanent queue. Idempotent."""
-        if binding in await self.table(client, exchange, allow_cached=True):
+        if binding in await self.table(client, exchange):
             return
         insert = DocInsert(
             self._location.bindings, exchange, list(binding.route()), id=_doc_id(exchange, binding)
