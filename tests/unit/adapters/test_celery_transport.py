@@ -348,3 +348,16 @@ def test_workers_of_celery_ask_each_other_at_their_start_what_is_revoked(
 
     del cluster
     assert Mingle(SimpleNamespace(app=Celery(broker="raftq://"))).enabled
+
+
+@pytest.mark.parametrize("is_transient", [False, True])
+def test_an_unbound_queue_keeps_only_its_other_bindings(connection, is_transient):
+    channel = connection.default_channel
+    channel.exchange_declare("news", "topic")
+    channel.queue_declare("q", auto_delete=is_transient)
+    for key in ("old.*", "new.*"):
+        channel.queue_bind("q", "news", key)
+    channel.queue_unbind("q", "news", "old.*")
+    assert [key for key, _, _ in channel.get_table("news")] == ["new.*"]
+    channel.queue_delete("q")
+    assert channel.get_table("news") == []

@@ -88,7 +88,7 @@ class Bindings:
         self._tables.pop(exchange, None)
 
     async def unbind(self, client: AsyncClient, exchange: str, binding: Binding) -> None:
-        """Delete the binding of a permanent queue."""
+        """Delete the binding of a permanent queue. Its ``pattern`` does not matter."""
         while docs := await client.docs(self._location.bindings, id=_doc_id(exchange, binding)):
             # A DependencyError means a concurrent write to this exchange's bindings, so read the new version.
             with contextlib.suppress(DependencyError):
@@ -173,4 +173,5 @@ def _parse_binding(doc: Doc, *, is_transient: bool) -> Binding:
 
 
 def _doc_id(exchange: str, binding: Binding) -> str:
+    """Return the id of a permanent binding. It lacks the pattern, which kombu derives from the routing key."""
     return doc_id(exchange, binding.routing_key, binding.queue)

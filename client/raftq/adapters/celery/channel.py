@@ -221,18 +221,38 @@ class Channel(virtual.Channel):
         )
 
     def _delete(self, queue: str, *args: Any, **_kwargs: Any) -> None:
-        """Hook: delete a queue's messages, and the binding that ``args`` describe, if any."""
+        """Hook: delete a queue's messages and one binding. kombu calls this for each binding of the queue."""
         self._purge(queue)
-        if not args:
-            return
+        if args:
+            exchange, routing_key, *_ = args
+            self._unbind(queue, exchange, routing_key or "")
+
+    def queue_unbind(
+        self,
+        queue: str,
+        exchange: str | None = None,
+        routing_key: str = "",
+        *_args: Any,
+        **_kwargs: Any,
+    ) -> None:
+        """Delete a binding in the cluster. kombu's own method would change only a copy of the bindings."""
+        exchange = exchange or "amq.direct"  # as in kombu's queue_bind
+        self.state.binding_delete(queue, exchange, routing_key)
+        self._unbind(queue, exchange, routing_key or "")
+
+    def _unbind(self, queue: str, exchange: str, routing_key: str) -> None:
         if queue in self._transient:
-            removed = [held for held in self._held_bindings if held.binding.queue == queue]
+            removed = [
+                held
+                for held in self._held_bindings
+                if (held.binding.queue, held.exchange, held.binding.routing_key)
+                == (queue, exchange, routing_key)
+            ]
             self._held_bindings = [held for held in self._held_bindings if held not in removed]
             self._run(lambda _client: _release_bindings(removed))
-            return
-        exchange, routing_key, pattern, *_ = args
-        binding = Binding(routing_key or "", pattern or "", queue, is_transient=False)
-        self._run(lambda client: self._bindings.unbind(client, exchange, binding))
+        else:
+            binding = Binding(routing_key, "", queue, is_transient=False)
+            self._run(lambda client: self._bindings.unbind(client, exchange, binding))
 
     def _size(self, queue: str) -> int:
         """Hook: count the messages that wait in a queue."""
