@@ -1,7 +1,10 @@
 """kombu over raftq, in memory: where messages go, how they come back, and what errors say."""
 
 import contextlib
+import fcntl
+import os
 import select
+import socket
 from collections.abc import Iterator
 from types import SimpleNamespace
 
@@ -361,3 +364,14 @@ def test_an_unbound_queue_keeps_only_its_other_bindings(connection, is_transient
     assert [key for key, _, _ in channel.get_table("news")] == ["new.*"]
     channel.queue_delete("q")
     assert channel.get_table("news") == []
+
+
+@pytest.mark.skipif(os.sysconf("SC_OPEN_MAX") < 2_048, reason="needs a descriptor above 1,023")
+def test_a_process_with_over_a_thousand_open_files_can_wait_for_messages(connection, monkeypatch):
+    low, writer = socket.socketpair()
+    with low:
+        high = socket.socket(fileno=fcntl.fcntl(low, fcntl.F_DUPFD, 1_024))
+    connection.connect()
+    monkeypatch.setattr(socket, "socketpair", lambda: (high, writer))
+    with pytest.raises(TimeoutError):
+        connection.drain_events(timeout=0)

@@ -8,7 +8,7 @@ to a socket pair, whose other end the consumer watches.
 """
 
 import contextlib
-import select
+import selectors
 import socket
 import sys
 import time
@@ -29,6 +29,8 @@ from raftq.adapters.celery.revocations import load_revocations
 from raftq.errors import ConnectionLost, TooBusy, Unavailable
 
 SCHEME: Final = "raftq"
+# Use poll where the system has it, because select fails for a file descriptor above 1,023.
+_Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 def _enable_mingle() -> None:
@@ -138,9 +140,10 @@ class Transport(virtual.Transport):
         deadline = None if timeout is None else time.monotonic() + timeout
         while not self._deliver_next():
             remaining_s = None if deadline is None else max(0.0, deadline - time.monotonic())
-            readable, _, _ = select.select([reader], [], [], remaining_s)
-            if not readable:
-                raise TimeoutError
+            with _Selector() as selector:
+                selector.register(reader, selectors.EVENT_READ)
+                if not selector.select(remaining_s):
+                    raise TimeoutError
             self._drain_wakeups()
 
     def _deliver_next(self) -> bool:
