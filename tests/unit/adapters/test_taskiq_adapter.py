@@ -22,6 +22,7 @@ from raftq.adapters.taskiq import (
     connected,
     schedules,
 )
+from raftq.adapters.taskiq.ticks import Tick
 from raftq.backoff import Backoff
 from raftq.testing import ManualClock, MemoryQueue
 
@@ -266,3 +267,13 @@ async def test_schedules_beyond_one_page_are_listed(cluster, client, monkeypatch
         await source.add_schedule(ScheduledTask(**call, cron="* * * * *", schedule_id=id_))
     assert [schedule.schedule_id for schedule in await source.get_schedules()] == list("abcde")
     await source.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("first_s", "next_s", "is_sent"),
+    [(101.0, 110.99, True), (101.8, 111.0, True), (101.0, 110.0, False)],
+)
+async def test_a_tick_that_is_a_little_early_or_late_is_no_duplicate(first_s, next_s, is_sent):
+    schedule = ScheduledTask(task_name="double", args=[], kwargs={}, labels={}, interval=10)
+    recorded_s = Tick.of(schedule, first_s).time_to_record(None)
+    assert (Tick.of(schedule, next_s).time_to_record(recorded_s) is not None) == is_sent

@@ -11,7 +11,8 @@ from taskiq.scheduler.scheduled_task import ScheduledTask
 
 LABEL: Final = "raftq_tick"
 MINUTE_S: Final = 60
-TOLERANCE_S: Final = 1  # tolerance for early ticks, because a scheduler measures in whole seconds
+# A scheduler wakes at whole seconds. If it wakes up to this much too early, its run counts for the coming second.
+EARLY_S: Final = 0.1
 
 
 class Tick(NamedTuple):
@@ -32,7 +33,9 @@ class Tick(NamedTuple):
         if interval is None:  # a one-off schedule: any earlier run makes this a duplicate
             return cls(id_, at_s=at_s, since_s=0)
         interval_s = interval if isinstance(interval, int) else round(interval.total_seconds())
-        return cls(id_, at_s=at_s, since_s=at_s - interval_s + TOLERANCE_S)
+        at_s = math.floor(now_s + EARLY_S)
+        # With an interval of 10 s, a run at 111 may follow one at 101, but not one at 102 or later.
+        return cls(id_, at_s=at_s, since_s=at_s - interval_s + 1)
 
     @classmethod
     def from_label(cls, label: str) -> Self:
