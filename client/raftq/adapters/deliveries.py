@@ -132,6 +132,6 @@ class Deliveries:
                 "task %s was lost before it was settled, and may run again: %s", task.id, error
             )
         except RaftqError as error:
-            _log.error("task %s cannot be settled, and will run again: %s", task.id, error)
+            _log.error("task %s cannot be settled, and may run again: %s", task.id, error)
         finally:
             self._leases.drop(lease)

@@ -21,11 +21,13 @@ async def until_known(
 ) -> R:
     """Retry ``call`` until a node answers, and return its result.
 
-    ``call`` takes an idempotency key. The key is empty at first; after an unknown outcome it is the key of that
-    attempt, so that the change is not made twice. ``description`` names the call in log messages.
+    ``call`` takes an idempotency key. It gets "" at first, so the client makes a key. After an unknown outcome it gets
+    that key. Nodes forget a key after five minutes, so a later repeat must be harmless. ``description`` names the call
+    in log messages.
 
     Raises:
-        RaftqError: the call was refused, and certainly had no effect.
+        OutcomeUnknown: an attempt may have been done, and no retry can find out, e.g. because the token was revoked.
+        RaftqError: any other error that a retry cannot solve.
     """
     key = ""
     for tries in count():
@@ -33,6 +35,9 @@ async def until_known(
             return await call(key)
         except RaftqError as error:
             if not error.retryable:
+                if key and not error.decisive:
+                    detail = f"it is not known whether the call was done: {error}"
+                    raise OutcomeUnknown(detail, idempotency_key=key) from error
                 raise
             if isinstance(error, OutcomeUnknown):
                 key = error.idempotency_key

@@ -1,0 +1,23 @@
+"""A call is repeated until its outcome is known, and an unknown outcome is not reported as a failure."""
+
+import pytest
+
+from raftq.adapters import until_known
+from raftq.backoff import Backoff
+from raftq.clock import SystemClock
+from raftq.errors import DependencyError, OutcomeUnknown, RaftqError
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("second", "raised"),
+    [(RaftqError(code="unauthenticated"), OutcomeUnknown), (DependencyError(), DependencyError)],
+)
+async def test_only_a_decisive_refusal_ends_an_unknown_outcome(monkeypatch, second, raised):
+    monkeypatch.setattr(until_known, "RETRY_BACKOFF", Backoff(0, 0))
+
+    async def call(key: str) -> None:
+        raise second if key else OutcomeUnknown(idempotency_key="k")
+
+    with pytest.raises(raised):
+        await until_known.until_known(SystemClock(), "a call", call)
