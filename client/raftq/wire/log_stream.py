@@ -32,25 +32,23 @@ class LogStream:
         self._fd = out.fileno()
         self._poller = select.poll()
         self._poller.register(self._fd, select.POLLOUT)
-        self._dropped_lines = 0  # lines dropped since the last successful write
+        self._dropped_lines = 0  # lines dropped since the last warning about them
         self._is_torn = False  # the last line was cut off before its newline
 
     def write(self, text: str) -> None:
-        """Write a line, or count it as lost. Raises ``OSError`` if its reader is gone."""
-        if not self._is_writable():
-            self._dropped_lines += 1
-            return
-        if self._dropped_lines:
+        """Write a line, or count it as dropped. Raises ``OSError`` if its reader is gone."""
+        if self._dropped_lines and self._is_writable():
             # The warning calls this method again. Resetting the count first ends that recursion.
             dropped, self._dropped_lines = self._dropped_lines, 0
             _log.warning("%d lines of this log are missing: its reader was too slow", dropped)
         data = (b"\n" if self._is_torn else b"") + text.encode(errors="replace")
-        self._is_torn = False
         for start in range(0, len(data), PIECE_BYTES):
-            if start and not self._is_writable():
-                self._dropped_lines, self._is_torn = self._dropped_lines + 1, True
+            if not self._is_writable():
+                self._dropped_lines += 1
+                self._is_torn |= start > 0
                 return
             os.write(self._fd, data[start : start + PIECE_BYTES])
+        self._is_torn = False
 
     def _is_writable(self) -> bool:
         """Wait up to ``SLOW_MS`` for the reader, but not at all while it is known to be stalled."""

@@ -78,3 +78,16 @@ def test_a_reader_that_is_gone_disturbs_nobody(reader):
 def test_a_stream_in_memory_stays_as_it_is():
     out = io.StringIO()
     assert log_stream.non_blocking(out) is out
+
+
+def test_a_line_does_not_block_when_the_warning_has_taken_the_last_room(reader):
+    os.set_blocking(reader.stream.fileno(), False)  # so that a write raises where it would block
+    logging.getLogger("node").info("x" * 1_000_000)
+    os.read(reader._end, log_stream.PIECE_BYTES)
+    (stream,) = [
+        handler.stream
+        for handler in logging.getLogger().handlers
+        if isinstance(getattr(handler, "stream", None), log_stream.LogStream)
+    ]
+    stream.write("y" * log_stream.PIECE_BYTES)
+    assert "lines of this log are missing" in reader.read()[-1]
