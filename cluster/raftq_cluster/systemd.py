@@ -31,8 +31,8 @@ class ServiceManager:
             return
         # A leading @ stands for the NUL of Linux's abstract namespace.
         address = "\0" + self._address[1:] if self._address[0] == "@" else self._address
-        sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        with sock, contextlib.suppress(OSError):
+        kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, kind) as sock:
             sock.sendto(state.encode(), address)
 
     async def keep_alive(self) -> None:

@@ -58,3 +58,11 @@ async def test_without_a_watchdog_nobody_is_pinged(listening, period):
     _, path = listening
     service = ServiceManager({"NOTIFY_SOCKET": path, "WATCHDOG_USEC": period})
     await asyncio.wait_for(service.keep_alive(), 30)
+
+
+def test_running_out_of_file_descriptors_is_no_reason_to_stop(monkeypatch):
+    def no_socket(*_arguments):
+        raise OSError("Too many open files")
+
+    monkeypatch.setattr(socket, "socket", no_socket)
+    ServiceManager({"NOTIFY_SOCKET": "@manager"}).notify(READY)
