@@ -109,10 +109,15 @@ class CertificateExpiry:
 
 
 def _read_validities(path: Path) -> list[_Validity]:
-    """Return the validity periods of a file's certificates; [] on errors, which the code that uses the file reports."""
+    """Return the validity periods of a file's certificates, or [] after an error."""
     try:
-        return [_parse_validity(text) for text in _PEM.findall(path.read_text())]
-    except (OSError, ValueError, KeyError):
+        texts = _PEM.findall(path.read_text())
+    except (OSError, ValueError):  # the code that uses the file reports this
+        return []
+    try:
+        return [_parse_validity(text) for text in texts]
+    except (OSError, ValueError, KeyError) as error:  # such as no writable temporary directory
+        _log.warning("the expiry of a certificate is unknown", path=str(path), why=str(error))
         return []
 
 

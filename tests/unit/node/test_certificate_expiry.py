@@ -69,3 +69,13 @@ def test_a_short_certificate_is_told_when_a_fifth_of_its_life_is_left(
     path = write(tmp_path, days)
     now_s = dt.datetime.now(dt.UTC).timestamp() + (days - left) * DAY_S
     assert bool(list(CertificateExpiry([path], now_s=lambda: now_s).warnings())) == is_told
+
+
+def test_without_a_temporary_directory_the_log_says_that_the_expiry_is_unknown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = write(tmp_path, 100)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    with capture_logs() as lines:
+        CertificateExpiry([path])
+    assert [line["event"] for line in lines] == ["the expiry of a certificate is unknown"]
