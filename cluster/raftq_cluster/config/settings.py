@@ -73,15 +73,19 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-# Matches "USER:PASSWORD" in a URL, with "USER:" as group 1, or the value after "password=", which may be quoted.
-_PASSWORD: Final = re.compile(r"(?<=//)([^:@/]*:).*(?=@)|(?<=password=)(?:'[^']*'|[^&\s]*)")
 JOIN_WAIT: Final = "wait"  # ``--join wait``: wait until a leader adds this node
 NODE_ID: Final = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
+
+# A password in a DSN, in two forms. The group of each form is the text before the password.
+_PASSWORD: Final = re.compile(
+    r"(?<=//)([^:@/]*:).*(?=@)"  # //USER:PASSWORD@
+    r"|(password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|[^&\s])*)"  # password=VALUE, quoted or not
+)
 
 
 def without_password(dsn: str) -> str:
     """Return a DSN with its password masked, safe to show and to log."""
-    return _PASSWORD.sub(r"\1***", dsn)
+    return _PASSWORD.sub(r"\1\2***", dsn)
 
 
 def peer_addresses(text: str) -> tuple[str, ...]:
