@@ -265,4 +265,5 @@ def pg_print(ctx: click.Context, /, **options: Any) -> None:
     """Print the SQL that init would run. Needs no database."""
     from raftq_cluster.commands import postgres  # noqa: PLC0415 - optional dependency
 
-    click.echo(postgres.script(_merge_flags(ctx, options)["postgres_schema"] or "raftq"), nl=False)
+    flags = {**_merge_flags(ctx, options), "backend": "postgres", "postgres_dsn": "unused"}
+    click.echo(postgres.script(load_settings(flags).settings.postgres_schema), nl=False)

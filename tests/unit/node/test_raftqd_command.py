@@ -120,3 +120,8 @@ def test_at_a_terminal_the_ready_node_says_how_to_go_on(monkeypatch, is_terminal
     assert ready.startswith("raftq ready node=n1 http=127.0.0.1:7677 ")
     assert any("https://127.0.0.1:7677/ui/" in line for line in hints) == is_terminal
     assert bool(hints) == is_terminal
+
+
+def test_pg_print_takes_the_schema_from_where_init_takes_it(run):
+    result = run("pg", "print", env={"RAFTQ_POSTGRES_SCHEMA": "other"})
+    assert "CREATE SCHEMA other;" in result.stdout
