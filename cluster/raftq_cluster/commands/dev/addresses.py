@@ -1,14 +1,17 @@
 """Lay out the nodes of ``raftqd dev``: check the options, and choose each node's ports, data directory and shard.
 
-Sockets that are bound but do not listen reserve the ports as long as ``raftqd dev`` runs. So it notices an occupied
-port before it starts anything, and no other program gets the port of a node that you have killed. Source: socket(7),
-SO_REUSEADDR: of several sockets that are bound to a port, one can listen.
+``raftqd dev`` *reserves* each port while it runs: it binds a socket to the port, but does not listen. So it notices a
+taken port before it starts anything, and the kernel does not hand out a killed node's port as a free one. The node can
+still listen there, because both sockets set SO_REUSEADDR. So could any other server that asks for this very port.
+
+Several nodes keep their peer addresses from one run to the next, whatever ``--peer`` says. They have stored each
+other's addresses, and would not find each other if all of them moved at once.
 """
 
 import errno
 import socket
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -78,12 +81,12 @@ def check_options(options: DevOptions) -> None:
         _check_directory(Path(options.data_dir), options.processes)
 
 
-def _check_directory(folder: Path, nodes: int) -> None:
+def _check_directory(folder: Path, processes: int) -> None:
     """Reject a data directory that was created for another number of nodes."""
     stored_nodes = len(list(folder.glob(f"n[0-9]/{_NODE_FILE}")))
     if (folder / _NODE_FILE).exists():
         stored_nodes = 1
-    if stored_nodes and stored_nodes != nodes:
+    if stored_nodes and stored_nodes != processes:
         # A shard has an odd number of nodes, so an even number means two shards.
         size = stored_nodes if stored_nodes % 2 else f"{stored_nodes // 2} --shards 2"
         raise _usage_error(
@@ -95,22 +98,25 @@ def _check_directory(folder: Path, nodes: int) -> None:
 def reserve_ports(options: DevOptions, folder: Path) -> Iterator[list[NodeLayout]]:
     """Yield the addresses and directories of all nodes, and reserve their ports until the context exits.
 
-    ``folder`` is the data directory of a single node, or the parent of the data directories of several.
+    ``folder`` is the data directory of a single node, or the parent of the data directories of several. Several
+    nodes get the peer addresses in its ``_PEERS_FILE``, which is written here.
 
     Raises:
         StartError: an address is malformed, is not a loopback address, or is in use.
     """
-    requested = _requested_addresses(options, folder)
-    sockets: list[socket.socket] = []
-    try:
+    requested = _requested_addresses(options)
+    previous_peers = _previous_peers(folder)
+    for addresses, peer in zip(requested, previous_peers, strict=False):
+        addresses["peer"] = peer
+    with ExitStack() as sockets:
         layouts = []
         for number, addresses in enumerate(requested):
-            node_id = f"n{number + 1}"
             bound = {}
             for name, address in addresses.items():
-                sock = _bind(name if options.processes == 1 else f"{name} of {node_id}", address)
-                sockets.append(sock)
+                flag = "--data-dir" if address in previous_peers else f"--{name}"
+                sock = sockets.enter_context(_reserve(address, flag))
                 bound[name] = Address(address.host, sock.getsockname()[1])
+            node_id = f"n{number + 1}"
             data_dir = folder if options.processes == 1 else folder / node_id
             shard = SHARDS[number // options.nodes]
             layouts.append(NodeLayout(node_id=node_id, data_dir=data_dir, shard=shard, **bound))
@@ -118,25 +124,19 @@ def reserve_ports(options: DevOptions, folder: Path) -> Iterator[list[NodeLayout
             text = "".join(f"{layout.peer}\n" for layout in layouts)
             (folder / _PEERS_FILE).write_text(text, encoding="ascii")
         yield layouts
-    finally:
-        for sock in sockets:
-            sock.close()
 
 
-def _requested_addresses(options: DevOptions, folder: Path) -> list[dict[str, Address]]:
-    """Return the addresses of each node. All addresses are validated here, before any port is bound."""
+def _requested_addresses(options: DevOptions) -> list[dict[str, Address]]:
+    """Return the addresses that the flags give to each node, by protocol."""
     firsts = {name: _parse_loopback(name, getattr(options, name)) for name in _PROTOCOLS}
-    requested = [
+    return [
         {name: _nth_address(name, first, number) for name, first in firsts.items()}
         for number in range(options.processes)
     ]
-    for addresses, peer in zip(requested, _previous_peers(folder), strict=False):
-        addresses["peer"] = peer
-    return requested
 
 
 def _previous_peers(folder: Path) -> list[Address]:
-    """Return the peer addresses of the previous run. They are reused, because a cluster cannot change all at once."""
+    """Return the peer addresses of the previous run; [] if there was none."""
     try:
         lines = (folder / _PEERS_FILE).read_text(encoding="ascii").splitlines()
         return [Address.parse(line) for line in lines]
@@ -168,8 +168,8 @@ def _nth_address(name: str, first: Address, number: int) -> Address:
     return Address(first.host, port)
 
 
-def _bind(flag: str, address: Address) -> socket.socket:
-    """Return a socket that reserves the address without listening. ``flag`` names the address in errors."""
+def _reserve(address: Address, flag: str) -> socket.socket:
+    """Return a socket that reserves the address without listening. Errors name ``flag`` as its origin."""
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
     sock = socket.socket(family)
     try:
@@ -177,12 +177,15 @@ def _bind(flag: str, address: Address) -> socket.socket:
         sock.bind(address)
     except OSError as error:
         sock.close()
-        if error.errno == errno.EADDRINUSE:
-            raise StartError(
-                f"--{flag}: {address} is taken by another process: if raftq runs there, use it, or"
-                " choose free ports with --http 127.0.0.1:0 --text 127.0.0.1:0 --peer 127.0.0.1:0"
-            ) from error
-        raise StartError(f"--{flag}: {address} cannot be used: {error.strerror}") from error
+        if error.errno != errno.EADDRINUSE:
+            raise StartError(f"{flag}: {address} cannot be used: {error.strerror}") from error
+        advice = (
+            "the nodes in this directory need it as a peer address, so stop that process"
+            if flag == "--data-dir"
+            else "if raftq runs there, use it, or choose free ports with"
+            " --http 127.0.0.1:0 --text 127.0.0.1:0 --peer 127.0.0.1:0"
+        )
+        raise StartError(f"{flag}: {address} is taken by another process: {advice}") from error
     return sock
 
 
