@@ -1,9 +1,11 @@
 """``raftqd dev`` while it starts: it does not hang, and its errors say what helps."""
 
+import asyncio
 import socket
 
 import pytest
 
+from raftq_cluster.commands.dev import processes
 from raftq_cluster.commands.dev.addresses import DevOptions, reserve_ports
 from raftq_cluster.config import StartError
 
@@ -21,3 +23,17 @@ def test_a_taken_peer_port_of_the_previous_run_is_not_blamed_on_a_flag(tmp_path)
             pass
     assert caught.value.sentence.startswith("--data-dir: ")
     assert "--peer" not in caught.value.sentence
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_other_output_before_the_ready_line_is_skipped(tmp_path):
+    (tmp_path / "noisy.py").write_text(
+        "import signal\nprint('hello\\nraftq ready ', flush=True)\nsignal.pause()\n"
+    )
+    child = processes.Child("n1", ["noisy"], folder=tmp_path, is_node=True)
+    await child.start(lambda _child, _code: None)
+    try:
+        await asyncio.wait_for(child.wait_until_ready(), 20)
+    finally:
+        await child.stop()

@@ -83,14 +83,14 @@ class Child:
         assert process.stdout is not None
         try:
             async with asyncio.timeout(START_TIMEOUT_S):
-                line = await process.stdout.readline()
+                while line := await _read_line(process.stdout):
+                    if line.startswith(READY):
+                        return
+                exit_code = await process.wait()  # may be 0, or negative after a signal
         except TimeoutError:
             raise StartError(f"{self.name} is not ready after {START_TIMEOUT_S:.0f} s") from None
-        if not line.startswith(READY):
-            # The node has written the reason to stderr, which ``_relay_log`` shows.
-            raise StartError(
-                f"{self.name} did not start", exit_code=max(EXIT_ERROR, await process.wait())
-            )
+        # The node has written the reason to stderr, which ``_relay_log`` shows.
+        raise StartError(f"{self.name} did not start", exit_code=max(EXIT_ERROR, exit_code))
 
     async def stop(self) -> None:
         """Send SIGTERM and wait for the process to exit. Kill it if that takes longer than ``STOP_TIMEOUT_S``."""
