@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from raftq_cluster.commands.dev import processes
+from raftq_cluster.commands.dev import processes, session
 from raftq_cluster.commands.dev.addresses import DevOptions, reserve_ports
 from raftq_cluster.config import StartError
 
@@ -37,3 +37,18 @@ async def test_other_output_before_the_ready_line_is_skipped(tmp_path):
         await asyncio.wait_for(child.wait_until_ready(), 20)
     finally:
         await child.stop()
+
+
+@pytest.mark.asyncio
+async def test_a_process_that_was_not_started_yet_is_not_restarted(tmp_path, monkeypatch):
+    started = []
+
+    async def restart(_session, child):
+        started.append(child)
+
+    monkeypatch.setattr(session.Session, "_restart", restart)
+    with reserve_ports(ONE_NODE, tmp_path) as layouts:
+        dev = session.Session(ONE_NODE, layouts)
+        dev._restart_exited()
+        await asyncio.gather(*dev._restarts)
+    assert started == []

@@ -55,6 +55,11 @@ class Child:
         """Whether the process has been started and has not been seen to exit."""
         return self._process is not None and self._process.returncode is None
 
+    @property
+    def has_exited(self) -> bool:
+        """Whether the process has been started and has been seen to exit."""
+        return self._process is not None and not self.is_alive
+
     async def start(self, on_exit: Callable[["Child", int], None]) -> None:
         """Start the process. ``on_exit`` is called once with its exit code, which is negative for a signal."""
         process = await asyncio.create_subprocess_exec(

@@ -177,7 +177,7 @@ class Session:
 
     def _restart_exited(self) -> None:
         for child in (*self._nodes, self._worker):
-            if not child.is_alive and not self._stopping.is_set():
+            if child.has_exited and not self._stopping.is_set():
                 task = asyncio.create_task(self._restart(child))
                 self._restarts.add(task)
                 task.add_done_callback(self._restarts.discard)
