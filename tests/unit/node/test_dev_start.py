@@ -2,12 +2,14 @@
 
 import asyncio
 import socket
+from unittest.mock import Mock
 
 import pytest
 
 from raftq_cluster.commands.dev import processes, session
 from raftq_cluster.commands.dev.addresses import DevOptions, reserve_ports
 from raftq_cluster.config import StartError
+from raftq_cluster.config.settings import Address
 
 ANY_PORT = "127.0.0.1:0"
 ONE_NODE = DevOptions(True, None, 1, ANY_PORT, ANY_PORT, ANY_PORT)
@@ -52,3 +54,12 @@ async def test_a_process_that_was_not_started_yet_is_not_restarted(tmp_path, mon
         dev._restart_exited()
         await asyncio.gather(*dev._restarts)
     assert started == []
+
+
+def test_the_wait_for_a_leader_ends(monkeypatch):
+    connection = Mock()
+    connection.getresponse().read.side_effect = [b'{"leader": ""}']
+    monkeypatch.setattr(session, "HTTPConnection", Mock(return_value=connection))
+    monkeypatch.setattr(session, "START_TIMEOUT_S", 0)
+    with pytest.raises(StartError, match="knows no leader"):
+        session._find_leader(Address("127.0.0.1", 1))

@@ -233,8 +233,9 @@ def _write_shards(path: Path, layouts: list[NodeLayout]) -> None:
 def _find_leader(node: Address) -> str:
     """Poll a node until it knows a leader, and return the leader's id."""
     connection = HTTPConnection(*node, timeout=START_TIMEOUT_S)
+    deadline = time.monotonic() + START_TIMEOUT_S
     try:
-        while True:
+        while time.monotonic() < deadline:
             connection.request("GET", "/v1/cluster")
             if leader := json.loads(connection.getresponse().read())["leader"]:
                 return str(leader)
@@ -243,6 +244,7 @@ def _find_leader(node: Address) -> str:
         raise StartError(f"the node at {node} does not answer: {error}") from error
     finally:
         connection.close()
+    raise StartError(f"the node at {node} knows no leader after {START_TIMEOUT_S:.0f} s")
 
 
 async def _put_samples(url: str) -> None:
