@@ -65,7 +65,7 @@ class Deliveries:
             await asyncio.wait({settling})  # the deletion continues if the caller is cancelled
 
     def release(self, tag: str, delay: Duration = 0, *, was_started: bool = True) -> None:
-        """Release the task. If work on it never began, its first claim is not counted."""
+        """Release the task. If work on it never began and this was its first claim, the claim is not counted."""
         self._settle(
             tag, lambda task: task.change(delay=delay) if was_started else task.unclaim(delay=delay)
         )
@@ -96,15 +96,15 @@ class Deliveries:
             self.release(tag)
         if self._settling:
             await asyncio.wait(self._settling, timeout=CLOSE_TIMEOUT_S)
-        for task in (*self._settling, self._renewing):
-            task.cancel()
+        for background in (*self._settling, self._renewing):
+            background.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._renewing
 
     def _settle(
         self, tag: str, change: Callable[[Task], Change] | None
     ) -> "asyncio.Task[None] | None":
-        """Start committing a delivery in the background. Return that task, or None if it was settled before."""
+        """Start committing a delivery in the background. Return the asyncio task, or None if it was settled before."""
         lease = self._held.pop(tag, None)
         if lease is None:
             return None

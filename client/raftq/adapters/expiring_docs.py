@@ -5,7 +5,7 @@ as long as its lease. All processes use the same claimant name, so that each of 
 """
 
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from raftq.client import AsyncClient
 from raftq.docs import Doc, DocInsert
@@ -15,13 +15,11 @@ from raftq.tasks import Insert, Modified
 CLAIMANT: Final = "expiring-docs"
 IDS_MAX: Final = 500  # doc ids to read in one request
 
-Change: TypeAlias = Callable[[Any], Any]
-
 
 class ExpiringDocs:
     """Docs under ``path`` that expire ``lifetime_ms`` after they were written. A lifetime of 0 means never.
 
-    A call with an unknown outcome is safe to repeat, unless it increments a value.
+    A call with an unknown outcome is safe to repeat, unless it increments a value or would insert its tasks again.
     """
 
     def __init__(self, path: str, lifetime_ms: int) -> None:
@@ -44,12 +42,17 @@ class ExpiringDocs:
         return {doc.id: doc.value for doc in docs}
 
     async def write(
-        self, client: AsyncClient, id_: str, change: Change, inserts: Sequence[Insert] = ()
+        self,
+        client: AsyncClient,
+        id_: str,
+        change: Callable[[Any], Any],
+        inserts: Sequence[Insert] = (),
     ) -> None:
         """Replace a value with ``change(old)``, and retry on conflicts. ``old`` is None if there is no value yet.
 
         The first try assumes that there is no value, so ``change`` may be called more than once. If it returns None,
-        nothing is written. ``inserts`` are tasks to insert atomically with the value.
+        nothing is written. ``inserts`` are tasks to insert atomically with the value. They must have no ids, because
+        a conflict of theirs would be retried forever.
         """
         doc: Doc | None = None
         while True:

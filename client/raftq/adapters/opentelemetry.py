@@ -54,17 +54,17 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
 
     @app.middleware
     def process(job: CurrentJob) -> Iterator[None]:
-        trace_context = trace.INVALID_SPAN_CONTEXT
+        span_context = trace.INVALID_SPAN_CONTEXT
         try:
             with _span(
                 tracer, "process", job.queue, job.id, _W3C.extract(job.trace_context)
             ) as span:
-                trace_context = span.get_span_context()
+                span_context = span.get_span_context()
                 yield
         finally:
             # The worker logs the outcome of the run after this point, and that log line needs the trace ids. The
             # context is never detached, because each run has its own context variables.
-            attach(trace.set_span_in_context(NonRecordingSpan(trace_context)))
+            attach(trace.set_span_in_context(NonRecordingSpan(span_context)))
 
     app.around_enqueue = send
 

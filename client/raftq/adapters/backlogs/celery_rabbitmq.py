@@ -26,7 +26,9 @@ MANAGEMENT_PORT: Final = 15_672
 # half as long as the level above it.
 DELAY_QUEUE: Final = re.compile(r"(?P<prefix>.+_)?celery_delayed_(?P<level>\d+)")
 DELIVERY_EXCHANGE: Final = "celery_delayed_delivery"
-DELAY_PREFIX: Final = re.compile(r"(?:[01]\.){28}")  # encodes the delay in the routing key
+DELAY_PREFIX: Final = re.compile(
+    r"(?:[01]\.){28}"
+)  # the delay in a routing key: a bit for each level
 # AMQP properties that kombu's message format stores outside "properties".
 TOP_LEVEL_PROPERTIES: Final = {"content_type", "content_encoding", "application_headers"}
 
@@ -100,15 +102,15 @@ def read_tasks(
             for queue in queues:
                 insert = insert_of(location.queue(queue), _convert_message(message, queue))
                 # Delete the message only with its last copy.
-                settle = message.ack if queue == queues[-1] else None
-                yield PendingTask(_source_id(message, queue), insert, settle)
+                ack = message.ack if queue == queues[-1] else None
+                yield PendingTask(_source_id(message, queue), insert, delete_in_source=ack)
 
 
 def finish_deleting(broker: Any, management: ManagementApi) -> None:
     """Wait until RabbitMQ has deleted the acknowledged messages. Call this before you close the connection.
 
     When a connection closes, a quorum queue drops the acknowledgements that it has not stored yet. It does store them
-    before it answers a read, so this function reads once from each queue.
+    before it answers a read, so this function reads once from each queue. A message that it gets is requeued once more.
     """
     for name in _list_queues(management):
         broker.default_channel.basic_get(name)

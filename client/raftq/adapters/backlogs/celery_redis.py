@@ -33,7 +33,7 @@ def read_tasks(
 ) -> Iterator[PendingTask]:
     """Yield the tasks, the oldest of each list first, without changing anything in Redis.
 
-    Messages that are not tasks are counted in ``skipped``. ``key_prefix`` is Celery's ``global_keyprefix``.
+    Queued messages that are not tasks are counted in ``skipped``. ``key_prefix`` is Celery's ``global_keyprefix``.
     """
     redis = import_driver("redis", "redis").Redis.from_url(url)
     yield from _queued_tasks(redis, location, skipped, key_prefix)
@@ -64,7 +64,7 @@ def _unacked_tasks(redis: Any, location: Location, key_prefix: str) -> Iterator[
 
 
 def _read_messages(redis: Any, key: bytes) -> Iterator[Message]:
-    """Yield the messages of a list, oldest first. Stop at the first item that is not a kombu message."""
+    """Yield the messages of a list, oldest first. Stop at an item that is not kombu's: the list is not a queue."""
     end = -1  # negative indexes count from the tail, where the oldest message is
     while page := redis.lrange(key, end - PAGE_SIZE + 1, end):
         for text in reversed(page):
@@ -116,4 +116,6 @@ def _pending_task(location: Location, queue: str, message: Message) -> PendingTa
     insert = insert_of(location.queue(queue), message)
     # In Redis, priority 0 comes first; in raftq, the largest one.
     insert = replace(insert, priority=-insert.priority)
-    return PendingTask(f"celery {message['properties']['delivery_tag']} {queue}", insert)
+    return PendingTask(
+        source_id=f"celery {message['properties']['delivery_tag']} {queue}", insert=insert
+    )

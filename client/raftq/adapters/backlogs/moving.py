@@ -3,6 +3,8 @@
 Each task is inserted together with a marker doc, whose id is derived from the task's id in the source. If you repeat
 the import, the cluster refuses the markers that already exist, and with them their tasks. This also holds for tasks
 that workers have finished in the meantime. Markers expire after 7 days.
+
+Docs, such as Celery's results, are imported too. They need no marker, because they have fixed ids.
 """
 
 import hashlib
@@ -20,8 +22,8 @@ from raftq.errors import DependencyError, InvalidRequest, RaftqError, TooLarge
 from raftq.sync_client import Client
 from raftq.tasks import Insert
 
-NAMESPACE: Final = "/imported/gc=0"
-LEASE_MS_MAX: Final = 7 * 24 * 3_600_000
+NAMESPACE: Final = "/imported/gc=0"  # with gc=0, the cluster deletes a marker when its lease ends
+LEASE_MS_MAX: Final = 7 * 24 * 3_600_000  # the longest lease, and the lifetime of a marker
 # Client libraries of the sources. Their exceptions are reported as failures to read the source.
 DRIVERS: Final = {"amqp", "kombu", "psycopg", "pymysql", "redis", "rq"}
 
@@ -34,8 +36,8 @@ class PendingTask(NamedTuple):
     source_id: str
     """Identifies the task among all tasks that this kind of source has ever had."""
     insert: Insert
-    settle: Callable[[], object] | None = None
-    """Deletes the task in the source. Called after the cluster has stored the task."""
+    delete_in_source: Callable[[], object] | None = None
+    """Called after the cluster has stored the task."""
 
 
 class _Entry(NamedTuple):
@@ -44,7 +46,7 @@ class _Entry(NamedTuple):
     destination: str
     doc: DocInsert
     task: Insert | None = None
-    settle: Callable[[], object] | None = None
+    delete_in_source: Callable[[], object] | None = None
 
 
 @dataclass
@@ -95,9 +97,9 @@ def move(
     """
     for batch in batches(_read_entries(items), lambda entry: (entry.task or entry.doc).value):
         for entry, outcome in _insert_without_duplicates(client, batch, skipped, dry_run):
-            if entry.settle is not None and outcome != "refused" and not dry_run:
+            if entry.delete_in_source is not None and outcome != "refused" and not dry_run:
                 with _translate_source_errors():
-                    entry.settle()
+                    entry.delete_in_source()
             counts.setdefault(entry.destination, MoveCounts(entry.destination)).add(outcome)
 
 
@@ -108,7 +110,10 @@ def _read_entries(items: Iterable[PendingTask | DocInsert]) -> Iterator[_Entry]:
                 yield _Entry(item.namespace, item)
             else:
                 yield _Entry(
-                    item.insert.queue, _marker_doc(item.source_id), item.insert, item.settle
+                    item.insert.queue,
+                    _marker_doc(item.source_id),
+                    item.insert,
+                    item.delete_in_source,
                 )
 
 

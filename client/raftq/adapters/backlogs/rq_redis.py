@@ -1,6 +1,7 @@
 """Read the unfinished jobs of RQ from Redis, and convert them to calls of raftq job functions.
 
-Functions are matched by module and name. If a function was moved or renamed since, its jobs are not imported.
+Functions are matched by module and name. If a function was moved or renamed since, its jobs are not imported. Jobs
+that have started are imported too, so they run twice unless RQ's workers are stopped.
 """
 
 from collections import Counter
@@ -67,7 +68,8 @@ def read_tasks(
                 for field, feature in UNSUPPORTED_FEATURES.items()
                 if fields.get(field, b"") not in (b"", b"0")
             )
-            yield PendingTask(f"rq {job.id} {job.created_at.timestamp()}", insert)
+            source_id = f"rq {job.id} {job.created_at.timestamp()}"  # a job's id can be reused
+            yield PendingTask(source_id, insert)
 
 
 def _read_jobs(connection: Any) -> Iterator[tuple[Any, Mapping[bytes, bytes]]]:

@@ -18,7 +18,7 @@ MYSQL_PORT: Final = 3_306
 
 
 def read_taskmaster(url: str, table: str) -> Iterator[PendingTask]:
-    """Yield the jobs of all queues. Jobs that Taskmaster has rejected go to raftq's error queues."""
+    """Yield the jobs of all queues. Rejected jobs, which have a ``run_count``, go to raftq's error queues."""
     columns = "id, queue_name, payload, run_count, created_at"
     with import_driver("psycopg", "psycopg[binary]").connect(url) as connection:
         rows = _read_rows(connection, table, columns, condition="TRUE", start_id=0)
@@ -47,9 +47,8 @@ def read_perfectqueue(url: str, table: str) -> Iterator[PendingTask]:
     )
     columns = "id, timeout, data, created_at, resource"
     with database as connection:
-        rows = _read_rows(
-            connection, table, columns, condition="created_at IS NOT NULL", start_id=""
-        )
+        unfinished = "created_at IS NOT NULL"
+        rows = _read_rows(connection, table, columns, condition=unfinished, start_id="")
         for key, due_s, data, created_s, user in rows:
             value = json.loads(gzip.decompress(data) if data.startswith(GZIP_MAGIC) else data)
             type_ = value.pop("type", None) or key.partition(".")[0]  # as PerfectQueue does
@@ -69,7 +68,7 @@ def _valid_name(text: str) -> str:
 def _read_rows(
     connection: Any, table: str, columns: str, condition: str, start_id: object
 ) -> Iterator[Any]:
-    """Yield the rows of a table by id, one page at a time. ``start_id`` must be smaller than every id."""
+    """Yield the rows of a table in pages. ``columns`` must begin with id, and ``start_id`` be below every id."""
     query = (
         f"SELECT {columns} FROM {table} WHERE {condition} AND id > %s ORDER BY id LIMIT {PAGE_SIZE}"  # noqa: S608 - the user supplies the table name
     )

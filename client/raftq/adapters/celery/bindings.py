@@ -99,7 +99,7 @@ class Bindings:
     async def hold(self, client: AsyncClient, exchange: str, binding: Binding) -> "HeldBinding":
         """Store the binding of a transient queue, and keep renewing its lease."""
         held = HeldBinding(client, self._location.transient_bindings, exchange, binding)
-        await held.write()
+        await held.start()
         self._tables.pop(exchange, None)
         return held
 
@@ -120,7 +120,7 @@ class HeldBinding:
         self._doc_set: DocSet | None = None  # has the lease; None while the doc is not stored
         self._renewing: asyncio.Task[None] | None = None
 
-    async def write(self) -> None:
+    async def start(self) -> None:
         """Store the binding, and start renewing its lease in the background."""
         await self._insert_doc()
         self._renewing = asyncio.create_task(self._renew_forever())

@@ -47,7 +47,7 @@ _log = logging.getLogger("raftq.adapters")
 
 
 class QoS(virtual.QoS):
-    """Tracks unacknowledged messages for kombu. kombu must not restore them, because the feed releases their tasks."""
+    """Tracks unacknowledged messages for kombu. At shutdown, the feed releases their tasks, so kombu must not."""
 
     restore_at_shutdown = False
 
@@ -89,7 +89,7 @@ class Delivery(virtual.Message):
         if self.errors:
             _type, error, _traceback = self.errors[0]
             self.channel.quarantine(self.delivery_tag, f"cannot be read: {error!r}")
-        super().reject(requeue)
+        super().reject(requeue)  # after a quarantine, this leaves the task where it is
 
 
 class Channel(virtual.Channel):
@@ -365,7 +365,7 @@ class Channel(virtual.Channel):
         self._wake_if_pending()
 
     def _restore(self, message: virtual.Message) -> None:
-        """Hook: put an unacknowledged message back into its queue."""
+        """Hook: put an unacknowledged message back into its queue, for ``basic_recover``."""
         self._call_feed(lambda feed: feed.release(message.delivery_tag))
 
     def _wake_if_pending(self) -> None:

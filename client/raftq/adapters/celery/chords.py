@@ -8,6 +8,8 @@ A chord is named by the id of its Celery group, and is stored in these docs:
 - ``GROUP/added``: the number of parts that were added later.
 - ``GROUP/body``: "begun" or "sent". Several workers may find the chord complete. The one that inserts this doc sends
   the body.
+
+The docs expire as ``expiring_docs`` describes: a lease on their key is their lifetime, and excludes no worker.
 """
 
 import contextlib
@@ -26,7 +28,7 @@ POLLS_MAX: Final = 20  # after this many polls, that worker is presumed dead
 
 
 class Chords:
-    """The chords of one application."""
+    """The chords of one application. Each ``client`` must have the shared claimant ``expiring_docs.CLAIMANT``."""
 
     def __init__(self, docs: ExpiringDocs) -> None:
         self._docs = docs
@@ -54,24 +56,27 @@ class Chords:
     ) -> bool:
         """Store the result of a part unless it is already stored, and return whether the chord is complete."""
         await self._docs.insert(client, self.part_doc(group, part, index, value))
-        return await self._size_is_at_most(client, group, await self._count_results(client, group))
+        count = await self._renew_and_count_results(client, group)
+        return await self._size_is_at_most(client, group, count)
 
-    async def _count_results(self, client: AsyncClient, group: str) -> int:
-        """Return how many parts have a result, and renew the lifetime of these results.
+    async def _renew_and_count_results(self, client: AsyncClient, group: str) -> int:
+        """Renew the lifetime of the parts' results, and return how many there are.
 
-        The answer to a claim of their key has the count without the docs. The claim's lease becomes their lifetime.
+        One claim of their key does both, because it starts a new lease and its answer has the number of docs.
         """
         lifetime_ms = self._docs.lifetime_ms
-        lease_ms = lifetime_ms or 1  # results that never expire need no lease, but a claim does
+        lease_ms = lifetime_ms or 1  # 0 means "never expires", but a claim needs a lease
         claimed = await client.claim_docs(
             (self._docs.namespace, group), lease=lease_ms / 1_000, omit_docs=True
         )
-        (results,) = claimed.sets
-        if lifetime_ms and results.at < client.clock.time_ms() + lifetime_ms // 2:
-            # The setting lease_max has shortened the lease. It limits only claims, so a modification can extend it.
+        (doc_set,) = claimed.sets
+        count, lease_left_ms = doc_set.docs, doc_set.at - client.clock.time_ms()
+        # The setting lease_max, if its pattern matches the namespace, shortens the lease of a claim but not that of a
+        # modification. Even a full lease seems a little short here, so extend it only if over half of it is missing.
+        if lifetime_ms and lease_left_ms < lifetime_ms // 2:
             with contextlib.suppress(DependencyError):  # a concurrent part does the same
-                await client.modify(doc_leases=[results.lease(lease=lifetime_ms / 1_000)])
-        return results.docs
+                await client.modify(doc_leases=[doc_set.lease(lease=lifetime_ms / 1_000)])
+        return count
 
     async def _size_is_at_most(self, client: AsyncClient, group: str, count: int) -> bool:
         """Return whether a chord has at most ``count`` parts. Return False if its size is not stored yet."""
@@ -97,8 +102,8 @@ class Chords:
             raise TooLarge(f"a chord can have {PARTS_MAX:,} tasks at most")
         return [doc.value for doc in docs]
 
-    async def may_send_body(self, client: AsyncClient, group: str) -> bool:
-        """Return whether the caller should send the body.
+    async def acquire_body(self, client: AsyncClient, group: str) -> bool:
+        """Try to become the worker that sends the body, and return whether the caller is that worker.
 
         If another worker has started to send the body, wait for that worker. If it does not finish in time, presume
         that it has died and return True.

@@ -32,6 +32,7 @@ class Source(NamedTuple):
 
     name: str
     no_ack: bool
+    """At most once, as in AMQP: a task is deleted when it is claimed, and does not count toward the prefetch limit."""
     is_transient: bool
     """The queue belongs to this consumer alone. Its tasks are claimed at once, regardless of the prefetch limit."""
 
@@ -80,7 +81,10 @@ class Feed:
         self._changed.set()
 
     def cancel(self, name: str) -> None:
-        """Stop consuming from a queue, and release its tasks that are still in the inbox."""
+        """Stop consuming from a queue, and release its tasks that are still in the inbox. With ``no_ack`` they are lost.
+
+        The channel's thread must wait for this call, because it must not read the inbox meanwhile.
+        """
         self._sources = {
             queue: source for queue, source in self._sources.items() if source.name != name
         }

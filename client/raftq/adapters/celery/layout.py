@@ -21,7 +21,8 @@ DEFAULT_PATH: Final = "celery"
 # Default timeout of one call, including its retries. It is longer than a leader election. kombu may repeat a failed
 # call once more.
 TIMEOUT_S: Final = 10.0
-ID_BYTES_MAX: Final = 64
+ID_BYTES_MAX: Final = 64  # the node's limit; a SHA-256 in hex just fits
+# Splits "raftq://a:1,b:2/shop" into nodes and path. A node after a comma may repeat the scheme.
 _URL_PATTERN: Final = re.compile(
     r"(?P<nodes>\w+://(?:[^/,]+(?:,(?:\w+://)?[^/,]+)*)?)/*(?P<path>.*?)/*"
 )
@@ -30,7 +31,10 @@ _SAFE_CHARS: Final = "@:+,~!*'()$&"
 
 
 class Location(NamedTuple):
-    """A cluster, and the path under which an application has its queues and docs."""
+    """A cluster, and the path under which an application has its queues and docs.
+
+    In a queue or namespace with ``gc=0`` in its name, the cluster deletes ready tasks and docs without a lease.
+    """
 
     nodes: str | None
     """The URLs of the nodes, with the token if there is one. None means ``RAFTQ_URL``, or a node on this machine."""

@@ -80,9 +80,10 @@ def check_task(headers: dict[str, Any], body: Any) -> None:
         return  # an event or a command
     try:
         convert(headers if is_protocol_2 else body, _TaskFields)
-        args, kwargs, links = (
-            body if is_protocol_2 else (body.get("args", []), body.get("kwargs", {}), body)
-        )
+        if is_protocol_2:
+            args, kwargs, links = body
+        else:
+            args, kwargs, links = body.get("args", []), body.get("kwargs", {}), body
         convert((args, kwargs, links), tuple[list[Any], dict[str, Any], _Links])
     except (ValidationError, TypeError, ValueError) as error:
         raise DecodeError(f"this is not a Celery task: {error}") from error
@@ -111,7 +112,8 @@ def is_expired(task: Task, message: Message) -> bool:
     if (message.get("headers") or {}).get("expires"):
         return False
     expiration_ms = message["properties"].get("expiration")
-    return bool(expiration_ms) and task.modified - task.created > int(expiration_ms)
+    waited_ms = task.modified - task.created  # the claim has just set ``modified``
+    return bool(expiration_ms) and waited_ms > int(expiration_ms)
 
 
 def _arrival_ms(headers: dict[str, Any]) -> int | None:

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
 
 
 class PublishBatch:
-    """Collects the messages of one channel, and sends up to ``max_size`` of them in one request."""
+    """Collects the messages of one channel, and sends them together when they make ``max_size`` tasks or more."""
 
     def __init__(self, channel: "Channel", max_size: int) -> None:
         self.channel = channel

@@ -29,7 +29,7 @@ from raftq.errors import OutcomeUnknown, TooLarge
 
 R = TypeVar("R")
 
-# Results are held under leases, and this is the longest lease.
+# The longest lease. It limits a result's lifetime, because ExpiringDocs makes a doc expire with its lease.
 EXPIRES_S_MAX: Final = 7 * 24 * 3_600
 # The pause between polls for a result starts at POLL_MIN_S, and doubles up to POLL_MAX_S.
 POLL_MIN_S: Final = 0.02
@@ -212,7 +212,7 @@ class ResultBackend(KeyValueStoreBackend):
         )
         if not is_complete:
             return
-        if self._run_with_retries(lambda client: self._chords.may_send_body(client, group)):
+        if self._run_with_retries(lambda client: self._chords.acquire_body(client, group)):
             self._send_body(group, maybe_signature(request.chord, app=self.app))
             self._run_with_retries(lambda client: self._chords.mark_body_sent(client, group))
 

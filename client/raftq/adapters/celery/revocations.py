@@ -9,6 +9,7 @@ import json
 import logging
 import sys
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 from raftq.adapters.celery.layout import Location, doc_id
@@ -29,8 +30,8 @@ def store_revocations(client: Client, location: Location, message: Message) -> N
     docs = _docs_of(location)
     inserts = [docs.new(doc_id(id_), id_) for id_ in dict.fromkeys(_revoked_ids(message))]
 
-    async def write(client: AsyncClient) -> None:
-        await asyncio.gather(*[docs.insert(client, insert) for insert in inserts])
+    async def write(async_client: AsyncClient) -> None:
+        await asyncio.gather(*[docs.insert(async_client, insert) for insert in inserts])
 
     if inserts:
         try:
@@ -45,7 +46,7 @@ def load_revocations(client: Client, location: Location) -> None:
     if state is None:
         return
     try:
-        state.revoked.update(client.run(lambda client: _read_ids(client, _docs_of(location))))
+        state.revoked.update(client.run(partial(_read_ids, docs=_docs_of(location))))
     except RaftqError as error:
         _log.warning("the worker does not know which tasks were revoked earlier: %s", error)
 
@@ -58,7 +59,7 @@ async def _read_ids(client: AsyncClient, docs: ExpiringDocs) -> list[str]:
         ids += [str(doc.value) for doc in page]
         if len(page) < PAGE_DOCS:
             return ids
-        start = f"{page[-1].key}!"  # sorts just after the last key
+        start = f"{page[-1].key}!"  # just after the last key: doc_id quotes all below "!"
 
 
 def _docs_of(location: Location) -> ExpiringDocs:

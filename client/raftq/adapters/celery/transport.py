@@ -69,12 +69,13 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         _enable_mingle()
+        # If the URL has several parts with ";" between them, kombu has split it into ``alt``.
         self.location = parse_location(";".join(client.alt) or client.hostname)
         client.transport_options = translate_options(client.transport_options)
         timeout = client.transport_options.get("timeout", TIMEOUT_S)
         self.raftq = shared_client(self.location.nodes, timeout=timeout)
         self.bindings = Bindings(self.location)
-        self.is_worker = False  # true once a Celery worker has registered its event loop
+        self.is_worker = False  # in a Celery worker, the channels check each task
         self._sockets: _WakeupSockets | None = None  # a connection that only publishes has none
 
     def driver_version(self) -> str:

@@ -17,7 +17,7 @@ from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.adapters.queue_order import order_by_priority
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.taskiq.run_ends import RunEnds
-from raftq.adapters.taskiq.ticks import LABEL, Tick
+from raftq.adapters.taskiq.ticks import TICK_LABEL, Tick
 from raftq.adapters.until_known import until_known
 from raftq.old_names import renamed
 from raftq.tasks import Insert, Task
@@ -70,11 +70,13 @@ class RaftqBroker(Connected, AsyncBroker):
             delay=delay_s if delay_s > 0 else None,
             priority=int(labels.get("priority") or 0),
         )
-        if LABEL not in labels or "_retries" in labels:  # a retry inherits the tick label
+        is_retry = "_retries" in labels  # from Taskiq's retry middleware, which copies the tick too
+        if TICK_LABEL not in labels or is_retry:
             await client.modify(inserts=[insert])
             return
         # A scheduled run: insert the task only if no other scheduler has sent this run. See the module ticks.
-        tick = Tick.from_label(labels[LABEL])
+        # The same check makes a repeat harmless, so the call needs no idempotency key.
+        tick = Tick.from_label(labels[TICK_LABEL])
         await until_known(
             client.clock,
             f"schedule {tick.schedule_id}",

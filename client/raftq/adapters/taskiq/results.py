@@ -9,7 +9,6 @@ from taskiq.exceptions import ResultGetError
 from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.until_known import until_known
-from raftq.errors import TooLarge
 from raftq.old_names import renamed
 from raftq.wire.durations import DAY_MS, Duration, duration_ms
 
@@ -29,7 +28,7 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
     def __init__(
         self, url: str | None = None, path: str = "/taskiq/results", *, keep: Duration = "1d"
     ) -> None:
-        if duration_ms(keep) > 7 * DAY_MS:
+        if duration_ms(keep) > 7 * DAY_MS:  # the longest lease of a doc
             raise ValueError("results are kept for 7 days at most, or forever with keep=0")
         super().__init__(url)
         self._docs = ExpiringDocs(path, duration_ms(keep))
@@ -37,11 +36,11 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
     async def set_result(self, task_id: str, result: TaskiqResult[R]) -> None:
         """Store a result, retrying until a node answers, because Taskiq deletes the task even if this call fails.
 
-        If the result cannot be stored, store an error instead. Otherwise the task's caller would wait forever.
+        If the result cannot be stored, raise, but first store an error, so that the task's caller does not wait forever.
         """
         try:
             await self._write(task_id, result)
-        except (ValueError, TooLarge) as error:  # pydantic raises ValueError for non-JSON values
+        except ValueError as error:  # the result is too large, or is not JSON
             result = TaskiqResult(
                 is_err=True,
                 return_value=None,  # type: ignore[arg-type] # as Taskiq does it

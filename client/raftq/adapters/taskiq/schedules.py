@@ -12,7 +12,7 @@ from taskiq.labels import parse_label, prepare_label
 from taskiq.schedule_sources import LabelScheduleSource
 
 from raftq.adapters.taskiq.connected import Connected
-from raftq.adapters.taskiq.ticks import LABEL, Tick
+from raftq.adapters.taskiq.ticks import TICK_LABEL, Tick
 from raftq.docs import DocInsert
 from raftq.errors import DependencyError
 
@@ -36,7 +36,7 @@ class RaftqScheduleSource(Connected, ScheduleSource):
     async def get_schedules(self) -> list[ScheduledTask]:
         """List all schedules."""
         client, start = self._require_client(), ""
-        # By key, because each page begins with the last doc of the page before.
+        # A dict drops duplicates: each page begins with the last doc of the page before.
         values: dict[str, dict[str, object]] = {}
         while True:
             docs = await client.docs(self._path, key_start=start, limit=PAGE_DOCS)
@@ -67,7 +67,7 @@ class RaftqScheduleSource(Connected, ScheduleSource):
 
     def pre_send(self, task: ScheduledTask) -> None:
         """Label the task with its tick, so that the broker can drop duplicates from other schedulers."""
-        task.labels[LABEL] = Tick.of(task, time.time()).label()
+        task.labels[TICK_LABEL] = Tick.of(task, time.time()).label()
 
     async def post_send(self, task: ScheduledTask) -> None:
         """Delete a one-off schedule after its task was sent."""
@@ -85,6 +85,7 @@ class RaftqLabelScheduleSource(LabelScheduleSource):
     async def startup(self) -> None:
         """Read the labels. A schedule without an id gets a hash of its content, so all schedulers agree on the id."""
         await super().startup()
+        # Taskiq has given random ids to the other schedules, so only the labels show which ids are explicit.
         tasks = self.broker.get_all_tasks().values()
         explicit_ids = {
             entry.get("schedule_id") for task in tasks for entry in task.labels.get("schedule", [])
@@ -97,7 +98,7 @@ class RaftqLabelScheduleSource(LabelScheduleSource):
 
     def pre_send(self, task: ScheduledTask) -> None:
         """Label the task with its tick, so that the broker can drop duplicates from other schedulers."""
-        task.labels[LABEL] = Tick.of(task, time.time()).label()
+        task.labels[TICK_LABEL] = Tick.of(task, time.time()).label()
 
 
 def _with_stable_id(schedule: ScheduledTask) -> ScheduledTask:

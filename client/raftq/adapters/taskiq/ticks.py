@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 
 from taskiq.scheduler.scheduled_task import ScheduledTask
 
-LABEL: Final = "raftq_tick"
+TICK_LABEL: Final = "raftq_tick"
 MINUTE_S: Final = 60
 # A scheduler wakes at whole seconds. If it wakes up to this much too early, its run counts for the coming second.
 EARLY_S: Final = 0.1
