@@ -51,7 +51,7 @@ class ClaimDocsRequest(Document):
 
 
 class ClaimDocsReply(Answer, kw_only=True):
-    """The claimed sets in the order of the request, and their docs by set, secondary key and id.
+    """The claimed sets in the order of the request, and their docs sorted by set, secondary key and id.
 
     If the request is repeated with the same idempotency key, the answer has those sets that have not been written
     since.
@@ -65,7 +65,7 @@ class DocsRequest(Document):
     """Docs of a namespace: by ids, with one ``key``, or with keys from ``key_start`` to before ``key_end``.
 
     If you ask by ids, the docs come in that order, without missing ones. Otherwise they are sorted by key, secondary
-    key and id.
+    key and id. Ids override ``key``, and ``key`` overrides the range. An empty ``key_end`` means no end.
     """
 
     namespace: Namespace

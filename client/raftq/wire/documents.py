@@ -40,11 +40,11 @@ class Document(Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=T
 
 
 class Reply(Struct, kw_only=True):
-    """Base class of everything that a node answers. Clients ignore fields that they do not know."""
+    """Base class of the documents that a node sends, and of their parts. Clients ignore fields that they do not know."""
 
 
 class Answer(Reply):
-    """Base class of the answers to requests.
+    """Base class of the replies that can be the whole answer to a request.
 
     ``index`` is the log index that the answer reflects. Only the text protocol has this field; over HTTP it is in the
     header ``X-Raftq-Index``.
@@ -120,7 +120,9 @@ class Insert(Document):
 
     With ``after``, the task becomes ready when all tasks with these ids have ended, or ``delay_ms`` later. A task has
     ended when it is deleted, or when it is in a queue whose name ends in ``/gc=0``. An id that no task has counts as
-    ended. The groups of a queue take turns. A task keeps its group.
+    ended.
+
+    Claims serve the tasks with different values of ``group`` in turn. A task keeps its group.
 
     With ``expires_ms``, the task is deleted if no client has claimed it so long after it became ready. With ``keep_ms``, it
     is instead moved to ``QUEUE/done/gc=0``, and deleted after that time.
@@ -174,7 +176,8 @@ class Target(Document):
 class DocInsert(Document):
     """A new doc.
 
-    Without ``id`` the node makes one. An id is unique in its namespace; many docs can have the same key.
+    Without ``id`` the node makes one. An id is unique in its namespace. The docs with the same namespace and key are a
+    *set*, which has one version and one lock.
     """
 
     namespace: Namespace
@@ -335,7 +338,7 @@ class RenewReply(Answer, kw_only=True):
     lost: list[Lost]
 
 
-# --- queues, tasks, settings -------------------------------------------------------------------
+# --- tasks -------------------------------------------------------------------------------------
 
 
 class TasksRequest(Document):
@@ -356,6 +359,7 @@ class TasksRequest(Document):
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
     omit_values: bool = False
     value_bytes_max: Annotated[int, Meta(ge=0, le=2**31)] = 2**31
+    # Opaque to clients, which send "0" or the ``next`` of an answer.
     cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18})?|=[^\x00-\x20]{1,64})?$")] = (
         ""
     )

@@ -340,7 +340,7 @@ class NeedsReply(Answer, kw_only=True):
 
 
 OTHER_CODE = "waits for a worker whose code it fits"
-"""The suffix of a task's error if the task was only released because it did not match a worker's code."""
+"""Ends the error of a job that has not failed: a worker released it, because its program does not match the job."""
 
 ReasonCode: TypeAlias = Literal[
     "running", "ended", "failed", "after", "answer", "retry", "other_code", "delayed", "paused", "running_max",
@@ -380,9 +380,9 @@ class Worker(Reply, kw_only=True):
     """A client that waits for tasks of these queues at a node, or has done so within the last hour.
 
     ``since`` is when the worker first asked for tasks, and ``asked_at`` when it last did. A claim with the
-    ``limit`` 0 counts too. ``since`` is reset when the connection ends, unless the name identifies a process, as the
-    names of raftq's own workers do. ``ended_at`` is when the worker stopped or its connection broke. It then stays in
-    the list for a day.
+    ``limit`` 0 counts too. ``since`` is reset when the connection ends, unless the name identifies a process, as
+    ``vm-1.4711.0123abcd`` (host, process id, random part) does. ``ended_at`` is when the worker stopped or its connection
+    broke. It then stays in the list for a day.
     """
 
     name: str

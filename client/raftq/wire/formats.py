@@ -28,8 +28,7 @@ T = TypeVar("T")
 
 # A bracket, or a whole string, so that the brackets in a string are skipped.
 _JSON_BRACKETS: Final = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[\[\]{}]', re.DOTALL)
-# Field name -> the name of its size limit, for errors. The limits are in bytes. The decoder counts characters, and so
-# catches only texts that are certainly too long.
+# Field name -> the name of its size limit, for the error about a text that is too long.
 _LIMITS: Final = {
     **dict.fromkeys(("queue", "queues", "pattern"), "queue_name_bytes_max"),
     **dict.fromkeys(("id", "after"), "id_bytes_max"),
@@ -110,6 +109,7 @@ def bad_field(reason: str, type_: type) -> MalformedError:
         if allowed := _allowed_names(field, type_):
             message += f"; expected one of: {', '.join(allowed)}"
     elif name in _LIMITS and message.startswith("Expected `str` of length <= "):
+        # The limit is in bytes. The decoder counts characters, and so catches only texts that are certainly too long.
         limit, limit_name = int(message.split()[-1]), _LIMITS[name]
         message = f"the text is too long: the limit {limit_name} is {limit}"
     return MalformedError(message, field=field, readable=True, limit=limit, limit_name=limit_name)

@@ -11,7 +11,7 @@ PeerAddress = Annotated[str, Meta(min_length=3, max_length=320)]
 
 
 class ClusterRequest(Document):
-    """The members of the cluster."""
+    """Ask for the members of the cluster."""
 
 
 class Member(Reply):
@@ -23,7 +23,7 @@ class Member(Reply):
     ``clock_offset_ms`` is the offset from the median of the voters' clocks, or null if unknown.
 
     ``verified`` is the log index up to which the node's state is known to equal that of the answering node, or 0 if
-    unknown. The answering node itself is compared with another node. ``up_ms`` is the node's uptime, or null if
+    unknown. In its own row, the answering node is compared with another node. ``up_ms`` is the node's uptime, or null if
     unknown. With ``is_full``, its disk is nearly full, so it does not lead. With ``disk_hangs``, its disk does not
     finish writes, so it acknowledges no change.
     """

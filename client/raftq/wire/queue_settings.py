@@ -2,8 +2,9 @@
 
 Each setting is a field of :class:`Settings`, with its bounds and a description. The documents that read and change
 settings are built on that class, and :data:`SETTINGS` is derived from it. The options of ``raftq queues set``, the form
-on the web page and the table in ``docs/reference`` are generated from :data:`SETTINGS`. Only :class:`Changes` repeats
-the names by hand, because editors cannot show generated keyword arguments.
+on the web page and the table in ``docs/reference`` are generated from :data:`SETTINGS`. In the client, only
+:class:`Changes` repeats the names, because editors cannot show generated keyword arguments. For a new setting, the node
+needs changes too: see ``cluster/DESIGN.md``.
 """
 
 from typing import (
@@ -27,6 +28,7 @@ from raftq.wire.durations import Duration, duration_ms
 # The lookahead is needed because Python's $ also matches before a final newline, unlike that of JSON Schema.
 RATE_PATTERN = r"^[1-9][0-9]{0,5}/[smh](?!\n)$"
 INVALID_RATE_MESSAGE = "a rate is a number from 1 to 999999, and /s, /m or /h: 100/s"
+# The decoder does not check the pattern. The node does in ``service/requests.py``, to answer with the message above.
 _Rate = Annotated[str, Meta(max_length=16, extra_json_schema={"pattern": RATE_PATTERN})] | UnsetType
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)] | UnsetType
 _Lease = LeaseMs | UnsetType
@@ -46,9 +48,13 @@ class Settings(Document, forbid_unknown_fields=False):  # a newer node may have 
     order: Annotated[Order | UnsetType, _doc("which ready task is claimed first")] = UNSET
     paused: Annotated[bool | UnsetType, _doc("whether claims are stopped")] = UNSET
     running_max: Annotated[_Count, _doc("how many tasks can run at the same time")] = UNSET
-    running_max_per_group: Annotated[_Count, _doc("the same for the tasks of each group")] = UNSET
+    running_max_per_group: Annotated[
+        _Count, _doc("how many tasks of one group can run at the same time")
+    ] = UNSET
     rate: Annotated[_Rate, _doc("how many tasks can start in a time: 100/s, 20/m, 5000/h")] = UNSET
-    rate_per_group: Annotated[_Rate, _doc("the same for the tasks of each group")] = UNSET
+    rate_per_group: Annotated[_Rate, _doc("how many tasks of one group can start in a time")] = (
+        UNSET
+    )
     tasks_max: Annotated[_Count, _doc("how many tasks a queue can have")] = UNSET
     claims_max: Annotated[_Count, _doc("after how many lost leases in a row a task fails")] = UNSET
     lease_ms: Annotated[_Lease, _doc("lease for clients that cannot choose one (TaskQ)")] = UNSET
@@ -86,16 +92,17 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     request does not have is removed.
 
     If several patterns match a queue, the longest one that has a field decides about this field. So queues for which a
-    longer pattern has ``"paused": false`` stay open. By default, the order is ``random`` (``fifo`` if the first task came
-    from a TaskQ client), and leases last from 1 ms to 7 days; for EntroQ clients from 1 second.
+    longer pattern has ``"paused": false`` stay open.
 
-    After an idle period, ``rate`` allows a burst of one second's worth of tasks. The limits for groups do not apply to
-    tasks without a group. An insert above ``tasks_max`` is refused with ``store_full``, unless the same request removes
-    as many tasks. A release, a success or a reported failure resets the count for ``claims_max``; for EntroQ clients
-    choose 2 or more, because they write a delay like a lease. The field ``at`` of a claimed task says when its lease
-    really ends.
-
-    ``claimant`` is the name that events show for this change. Default: the name of the token.
+    - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
+    - ``rate`` allows a burst of one second's worth of tasks after an idle period.
+    - ``running_max_per_group`` and ``rate_per_group`` do not apply to tasks without a group.
+    - ``tasks_max``: an insert above it is refused with ``store_full``, unless the same request removes as many tasks.
+    - ``claims_max``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2 or more,
+      because a delay that they set is stored as a lease, and its end counts as a lost lease.
+    - ``lease_ms_min`` is 1 ms by default (1 second for EntroQ clients), and ``lease_ms_max`` 7 days. These two can change
+      the lease that a client asks for, so read its end from the field ``at`` of the claimed task.
+    - ``claimant`` is not a setting, but the name that events show for this change. Default: the name of the token.
     """
 
     only: Annotated[list[SettingName], Meta(max_length=len(SETTING_NAMES))] = field(

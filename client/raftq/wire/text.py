@@ -93,7 +93,8 @@ class ReplyParser:
         rest = stream[start:]
         self._pieces = [rest] if rest else []
         self._buffered_bytes = len(rest)
-        # ``_parse_reply`` has counted from the start of ``stream``, but only ``rest`` is kept.
+        # ``_parse_reply`` has counted from the start of ``stream``, but only ``rest`` is kept. If the awaited reply
+        # was completed, ``start`` has passed its end, and the result is 0.
         self._needed_bytes = max(0, self._needed_bytes - start)
         return replies
 
@@ -103,10 +104,10 @@ class ReplyParser:
         if head is None:
             self._check_incomplete(stream, start)
             return None
-        rid, before_length, length, word, message = head.groups()
+        rid, before_length, length, line_word, message = head.groups()
         if length is None:
             text = (message or b"").decode(errors="replace")
-            return Reply(_parse_rid(rid), word.decode(), text, b""), head.end()
+            return Reply(_parse_rid(rid), line_word.decode(), text, b""), head.end()
         body_start = head.end()
         end = body_start + int(length)
         if end - body_start > self._body_bytes_max:

@@ -10,7 +10,7 @@ from raftq.wire.documents import Answer, Document, Reply
 class VerifyRequest(Document):
     """Have every node calculate the digest of its whole state as of one log entry, and compare the digests.
 
-    Send ``entry`` 0 to start. The reply gives a log index; resend it while any member is ``pending``.
+    Send ``entry`` 0 to start. Then send the ``entry`` of the reply, while any member is ``pending``.
     """
 
     entry: Annotated[int, Meta(ge=0, le=2**53)] = 0
