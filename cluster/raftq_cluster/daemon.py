@@ -22,6 +22,7 @@ from raftq_cluster.config.settings import (
 )
 from raftq_cluster.signals import SIGNAL_EXIT_BASE
 
+# For --version: whether mypyc has compiled the state machine.
 _BUILD: Final = " (compiled)" if any(Path(__file__).parent.glob("core/machine.*.so")) else ""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -252,7 +253,9 @@ _add_pg_command(
     "upgrade",
     "Upgrade the schema to this version of raftq. Make a backup first: you cannot go back.",
 )
-_add_pg_command("move", "Begin to move the tasks of an earlier version, which kept them in tables.")
+_add_pg_command(
+    "move", "Begin the migration from an earlier version. Then export its tasks, and import them."
+)
 _add_pg_command(
     "status", "Show versions, the size of log and snapshot, the nodes and the oldest transaction."
 )

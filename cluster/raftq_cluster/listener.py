@@ -1,4 +1,4 @@
-"""Listen for connections, with or without TLS, and recover when the process runs out of file descriptors.
+"""Listen for connections, with or without TLS, and do not flood the log when file descriptors run out.
 
 asyncio calls ``accept`` up to ``backlog`` times in a row. If no descriptor is free, it logs a traceback and sets a
 timer for each call: a thousand every second. So this module gives asyncio a backlog of 1, and then sets the kernel's

@@ -43,7 +43,7 @@ class Newcomers(Generic[T]):
         """Remove and return the newcomer to evict. Raises ``ValueError`` if there is none."""
         network, items = max(self._by_network.items(), key=lambda pair: len(pair[1]))
         oldest = next(iter(items))
-        self.remove(oldest, network)
+        self.remove(oldest, network)  # _network_of returns a network as it is
         return oldest
 
 

@@ -128,7 +128,7 @@ class Node:
         self._stopping.set()
 
     def reload(self) -> None:
-        """Read the tokens and the certificates again, whether their files have changed or not."""
+        """Read the tokens, certificates, cluster secret and shard file again, whether they have changed or not."""
         self._refresh(always=True)
 
     async def _start(self, service: Service) -> bool:
@@ -380,7 +380,7 @@ class Node:
         """Yield a warning for each file that failed to reload. The node uses the old contents, but cannot restart."""
         for part in self._reloading_parts():
             if part.failure:
-                yield f"node {node_id} could not start again: {part.failure}"
+                yield f"node {node_id} would fail to restart: {part.failure}"
 
     def _reloading_parts(self) -> list["_Reloading"]:
         """Return the parts of the node that are in use and reload their own files."""

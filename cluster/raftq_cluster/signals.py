@@ -29,6 +29,7 @@ class StopSignals:
         self._stopping = stopping
         self._monotonic = monotonic
         self._exit_process = exit_process
+        # Long ago: if the node is already stopping for another reason, the first signal ends the process.
         self._first_signal_s = -SAME_REQUEST_S
 
     def listen(self) -> None:

@@ -37,7 +37,7 @@ If several nodes are left, use the one with the highest term; if terms are equal
 
 _DONE: Final = """\
 Node {node} is the only member of the new cluster {cluster}. Start it on the new directory, without
---initial-cluster and --join, unless all nodes have both:
+--initial-cluster and --join. If all your nodes start with both of these flags, you can keep them.
 
     raftqd --data-dir {directory} ...
 
@@ -54,7 +54,7 @@ def force(settings: Settings, new_dir: Path, *, assume_yes: bool) -> None:
     """
     files, old_dir = DiskFiles(), Path(settings.data_dir)
     survivor = read_survivor(files, old_dir)
-    _check_others_are_down(survivor)
+    _check_cluster_is_lost(survivor)
     node_id = survivor.identity.node_id
     click.echo(
         _WARNING.format(
@@ -72,7 +72,7 @@ def force(settings: Settings, new_dir: Path, *, assume_yes: bool) -> None:
     )
 
 
-def _check_others_are_down(survivor: Survivor) -> None:
+def _check_cluster_is_lost(survivor: Survivor) -> None:
     if not survivor.others:
         raise StartError(
             f"node {survivor.identity.node_id} is the only member of its cluster already: start it"

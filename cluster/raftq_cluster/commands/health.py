@@ -9,13 +9,13 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final
 
 from raftq_cluster.config import EXIT_USAGE, StartError
-from raftq_cluster.config.settings import WILDCARD_HOSTS, Address, Settings
+from raftq_cluster.config.settings import Address, Settings
 
 TIMEOUT_S: Final = 3.0
 READY: Final = "/readyz"
 LIVE: Final = "/livez"
 _RESPONSE_BYTES_MAX: Final = 64 * 1024
-_LOOPBACK: Final = dict(zip(WILDCARD_HOSTS, ("127.0.0.1", "::1"), strict=True))
+_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - only compared, never bound
 
 
 def probe(settings: Settings, path: str) -> str:

@@ -1,4 +1,4 @@
-"""``raftqd pg``: create, upgrade and inspect the tables of the PostgreSQL backend.
+"""``raftqd pg``: create, upgrade and inspect the tables of the PostgreSQL backend, or move from an earlier version.
 
 Each action returns the text to print. Only ``backends.postgres`` imports the database driver.
 """
@@ -17,7 +17,8 @@ _STATUS_QUERIES: Final = {
     "bytes of the log": "SELECT pg_total_relation_size('{schema}.log')",
     "log index of the snapshot": "SELECT max(index) FROM {schema}.snapshot",
     "bytes of the snapshot": "SELECT pg_total_relation_size('{schema}.snapshot')",
-    "nodes": "SELECT string_agg(name, ', ') FROM {schema}.member WHERE seen_at > now() - interval '60 s'",
+    "nodes": "SELECT coalesce(string_agg(name, ', '), 'none') FROM {schema}.member"
+    " WHERE seen_at > now() - interval '60 s'",
     "oldest open transaction, s": "SELECT max(extract(epoch FROM now() - xact_start))::bigint"
     " FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type = 'client backend'",
 }
@@ -62,11 +63,15 @@ async def _upgrade(connection: Any, database: Database) -> str:
 
 
 async def _move(connection: Any, database: Database) -> str:
-    """Take the first step in migrating from an earlier version of raftq, which kept its tasks in tables."""
+    """Begin the migration from an earlier version of raftq, which had its tasks in tables and no log.
+
+    The SQL function ``insert`` then keeps new tasks for the nodes of this version. The operator exports and imports
+    the existing tasks, as "Move from an earlier version" in ``docs/postgres.md`` describes.
+    """
     await schema.move(connection, database.schema)
     return (
-        f"what programs insert in schema {database.schema} waits for the nodes of this version now;"
-        " next: raftq export at a node of the earlier version"
+        f"Tasks that applications insert into schema {database.schema} are now kept for the new nodes.\n"
+        "Next, stop your workers and run raftq export on an old node; see docs/postgres.md."
     )
 
 

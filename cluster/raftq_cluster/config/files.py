@@ -1,4 +1,4 @@
-"""Read files that the operator can change while the node runs, such as certificates and tokens."""
+"""Read files that the operator can change while the node runs, such as tokens, and check who can read secrets."""
 
 import os
 import stat
@@ -39,6 +39,7 @@ class WatchedFiles(ABC):
         Raises:
             StartError: a file cannot be used.
         """
+        # Store the signature first, so that a bad file is reported once for each change.
         self._loaded_signature = self._signature()
         self._read()
         self.failure = ""

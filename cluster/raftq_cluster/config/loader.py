@@ -82,7 +82,8 @@ def load(
         values[option.name] = _parse_value(option, raw, origin, strict=is_typed)
         origins[option.name] = origin
         if option.is_deprecated:
-            warnings.append(f"{origin} is now {OPTIONS[option.name].key}, a duration such as 10s")
+            successor = OPTIONS[option.name]
+            warnings.append(f"{origin} is now {successor.key}, a duration such as 10s")
     settings = Settings(**values)
     _check_combinations(settings, origins)
     return Loaded(settings, origins, (*warnings, *_typo_warnings(environ)))
@@ -147,6 +148,7 @@ def _parse_value(option: Option, raw: Any, origin: str, *, strict: bool) -> Any:
             raw = _parse_size(raw)
         return msgspec.convert(raw, option.type, strict=strict)
     except (msgspec.ValidationError, ValueError, AttributeError):
+        # Address.parse raises the AttributeError, for a TOML value that is not a string.
         raise _usage_error(f"{origin}: {raw!r} is not {_expected(option)}") from None
 
 

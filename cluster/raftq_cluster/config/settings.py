@@ -3,7 +3,7 @@
 Each setting has three names, for example the flag ``--data-dir``, the variable ``RAFTQ_DATA_DIR`` and the key
 ``data-dir`` in ``raftq.toml``. ``loader`` reads the values. Source: docs/operations.md.
 
-The module has three parts: the parsers of values such as addresses, the table ``Settings``, and ``OPTIONS``, which is
+The module has three parts: functions for values such as addresses, the table ``Settings``, and ``OPTIONS``, which is
 made from that table for the command line and the loader.
 
 A setting's *metavar* is the placeholder that ``--help`` shows. Two metavars also decide how the value is parsed: a SIZE
@@ -311,7 +311,7 @@ class Settings(Struct, frozen=True, kw_only=True):
 
     @property
     def has_files(self) -> bool:
-        """Whether any setting names a file that the node reloads while it runs, such as tokens or certificates."""
+        """Whether any setting names a file that the node reloads. Key and CA files come only with a certificate."""
         return bool(
             self.tokens
             or self.tls_cert

@@ -67,4 +67,5 @@ def _renderer(as_text: bool) -> Processor:
         if as_text
         else structlog.processors.JSONRenderer(ensure_ascii=False, default=str)
     )
+    # Escape control characters, so that a text from a client cannot forge a line or control the terminal.
     return lambda logger, name, record: printable(str(render(logger, name, record)))

@@ -54,6 +54,7 @@ class LoopDelay:
         self.start()
 
     def _log_delay(self, delay_s: float) -> None:
+        """Log a delay. The CPU times also cover the interval before it, so they can be longer than the delay."""
         thread_before_s, process_before_s = self._cpu_times_s
         thread_s, process_s = (
             time.thread_time() - thread_before_s,

@@ -68,7 +68,7 @@ class Reading(NamedTuple):
     waiting: int  # claims that wait for a task
     connections: int
     now_ms: int
-    refused: int = 0  # requests with an unknown token or without a token
+    unauthenticated: int = 0  # requests with an unknown token or without a token
     sweeps: Sweeps = Sweeps()
     # Queue name -> the values of its ``Counts``.
     work: Mapping[str, Sequence[int]] = MappingProxyType({})
@@ -190,7 +190,7 @@ class _QueueCounters:
 
     def rows_to_export(self, queues: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
         """Return the rows of counters to export, by label. The queues with the largest first counter get their own."""
-        # ``OTHERS`` is a row in which the source has already combined queues, so it never gets its own label.
+        # The row ``OTHERS`` of the input is already a sum of queues, so it always goes into ``OTHER_QUEUES``.
         names = nlargest(QUEUES_SHOWN_MAX, queues.keys() - {OTHERS}, lambda name: queues[name][0])
         largest = {name: queues[name] for name in names}
         sums_now = _column_sums(queues, excluded=largest)
@@ -297,7 +297,7 @@ def _certificate_metric(seconds_left: Mapping[str, float]) -> GaugeMetricFamily:
 def _unauthenticated_metric(reading: Reading) -> CounterMetricFamily:
     """Return the counter of requests that failed authentication."""
     help_text = "Requests with a missing or unknown token."
-    return CounterMetricFamily("raftq_unauthenticated", help_text, reading.refused)
+    return CounterMetricFamily("raftq_unauthenticated", help_text, reading.unauthenticated)
 
 
 def _sweep_metrics(sweeps: Sweeps) -> Iterator[_Family]:

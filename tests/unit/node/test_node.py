@@ -82,7 +82,7 @@ async def test_a_node_warns_of_a_tokens_file_with_which_it_could_not_start_again
         tokens.write_text(text)
         running.node.reload()
         said.append(await ask_http(facts.http, "/v1/cluster", "Authorization: Bearer rq_secret"))
-    assert b"node n1 could not start again: " in said[0]
+    assert b"node n1 would fail to restart: " in said[0]
     assert b'"warnings":[]' in said[1]
     running.stopping.set()
     await running.end()

@@ -1,7 +1,7 @@
 """Create and upgrade the database schema with the numbered migrations in ``sql/``, each in one transaction.
 
 Version 1 kept the tasks in tables. Later versions store a log of operations instead, and no migration converts the
-tables: ``raftqd pg move`` exports the tasks and imports them again.
+tables: after ``raftqd pg move``, the operator exports and imports the tasks.
 
 Only the ``raftqd pg`` commands change the schema; a node never does. Several of these commands can run at once: the
 first takes a lock, and the others find the work done.

@@ -8,7 +8,7 @@ from typing import Final
 from raftq_cluster.commands.dev.addresses import SHARDS, DevOptions, NodeLayout, cluster_url
 
 QUEUE: Final = "emails"
-_DEFAULT_TEXT: Final = "127.0.0.1:7979"
+_DEFAULT_TEXT_ADDRESS: Final = "127.0.0.1:7979"
 
 
 def welcome_message(
@@ -77,7 +77,7 @@ def _durability(options: DevOptions, layouts: Sequence[NodeLayout]) -> str:
 
 
 def _single_node_steps(layouts: Sequence[NodeLayout]) -> str:
-    flag = "" if str(layouts[0].text) == _DEFAULT_TEXT else f" --url {cluster_url(layouts)}"
+    flag = "" if str(layouts[0].text) == _DEFAULT_TEXT_ADDRESS else f" --url {cluster_url(layouts)}"
     return "\n".join(f"  {step}{flag}" for step in _steps())
 
 
@@ -123,7 +123,7 @@ def survivors_message(alive: int, options: DevOptions) -> str:
     restart = f"kill -USR1 {os.getpid()} restarts what has exited"
     if options.shards > 1:
         return f"  a shard works while a majority of its nodes is left. {restart}"
-    if alive == nodes:
+    if alive == nodes:  # it was the worker that exited
         return f"  {restart}"
     if 2 * alive > nodes:
         return f"  {alive} of {nodes} nodes are left, a majority: nothing stops. {restart}"

@@ -152,7 +152,7 @@ class Session:
             async with asyncio.TaskGroup() as group:
                 for node in self._nodes:
                     group.create_task(node.wait_until_ready())
-        except ExceptionGroup as errors:
+        except ExceptionGroup as errors:  # the command reports a single StartError
             raise errors.exceptions[0] from None
         await _put_samples(self._url)
         await self._worker.start(self._on_exit)
@@ -226,8 +226,9 @@ def _write_shards(path: Path, layouts: list[NodeLayout]) -> None:
     """Write the shards file. The last shard owns the sample queue."""
     peers = {shard: [str(node.peer) for node in layouts if node.shard == shard] for shard in SHARDS}
     tables = "".join(f"[{shard}]\nnodes = {peers[shard]}\n" for shard in SHARDS)
+    tables += f'words = ["{messages.QUEUE}"]\n'  # a line of the last table
     path.touch(0o600)
-    path.write_text(f'secret = "{token_hex()}"\n{tables}words = ["{messages.QUEUE}"]\n')
+    path.write_text(f'secret = "{token_hex()}"\n{tables}')
 
 
 def _find_leader(node: Address) -> str:

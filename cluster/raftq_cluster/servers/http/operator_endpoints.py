@@ -81,7 +81,7 @@ async def metrics(
         waiting=service.waiting(),
         connections=context.limits.served,
         now_ms=(await _read_or_default(context, Time(), 0)).value,
-        refused=context.authenticator.refused,
+        unauthenticated=context.authenticator.refused,
         sweeps=Sweeps(*service.collector.counts()),
         work=service.event_counts(),
         durations=durations,
