@@ -18,7 +18,7 @@ PREFIX: Final = "rq_"  # lets secret scanners recognize tokens in repositories a
 SECRET_BYTES: Final = 32
 # The tokens of single sign-on are long, but must fit into an HTTP header.
 SECRET_CHARS_MAX: Final = 8_000
-# The most queue patterns of one token. Limited, because they are sent along with its modifications.
+# The most grants (a queue pattern with its rights) of one token. Limited, because they go into log entries.
 GRANTS_MAX: Final = 64
 PATTERN_BYTES_MAX: Final = 256  # the same limit as for a queue name
 NAME_CHARS_MAX: Final = 64

@@ -189,7 +189,11 @@ class _QueueCounters:
         self._others: Sequence[int] = ()  # the combined row
 
     def rows_to_export(self, queues: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
-        """Return the rows of counters to export, by label. The queues with the largest first counter get their own."""
+        """Return the rows of counters to export, by label.
+
+        The queues with the largest first counter get their own label. That counter is the number of inserted tasks,
+        or the sum of a histogram's durations.
+        """
         # The row ``OTHERS`` of the input is already a sum of queues, so it always goes into ``OTHER_QUEUES``.
         names = nlargest(QUEUES_SHOWN_MAX, queues.keys() - {OTHERS}, lambda name: queues[name][0])
         largest = {name: queues[name] for name in names}

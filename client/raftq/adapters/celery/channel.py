@@ -365,7 +365,7 @@ class Channel(virtual.Channel):
         self._wake_if_pending()
 
     def _restore(self, message: virtual.Message) -> None:
-        """Hook: put an unacknowledged message back into its queue, for ``basic_recover``."""
+        """Hook: put an unacknowledged message back into its queue, for kombu's basic_recover."""
         self._call_feed(lambda feed: feed.release(message.delivery_tag))
 
     def _wake_if_pending(self) -> None:
