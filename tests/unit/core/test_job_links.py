@@ -133,6 +133,15 @@ def test_a_task_for_which_very_many_wait_cannot_wait_itself(table: Table) -> Non
     assert table.do(operation).changed[0].after == "other"
 
 
+def test_a_task_that_ends_and_begins_to_wait_at_once_lets_its_followers_go(table: Table) -> None:
+    table.insert("/a", "other")
+    parent = table.insert("/a", "parent")
+    table.insert_after("child", "parent")
+    table.transact(changes=[op.Change("parent", parent.version, KEPT)], links=[(0, ("other",))])
+    assert table.task("parent").after == "other"
+    assert table.claim_one("/b").id == "child"
+
+
 def test_a_change_has_no_links_before_log_format_3(table: Table) -> None:
     table.machine.rules = 2
     child = table.insert("/b")

@@ -110,12 +110,18 @@ def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
     """Make a changed task wait for ``ids``, but not for itself or for its followers."""
     task_and_followers = _with_followers(state, task)
     after = " ".join(_unfinished_ids(state, ids, {other.id for other in task_and_followers}))
-    if after:
-        _renumber(state, task_and_followers)
-        _set_after(state, task, after)
-        _move_to_end(state, task_and_followers[1:])
-    else:
+    if not after:
         _unblock(state, task)
+        return
+    # Remove the links to ended tasks first, because with the new numbers they would refer to tasks that reuse the ids.
+    for other in task_and_followers:
+        for id_ in list(other.traits.after or ()):
+            if other.seq < _unfinished_seq(state, id_):
+                _remove_link(state, id_, other)
+    _set_after(state, task, after)
+    for other in task_and_followers:
+        if other.traits.after:  # a follower that has just lost its last link keeps its number
+            _renumber(state, other)
 
 
 def _set_after(state: State, task: Task, after: str) -> None:
@@ -149,29 +155,16 @@ def _renumbering_cost(task: Task) -> int:
     return 1 + len(task.traits.after or ())
 
 
-def _renumber(state: State, tasks: Sequence[Task]) -> None:
-    """Assign new insertion numbers to blocked tasks, keeping their order.
-
-    Their links to ended tasks are dropped first, because with the new numbers those could refer to a reused id.
-    """
-    for task in tasks:
-        for id_ in list(task.traits.after or ()):
-            if task.seq < _unfinished_seq(state, id_):
-                _remove_link(state, id_, task)
-    for task in tasks:
-        state.touched.append(task.seq)
-        state.save(task)
-        state.timers.remove(task)
-        state.seq = task.seq = state.seq + 1
-        state.timers.add(task)
-
-
-def _move_to_end(state: State, tasks: Sequence[Task]) -> None:
-    """Move renumbered tasks to the end of the follower lists that contain them, which keeps these lists sorted."""
-    for task in tasks:
-        for id_ in task.traits.after or ():
-            followers = state.links.followers[id_]
-            followers[task.id] = followers.pop(task.id)
+def _renumber(state: State, task: Task) -> None:
+    """Give a blocked task the next insertion number, and move it to the end of the follower lists that contain it."""
+    state.touched.append(task.seq)
+    state.save(task)
+    state.timers.remove(task)
+    state.seq = task.seq = state.seq + 1
+    state.timers.add(task)
+    for id_ in task.traits.after or ():
+        followers = state.links.followers[id_]
+        followers[task.id] = followers.pop(task.id)
 
 
 def preview(
