@@ -142,6 +142,21 @@ def test_a_task_that_ends_and_begins_to_wait_at_once_lets_its_followers_go(table
     assert table.claim_one("/b").id == "child"
 
 
+@pytest.mark.parametrize("children", [RENUMBERED_MAX // 2 - 1, RENUMBERED_MAX // 2 + 1])
+@pytest.mark.slow
+def test_followers_that_the_same_modification_adds_count_in_that_limit(
+    table: Table, children: int
+) -> None:
+    table.insert("/a", "other")
+    parent = table.insert("/a", "parent")
+    inserts = [op.Insert("/b", f"child{number}") for number in range(children)]
+    links = [*[(number, ("parent",)) for number in range(children)], (children, ("other",))]
+    changes = [op.Change("parent", parent.version)]
+    outcome = table.do(transact(inserts=inserts, changes=changes, links=links))
+    assert not restore(table.machine.snapshot()).links.ended  # it would let a child go too early
+    assert isinstance(outcome, Refused) == (children > RENUMBERED_MAX // 2)
+
+
 def test_a_change_has_no_links_before_log_format_3(table: Table) -> None:
     table.machine.rules = 2
     child = table.insert("/b")

@@ -213,16 +213,34 @@ def refusal(
     count = len(inserts) + (len(changes) if can_change else 0)
     if len(positions) < len(links) or max(positions, default=-1) >= count:
         return _MISPLACED_CHANGE if can_change else _MISPLACED
-    cost = 0
-    for position, change in enumerate(changes, len(inserts)):
-        id_ = change[0]
-        if position in positions and id_ in state.tasks:
-            cost += sum(map(_renumbering_cost, _with_followers(state, state.tasks[id_])))
-    if cost > RENUMBERED_MAX:
+    if changes and _total_renumbering_cost(state, len(inserts), changes, links) > RENUMBERED_MAX:
         return _TOO_MANY
     if state.rules < 2 and any(awaited in hidden for _, ids in links for awaited in ids):
         return _HIDDEN
     return None
+
+
+def _total_renumbering_cost(
+    state: State, insert_count: int, changes: Sequence[op.Change], links: Links
+) -> int:
+    """Return an upper bound for the tasks and links that ``add_links`` has to renumber."""
+    total = earlier_cost = 0
+    awaited_earlier: set[str] = set()
+    for position, ids in links:
+        task = (
+            state.tasks.get(changes[position - insert_count][0])
+            if position >= insert_count
+            else None
+        )
+        if task is not None:
+            renumbered = _with_followers(state, task)
+            total += sum(map(_renumbering_cost, renumbered))
+            # The earlier items of ``links`` can add followers, which the state does not have yet.
+            if not awaited_earlier.isdisjoint([other.id for other in renumbered]):
+                total += earlier_cost
+        awaited_earlier.update(ids)
+        earlier_cost += 1 + len(ids)
+    return total
 
 
 def delete_abandoned_questions(state: State) -> None:
