@@ -280,7 +280,7 @@ class State:
         if task.at <= self.now_ms:
             self._make_ready(task)
             return
-        if task.work.claimant:
+        if task.work.claimant and task.version:
             task.queue.count_held(task, 1)
         self.timers.add(task)
 

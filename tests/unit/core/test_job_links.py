@@ -157,6 +157,13 @@ def test_followers_that_the_same_modification_adds_count_in_that_limit(
     assert isinstance(outcome, Refused) == (children > RENUMBERED_MAX // 2)
 
 
+def test_an_unblocked_task_that_only_shows_its_inserter_is_not_held(table: Table) -> None:
+    parent = table.insert("/a")
+    assert table.insert_after("child", parent.id, arrival=op.LEASE, ms=500).claimant
+    table.delete(parent)
+    assert (table.stats("/b").claimed, table.stats("/b").delayed) == (0, 1)
+
+
 def test_a_change_has_no_links_before_log_format_3(table: Table) -> None:
     table.machine.rules = 2
     child = table.insert("/b")
