@@ -43,6 +43,18 @@ def test_an_import_can_end_with_all_queues_paused() -> None:
     assert {row.queue for row in target.claim("/a", "/open", "/broken", limit=3)} == {"/a", "/open"}
 
 
+def test_a_repeated_end_does_not_pause_what_was_resumed_since_the_first() -> None:
+    source = fresh()
+    source.insert("/a")
+    target, state = fresh(), cut(source.machine)
+    end = moves.end(state)._replace(step="end_paused")
+    for step in [*state.steps()[:-1], end]:
+        target.do(step)
+    target.configure("*", paused=False)
+    assert isinstance(target.do(end), Imported)
+    assert target.claim("/a")
+
+
 def test_an_import_does_not_end_paused_if_no_pattern_can_be_added(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -172,6 +172,8 @@ def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) 
     """End the import with all queues paused. Queues that were paused in the file stay paused when ``*`` is resumed."""
     if state.rules < 3:
         return _UNKNOWN_ACTION
+    if state.import_progress is None:  # a retry must not pause what an operator has resumed since
+        return _end(state, id_, number, records)
     patterns = {row.pattern for row in state.settings.rows()}
     if "*" not in patterns and len(patterns) >= PATTERNS_MAX:
         return Refused(
@@ -180,7 +182,7 @@ def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) 
     outcome = _end(state, id_, number, records)
     if isinstance(outcome, Imported):
         for row in state.settings.rows():
-            if row.paused is False:
+            if row.paused is False:  # it would override the pause of ``*``
                 state.settings.put(row._replace(paused=None))
         state.settings.put(state.settings.get("*")._replace(paused=True))
         queue_settings.mark_outdated(state, "*")
