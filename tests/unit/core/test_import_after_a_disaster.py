@@ -85,6 +85,13 @@ def test_nothing_is_paused_if_there_is_no_import_to_end() -> None:
     assert target.machine.settings.rows() == []
 
 
+def test_nothing_is_paused_if_parts_are_missing() -> None:
+    target, state = fresh(), cut(full().machine)
+    target.do(moves.begin(state))
+    assert "parts came" in refused(target.do(moves.end(state)._replace(step="end_paused")))
+    assert target.machine.settings.rows() == []
+
+
 def test_an_import_can_replace_all_that_programs_have_written_meanwhile() -> None:
     source = fresh()
     source.insert("/a", "saved")
