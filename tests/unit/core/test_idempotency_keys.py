@@ -385,6 +385,14 @@ def test_every_kind_of_answer_is_remembered_across_a_snapshot() -> None:
     assert table.machine.usage()[2:] == (0, 0)
 
 
+def test_a_dismantled_table_keeps_no_block_to_be_freed_with_it() -> None:
+    table = TaskTable()
+    table.do(modify(inserts=[op.Insert("/a", "x")], key="k"))
+    keys = table.machine.keys
+    keys.free_memory()
+    assert (len(keys), keys.blocks()) == (0, [])
+
+
 def test_keys_of_a_store_whose_clock_was_ahead_hold_up_no_others() -> None:
     ahead_ms = 10**10
     source = fresh(START_MS + ahead_ms)

@@ -225,9 +225,10 @@ class IdempotencyTable:
 
     def free_memory(self) -> None:
         """Free all records in small steps. The table is unusable afterwards."""
-        for table in self.tables():
-            while table:
-                table.popitem()
+        while self._block_of:
+            self._block_of.popitem()
+        while self._blocks:
+            self._blocks.popitem()
 
     def blocks(self) -> list[Block]:
         """Return all blocks, the oldest first."""
