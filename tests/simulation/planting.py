@@ -295,7 +295,7 @@ def count_what_is_dropped_twice(patch: Any) -> None:
 
 
 def let_followers_go_at_once(patch: Any) -> None:
-    patch(job_links, "_unfinished_ids", lambda state, ids, later: [])
+    patch(job_links, "_live_ids", lambda state, ids, later: [])
 
 
 def forget_followers(patch: Any) -> None:

@@ -140,7 +140,7 @@ class Pair:
             assert is_due or not any(at <= later_ms for at in arrivals)
             for queue in QUEUES:
                 found, right = (
-                    machine.claimable((queue,), later_ms),
+                    machine.claim_needs_entry((queue,), later_ms),
                     self.claimable(queue, later_ms),
                 )
                 assert found == right if not is_due else found >= right

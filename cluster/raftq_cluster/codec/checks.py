@@ -13,6 +13,7 @@ The data consists of plain tuples, so ``type_of`` translates each declared type 
     a named tuple, such as ``Target``          a tuple with exactly its fields
     one whose first field is its kind          an array with that number as its *tag*, which selects it in a union
     one whose last field is ``Rare``           an array that may lack that field, as in log formats below 3
+    a union of named tuples without tags       any tuple; ``_check_stored_outcome`` checks each of these by its class
     ``Rare``                                   an array that may end after any field of ``RareFields``
     ``Annotated[int, Bounds(…)]`` and so on    the type with that constraint; see ``core.field_types``
 """
@@ -80,7 +81,7 @@ def _layout_of(named_tuple: Any) -> _Layout:
 
 def _named_tuple_type(declared: Any) -> Any:
     tag, fields = _layout_of(declared)
-    if Rare in fields:
+    if Rare in fields[-1:]:
         return _array_type(declared.__name__, required=fields[:-1], optional=fields[-1:], tag=tag)
     if tag is not None:
         return _array_type(declared.__name__, required=fields, tag=tag)
@@ -147,7 +148,7 @@ _convert: Final = partial(msgspec.convert, builtin_types=(bytes,))
 
 
 def check_segment(operations: Sequence[Any]) -> None:
-    """Check the operations that ``decode_segment`` has returned.
+    """Check the operations of one segment of a log entry (see ``entries``), as ``decode_segment`` returns them.
 
     Raises:
         CodecError: an operation is malformed, or an import step shares its segment with other operations.
@@ -158,7 +159,7 @@ def check_segment(operations: Sequence[Any]) -> None:
         raise CodecError(f"malformed operations: {error}") from None
     for operation in operations:
         if operation[0] == op.IMPORT:
-            # An import step changes the state under the operations after it.
+            # ``Machine`` tests only at the start of a segment whether an import is in progress.
             if len(operations) > 1:
                 raise CodecError("a step of an import is not alone")
             check_records(operation[4])  # Import.records

@@ -53,7 +53,7 @@ def encode_entry(now_ms: int, seed: int, segments: Sequence[bytes]) -> bytes:
     return packed
 
 
-class Head(NamedTuple):
+class PackedEntry(NamedTuple):
     """An entry whose segments are not unpacked."""
 
     now_ms: int
@@ -61,7 +61,7 @@ class Head(NamedTuple):
     segments: tuple[bytes, ...]
 
 
-def split_entry(data: bytes) -> Head:
+def split_entry(data: bytes) -> PackedEntry:
     """Unpack the head of an entry, and leave its segments packed.
 
     Raises:
@@ -77,7 +77,7 @@ def split_entry(data: bytes) -> Head:
         raise CodecError("the head of an entry is malformed")
     if any(type(segment) is not bytes for segment in segments):
         raise CodecError("a segment of an entry is not bytes")
-    return Head(now_ms, seed, segments)
+    return PackedEntry(now_ms, seed, segments)
 
 
 def decode_entry(data: bytes) -> Entry:
@@ -91,6 +91,7 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def _unpack(data: bytes) -> object:
+    """Unpack with msgpack instead of msgspec, because it can turn all arrays into tuples."""
     try:
         return msgpack.unpackb(data, use_list=False, raw=False, strict_map_key=True)
     except (ValueError, TypeError, msgpack.UnpackException) as error:

@@ -1,19 +1,20 @@
-"""The list of all formats of log entries and snapshots. Add a new format here.
+"""The list of all formats of log entries and snapshots.
 
 A ``FORMAT`` entry in the log sets the format of all entries after it, and of the snapshots taken there. The number also
 says which rules the state machine follows (``core.rules``). So a new format can have the same bytes as the one before.
+Then raising ``NEWEST`` adds it; only other bytes need a change here.
 
 A new version of raftq must read and write all earlier formats, because it writes the old one until an operator allows
 the new one. A number is never used again.
 
-Operations are packed before it is known in which entry they will be. So a new format must also read segments of the
-previous one.
+Operations are packed before it is known in which entry they will be. So a new format must also read operations that
+the previous one has packed.
 """
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from raftq_cluster.codec.entries import Head, encode_entry, split_entry
+from raftq_cluster.codec.entries import PackedEntry, encode_entry, split_entry
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core.rules import FIRST, NEWEST
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -22,8 +23,8 @@ from raftq_cluster.core.snapshots.snapshot import Record
 class Format(NamedTuple):
     """The functions that write and read one format."""
 
-    encode_entry: Callable[[int, int, Sequence[bytes]], bytes]
-    split_entry: Callable[[bytes], Head]
+    encode_entry: Callable[[int, int, Sequence[bytes]], bytes]  # now_ms, seed, segments
+    split_entry: Callable[[bytes], PackedEntry]
     encode_chunk: Callable[[Sequence[Record]], bytes]
     decode_chunk: Callable[[bytes], list[Record]]
 

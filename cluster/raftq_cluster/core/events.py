@@ -15,9 +15,9 @@ EXPIRED: Final = 4  # the lease expired, and the task is ready again
 RETRIED: Final = 5  # an attempt has failed, and there will be another one
 FAILED: Final = 6  # the task was moved to another queue with an error
 DONE: Final = 7  # the holder deleted the task, or moved it on without an error
-MOVED: Final = 8
+MOVED: Final = 8  # a move to another queue that is neither ``FAILED`` nor ``DONE``
 RELEASED: Final = 9  # the task was released or unblocked, without counting an attempt
-CHANGED: Final = 10
+CHANGED: Final = 10  # any other change within a queue
 DELETED: Final = 11  # the task was deleted, but not by its holder
 COLLECTED: Final = 12  # the task was deleted because of ``gc=`` in its queue's name
 CONFIGURED: Final = 13

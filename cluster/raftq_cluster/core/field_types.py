@@ -1,7 +1,7 @@
 """Annotated types for fields with limited values. ``codec.checks`` uses them to validate data from nodes and files.
 
 ``Annotated[int, Bounds(…)]`` is an integer in a range. ``Annotated[str, (…)]`` is one of the listed strings. Other code
-treats them as plain ``int`` and ``str``.
+treats them as plain ``int`` and ``str``. ``RareFields`` is here because both operations and outcomes contain it.
 """
 
 from collections.abc import Sequence
@@ -38,7 +38,7 @@ class RareFields(NamedTuple):
 
     # The task expires if no client has claimed it this long after its arrival time; 0 means never.
     expires_ms: Count = 0
-    keep_ms: Count = 0  # how long an expired task is kept in ``QUEUE/done/gc=0``
+    keep_ms: Count = 0  # how long an expired task is kept among the finished ones
 
 
 RARE_FIELDS: Final[Sequence[str]] = RareFields._fields

@@ -6,7 +6,8 @@ code also calls this number the *chain* (``State.chain``). Each entry hashes the
 
 - the previous hash, the entry's index and time, and ``check``, a checksum of the entry's bytes
 - the state of the random number generator, which shows how many numbers the entry has used
-- how many tasks, idempotency keys and queues there are now, and the bytes of values and keys
+- the last insertion number
+- how many tasks, idempotency keys and queues there are now, and the total size of values and keys
 - which tasks and sets of docs were claimed or changed, in order (``State.touched``)
 - the number of fields of each outcome, which differs between a refusal and a success
 - how many tasks became claimable, by queue
@@ -36,6 +37,7 @@ def extend_hash(
 ) -> int:
     """Return the applied hash (0 to 2**64 - 1) after the entry that has just been applied, and reset ``state.touched``.
 
+    ``outcomes`` has a list for each segment of the entry (see ``machine``).
     This takes about 3 µs per entry and 0.05 µs per operation (``scripts/bench``, core).
     """
     touched, state.touched = state.touched, []

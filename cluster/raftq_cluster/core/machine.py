@@ -47,7 +47,7 @@ from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import MARK_BYTES, IdempotencyRecord
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, IdempotencyRecord
 from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
 # The only operations that are allowed during an import.
@@ -121,9 +121,9 @@ _HANDLERS: Final[dict[int, Handler]] = {
 class Machine(State):
     """The state, with the methods that apply entries and answer queries. Use it from one thread only."""
 
-    # Links to ended tasks that one entry releases at most (about 8 ms of work).
-    releases_max: ClassVar = 2_000
-    # Groups that one entry wakes at most, and groups to which it applies a changed rate at most.
+    # Links to ended tasks that one entry removes at most (about 8 ms of work); see ``handlers/job_links``.
+    ended_links_max: ClassVar = 2_000
+    # Groups that one entry settles at most, for a new token and again for a new rate; see ``handlers/group_rates``.
     groups_max: ClassVar = 500
     handlers: ClassVar[dict[int, Handler]] = _HANDLERS
 
@@ -148,7 +148,7 @@ class Machine(State):
         now_ms: int,
         seed: int,
         segments: Sequence[Sequence[Operation]],
-        unread: Container[int] = (),
+        answered_elsewhere: Container[int] = (),
     ) -> ApplyResult:
         """Apply one entry without updating the applied hash. Call ``extend_chain`` before the next entry.
 
@@ -157,26 +157,27 @@ class Machine(State):
             now_ms: the leader's timestamp. If it is before the current log time, the log time stays as it is.
             seed: the seed for the entry's random numbers, 0 to 2**64 - 1.
             segments: the operations, which are applied in order.
-            unread: the positions of segments that other nodes answer. Their outcomes have the right class, but may lack
-                the task rows, because copying those takes a quarter of the time (``scripts/bench``, three-1024).
+            answered_elsewhere: the positions of segments that other nodes answer. Their outcomes may lack the task
+                rows, because copying those takes a quarter of the time (``scripts/bench``, three-1024).
 
         Raises:
             MachineError: the entry is out of order, or the state is inconsistent. The node must stop.
         """
         self.begin(index, now_ms, seed)
         outcomes = [
-            self._run_segment(segments[position], position not in unread)
+            self._run_segment(segments[position], position not in answered_elsewhere)
             for position in range(len(segments))
         ]
-        # Work that can be too much for one entry continues here: changed settings and rates, and ended links.
-        if self.outdated:
-            queue_settings.follow(self)
-        if self.rate_limits.unsettled and self.import_progress is None:
+        # Do a part of the work that this entry or earlier ones have left. Here and in ``begin``, tasks and groups are
+        # left alone during an import, because the state must stay equal to the imported file.
+        if self.outdated:  # some queues may still have old settings
+            queue_settings.update_outdated(self)
+        if self.rate_limits.rate_changed and self.import_progress is None:
             self._announce(group_rates.settle_changed(self, self.groups_max))
-        if self.links.lost_follower:
+        if self.links.lost_follower:  # a task that waited for others was deleted or changed
             job_links.delete_abandoned_questions(self)
         if self.links.ended and self.import_progress is None:
-            job_links.release(self, self.releases_max)
+            job_links.remove_ended_links(self, self.ended_links_max)
         ready = self.take_effects()
         wants_digest, self.wants_digest = self.wants_digest, False
         events, self.events = self.events, []
@@ -186,7 +187,7 @@ class Machine(State):
         """Advance the log time, wake rate-limited groups, enforce ``claims_max``, and end expired tasks."""
         super().begin(index, now_ms, seed)
         if self.rate_limits.resting and self.import_progress is None:
-            self._announce(group_rates.wake(self, self.groups_max))
+            self._announce(group_rates.settle_due(self, self.groups_max))
         if self.settings.has_claims_max and self.import_progress is None:
             quarantine.quarantine_expired(self)
         if len(self.expiring) > 0 and self.import_progress is None:
@@ -208,12 +209,14 @@ class Machine(State):
 
     # --- the operations of an entry --------------------------------------------------------------
 
-    def _run_segment(self, segment: Sequence[Any], is_read: bool) -> list[Outcome]:
-        """Run the operations of one segment. ``is_read`` is False if no client of this node reads the outcomes."""
+    def _run_segment(self, segment: Sequence[Any], needs_rows: bool) -> list[Outcome]:
+        """Run the operations of one segment. ``needs_rows`` is False if no client of this node reads the outcomes."""
         if self.import_progress is not None:
             return [self._run_while_importing(operation) for operation in segment]
         handlers = self.handlers
-        self.needs_rows = is_read
+        self.needs_rows = needs_rows
+        # An operation begins with its kind and its idempotency key. A frequent kind goes straight to its handler,
+        # unless there is a key to store, or its queue may need new settings first.
         outcomes = [
             handlers[operation[0]](self, operation)
             if operation[0] in _ROWS_OPTIONAL and not operation[1] and not self.outdated
@@ -224,9 +227,9 @@ class Machine(State):
         return outcomes
 
     def _run_with_rows(self, operation: Any) -> Outcome:
-        """Run any operation. ``_run_segment`` itself runs the frequent ones, if they have no idempotency key."""
+        """Run any operation, with the current settings and at most once for its key. Its outcome has all task rows."""
         if self.outdated:
-            queue_settings.follow_named(self, operation)
+            queue_settings.update_named(self, operation)
         kind = operation[0]
         handler = self.handlers.get(kind)
         if handler is None:
@@ -246,21 +249,20 @@ class Machine(State):
     def _run_once(self, handler: Handler, operation: Any) -> Outcome:
         """Run an operation that has an idempotency key, or return the stored outcome if the request is a repetition.
 
-        ``key`` is "KEY", or since version 2 of the rules "KEY TOKEN", with the name of the caller's access token.
-        ``mark`` is the request's fingerprint; a record stores it with the token's name appended.
+        The operation's key is "KEY". Since version 2 of the rules, it can also have the name of the caller's access
+        token: "KEY TOKEN", or " TOKEN" if the caller gave no key. ``tables/idempotency`` explains how it is stored.
         """
-        key, mark = operation[1], operation[2]
-        token = b""
-        if self.rules < 2 or " " not in key:
-            record = self.keys.get(key)
-        elif key[0] == " ":  # there is no key, only the name of the token
+        full_key, fingerprint = operation[1], operation[2]
+        if self.rules < 2 or " " not in full_key:
+            key, token, record = full_key, b"", self.keys.get(full_key)
+        elif full_key[0] == " ":
             return handler(self, operation)
         else:
-            key, token, record = self.keys.find(key, mark)
+            key, token, record = self.keys.find(full_key, fingerprint)
         if record is not None and record.expires_at <= self.now_ms:
             self.keys.forget(key)
         elif record is not None:
-            return self._answer_known_key(key, mark, record)
+            return self._answer_known_key(key, fingerprint, record)
         refused = self.keys.refusal(operation)
         if refused is not None:
             return refused
@@ -273,13 +275,14 @@ class Machine(State):
             or (type(outcome) is Renewed and not outcome.renewed and self.rules >= 2)
         ):
             return outcome
-        self.keys.add(key, mark + token, self.now_ms, outcome, is_short=self.rules >= 2)
+        self.keys.add(key, fingerprint + token, self.now_ms, outcome, drops_texts=self.rules >= 2)
         return outcome
 
-    def _answer_known_key(self, key: str, mark: bytes, record: IdempotencyRecord) -> Outcome:
+    def _answer_known_key(self, key: str, fingerprint: bytes, record: IdempotencyRecord) -> Outcome:
         """Return the stored answer if the request has the fingerprint of the record, and a refusal otherwise."""
-        is_repetition = record.mark == mark or (
-            self.rules >= 2 and record.mark[:MARK_BYTES] == mark
+        # Since version 2 of the rules, a token's name can follow the fingerprint in ``record.mark``.
+        is_repetition = record.mark == fingerprint or (
+            self.rules >= 2 and record.mark[:FINGERPRINT_BYTES] == fingerprint
         )
         if not is_repetition:
             return Refused("idempotency_key_reused", "the key was used for another request")
@@ -330,23 +333,24 @@ class Machine(State):
         """Return the outcome of a claim that finds no task or of a renewal that renews none. Otherwise return None."""
         kind = operation[0]
         if kind == op.CLAIM:
-            if self.claimable(operation[4], now_ms):  # Claim.queues
+            if self.claim_needs_entry(operation[4], now_ms):  # Claim.queues
                 return None
         else:
-            renew = operation[4] if kind == op.GUARD else operation  # Restricted.operation
-            if renew[0] != op.RENEW or self.import_progress is not None:
+            inner = operation[4] if kind == op.GUARD else operation  # Restricted.operation
+            if inner[0] != op.RENEW or self.import_progress is not None:
                 return None
-            if not leases.holds_none(self, renew):
+            if not leases.holds_none(self, inner):
                 return None
         # A known idempotency key must get its stored answer, whatever is in the queues now.
-        key, mark = operation[1], operation[2]
-        if key:
-            _, _, record = self.keys.find(key, mark)
+        full_key, fingerprint = operation[1], operation[2]
+        if full_key:
+            _, _, record = self.keys.find(full_key, fingerprint)
             if record is not None:
                 return None
+        # The handler can run outside ``apply`` here, because a renewal that renews no task changes nothing.
         return leases.NOTHING if kind == op.CLAIM else self.handlers[kind](self, operation)
 
-    def claimable(self, names: Iterable[str], now_ms: int) -> bool:
+    def claim_needs_entry(self, names: Iterable[str], now_ms: int) -> bool:
         """Return False if a claim on these queues would certainly find nothing and not be refused."""
         if self.import_progress is not None:
             return True
@@ -356,20 +360,13 @@ class Machine(State):
                 return True
         return self.due(now_ms)
 
-    def still_claimable(self, ready: dict[str, int]) -> dict[str, int]:
-        """Return how many of the tasks in ``ready`` are still claimable after the entry's own claims, by queue."""
-        left = {}
-        for name, count in ready.items():
-            queue = self.queues.get(name)
-            claimable = 0 if queue is None else queue.claimable_count(self.now_ms)
-            if claimable:
-                left[name] = min(count, claimable)
-        return left
-
     def due(self, now_ms: int) -> bool:
-        """Return whether the next entry may have pending work: due timers, ended links, changed settings or rates."""
+        """Return whether an entry at ``now_ms`` may change what a claim or a query finds, even without operations.
+
+        A queue's next rate token needs no entry, because ``claimable_count`` calculates it from the time.
+        """
         return (
-            bool(self.links.ended or self.outdated or self.rate_limits.unsettled)
+            bool(self.links.ended or self.outdated or self.rate_limits.rate_changed)
             or self.timers.is_due(now_ms)
             or self.expiring.is_due(now_ms)
             or self.rate_limits.resting.is_due(now_ms)
@@ -377,22 +374,22 @@ class Machine(State):
 
     def is_behind(self) -> bool:
         """Return whether the last entry left work undone, so that the leader must log another entry."""
-        is_resuming = self.grace.is_interrupted and self.timers.next_due_ms() is not None
+        # The grace for leases begins with the first entry after an outage; see ``tables/lease_grace``.
+        must_begin_grace = self.grace.is_interrupted and self.timers.next_due_ms() is not None
         is_behind = (
-            is_resuming or self.due(self.now_ms) or self.rate_limits.waiting.is_due(self.now_ms)
+            must_begin_grace
+            or self.due(self.now_ms)
+            or self.rate_limits.waiting.is_due(
+                self.now_ms
+            )  # waiting claims have not heard of a token
         )
         return self.import_progress is None and is_behind
 
     def next_due_ms(self) -> int | None:
-        """Return the earliest log time at which a task may become claimable without an operation, or None."""
+        """Return when a node with waiting claims must log an entry for an arrival or a rate token, or None."""
         limits = self.rate_limits
         times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.resting.next_ms())
         return min([ms for ms in times if ms is not None], default=None)
-
-    def task_claims(self, id_: str) -> int | None:
-        """Return how often a task was claimed, or None if it does not exist."""
-        task = self.tasks.get(id_)
-        return None if task is None else task.work.claims
 
     # --- reads -----------------------------------------------------------------------------------
 
@@ -408,6 +405,21 @@ class Machine(State):
     def query_in_steps(self, query: Query, now_ms: int) -> Generator[None, None, Any]:
         """Like ``query``, but as a generator that returns the answer. Entries can be applied between its steps."""
         return reads.answer_in_steps(self, query, now_ms)
+
+    def still_claimable(self, ready: dict[str, int]) -> dict[str, int]:
+        """Return how many of the tasks in ``ready`` are still claimable after the entry's own claims, by queue."""
+        left = {}
+        for name, count in ready.items():
+            queue = self.queues.get(name)
+            claimable = 0 if queue is None else queue.claimable_count(self.now_ms)
+            if claimable:
+                left[name] = min(count, claimable)
+        return left
+
+    def task_claims(self, id_: str) -> int | None:
+        """Return how often a task was claimed, or None if it does not exist."""
+        task = self.tasks.get(id_)
+        return None if task is None else task.work.claims
 
     def usage(self) -> tuple[int, int, int, int]:
         """Return the number of tasks, the bytes of values, errors and docs, the number of keys, and the keys' bytes."""

@@ -6,12 +6,16 @@ classes below name the positions for code that *builds* operations. The state ma
 by position, so a new field needs a new log format.
 
 These classes are the only definition of the fields. :mod:`raftq_cluster.codec.checks` generates its validation from
-their annotations. ``kind`` is annotated with the number of the operation.
+their annotations. In an operation, ``kind`` is annotated with its number. Beside a ``value``, ``kind`` says how the
+value is encoded: ``JSON`` or ``BYTES``.
 
-``key`` is the caller's idempotency key, or "". ``mark`` is a fingerprint of the request: a key that is reused with
-another fingerprint is refused. Since log format 2, ``key`` has the form "KEY TOKEN", where TOKEN is the name of the
-caller's access token. If the token has all rights, its name is prefixed with ``UNLIMITED``, which exempts it from the
-per-token quotas (*shares*) of idempotency keys and locks.
+Most operations continue with ``key`` and ``mark``. This ``key`` is the caller's idempotency key, or "". ``mark`` is a
+fingerprint of the request: a key that is reused with another fingerprint is refused. Since log format 2, ``key`` has
+the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all rights, its name is
+prefixed with ``UNLIMITED``, which exempts it from the per-token quotas (*shares*) of idempotency keys and locks.
+
+A ``key`` that follows a ``namespace`` is something else: the docs of a namespace that have the same key form a *set*,
+which has one version and one lease.
 
 :mod:`raftq_cluster.core.dialect_operations` has what only the protocols of other queues need.
 """
@@ -72,7 +76,8 @@ class Insert(NamedTuple):
     """A new task. ``id`` is never empty, because the service generates an id if the caller gives none.
 
     ``is_new_id`` says that the service generated the id, so no task has ever had it. Claims take turns among the groups
-    of a queue; ``group`` is "" for a task without a group. For ``serial``, see ``dialect_operations``.
+    of a queue; ``group`` is "" for a task without a group. For ``serial``, see ``dialect_operations``. ``rare`` has
+    the fields that few tasks use; see ``field_types.RareFields``.
     """
 
     queue: str
@@ -90,7 +95,8 @@ class Insert(NamedTuple):
     rare: Rare = ()
 
 
-RARE: Final = Insert._fields.index("rare")  # inserts from before log format 3 end here
+# The position of ``Insert.rare``, and so the length of an insert from before log format 3, which lacks that field.
+RARE: Final = Insert._fields.index("rare")
 
 
 class Change(NamedTuple):
@@ -186,7 +192,8 @@ class Configure(NamedTuple):
     claimant: str = ""  # the client that makes the change; it appears in the event
 
 
-SET_BY: Final = Configure._fields.index("claimant")
+SET_BY: Final = Configure._fields.index("claimant")  # the position of the field after the settings
+_SETTING_NAMES: Final = Configure._fields[Configure._fields.index("order") : SET_BY]
 
 
 class ChangeSettings(NamedTuple):
@@ -198,7 +205,7 @@ class ChangeSettings(NamedTuple):
     kind: Annotated[int, CHANGE_SETTINGS]
     key: str
     mark: bytes
-    fields: Sequence[Annotated[str, Configure._fields[4:SET_BY]]]
+    fields: Sequence[Annotated[str, _SETTING_NAMES]]  # each is one of these names
     settings: Configure
 
 
@@ -225,7 +232,6 @@ class Withdraw(NamedTuple):
     key: str
 
 
-# The docs of a namespace that have the same ``key`` form a *set*, which has one version and one lease.
 class DocInsert(NamedTuple):
     """A new doc. ``id`` is not empty, and is unique in the namespace. The keys of a doc never change."""
 
@@ -353,7 +359,7 @@ class Import(NamedTuple):
 
 
 class Collect(NamedTuple):
-    """Delete up to ``limit`` ready tasks of a queue, if the ``gc=`` in its name is due."""
+    """Delete up to ``limit`` ready tasks of a queue, if the time in its name has come; see ``tables/gc_names``."""
 
     kind: Annotated[int, COLLECT]
     queue: str
@@ -361,7 +367,7 @@ class Collect(NamedTuple):
 
 
 class CollectDocs(NamedTuple):
-    """Delete these docs if no client holds their set and the ``gc=`` in the name of their namespace is due."""
+    """Delete these docs if no client holds their set and the time in their namespace's name has come."""
 
     kind: Annotated[int, COLLECT_DOCS]
     namespace: str
@@ -468,7 +474,7 @@ def is_new_work(operation: Operation) -> bool:
 
 
 def can_grow(operation: Operation) -> bool:
-    """Return whether an operation can increase the amount of stored data."""
+    """Return whether an operation is a modification that inserts or writes a value. Only these get ``WhenFull``."""
     inner = unwrap(operation)
     if inner[0] not in _MODIFICATIONS:
         return False

@@ -44,7 +44,7 @@ class TaskRow(NamedTuple):
     follows an expired lease increments it. Renewals and changes by other clients do not reset it.
 
     ``after`` has the ids of the tasks that this task waits for, separated by spaces. Until they have ended, the task's
-    arrival time is in the year 9900.
+    arrival time is in the year 9900. ``rare`` has the fields that few tasks use; see ``field_types.RareFields``.
     """
 
     id: str
@@ -266,6 +266,7 @@ class QueueStats(NamedTuple):
     """Counts of one queue. ``tasks`` = ``ready`` + ``claimed`` + ``delayed``.
 
     ``next_claim_at`` is the time from which the queue's rate allows the next claim. It can be in the past.
+    ``max_claims`` is the highest claim count among the tasks, while ``claims_max`` is the setting of that name.
     """
 
     name: str
@@ -325,7 +326,7 @@ class QueueTotals(NamedTuple):
 
 
 class Failure(NamedTuple):
-    """A count of the tasks that failed in the same queue (``origin``) with the same error.
+    """A count of the tasks that failed in the same queue (``origin``) with the same error, and are now in ``queue``.
 
     ``first`` and ``last`` are the times of the first and the last failure. ``examples`` are task ids, the newest first;
     some of these tasks may no longer exist.

@@ -117,8 +117,8 @@ class Failures(NamedTuple):
     """Counts of failed tasks by error, the most frequent error first. Answer: ``list[Failure]``.
 
     ``prefixes`` match the queue in which the tasks failed or the queue in which they are now; without prefixes, all
-    queues match. With ``retried``, the query counts tasks that have an error and will be retried. Their ``origin`` is
-    "".
+    queues match. With ``retried``, the query counts tasks that have an error and will be retried. For these,
+    ``Failure.origin`` is "".
     """
 
     prefixes: tuple[str, ...]
@@ -141,7 +141,7 @@ class OneFailure(NamedTuple):
 
 
 class Collectable(NamedTuple):
-    """Up to ``limit`` tasks and docs that can be deleted now because of ``gc=`` in a queue or namespace name.
+    """Up to ``limit`` tasks and docs that can be deleted now because of ``gc=`` in a name; see ``tables/gc_names``.
 
     ``turn`` counts the caller's queries. If there are very many names, it selects the part that this query examines.
     Answer: :class:`Collectables`.

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftq_cluster.core.handlers import group_rates, job_links
+from raftq_cluster.core.handlers import group_rates, job_links, queue_settings
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots import snapshot
@@ -12,7 +12,7 @@ from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
-from raftq_cluster.core.tables.rate_tokens import Late
+from raftq_cluster.core.tables.rate_tokens import Late, is_group_key
 
 
 class SnapshotVersionError(MachineError):
@@ -27,14 +27,16 @@ class SnapshotRestore:
         self.machine.rules = rules
         self.complete = False
         self._count = 0
+        # Queues and groups that the original has not woken yet; see ``rate_tokens``. Their records come before the
+        # queues, so they are kept until the end.
         self._late: list[Late] = []
-        self._loader = RecordLoader(self.machine)
-        self._loaders: dict[int, Callable[[Record], None]] = {
-            **self._loader.loaders,
+        self._contents = RecordLoader(self.machine)
+        # ``RecordLoader`` also serves imports. The kinds that are added here are in no export.
+        self._load_by_kind: dict[int, Callable[[Record], None]] = {
+            **self._contents.load_by_kind,
             snapshot.HEAD: self._load_head,
             snapshot.IMPORT: self._load_import,
             snapshot.GRACE: self._load_grace,
-            snapshot.LOCKED_BY: self._loader.load_locked_by,
             snapshot.LATE: lambda record: self._late.append(Late(*record[1:])),
             snapshot.END: self._finish,
         }
@@ -51,7 +53,7 @@ class SnapshotRestore:
                 is_head, is_first = kind == snapshot.HEAD, self._count == 0
                 if self.complete or is_head != is_first:
                     raise MachineError(f"record {self._count} of the snapshot is out of order")
-                self._loaders[kind](record)
+                self._load_by_kind[kind](record)
                 self._count += 1
         except MALFORMED as error:
             raise MachineError(f"record {self._count} of the snapshot is malformed") from error
@@ -80,17 +82,31 @@ class SnapshotRestore:
         """Check the ``END`` record, and rebuild the data that snapshots do not contain."""
         if record[1] != self._count:
             raise MachineError(f"the snapshot has {self._count} records, not {record[1]}")
-        import_progress = self.machine.import_progress
-        if import_progress is not None:
-            import_progress.seqs.update(task.seq for task in self.machine.tasks.values())
-        if any(name not in self.machine.queues for name in self._loader.old_settings):
+        machine, old_settings = self.machine, self._contents.old_settings
+        if (
+            machine.import_progress is not None
+        ):  # it began in an empty store, so all tasks are its own
+            machine.import_progress.seqs.update(task.seq for task in machine.tasks.values())
+        if any(name not in machine.queues for name in old_settings):
             raise MachineError("the snapshot has old settings of an unknown queue")
-        # Snapshots from before ``FOLLOWING`` records existed name no pattern, so check all queues.
-        if self._loader.old_settings and not self.machine.outdated:
-            self.machine.outdated["*"] = ""
-        job_links.restore(self.machine)
-        group_rates.restore(self.machine, self._late)
+        # Early versions of raftq wrote which queues have old settings, but not which pattern had changed.
+        if old_settings and not machine.outdated:
+            queue_settings.apply_to_queues(machine, "*")
+        job_links.restore(machine)
+        group_rates.restore(machine, [late for late in self._late if is_group_key(late.name)])
+        self._restore_waiting_queues([late for late in self._late if not is_group_key(late.name)])
         self.complete = True
+
+    def _restore_waiting_queues(self, late: Iterable[Late]) -> None:
+        """Rebuild which queues wait for a rate token. The ``late`` ones still wait, although their token is due."""
+        machine = self.machine
+        if machine.has_limits():
+            for queue in machine.queues.values():
+                machine.rate_limits.watch(queue, machine.now_ms)
+        for name, due_ms, _ in late:
+            if name not in machine.queues:
+                raise MachineError("the snapshot has a token of a queue that it does not have")
+            machine.rate_limits.waiting.put(name, due_ms)
 
 
 def restore(chunks: Iterable[Iterable[Any]], rules: int = NEWEST) -> Machine:

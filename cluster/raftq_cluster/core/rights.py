@@ -35,7 +35,8 @@ Grants: TypeAlias = Sequence[Grant]
 def right_to_insert(queue: str) -> int:
     """Return the right that is needed to insert a task into a queue.
 
-    A queue of questions needs ``CHANGE``. Otherwise a client that may only insert orders could also approve them.
+    A queue of questions needs ``CHANGE``, because a task there can count as the answer that a job waits for. Otherwise
+    a client that may only enqueue an order could also approve it.
     """
     return CHANGE if QUESTION in queue else INSERT
 
@@ -46,7 +47,7 @@ def _json_key_pattern(name: bytes) -> re.Pattern[bytes]:
     return re.compile(rb'"%b"\s*:' % b"".join(characters))
 
 
-# The keys on the path to a job's first step, in order.
+# The keys on the path to a job's first step, in order; ``raftq.jobs`` writes them into the job's value.
 _STEP_KEYS: Final = [_json_key_pattern(name) for name in (b"#", b"steps", b"call")]
 
 
@@ -81,7 +82,7 @@ def covers(grants: Grants, right: int, pattern: str) -> bool:
 
 
 def _includes(outer: str, inner: str) -> bool:
-    # All names that match "PREFIX*" start with PREFIX, which is one of them. So it is enough to test PREFIX.
+    # If ``inner`` is "/a/b*", then "/a/b" matches it and begins every other name that does. So testing it is enough.
     if outer.endswith("*"):
         return inner.removesuffix("*").startswith(outer[:-1])
     return outer == inner

@@ -1,11 +1,12 @@
 """The data of the state machine, and the methods that keep it consistent.
 
 Every task is either *ready*, in its queue's ready list, or *waiting* in the timers for its arrival time or the end of
-its lease. To change a task, a handler calls ``unlink`` to take it out of there, and then ``place`` or ``hold``. Before
+its lease. To change a task, a handler calls ``take_out`` to remove it from there, then ``place`` or ``hold``. Before
 a task or queue changes, ``save`` copies its old version for the snapshots in progress. Frequent callers first test
 ``self.copies is not None``, only to save that call.
 
 ``task.work.claimant and task.version`` tests for a lease: at version 0, the claimant only shows who inserted the task.
+``task.pos <= WAITING`` tests whether a task is waiting. A *serial* is the integer id of a task in TaskQ's protocol.
 """
 
 from collections.abc import Iterator
@@ -75,7 +76,7 @@ class State:
 
         # Queues and their settings.
         self.queues = ByName[Queue]()  # only queues that have tasks
-        self.numbered_queues = NumberedQueues()  # integer id counters of empty queues
+        self.numbered_queues = NumberedQueues()  # the next serials of empty queues
         self.gc_index = GcIndex()  # queues with ``gc=`` in their names
         self.rate_limits = RateLimits()  # the rate tokens of empty queues and of groups
         self.settings = SettingsTable()
@@ -98,7 +99,8 @@ class State:
         # The entry that is being applied. These fields start anew with each entry, so no snapshot has them.
         self.prng = Prng()
         self.sorts_left = 0  # what is left of ``SORTED_MAX``
-        self.touched: list[int] = []  # what the entry has changed, for the applied hash
+        # For ``hash_chain``: the ``seq`` of each changed task. Inserts and ``delete`` add none, as tasks are counted.
+        self.touched: list[int] = []
         self.events: list[Raw] = []
         self._ready: dict[str, int] = {}  # queue -> tasks that the entry has made claimable
         self.wants_digest = False  # whether the entry contains a ``Verify``
@@ -135,7 +137,7 @@ class State:
             self._make_ready(task)
         # Queues that have waited for a rate token are claimable again.
         if self.has_limits() and self.import_progress is None:
-            for name in self.rate_limits.take_due_queues(self.now_ms):
+            for name in self.rate_limits.advance(self.now_ms):
                 self._ready[name] = self.queues[name].claimable_count(self.now_ms)
         self._delete_expired()
 
@@ -146,7 +148,7 @@ class State:
         return is_in_grace and self.import_progress is None
 
     def _delete_expired(self) -> None:
-        """Delete expired idempotency keys and locks of empty sets, and free some memory."""
+        """Delete some of what is no longer needed: idempotency keys, locks without docs, serials, discarded tables."""
         if self.import_progress is None:
             self.keys.expire(self.now_ms)
             if self.docs.deletion_heap:
@@ -186,7 +188,7 @@ class State:
 
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
-        if len(insert) == RARE:  # from before log format 3, so add the default for ``rare``
+        if len(insert) == RARE:  # it ends before ``rare``, as in log formats below 3
             insert = Insert(*insert)
         name, id_, arrival, ms, value, kind, attempt, priority, err, serial, is_new_id, group, rare = insert  # fmt: skip
         now_ms = self.now_ms
@@ -226,7 +228,10 @@ class State:
         return task
 
     def lease(self, queue: Queue, claimant: str, lease_ms: int, serial: bool) -> Task:
-        """Claim the next ready task of a queue. The queue must have a claimable task."""
+        """Claim the next ready task of a queue, which must have a claimable one.
+
+        With ``serial``, the task gets one if it has none. For a ``lease_ms`` of 0 or less, see ``dialect_operations``.
+        """
         if self.copies is not None:
             self.save_queue(queue)
         if not queue.is_sorted and self.sorts_left:
@@ -263,7 +268,7 @@ class State:
         self.timers.add(task)
         return task
 
-    def unlink(self, task: Task) -> None:
+    def take_out(self, task: Task) -> None:
         """Remove a task from the ready list or the timers, so that it can be changed and placed again."""
         self.touched.append(task.seq)
         if self.copies is not None:
@@ -276,7 +281,7 @@ class State:
             task.queue.drop_ready(task)
 
     def place(self, task: Task) -> None:
-        """Make an unlinked task ready or waiting, depending on its arrival time."""
+        """Make a task that was taken out ready or waiting, depending on its arrival time."""
         if task.at <= self.now_ms:
             self._make_ready(task)
             return
@@ -285,7 +290,7 @@ class State:
         self.timers.add(task)
 
     def hold(self, task: Task, lease_ms: int) -> None:
-        """Start a lease on an unlinked task that already has its claimant."""
+        """Start a lease on a task that was taken out and already has its claimant."""
         task.at = self.now_ms + lease_ms
         task.queue.count_held(task, 1)
         self.timers.add(task)
@@ -310,7 +315,7 @@ class State:
         elif has_lease and task.work.claimant == (claimant or ANONYMOUS):
             kind = DONE
         self.events.append((kind, queue.name, task.id, task.version, claimant))
-        if task.pos <= WAITING:
+        if task.pos <= WAITING:  # ``take_out`` inlined
             self.timers.remove(task)
             if has_lease:
                 queue.held -= 1
@@ -334,7 +339,7 @@ class State:
         self._remove_task(task)
 
     def _remove_task(self, task: Task) -> None:
-        """Remove an unlinked task from all tables."""
+        """Remove a task that is neither ready nor waiting from all tables."""
         if task.traits.after:
             self.drop_links(task)
         if self.links.followers:
@@ -390,7 +395,7 @@ class State:
         return queue
 
     def enter_queue(self, task: Task, name: str) -> None:
-        """Add a task that has left its queue to another queue. The caller clears the task's integer id."""
+        """Add a task that has left its queue to another queue. The caller clears the task's serial."""
         queue = self.queue_for(name)
         self.save_queue(queue)
         queue.size += 1
@@ -401,7 +406,7 @@ class State:
             queue.count_claims(0, task.work.claims)
 
     def leave_queue(self, task: Task) -> None:
-        """Remove an unlinked task from its queue's counts, and delete the queue if it is now empty."""
+        """Remove a task that was taken out from its queue's counts, and delete the queue if it is now empty."""
         queue = task.queue
         claims = task.work.claims
         if claims == 1:
@@ -415,7 +420,7 @@ class State:
             self._delete_queue(queue)
 
     def _delete_queue(self, queue: Queue) -> None:
-        """Delete an empty queue, but remember its next integer id and its used rate tokens."""
+        """Delete an empty queue, but remember its next serial and its used rate tokens."""
         del self.queues[queue.name]
         if self.settings.has_limits:
             self.rate_limits.remember_queue(queue)
@@ -424,7 +429,7 @@ class State:
         if queue.collected_from is not None:
             self.gc_index.remove(queue.name, queue.collected_from)
 
-    def follow_settings(self, queue: Queue) -> None:
+    def update_settings(self, queue: Queue) -> None:
         """Apply the current settings to a queue, if they have changed."""
         if (effective := self.settings.resolve(queue.name)) == queue.effective:
             return

@@ -35,7 +35,7 @@ def taken(table: TaskTable) -> list[str]:
 def test_each_group_has_its_own_tokens_and_tasks_without_a_group_need_none() -> None:
     table = table_of(*"xxxxyyy", "", "", "")
     assert taken(table) == ["x0", "y4", "7", "x1", "y5", "8", "9"]
-    assert not table.machine.claimable(["/a"], table.now_ms)
+    assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
     assert table.machine.next_due_ms() == table.now_ms + 500
     table.pass_ms(499)
     assert (table.ready, taken(table)) == ({}, [])

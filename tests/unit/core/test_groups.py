@@ -73,7 +73,7 @@ def test_another_order_keeps_the_turns() -> None:
 def test_no_more_tasks_of_a_group_are_held_than_may_be() -> None:
     table = table_of(*"xxxyy", "", "", group_max=1)
     assert taken(table) == ["x0", "y3", "5", "6"]
-    assert not table.machine.claimable(["/a"], table.now_ms)
+    assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
     table.insert("/a", "x9", group="x")
     assert table.ready == {}
     table.delete(table.task("x0"))

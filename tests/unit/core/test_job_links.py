@@ -164,6 +164,11 @@ def test_an_unblocked_task_that_only_shows_its_inserter_is_not_held(table: Table
     assert (table.stats("/b").claimed, table.stats("/b").delayed) == (0, 1)
 
 
+def test_a_change_with_links_fails_if_its_task_is_missing(table: Table) -> None:
+    operation = transact(changes=[op.Change("gone", 0)], links=[(0, ("a",))])
+    assert table.refusal(operation).code == "dependency"
+
+
 def test_a_change_has_no_links_before_log_format_3(table: Table) -> None:
     table.machine.rules = 2
     child = table.insert("/b")
@@ -221,7 +226,7 @@ def test_links_that_begin_nowhere_or_twice_are_refused(table: Table) -> None:
 def test_an_entry_lets_only_so_many_tasks_go_on(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "releases_max", 3)
+    monkeypatch.setattr(Machine, "ended_links_max", 3)
     parent = table.insert("/a")
     for number in range(8):
         table.insert_after(f"child{number}", parent.id)
@@ -236,7 +241,7 @@ def test_an_entry_lets_only_so_many_tasks_go_on(
 def test_an_ended_task_that_begins_anew_is_waited_for_again(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "releases_max", 1)
+    monkeypatch.setattr(Machine, "ended_links_max", 1)
     parent = table.insert("/a")
     table.insert_after("first", parent.id)
     table.insert_after("second", parent.id)
@@ -251,7 +256,7 @@ def test_an_ended_task_that_begins_anew_is_waited_for_again(
 def test_a_restored_node_lets_the_same_tasks_go_on(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "releases_max", 2)
+    monkeypatch.setattr(Machine, "ended_links_max", 2)
     random = Random(seed)
     table, copy = Table(seed), Table(seed)
     names = count(9)
@@ -310,7 +315,7 @@ def test_followers_are_not_left_to_a_new_task_of_the_same_id(table: Table) -> No
 def test_followers_of_an_ended_task_are_let_go_step_by_step_when_its_id_is_used_again(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "releases_max", 3)
+    monkeypatch.setattr(Machine, "ended_links_max", 3)
     old = table.insert("/a", "again")
     for number in range(8):
         table.insert_after(f"child{number}", "again")

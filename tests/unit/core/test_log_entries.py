@@ -39,7 +39,7 @@ def test_a_node_that_does_not_answer_a_request_can_answer_its_repetition() -> No
     answering, other = Machine(), Machine()
     segments = [[modify(inserts=[op.Insert("/b", "u")]), insert]]
     ((_, first),) = answering.apply_without_hash(1, START_MS, 0, segments).outcomes
-    other.apply_without_hash(1, START_MS, 0, segments, unread={0})
+    other.apply_without_hash(1, START_MS, 0, segments, answered_elsewhere={0})
     assert other.apply_without_hash(2, START_MS, 0, [[insert]]).outcomes == [[first]]
 
 
@@ -123,8 +123,8 @@ def test_the_next_arrival_is_known_within_a_second_and_exactly_once_it_is_near()
     assert table.machine.next_due_ms() == row.at
     assert not table.machine.due(row.at - 1)
     assert table.machine.due(row.at)
-    assert not table.machine.claimable(("/a",), row.at - 1)
-    assert table.machine.claimable(("/a",), row.at)
+    assert not table.machine.claim_needs_entry(("/a",), row.at - 1)
+    assert table.machine.claim_needs_entry(("/a",), row.at)
 
 
 def test_a_waiting_task_that_left_is_not_waited_for() -> None:
@@ -157,8 +157,8 @@ def test_claimable_is_told_before_an_entry_has_noticed_an_arrival() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", lease_ms=10)
-    assert not table.machine.claimable(("/a",), table.now_ms)
-    assert table.machine.claimable(("/a",), held.at)
+    assert not table.machine.claim_needs_entry(("/a",), table.now_ms)
+    assert table.machine.claim_needs_entry(("/a",), held.at)
 
 
 def test_an_entry_says_that_a_digest_is_wanted_and_the_next_one_does_not() -> None:

@@ -23,7 +23,7 @@ def table() -> TaskTable:
 def test_a_claim_takes_no_more_than_may_be_held(table: TaskTable) -> None:
     assert len(table.claim("/a", limit=10)) == 2
     assert table.claim("/a") == table.claim("/a", "/b", limit=3) == ()
-    assert not table.machine.claimable(["/a"], table.now_ms)
+    assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
 
 
 def test_a_task_that_ends_makes_room_and_somebody_hears_of_it(table: TaskTable) -> None:

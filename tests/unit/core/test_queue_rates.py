@@ -59,8 +59,8 @@ def test_claims_of_one_task_and_of_several_queues_count_alike() -> None:
     assert table.claim_one("/a").id == "t0"
     assert {row.queue for row in table.claim("/a", "/b", limit=9)} == {"/a", "/b"}
     assert table.claim("/a") == ()
-    assert not table.machine.claimable(["/a"], table.now_ms)
-    assert table.machine.claimable(["/a"], table.now_ms + 500)
+    assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
+    assert table.machine.claim_needs_entry(["/a"], table.now_ms + 500)
 
 
 def test_the_next_token_is_announced_when_it_is_there() -> None:

@@ -96,7 +96,7 @@ def test_a_paused_queue_gives_nothing_and_takes_everything() -> None:
     table.insert("/a", "after")
     assert table.ready == {}
     assert table.claim("/a", "/b", limit=9) == ()
-    assert not table.machine.claimable(("/a",), table.now_ms)
+    assert not table.machine.claim_needs_entry(("/a",), table.now_ms)
     table.change(held, arrival=op.DELAY)
     assert table.ready == {}
     assert (table.stats("/a").ready, table.stats("/a").paused) == (2, True)

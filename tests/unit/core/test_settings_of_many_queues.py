@@ -12,7 +12,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers import queue_settings
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.snapshots.snapshot import FOLLOWING, QUEUE
+from raftq_cluster.core.snapshots.snapshot import CHANGED_PATTERN, QUEUE
 from raftq_cluster.core.state import MachineError
 
 QUEUES = [f"/a{number}" for number in range(9)]
@@ -39,7 +39,7 @@ OF_LIMITS: dict[str, list[Any]] = {
 @pytest.fixture(autouse=True)
 def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an entry change two queues."""
-    monkeypatch.setattr(queue_settings, "FOLLOWED_MAX", SOME)
+    monkeypatch.setattr(queue_settings, "UPDATED_MAX", SOME)
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_what_a_client_names_has_its_new_settings_at_once(table: TaskTable) -> N
     assert table.claim(*QUEUES, limit=9) == ()
     table.configure("/a*", lease_ms=7)
     last = QUEUES[-1]
-    assert table.machine.claimable([last], table.now_ms)
+    assert table.machine.claim_needs_entry([last], table.now_ms)
     assert table.claim_one(last, lease_ms=0).at == table.now_ms + 7
     table.configure("/a*", order="priority")
     table.delete(table.task(f"in{last}"))
@@ -120,9 +120,9 @@ def test_step_by_step_gives_the_same_answers_as_at_once(
         one.configure("*", order="fifo")
     for step in range(80):
         operations = _anything(random, table, step, CHOICES)
-        monkeypatch.setattr(queue_settings, "FOLLOWED_MAX", SOME)
+        monkeypatch.setattr(queue_settings, "UPDATED_MAX", SOME)
         outcomes = table.entry(*operations)
-        monkeypatch.setattr(queue_settings, "FOLLOWED_MAX", 99)
+        monkeypatch.setattr(queue_settings, "UPDATED_MAX", 99)
         assert at_once.entry(*operations) == outcomes
         assert table.queues("/") == at_once.queues("/")
 
@@ -194,7 +194,7 @@ def _anything(
 def test_queues_of_a_snapshot_that_names_no_pattern_follow_as_well(table: TaskTable) -> None:
     table.configure("/a*", paused=True)
     records = [record for chunk in table.machine.snapshot() for record in chunk]
-    earlier = [record for record in records[:-1] if record[0] != FOLLOWING]
+    earlier = [record for record in records[:-1] if record[0] != CHANGED_PATTERN]
     table.machine = restore([[*earlier, (records[-1][0], len(earlier))]])
     assert old_queues(table) == QUEUES[SOME:]
     while table.machine.is_behind():

@@ -177,7 +177,7 @@ def test_nothing_else_is_done_before_the_end() -> None:
             transact(doc_inserts=[doc("dx")]), op.Forget(op.FORGET, ("k1",)), (99,),
         ):  # fmt: skip
             assert target.do(operation) == UNFINISHED
-        assert target.machine.claimable(("/nowhere",), target.now_ms)
+        assert target.machine.claim_needs_entry(("/nowhere",), target.now_ms)
         target.pass_ms(0)
     assert target.do(state.steps()[-1]) == Imported(len(state.cut))
     assert target.ready == {

@@ -39,13 +39,13 @@ SETTINGS: dict[str, list[Any]] = {
 
 @pytest.fixture(autouse=True)
 def one_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_settings, "FOLLOWED_MAX", 1)
+    monkeypatch.setattr(queue_settings, "UPDATED_MAX", 1)
     monkeypatch.setattr(idempotency, "BLOCK_RECORDS", 1)
     monkeypatch.setattr(docs, "DELETED_SETS_MAX", 1)
     monkeypatch.setattr(rate_tokens, "_STEPS_MAX", 1)
     for limit in ("ARRIVALS_MAX", "MOVED_MAX", "SORTED_MAX"):
         monkeypatch.setattr(state, limit, 1)
-    for limit in ("releases_max", "groups_max"):
+    for limit in ("ended_links_max", "groups_max"):
         monkeypatch.setattr(Machine, limit, 1)
 
 

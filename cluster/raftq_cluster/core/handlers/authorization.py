@@ -4,9 +4,10 @@ This happens in the state machine, because only there is it certain in which que
 a task's queue, the task is *hidden*: the answer says that it does not exist. If the caller may read the queue but lacks
 another right, the whole operation is refused. ``docs/security.md`` specifies the rights.
 
-A new task can wait for a hidden task, because otherwise the new task would start too early. The answer does not reveal
-whether the hidden task exists. But an id that begins with a queue's name can be guessed. To wait for such an id, the
-caller needs ``read`` or ``insert`` on that queue, either of which would reveal the task anyway.
+Links are an exception: a task does not wait for a missing one, so it would start too early. So ``transaction`` links to
+a hidden task, and only removes the link from the answer. But an id that begins with a queue's name can be guessed. To
+wait for such an id, the caller needs ``read`` or ``insert`` on that queue, either of which would reveal the task
+anyway.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -25,7 +26,7 @@ from raftq_cluster.core.state import State
 
 
 class Need(NamedTuple):
-    """A right that one part of an operation needs for a queue."""
+    """A right on a queue that one insert, change, delete, depend or link needs."""
 
     id: str
     right: int
@@ -42,6 +43,7 @@ def hidden_tasks(
     ``needs_of`` yielding the need on the source queue before those on the destination.
     """
     hidden: set[str] = set()
+    # Version 1 of the rules refuses all links to hidden tasks instead; see ``job_links.refusal``.
     refused = _refuse_guessable_ids(grants, _awaited_ids(modify)) if state.rules >= 2 else None
     tasks = state.tasks
 

@@ -1,7 +1,8 @@
 """Operations that only a database adds to the log, if the log is stored there.
 
 ``InsertCommitted`` inserts tasks that applications have written directly to the database. ``SkipSerials`` skips integer
-ids after the database has lost log entries, so that no id is assigned twice.
+ids after the database has lost log entries, so that they are not assigned again. A queue that has assigned no id in the
+remaining log is not known to use integer ids, so it still begins at 1.
 """
 
 from typing import Final
@@ -17,7 +18,7 @@ def insert_committed(state: State, operation: InsertCommitted) -> Outcome:
     """Insert the tasks whose ids are free."""
     for insert in operation[1]:  # InsertCommitted.inserts
         if insert[1] not in state.tasks:  # Insert.id
-            state.insert(insert, "")
+            state.insert(insert, claimant="")
     return _DONE
 
 
@@ -28,5 +29,5 @@ def skip_serials(state: State, operation: SkipSerials) -> Outcome:
         if queue.next_serial > 1:
             state.save_queue(queue)
             queue.next_serial += count
-    state.numbered_queues.skip(count)
+    state.numbered_queues.skip(count)  # the queues that are empty now
     return _DONE

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes
-from raftq_cluster.core.handlers.doc_modification import claimed_failure, set_change_hash
+from raftq_cluster.core.handlers.doc_modification import claimed_failure, hash_of_set_change
 from raftq_cluster.core.handlers.leases import CLAIM_BYTES_MAX
 from raftq_cluster.core.handlers.modification import dependency_refusal
 from raftq_cluster.core.outcomes import DocRow, DocsClaimed, Failed, FailedPart, Outcome, Refused
@@ -44,8 +44,9 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
             failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, ""))
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
+    # The key has the form "KEY TOKEN". Locks of empty sets count toward a quota of that access token.
     token = op.token_with_share(idempotency_key) if state.rules >= 2 else ""
-    refused = state.docs.refusal(existing, token)
+    refused = state.docs.claim_refusal(existing, token)
     if refused is not None:
         return refused
     if _answer_bytes(existing, omit_docs) > CLAIM_BYTES_MAX:
@@ -104,8 +105,8 @@ def _hold(
     existing = store.set_of(namespace, key)
     version = 1 + (store.first_version if existing is None else existing.lock.version)
     doc_set = store.put_lock(namespace, key, Lock(version, claimant, until_ms, state.now_ms))
-    store.assign(doc_set, token)
-    state.touched.append(set_change_hash(namespace, key, version))
+    store.charge_to_token(doc_set, token)
+    state.touched.append(hash_of_set_change(namespace, key, version))
     return doc_set
 
 

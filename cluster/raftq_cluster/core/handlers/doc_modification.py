@@ -4,6 +4,8 @@ A *set* is all docs of a namespace with the same key; they share one version and
 that another client holds. Each operation that writes a set raises its version by one. A new set starts at
 ``DocStore.first_version`` after a write, and one higher after a claim, so it never repeats the version of a deleted
 set. After the operation, the set is held for the longest lease that a part asks for, or else released.
+
+A *part* is one insert, change, delete, depend or lease. Claims are in ``doc_claims``.
 """
 
 from typing import Final, NamedTuple, TypeAlias
@@ -66,22 +68,22 @@ def failures(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) ->
     inserts, changes, deletes, depends, leases = parts
     checker = _PartChecker(store, claimant, now_ms)
     for position, insert in enumerate(inserts):
-        checker.insert(position, insert)
+        checker.check_insert(position, insert)
     for position, change in enumerate(changes):
         namespace, id_, version = change[:3]
-        checker.doc(DOC_CHANGE, position, namespace, id_, version)
+        checker.check_doc(DOC_CHANGE, position, namespace, id_, version)
     for position, target in enumerate(deletes):
         namespace, id_, version, _ = target
-        checker.doc(DOC_DELETE, position, namespace, id_, version)
+        checker.check_doc(DOC_DELETE, position, namespace, id_, version)
     for position, target in enumerate(depends):
         namespace, id_, version, key = target
         if id_:
-            checker.doc(DOC_DEPEND, position, namespace, id_, version)
+            checker.check_doc(DOC_DEPEND, position, namespace, id_, version)
         else:  # the part names a set
-            checker.lock(DOC_DEPEND, position, namespace, key, version)
+            checker.check_set(DOC_DEPEND, position, namespace, key, version)
     for position, lease in enumerate(leases):
         namespace, key, version = lease[:3]
-        checker.lock(DOC_LEASE, position, namespace, key, version)
+        checker.check_set(DOC_LEASE, position, namespace, key, version)
     return checker.failed
 
 
@@ -94,7 +96,7 @@ class _PartChecker:
         self._claimant = claimant
         self._now_ms = now_ms
 
-    def insert(self, position: int, insert: op.DocInsert) -> None:
+    def check_insert(self, position: int, insert: op.DocInsert) -> None:
         """Check that the id is unused, and that no other claimant holds the set."""
         namespace, key, _, id_ = insert[:4]
         doc_set = self._store.set_of(namespace, key)
@@ -103,8 +105,8 @@ class _PartChecker:
         elif doc_set is not None:
             self._check_holder(DOC_INSERT, position, doc_set, id_)
 
-    def doc(self, part: str, position: int, namespace: str, id_: str, version: int) -> None:
-        """Check that a doc exists, and check the lock of its set like ``lock``."""
+    def check_doc(self, part: str, position: int, namespace: str, id_: str, version: int) -> None:
+        """Check that a doc exists, and check the lock of its set like ``check_set``."""
         doc = self._store.find(namespace, id_)
         if doc is None:
             self._fail(part, position, (namespace, ""), id_, MISSING)
@@ -113,7 +115,7 @@ class _PartChecker:
         assert doc_set is not None
         self._check_version(part, position, doc_set, id_, version)
 
-    def lock(self, part: str, position: int, namespace: str, key: str, version: int) -> None:
+    def check_set(self, part: str, position: int, namespace: str, key: str, version: int) -> None:
         """Check that a set exists at a version and, except for a depend, that no other claimant holds it."""
         doc_set = self._store.set_of(namespace, key)
         if doc_set is None:
@@ -214,12 +216,12 @@ class _SetWrites:
 
 def change_hash(planned: Plan) -> list[int]:
     """Return 64-bit numbers that summarize a plan's writes, for the applied hash."""
-    set_hashes = [set_change_hash(*name, lock.version) for name, lock in planned.locks.items()]
+    set_hashes = [hash_of_set_change(*name, lock.version) for name, lock in planned.locks.items()]
     written = planned.inserted + planned.changed
     return set_hashes + [crc32(doc.value, crc32(doc.id.encode())) for _, doc in written]
 
 
-def set_change_hash(namespace: str, key: str, version: int) -> int:
+def hash_of_set_change(namespace: str, key: str, version: int) -> int:
     """Return a 64-bit number that identifies a set and its new version, for the applied hash."""
     return crc32(key.encode(), crc32(namespace.encode())) << 32 | version & 0xFFFF_FFFF
 
@@ -246,6 +248,7 @@ def _existing_doc(store: DocStore, namespace: str, id_: str) -> Doc:
 
 
 def _lease_end_ms(arrival: int, ms: int, now_ms: int) -> int:
+    """Return the end of the lease that an arrival mode asks for. Most modes ask for none, also ``KEEP``."""
     if arrival == op.LEASE:
         return now_ms + ms
     return ms if arrival == dialect.HOLD_UNTIL else _RELEASED

@@ -3,7 +3,6 @@
 When a task that was never claimed becomes ready, its queue adds the task's deadline to ``State.expiring``.
 """
 
-from sys import maxsize
 from typing import Final
 
 from raftq_cluster.core import operations as op
@@ -19,7 +18,7 @@ REASON: Final = "no worker has begun it in time"
 
 def expire_tasks(state: State) -> None:
     """Delete the tasks whose deadline has passed, or keep them in ``QUEUE/done/gc=0`` for their ``keep_ms``."""
-    for id_ in state.expiring.due(state.now_ms, EXPIRED_TASKS_MAX, maxsize):
+    for id_ in state.expiring.take_due(state.now_ms, EXPIRED_TASKS_MAX):
         task = state.tasks[id_]
         keep_ms = RareFields(*task.traits.rare).keep_ms
         if keep_ms:

@@ -4,21 +4,21 @@ Each group has a token bucket (``tables/rates``), which is stored in ``State.rat
 ``spent_us``: the tokens that were generated up to that time are used. It is 0 if no used token is remembered.
 
 A group without a token *rests*: its tasks cannot be claimed until the next token is available. To *settle* a group is
-to decide whether it rests, from its used tokens, the settings and the log time. A group's *key* is "QUEUE GROUP"; the
+to decide whether it rests, from its ``spent_us``, the settings and the log time. A group's *key* is "QUEUE GROUP"; the
 names contain no spaces.
 
-If very many groups get a token or a new rate at the same time, each log entry settles only some of them. A snapshot has
-a ``LATE`` record for each group that is still to be settled. Queues that wait for a token of their own ``rate`` can be
-late in the same way, so ``restore`` rebuilds those too.
+A group is settled when it uses a token (``spend``), when its rest is over (``settle_due``), and when its rate has
+changed (``settle_changed``). The last two can hit very many groups at once, so each log entry settles only some of
+them. The others are *late*: they rest, or do not rest, as before.
 """
 
-from collections.abc import Container, Iterable
+from collections.abc import Sequence
 from itertools import islice
 from sys import maxsize
 
-from raftq_cluster.core.state import MachineError, State
+from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
-from raftq_cluster.core.tables.rate_tokens import Late, group_key, is_group_key, wake_ms
+from raftq_cluster.core.tables.rate_tokens import Late, group_key, wake_ms
 from raftq_cluster.core.tables.rates import parse_rate
 
 
@@ -42,7 +42,8 @@ def spend(state: State, queue: Queue, group: str) -> None:
     if rate is None or not group:
         return
     key = group_key(queue.name, group)
-    # Cap at the current time, because a group that is not settled after a rate change may have had no token to use.
+    # A late group can be claimed although its new rate gives it no token. ``spent_us`` must not move into the future
+    # then, because loading a snapshot caps it at the log time, and the restored machine would differ.
     spent_us = min(rate.spend(state.rate_limits.spent_us(key), state.now_ms), state.now_ms * 1_000)
     state.rate_limits.store_spent(key, spent_us, rate.full_ms(spent_us))
     settle(state, key)
@@ -53,7 +54,7 @@ def settle(state: State, key: str) -> None:
     queue_name, _, _ = key.partition(" ")
     rate = state.settings.resolve(queue_name).rate_per_group
     due_ms = 0 if rate is None else wake_ms(parse_rate(rate), state.rate_limits.spent_us(key))
-    state.rate_limits.unsettled.pop(key, None)
+    state.rate_limits.rate_changed.pop(key, None)
     _set_resting(state, key, due_ms if due_ms > state.now_ms else 0)
 
 
@@ -63,65 +64,41 @@ def _set_resting(state: State, key: str, due_ms: int) -> None:
         state.rate_limits.resting.put(key, due_ms)
     else:
         state.rate_limits.resting.remove(key)
-    name, group = key.split(" ", 1)
-    queue = state.queues.get(name)
+    queue_name, _, group = key.partition(" ")
+    queue = state.queues.get(queue_name)
     if queue is not None and queue.groups is not None:
         state.save_queue(queue)
         queue.groups.set_resting(group, due_ms > 0)
 
 
-def settle_all(state: State, excluded: Container[str] = ()) -> None:
-    """Settle all groups that have used tokens, except those in ``excluded``."""
+def restore(state: State, late: Sequence[Late]) -> None:
+    """Rebuild which groups rest, after loading a snapshot. ``late`` are the groups that were late in the snapshot."""
+    late_keys = {group.name for group in late}
     for key in state.rate_limits.groups():
-        if key not in excluded:
+        if key not in late_keys:
             settle(state, key)
+    # The original machine has not settled these yet. Neither must this one, or it would make other claims.
+    for group in late:
+        _set_resting(state, group.name, group.due_ms)
+        if group.is_rate_changed:
+            state.rate_limits.rate_changed[group.name] = None
 
 
-def restore(state: State, late: Iterable[Late]) -> None:
-    """Rebuild which groups and queues wait for a token, after loading a snapshot.
-
-    That follows from their used tokens, except for those that the original machine had not processed yet. ``late``
-    lists these, as ``RateLimits.late`` does. They wait as they did there, so that both machines continue alike.
-    """
-    late_groups: dict[str, int] = {}  # key -> the time until which the group rests
-    late_queues: dict[str, int] = {}  # name -> the time until which the queue waits
-    unsettled: dict[str, None] = {}
-    for item in late:
-        if is_group_key(item.name):
-            late_groups[item.name] = item.due_ms
-            if item.is_unsettled:
-                unsettled[item.name] = None
-        elif item.name in state.queues:
-            late_queues[item.name] = item.due_ms
-        else:
-            raise MachineError("the snapshot has a token of a queue that it does not have")
-    settle_all(state, excluded=late_groups)
-    if state.has_limits():
-        for queue in state.queues.values():
-            state.rate_limits.watch(queue, state.now_ms)
-    for key, due_ms in late_groups.items():
-        _set_resting(state, key, due_ms)
-    for name, due_ms in late_queues.items():
-        state.rate_limits.set_waiting(name, due_ms)
-    state.rate_limits.unsettled = unsettled
-
-
-def mark_unsettled(state: State, pattern: str) -> None:
-    """Mark the groups of the queues that match a pattern as unsettled, because their rate has changed."""
+def mark_rate_changed(state: State, pattern: str) -> None:
+    """Note for ``settle_changed`` that the groups of the queues that match a pattern have another rate."""
     prefix = pattern[:-1] if pattern.endswith("*") else group_key(pattern, "")
     changed = [key for key in state.rate_limits.groups() if key.startswith(prefix)]
-    state.rate_limits.unsettled |= dict.fromkeys(changed)
+    state.rate_limits.rate_changed |= dict.fromkeys(changed)
 
 
 def settle_changed(state: State, limit: int) -> dict[str, None]:
     """Settle up to ``limit`` groups whose rate has changed, and return the names of their queues."""
-    return _settle_some(state, list(islice(state.rate_limits.unsettled, limit)))
+    return _settle_some(state, list(islice(state.rate_limits.rate_changed, limit)))
 
 
-def wake(state: State, limit: int) -> dict[str, None]:
+def settle_due(state: State, limit: int) -> dict[str, None]:
     """Settle up to ``limit`` resting groups whose next token is due, and return the names of their queues."""
-    resting = state.rate_limits.resting
-    return _settle_some(state, list(resting.due(state.now_ms, limit, len(resting))))
+    return _settle_some(state, list(state.rate_limits.resting.take_due(state.now_ms, limit)))
 
 
 def _settle_some(state: State, keys: list[str]) -> dict[str, None]:

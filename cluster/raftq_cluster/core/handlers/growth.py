@@ -16,6 +16,7 @@ from raftq_cluster.core.tables.job_links import LINK_BYTES
 # would accept any number of empty tasks.
 TASK_BYTES: Final = 400
 # Growth of a changed value that is not counted, so that a counter in it can go from 9 to 10 in a full store.
+# Each change gets this anew, so only the limit on the size of a value bounds the growth from repeated changes.
 CHANGE_BYTES_FREE: Final = 400
 
 

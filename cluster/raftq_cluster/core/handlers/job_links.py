@@ -1,19 +1,22 @@
-"""Make tasks wait for other tasks, and release them when those have ended.
+"""Make tasks wait for other tasks, and unblock them when those have ended.
 
 A *link* says that one task, the *follower*, waits for another task. A task with links is *blocked*: its arrival time is
-in the year 9900 (``BLOCKED_FROM_MS``). A task has *ended* when it is deleted, or when it is in a queue with ``gc=0``,
-such as ``/shop/report/done/gc=0``. A task in an error queue has not ended.
+``BLOCKED_FROM_MS``, in the year 9900, plus the delay that begins once it is unblocked. A task has *ended* when it is
+deleted, or when it is in a queue with ``gc=0``, such as ``/shop/report/done/gc=0``. Every other task is *live*, also
+one in an error queue.
 
-If a task has very many followers, it takes several log entries to release them, and a new task can get the same id
-meanwhile. Insertion numbers (``seq``) resolve this: a follower always has a higher number than the task that it waits
-for. To keep that true, a task that gets links in a change is renumbered, together with all its followers.
+If a task has very many followers, it takes several log entries to remove their links, and a new task can get the same
+id meanwhile. Insertion numbers (``seq``) tell the two apart, because a follower always has a higher number than the
+task that it waits for. If task "a" has the number 7, then follower 9 waits for it, and follower 5 for an earlier "a".
+To keep that true, a task that gets links in a change is *renumbered*, together with all its followers. The followers
+of an id stay sorted by number, so those of an ended task come first.
 
-A blocked task keeps its delay in its arrival time, which is ``BLOCKED_FROM_MS`` plus that delay.
+A transaction calls ``refusal`` to check its ``links``, ``block_linked_tasks`` to set the arrival times, and
+``add_links`` once the tasks are written. Each item of ``links`` is ``(position, ids)``: the task at that position is to
+wait for the tasks with these ids. Positions count the inserted tasks first, then the changed tasks, and the service
+lists them in ascending order. Links that could form a cycle are ignored.
 
-Each item of ``links`` is ``(position, ids)``: the task at that position is to wait for the tasks with these ids.
-Positions count the inserted tasks first, then the changed tasks. A transaction uses this module in three steps:
-``refusal`` checks the links, ``block_linked_tasks`` sets the arrival times before the tasks are written, and
-``add_links`` links the written tasks. Links that could form a cycle are ignored.
+At the end of each entry, ``Machine`` calls ``delete_abandoned_questions`` and ``remove_ended_links``.
 """
 
 from collections.abc import Container, Sequence
@@ -32,15 +35,17 @@ from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of
 
-_MISPLACED: Final = Refused(
+# The refusal of rules 1 and 2, which cannot be reworded, because a refusal is stored with its idempotency key.
+_BAD_POSITION_OF_INSERT: Final = Refused(
     "invalid", "links begin at a task that is not inserted, or twice at one that is"
 )
-_MISPLACED_CHANGE: Final = Refused(
-    "invalid", "links begin at a task that is neither inserted nor changed, or twice at one that is"
+_BAD_POSITION: Final = Refused(
+    "invalid", "each item of links must have the position of a different insert or change"
 )
 _TOO_MANY: Final = Refused(
     "too_large",
-    "too many tasks wait for one that is to wait itself: with their links, there can be 1,000",
+    "a changed task cannot wait for others while so many tasks wait for it:"
+    " these tasks and the ids in their field after can be 1,000 together",
 )
 _HIDDEN: Final = Refused(
     "forbidden", "this needs the right read on the queues of the tasks to wait for"
@@ -99,7 +104,7 @@ def _link_inserted(
     state: State, task: Task, ids: Sequence[str], this_and_later: Sequence[TaskRow]
 ) -> None:
     """Make an inserted task wait for ``ids``, but not for itself or for the later inserts of its modification."""
-    after = " ".join(_unfinished_ids(state, ids, {row.id for row in this_and_later}))
+    after = " ".join(_live_ids(state, ids, {row.id for row in this_and_later}))
     if after:
         _set_after(state, task, after)
     else:
@@ -109,14 +114,14 @@ def _link_inserted(
 def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
     """Make a changed task wait for ``ids``, but not for itself or for its followers."""
     task_and_followers = _with_followers(state, task)
-    after = " ".join(_unfinished_ids(state, ids, {other.id for other in task_and_followers}))
+    after = " ".join(_live_ids(state, ids, {other.id for other in task_and_followers}))
     if not after:
         _unblock(state, task)
         return
     # Remove the links to ended tasks first, because with the new numbers they would refer to tasks that reuse the ids.
     for other in task_and_followers:
         for id_ in list(other.traits.after or ()):
-            if other.seq < _unfinished_seq(state, id_):
+            if other.seq < _ended_below(state, id_):
                 _remove_link(state, id_, other)
     _set_after(state, task, after)
     for other in task_and_followers:
@@ -133,6 +138,7 @@ def _with_followers(state: State, task: Task) -> list[Task]:
     """Return a task and its direct and indirect followers, sorted by insertion number.
 
     The search stops early, with an unsorted result, once it has found more than ``RENUMBERED_MAX`` tasks and links.
+    Only ``refusal`` sees such a result, because it refuses the transaction then.
     """
     by_id = {task.id: task}
     to_visit = [task]
@@ -170,7 +176,11 @@ def _renumber(state: State, task: Task) -> None:
 def preview(
     state: State, inserted: Sequence[TaskRow], changed: Sequence[TaskRow], links: Links
 ) -> tuple[tuple[TaskRow, ...], tuple[TaskRow, ...]]:
-    """Return the rows that ``add_links`` would return, without changing anything."""
+    """Return the rows that ``add_links`` would return, without changing anything.
+
+    This reads the state from before the transaction. So it shows a link that ``add_links`` ignores, if the transaction
+    itself ends the awaited task, or if its other links close a cycle.
+    """
     rows = [*inserted, *changed]
     insert_count = len(inserted)
     for position, ids in links:
@@ -178,10 +188,10 @@ def preview(
         ignored = {other.id for other in inserted}
         if position >= insert_count:  # as in ``_link_changed``
             ignored |= {task.id for task in _with_followers(state, state.tasks[row.id])}
-        # The inserted tasks are not in the state yet. Those before this task count as unfinished.
+        # The inserted tasks are not in the state yet. Those before this task count as live.
         earlier_inserts = [other.id for other in inserted[:position]]
-        unfinished = {*_unfinished_ids(state, ids, ignored), *earlier_inserts}
-        after = " ".join([id_ for id_ in dict.fromkeys(ids) if id_ in unfinished])
+        live = {*_live_ids(state, ids, ignored), *earlier_inserts}
+        after = " ".join([id_ for id_ in dict.fromkeys(ids) if id_ in live])
         at = row.at if after else _unblocked_at_ms(row.at, state.now_ms)
         rows[position] = row._replace(after=after, at=at)
     return tuple(rows[:insert_count]), tuple(rows[insert_count:])
@@ -190,7 +200,7 @@ def preview(
 def without_hidden_links(
     rows: Sequence[TaskRow], hidden: Container[str], now_ms: int
 ) -> tuple[TaskRow, ...]:
-    """Return the rows as if the ``hidden`` tasks had ended, so that the answer does not reveal that they exist."""
+    """Return the rows as if the ``hidden`` tasks had ended, because the caller may not learn that these exist."""
     visible_rows = []
     for row in rows:
         after = " ".join([id_ for id_ in row.after.split() if id_ not in hidden])
@@ -205,14 +215,14 @@ def refusal(
 ) -> Refused | None:
     """Return a refusal if a modification's links are invalid or renumber too much.
 
-    Version 1 of the rules also refuses links to ``hidden`` tasks. Later versions allow them; see ``authorization``.
+    Only version 1 of the rules refuses links to ``hidden`` tasks, which the caller may not read; see ``authorization``.
     """
     positions = {position for position, _ in links}
     can_change = state.rules >= 3  # whether changed tasks can get links, not only inserted ones
     _, _, _, _, inserts, changes, _, _ = modify
     count = len(inserts) + (len(changes) if can_change else 0)
     if len(positions) < len(links) or max(positions, default=-1) >= count:
-        return _MISPLACED_CHANGE if can_change else _MISPLACED
+        return _BAD_POSITION if can_change else _BAD_POSITION_OF_INSERT
     if changes and _total_renumbering_cost(state, len(inserts), changes, links) > RENUMBERED_MAX:
         return _TOO_MANY
     if state.rules < 2 and any(awaited in hidden for _, ids in links for awaited in ids):
@@ -259,20 +269,21 @@ def delete_abandoned_questions(state: State) -> None:
             state.delete(task, "")
 
 
-def release(state: State, limit: int) -> None:
+def remove_ended_links(state: State, limit: int) -> None:
     """Remove up to ``limit`` links to tasks that have ended, and unblock the followers that have no link left."""
     links = state.links
     while (id_ := links.first_ended()) is not None:
-        limit -= _release_followers(state, id_, _unfinished_seq(state, id_), limit)
+        limit -= _remove_ended_links_to(state, id_, limit)
         if limit <= 0:
             return
         links.ended.discard(id_)  # any remaining followers wait for a newer task with this id
 
 
-def _release_followers(state: State, id_: str, before_seq: int, limit: int) -> int:
-    """Remove the links to ``id_`` of up to ``limit`` followers with numbers below ``before_seq``; return how many."""
+def _remove_ended_links_to(state: State, id_: str, limit: int) -> int:
+    """Remove up to ``limit`` links to an ended task with this id, and return how many."""
+    ended_below = _ended_below(state, id_)
     candidates = islice(state.links.followers[id_].values(), limit)
-    followers = [task for task in candidates if task.seq < before_seq]
+    followers = [task for task in candidates if task.seq < ended_below]
     for task in followers:
         _remove_link(state, id_, task)
     return len(followers)
@@ -294,7 +305,7 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
 
 def _unblock(state: State, task: Task) -> None:
     """Set the real arrival time of a task that has no links left."""
-    state.unlink(task)
+    state.take_out(task)
     task.at = _unblocked_at_ms(task.at, state.now_ms)
     due_ms = task.at if task.at > state.now_ms else 0
     state.events.append((RELEASED, task.queue.name, task.id, task.version, "", due_ms))
@@ -306,21 +317,22 @@ def restore(state: State) -> None:
     links = state.links
     links.sort()
     for id_, followers in links.followers.items():
-        if next(iter(followers.values())).seq < _unfinished_seq(state, id_):
+        oldest = next(iter(followers.values()))
+        if oldest.seq < _ended_below(state, id_):
             links.end(id_)
 
 
-def _unfinished_seq(state: State, id_: str) -> int:
-    """Return the insertion number of the task with this id, or ``maxsize`` if it has ended.
+def _ended_below(state: State, id_: str) -> int:
+    """Return the insertion number below which the followers of an id wait for a task that has ended.
 
-    Followers with a lower number wait for a task that has ended, even if the id has been reused.
+    That is the number of the live task with this id. If there is none, it is ``maxsize``, which covers all followers.
     """
     task = state.tasks.get(id_)
     return maxsize if task is None or task.has_ended() else task.seq
 
 
-def _unfinished_ids(state: State, ids: Sequence[str], ignored: Container[str]) -> list[str]:
-    """Return the ids of tasks that have not ended, without the ``ignored`` ids, which could form a cycle."""
+def _live_ids(state: State, ids: Sequence[str], ignored: Container[str]) -> list[str]:
+    """Return the ids of live tasks, without the ``ignored`` ids, which could form a cycle."""
     tasks = state.tasks
     existing = [id_ for id_ in dict.fromkeys(ids) if id_ in tasks and id_ not in ignored]
     return [id_ for id_ in existing if not tasks[id_].has_ended()]

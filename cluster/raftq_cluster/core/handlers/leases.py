@@ -19,7 +19,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import MARK_BYTES
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
 from raftq_cluster.core.tables.queue import Queue, Task
 
 # A claim stops taking tasks once their values reach this many bytes, and a claim of docs above this size is refused,
@@ -27,7 +27,8 @@ from raftq_cluster.core.tables.queue import Queue, Task
 CLAIM_BYTES_MAX: Final = 8 * 2**20
 NOTHING: Final = Claimed(())
 """The outcome of a claim that found no task. Callers test for it by identity."""
-# The outcome of a successful claim that no client of this node reads; see ``State.needs_rows``.
+# The outcome of a successful claim that no client of this node reads; see ``State.needs_rows``. It equals
+# ``NOTHING``, and must be another object.
 _WITHOUT_ROWS: Final = Claimed(())
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
@@ -70,7 +71,7 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
     # whose name follows the fingerprint in ``mark``.
     _, full_key = operation
     key, token, record = state.keys.find(full_key, b"")
-    if record is None or record.mark[MARK_BYTES:] != token:
+    if record is None or record.mark[FINGERPRINT_BYTES:] != token:
         return Done()
     outcome = record.outcome()
     if type(outcome) is not Claimed:  # a repeated claim has the subclass ``ClaimReplayed``
@@ -96,7 +97,7 @@ def _claimable_queues(state: State, names: Sequence[str]) -> list[Queue]:
 
 
 def renew(state: State, operation: op.Renew, hidden: Container[str] = ()) -> Outcome:
-    """Renew each lease independently of the others. Tasks with ``hidden`` ids are reported as missing."""
+    """Renew each lease separately. ``hidden`` tasks, which the caller may not read, count as missing."""
     _, _, _, claimant, targets, lease_ms = operation
     holder = claimant or ANONYMOUS
     renewed: list[TaskRow] = []
@@ -142,7 +143,7 @@ def extend(state: State, task: Task, claimant: str, lease_ms: int) -> TaskRow:
     """Renew a task's lease, which may already have expired. The caller has checked that the task is unchanged."""
     if task.queue.has_lease_bounds:
         lease_ms = task.queue.effective.clamp_lease_ms(lease_ms)
-    state.unlink(task)
+    state.take_out(task)
     task.version += 1
     task.work.modified = state.now_ms
     state.hold(task, lease_ms)

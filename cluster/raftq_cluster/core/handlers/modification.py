@@ -70,11 +70,11 @@ def modify(state: State, operation: op.Modify) -> Outcome:
     if not changes and not depends:
         if not deletes and len(inserts) == 1:
             insert = inserts[0]
-            queue, id_, is_new_id = insert[0], insert[1], insert[10]
-            # A queue can reserve only ids that a client has chosen and that begin with "/"; see ``named_ids``.
+            queue, id_, is_new_id = insert[0], insert[1], insert[10]  # see ``op.Insert``
+            # Save the call of ``can_use_id`` where it is always true: for generated ids, and ids without a leading "/".
             may_be_reserved = not is_new_id and id_[:1] == "/" and state.rules >= 2
             is_allowed = not may_be_reserved or can_use_id(queue, id_)
-            if is_allowed and id_ not in state.tasks and not state.settings.limits_inserts:
+            if is_allowed and id_ not in state.tasks and not state.settings.has_tasks_max:
                 inserted = state.insert(insert, claimant)
                 if not state.needs_rows:
                     return _WITHOUT_ROWS
@@ -257,7 +257,7 @@ def _check_targets(
 def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     """Change one task, update all tables that refer to it, and return its new row."""
     task = state.tasks[change[0]]
-    state.unlink(task)
+    state.take_out(task)
     old_bytes = len(task.value) + len(task.traits.err)
     holder, _, by = claimant.partition(" ")
     row = _changed_row(task.row(), change, holder, state.now_ms)
@@ -286,7 +286,7 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
 def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool) -> Raw:
     """Return the event for a change. Call this before ``task`` is overwritten with ``row``.
 
-    A move to another queue is ``FAILED`` if it gives an error, ``DONE`` if the holder makes it, and otherwise ``MOVED``.
+    A move to another queue is ``FAILED`` if it sets ``err``, ``DONE`` if the holder makes it, and otherwise ``MOVED``.
     Within a queue, a higher attempt is ``RETRIED``, giving up a lease is ``RELEASED``, and the rest is ``CHANGED``.
     """
     to = ""
@@ -308,12 +308,12 @@ def _event(task: Task, row: TaskRow, by: str, now_ms: int, *, is_by_holder: bool
     return (kind, task.queue.name, row.id, row.version, by, due_ms, to, error)
 
 
-def _changed_row(row: TaskRow, change: op.Change, claimant: str, now_ms: int) -> TaskRow:
+def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> TaskRow:
     """Return the row that results from a change, without changing the task.
 
     The arrival mode decides who holds the task: ``KEEP`` changes nothing, ``AT`` and ``DELAY`` release it, and ``LEASE``
-    gives it to ``claimant``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the task's links.
-    A move to another queue clears the integer id, and sets ``origin`` if it gives an error or else clears it.
+    gives it to ``caller``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the task's links.
+    A move to another queue clears the integer id, and sets ``origin`` if the change has an ``err``, or else clears it.
     A change by the task's own claimant resets ``expired_leases``; see ``quarantine``.
     """
     _, _, queue, arrival, ms, value, kind, attempt, priority, err = change
@@ -327,9 +327,9 @@ def _changed_row(row: TaskRow, change: op.Change, claimant: str, now_ms: int) ->
     elif arrival == op.DELAY:
         at, holder = now_ms + ms, ""
     elif arrival == op.LEASE:
-        at, holder = now_ms + ms, claimant
+        at, holder = now_ms + ms, caller
     elif arrival == dialect.HOLD_UNTIL:
-        at, holder = (ms, claimant) if ms > now_ms else (now_ms, "")
+        at, holder = (ms, caller) if ms > now_ms else (now_ms, "")
     serial, origin = row.serial, row.origin
     if queue is not None and queue != row.queue:
         serial, origin = 0, row.queue if err else ""
@@ -349,7 +349,7 @@ def _changed_row(row: TaskRow, change: op.Change, claimant: str, now_ms: int) ->
         modified=now_ms,
         serial=serial,
         origin=origin,
-        expired_leases=0 if row.claimant == claimant else row.expired_leases,
+        expired_leases=0 if row.claimant == caller else row.expired_leases,
         after=row.after if arrival == op.KEEP else "",
         group=row.group,
         rare=row.rare,

@@ -25,6 +25,7 @@ def can_use_id(queue: str, id_: str) -> bool:
     """Return whether a task with this id can be inserted into a queue."""
     if id_[:1] != "/" or ":" not in id_:
         return True
+    # The id of a queue's schedule begins with that queue's name, but belongs into the queue of schedules.
     if id_.startswith(f"{queue}:") and id_ != queue + _SCHEDULE_ID_SUFFIX:
         return True
     is_schedule = id_.endswith(_SCHEDULE_ID_SUFFIX) and queue.endswith(_SCHEDULE_QUEUE_SUFFIX)

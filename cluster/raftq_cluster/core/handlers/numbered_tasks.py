@@ -1,4 +1,4 @@
-"""Complete, renew and release tasks by queue and integer id: the operation ``Settle``."""
+"""Complete, renew and release tasks by queue and serial, which is TaskQ's integer id: the operation ``Settle``."""
 
 from typing import Final
 
@@ -16,7 +16,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 
 def settle(state: State, operation: dialect.Settle) -> Outcome:
-    """Delete (ack), renew (touch) or release (nack) a task that has been claimed."""
+    """Delete (ack), renew (touch) or release (nack) a task that was ever claimed. Only a touch needs a live lease."""
     _, _, _, action, name, serial, delay_ms = operation
     queue = state.queues.get(name)
     task = None if queue is None else queue.serials.get(serial)
@@ -36,7 +36,7 @@ def settle(state: State, operation: dialect.Settle) -> Outcome:
 
 
 def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
-    state.unlink(task)
+    state.take_out(task)
     task.version += 1
     state.events.append(
         (
@@ -50,7 +50,7 @@ def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     )
     work = task.work
     work.claimant = ""
-    work.expired_leases = 0
+    work.expired_leases = 0  # the worker has answered, so the task has not crashed it
     work.modified = state.now_ms
     task.at = state.now_ms + delay_ms
     state.place(task)

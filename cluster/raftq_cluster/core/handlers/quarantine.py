@@ -13,10 +13,11 @@ from raftq_cluster.core.tables.queue import Task
 
 
 def is_last_lease(task: Task) -> bool:
-    """Return whether a task is claimed and will move to its error queue when the current lease expires."""
+    """Return whether a task has a lease, perhaps an expired one, whose end moves it to its error queue."""
     claims_max = task.queue.effective.claims_max
     if claims_max is None or not task.work.claimant or not task.version:
-        return False
+        return False  # at version 0, the claimant only shows who inserted the task
+    # Add this lease, because only the next claim counts it in ``expired_leases``.
     return task.work.expired_leases + 1 >= claims_max
 
 
@@ -26,10 +27,10 @@ def quarantine_expired(state: State) -> None:
     expired = [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]
     for task in expired:
         if state.outdated:  # a changed ``claims_max`` may not have reached the queue yet
-            state.follow_settings(task.queue)
+            state.update_settings(task.queue)
     for task in filter(is_last_lease, expired):
         error_queue = companion_queue(task.queue.name, ERRORS)
-        change = op.Change(task.id, task.version, error_queue, op.DELAY, err=_reason(task))
+        change = op.Change(task.id, task.version, error_queue, op.DELAY, ms=0, err=_reason(task))
         modification.commit_change(state, change, task.work.claimant)
 
 

@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Final
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.doc_modification import set_change_hash
+from raftq_cluster.core.handlers.doc_modification import hash_of_set_change
 from raftq_cluster.core.outcomes import Collected
 from raftq_cluster.core.queries import Collectable, Collectables
 from raftq_cluster.core.state import State
@@ -47,8 +47,8 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
     for id_ in existing:
         state.docs.delete_doc(doc_set, id_)
     version = doc_set.lock.version + 1
-    state.docs.put_lock(namespace, key, Lock(version, "", now_ms, now_ms))
-    state.touched.append(set_change_hash(namespace, key, version))
+    state.docs.put_lock(namespace, key, Lock(version, "", now_ms, now_ms))  # without a holder
+    state.touched.append(hash_of_set_change(namespace, key, version))
     return Collected(len(existing))
 
 
@@ -86,7 +86,7 @@ def _collectable_sets(
     names, passes = state.docs.gc_index.due(now_ms, query_number)
     namespaces = [state.docs.sets_of(name) for name in names]
     set_count = sum(map(len, namespaces))
-    # Each pass over the namespaces examines the next window of their sets.
+    # Each pass over the namespaces examines the next window of their sets; see ``GcIndex.due``.
     for doc_set in rotating_slice(chain.from_iterable(namespaces), set_count, passes):
         if not limit:
             break

@@ -34,7 +34,10 @@ class _Budget:
 
 
 def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[FailedPart]:
-    """Return the changes that would exceed a limit on claimed tasks or a rate. All changed tasks must exist."""
+    """Return the first change that exceeds a queue's or group's limit, and the later ones that make a task held there.
+
+    Their reason is ``CLAIMED``, as if another client held the task. All changed tasks must exist.
+    """
     queue_budgets: dict[str, _Budget] = {}
     group_budgets: dict[tuple[str, str], _Budget] = {}
     failed = []
@@ -55,7 +58,7 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
 def tasks_max_refusal(state: State, operation: op.Modify) -> Refused | None:
     """Return a refusal if the inserts exceed ``tasks_max``. The modification's own deletes and moves make room."""
     _, _, _, _, inserts, changes, deletes, _ = operation
-    if not inserts or not state.settings.limits_inserts:
+    if not inserts or not state.settings.has_tasks_max:
         return None
     added = Counter([insert[0] for insert in inserts])
     added.subtract(state.tasks[item[0]].queue.name for item in deletes)
@@ -89,7 +92,7 @@ def _existing_or_new_queue(state: State, name: str) -> Queue:
     """Return a queue, or a temporary one with the settings that it would have. The state is not changed."""
     queue = state.queues.get(name)
     if queue is None:
-        queue = Queue(name, False, state.settings.resolve(name))
+        queue = Queue(name, made_by_taskq=False, effective=state.settings.resolve(name))
         queue.spent_us = state.rate_limits.spent_us(name)
     return queue
 
@@ -104,6 +107,7 @@ def _newly_held(
         name = task.queue.name if target is None else target
         is_held, is_same_queue = task.is_held(), name == task.queue.name
         if not (is_held and is_same_queue) and _will_be_held(state, is_held, arrival, ms):
+            # At version 0, the claimant only shows who inserted the task.
             was_held_before = is_same_queue and task.version and task.work.claimant == claimant
             yield position, task, name, not was_held_before
 

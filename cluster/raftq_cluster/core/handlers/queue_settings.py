@@ -1,8 +1,11 @@
 """Change settings, and apply them to the queues that they match.
 
-Each queue caches its effective settings; a queue *follows* a change when that cache is updated. If a pattern matches
-very many queues, each log entry updates only ``FOLLOWED_MAX`` of them, in the order of their names. An operation that
-names a queue or one of its tasks updates that queue first, so clients never see the old settings.
+Each queue caches its effective settings. If a changed pattern matches very many queues, each log entry updates only
+``UPDATED_MAX`` of these caches, in the order of the queues' names. Until all are updated, ``State.outdated`` maps the
+pattern to the name at which the next entry continues. An operation that names a queue or one of its tasks updates that
+queue first, so clients never see the old settings.
+
+After an import, the same walk through the queues reports their tasks to waiting claims; see ``announce_all``.
 """
 
 from itertools import islice
@@ -16,9 +19,10 @@ from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.settings import LEASES, PATTERNS_MAX, SettingsRow, contradiction_in
 
-FOLLOWED_MAX: Final = 500  # queues that one entry updates at most (a few milliseconds of work)
+UPDATED_MAX: Final = 500  # queues that one entry updates at most (a few milliseconds of work)
 _SETTINGS_IN_STATS: Final = [name for name in SettingsRow._fields if name in QueueStats._fields]
-# A pseudo-pattern in ``State.outdated``: report all queues to waiting claims.
+_FROM_THE_START: Final = ""  # sorts before the name of every queue
+# The key in ``State.outdated`` for the walk after an import. It is no pattern, and as a prefix matches all queues.
 _ANNOUNCE_ALL: Final = ""
 _DONE: Final = Done()
 _TOO_MANY: Final = store_full("settings_max", PATTERNS_MAX)
@@ -32,47 +36,51 @@ def configure(state: State, operation: op.Configure) -> Outcome:
         return _TOO_MANY
     is_pause_unchanged = bool(row.paused) == bool(before.paused)
     kind = CONFIGURED if is_pause_unchanged else PAUSED if row.paused else RESUMED
-    state.events.append((kind, pattern, "", 0, operation[op.SET_BY]))
-    mark_outdated(state, pattern)
-    if row.rate_per_group != before.rate_per_group:
-        group_rates.mark_unsettled(state, pattern)
+    state.events.append((kind, pattern, "", 0, operation[op.SET_BY]))  # no task id and version
+    apply_to_queues(state, pattern)
+    if (
+        row.rate_per_group != before.rate_per_group
+    ):  # the tokens of groups are stored outside the queues
+        group_rates.mark_rate_changed(state, pattern)
     return _DONE
 
 
 def change(state: State, operation: op.ChangeSettings) -> Outcome:
     """Change some settings of a pattern."""
-    fields = operation[3]  # ChangeSettings.fields
-    settings: Any = operation[4]  # a ``Configure``, as a plain tuple
+    _, _, _, fields, wrapped = operation
+    settings: Any = wrapped  # a ``Configure``, as a plain tuple
     new = SettingsRow.of(settings)
     updates = {name: getattr(new, name) for name in fields}
     row = state.settings.get(new.pattern)._replace(**updates)
     contradiction = None if LEASES.isdisjoint(fields) else contradiction_in(row)
     if contradiction is not None:
-        return Refused("invalid", contradiction[1])
+        _, detail = contradiction
+        return Refused("invalid", detail)
     return configure(state, row.operation(settings[op.SET_BY]))
 
 
-def mark_outdated(state: State, pattern: str) -> None:
-    """Apply a pattern's changed settings: at once for a single queue, and through ``follow`` for a prefix."""
+def apply_to_queues(state: State, pattern: str) -> None:
+    """Apply a pattern's changed settings: at once for a single queue, and through ``update_outdated`` for a prefix."""
     if pattern.endswith("*"):
-        state.outdated[pattern] = ""
+        state.outdated[pattern] = _FROM_THE_START
     elif pattern in state.queues:
-        state.follow_settings(state.queues[pattern])
+        state.update_settings(state.queues[pattern])
 
 
 def announce_all(state: State) -> None:
-    """Schedule all queues to be reported to waiting claims after an import. ``follow`` does that in steps."""
-    state.outdated[_ANNOUNCE_ALL] = ""
+    """Have ``update_outdated`` report the claimable tasks of all queues to waiting claims."""
+    state.outdated[_ANNOUNCE_ALL] = _FROM_THE_START
 
 
-def follow(state: State) -> None:
-    """Update the next ``FOLLOWED_MAX`` queues that may have old settings."""
-    remaining = FOLLOWED_MAX
+def update_outdated(state: State) -> None:
+    """Update the next ``UPDATED_MAX`` queues that may have old settings, and announce them after an import."""
+    remaining = UPDATED_MAX
     while state.outdated and remaining:
-        pattern, since = next(iter(state.outdated.items()))
-        names = list(islice(state.queues.beginning_with(pattern[:-1], since), remaining + 1))
+        pattern, next_name = next(iter(state.outdated.items()))
+        prefix = pattern[:-1]  # without the "*"
+        names = list(islice(state.queues.beginning_with(prefix, next_name), remaining + 1))
         for name in names[:remaining]:
-            state.follow_settings(state.queues[name])
+            state.update_settings(state.queues[name])
             if pattern == _ANNOUNCE_ALL:
                 state.announce(state.queues[name])
         if len(names) > remaining:
@@ -82,17 +90,17 @@ def follow(state: State) -> None:
         remaining -= len(names)
 
 
-def follow_named(state: State, part: Any) -> None:
+def update_named(state: State, part: Any) -> None:
     """Update every queue whose name, or one of whose task ids, appears anywhere in an operation."""
     if isinstance(part, str):
         task, queue = state.tasks.get(part), state.queues.get(part)
         if task is not None:
-            state.follow_settings(task.queue)
+            state.update_settings(task.queue)
         if queue is not None:
-            state.follow_settings(queue)
+            state.update_settings(queue)
     elif isinstance(part, tuple | list):
         for inner in part:
-            follow_named(state, inner)
+            update_named(state, inner)
 
 
 def current_stats(state: State, queue: Queue) -> QueueStats:

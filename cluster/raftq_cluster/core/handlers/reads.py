@@ -130,8 +130,6 @@ def _group_use(state: State, query: queries.GroupUse, _: int) -> tuple[int, int]
 def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, list[TaskRow]]:
     """List the tasks of a queue, or those with the given ids. Each row shows the task as of the batch that read it."""
     candidates, limit = _candidate_tasks(state, query), query.limit
-    if candidates is None:
-        return []
     rows: list[TaskRow] = []
     batch_size = min(max(limit, TASK_BATCH_MIN), TASK_BATCH_MAX)
     while len(rows) < limit and (batch := list(islice(candidates, batch_size))):
@@ -149,18 +147,18 @@ def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, 
     return rows
 
 
-def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None] | None:
-    """Return the tasks that may match a query, with None items to skip. Return None if no task can match."""
+def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None]:
+    """Return the tasks that may match a query, with None items to skip: unknown ids, and the markers of views."""
     if query.ids:
         return map(state.tasks.get, query.ids)
     queue = state.queues.get(query.queue)
     if queue is None:
-        return None
+        return iter(())
     # The waiting list has both the held and the delayed tasks.
     if query.claimant or query.state == "claimed":
-        return iter(queue.waiting.view()) if queue.held else None
+        return iter(queue.waiting.view() if queue.held else [])
     if query.state == "delayed":
-        return iter(queue.waiting.view()) if len(queue.waiting) > queue.held else None
+        return iter(queue.waiting.view() if len(queue.waiting) > queue.held else [])
     # With groups, copy the first tasks, because a view for each of many groups would cost too much. ``limit`` tasks are
     # enough, because every ready task matches the query.
     ready = (
@@ -263,6 +261,7 @@ def _failure_table(state: State, query: queries.Failures | queries.OneFailure) -
 
 
 def _may_read(grants: Grants | None, failure: Failure) -> bool:
+    # The global overflow count has "" as its queue, because it mixes the failures of many queues.
     return grants is None or (failure.queue != "" and allows(grants, READ, failure.queue))
 
 

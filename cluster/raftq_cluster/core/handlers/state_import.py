@@ -57,8 +57,9 @@ _EARLIER_PART: Final = Refused("unavailable", "an earlier part of the import has
 
 def run_import(state: State, operation: Import) -> Outcome:
     """Do one step of an import."""
-    step = _STEPS.get(operation[1])
-    return _UNKNOWN_ACTION if step is None else step(state, *operation[2:])
+    _, name, id_, number, records = operation
+    step = _STEPS.get(name)
+    return _UNKNOWN_ACTION if step is None else step(state, id_, number, records)
 
 
 def format_counts(counts: Sequence[tuple[int, str]]) -> str:
@@ -163,7 +164,7 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
     state.import_progress = None
     state.imported = id_
     job_links.restore(state)
-    group_rates.mark_unsettled(state, "*")
+    group_rates.mark_rate_changed(state, "*")  # so that the next entries decide which groups rest
     queue_settings.announce_all(state)
     return Imported(number)
 
@@ -185,7 +186,7 @@ def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) 
             if row.paused is False:  # it would override the pause of ``*``
                 state.settings.put(row._replace(paused=None))
         state.settings.put(state.settings.get("*")._replace(paused=True))
-        queue_settings.mark_outdated(state, "*")
+        queue_settings.apply_to_queues(state, "*")
     return outcome
 
 
@@ -221,7 +222,7 @@ def discard(state: State) -> None:
     docs.copies = state.copies
     state.docs = docs
     state.value_bytes = 0
-    state.take_effects()
+    state.take_effects()  # drops the report of tasks that became ready in the old state
 
 
 _STEPS: Final[dict[str, Callable[[State, str, int, Sequence[Record]], Outcome]]] = {

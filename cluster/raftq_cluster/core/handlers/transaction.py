@@ -1,8 +1,8 @@
 """The operation ``Transact``, which changes tasks and docs together, and can make tasks wait for others.
 
-A ``Transact`` begins with the fields of a ``Modify``, and ends with ``queues``, ``resets``, ``docs`` and ``links``.
-This module checks all parts first. Then ``modification`` changes the tasks, ``job_links`` adds the links, and
-``doc_modification`` changes the docs.
+A ``Transact`` begins with the fields of a ``Modify``, and ends with ``queues``, ``resets``, ``docs`` and ``links``;
+``operations.Transact`` explains them. This module checks all parts first. Then ``modification`` changes the tasks,
+``job_links`` adds the links, and ``doc_modification`` changes the docs.
 """
 
 from collections.abc import Sequence
@@ -27,7 +27,7 @@ _SAME_DOC_TWICE: Final = Refused(
 def transact(
     state: State, operation: op.Transact, hidden: AbstractSet[str] = frozenset()
 ) -> Outcome:
-    """Apply a transaction, or refuse it. The caller may not see the tasks with ``hidden`` ids."""
+    """Apply a transaction, or refuse it. Tasks with ``hidden`` ids count as missing, but can be waited for."""
     refused = _refusal(state, operation, hidden)
     if refused is not None:
         return refused
@@ -56,7 +56,7 @@ def transact(
 
 
 def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> Outcome:
-    """Return what ``transact`` would return, without changing anything."""
+    """Return what ``transact`` would return, without changing anything; ``job_links.preview`` has an exception."""
     refused = _refusal(state, operation, hidden)
     if refused is not None:
         return refused
@@ -76,8 +76,8 @@ def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> O
 
 
 def _holder(operation: op.Transact) -> str:
-    """Return the HOLDER of the claimant, which may have the form "HOLDER BY"."""
-    claimant = operation[3]
+    """Return the HOLDER of the claimant, which may have the form "HOLDER BY"; see ``operations.Modify``."""
+    claimant = operation[3]  # Transact.claimant
     return claimant.partition(" ")[0] or ANONYMOUS
 
 
@@ -86,7 +86,7 @@ def _with_claimants(rows: tuple[TaskRow, ...], operation: op.Transact) -> tuple[
 
     Tasks that start above version 0 get no claimant, because above version 0 a claimant would hold the task.
     """
-    claimant, inserts = _holder(operation), operation[4]
+    claimant, inserts = _holder(operation), operation[4]  # Transact.inserts
     if all(insert[2] not in _SHOWS_CLAIMANT for insert in inserts):  # Insert.arrival
         return rows
     result = []

@@ -13,7 +13,10 @@ from raftq_cluster.core.state import State
 
 
 def run_restricted(state: State, operation: op.Restricted) -> Outcome:
-    """Check the token's rights, and run the wrapped operation if they allow it."""
+    """Check the token's rights, and run the wrapped operation if they allow it.
+
+    A task is *hidden* if the token may not read its queue. The operation treats such a task as missing.
+    """
     _, key, _, grants, wrapped = operation
     inner: Any = wrapped  # a plain tuple
     kind = inner[0]
@@ -22,7 +25,7 @@ def run_restricted(state: State, operation: op.Restricted) -> Outcome:
         return hidden if isinstance(hidden, Refused) else leases.renew(state, inner, hidden)
     if kind == op.CLAIM_DOCS:
         is_hidden = not authorization.can_see_lease_task(state, grants, inner)
-        # Replace the claim's key with the wrapper's, which has the name of the token whose quota is charged.
+        # Pass on the wrapper's idempotency key, because it names the access token whose quota of locks is charged.
         claim: Any = (kind, key, *inner[2:])
         return claim_docs(state, claim, is_hidden=is_hidden)
     hidden = authorization.hidden_tasks(state, grants, inner)

@@ -5,7 +5,8 @@ of the records, which suits queues and waiting tasks, whose order is not part of
 state (ready tasks, idempotency keys), the position is hashed with the record. ``canonical_bytes`` encodes the records,
 and produces the same bytes in all versions of Python.
 
-Because the records come from a snapshot, entries can be applied while the digest is calculated.
+Because the records come from a snapshot, entries can be applied while the digest is calculated. Only the ``GRACE``
+record is left out, because each new leader changes it, and a restart of the cluster must keep the digest.
 """
 
 from hashlib import blake2b
@@ -36,7 +37,7 @@ class IncrementalDigest:
     """
 
     def __init__(self, state: State) -> None:
-        self._snapshot = Snapshot(state, 1)
+        self._snapshot = Snapshot(state, chunk_records=1)
         # Where in the snapshot the current record is; see ``_advance``.
         self._ready_count = 0  # ready tasks of the current queue so far
         self._key_count = 0  # idempotency keys so far
@@ -56,7 +57,7 @@ class IncrementalDigest:
                 self.close()
                 self.result = f"{self._total % 2 ** (8 * _BYTES):0{2 * _BYTES}x}"
                 raise StopIteration
-            if record[0] == snapshot.GRACE:  # skipped, so that a restart keeps the digest
+            if record[0] == snapshot.GRACE:
                 continue
             self._advance(record)
             hashed = canonical_bytes(self._hashed_form(record))
@@ -83,7 +84,10 @@ class IncrementalDigest:
             self._set_name = (namespace, key)
 
     def _hashed_form(self, record: Record) -> Record:
-        """Return a record as it is hashed: with its position or set, and without fields that are not state."""
+        """Return a record as it is hashed: with its position or set, and without fields that are not state.
+
+        These forms are part of the log format, because nodes of different releases compare their digests.
+        """
         kind, *fields = record
         if kind in (snapshot.READY, snapshot.UNSORTED):
             return (kind, self._ready_count, *fields)

@@ -3,6 +3,9 @@
 Two stores with the same content have the same digest, whatever their backends. So it leaves out what belongs to one
 store: index and time of its log, the applied hash, the last insertion number, whether a task is ready (which depends on
 the clock), and the positions for random choices. It includes the order of tasks in ordered queues.
+
+An export cannot describe work that is spread over several entries. So the caller must pass ``UNSORTED`` records as
+``READY``, and must not export while changed settings are spreading; ``backends/export_check`` does both.
 """
 
 from hashlib import blake2b
@@ -50,7 +53,7 @@ EXPORTED: Final = (*_COUNTED, *_NOT_HASHED)  # the kinds of records in an export
 
 
 class ExportDigest:
-    """Hashes the records of an export; see :mod:`raftq_cluster.core.snapshots.digest` for the method."""
+    """Sums the hashes of an export's records. A sum ignores their order, so each doc is hashed with its set's name."""
 
     def __init__(self) -> None:
         self._total = 0

@@ -5,7 +5,7 @@ docs after that of their set. After an exception, some records may already be in
 
 The message of a failed import becomes part of the state. So the messages here must be the same in every version of raftq
 and of Python: they are never reworded, and they format names with ``!a``. In them, "stands where it cannot" means that
-a record is a duplicate or out of order.
+a record is a duplicate or out of order, and "has a time" that a task which waits for others is not blocked.
 """
 
 from collections.abc import Callable, Iterable
@@ -25,11 +25,11 @@ MALFORMED = (KeyError, IndexError, TypeError, ValueError, AttributeError)
 
 
 class RecordLoader:
-    """Puts records into a state.
+    """Puts records into a state. An import calls ``take``; ``core.restore`` uses the two public attributes instead.
 
     Args:
         state: the state to fill.
-        repeats: whether the record of a queue or a set can be repeated before more of its tasks or docs.
+        repeats: whether the record of a queue or a set can be repeated, as each part of an import does.
     """
 
     def __init__(self, state: State, *, repeats: bool = False) -> None:
@@ -39,20 +39,21 @@ class RecordLoader:
         self._queue: Queue | None = None
         self._queue_name: str | None = None
         self._set: DocSet | None = None
-        self.old_settings: dict[str, SettingsRow] = {}  # by queue name, from ``OUTDATED`` records
-        self.loaders: dict[int, Callable[[Record], None]] = {
+        self.old_settings: dict[str, SettingsRow] = {}  # by queue; see ``_load_old_settings``
+        self.load_by_kind: dict[int, Callable[[Record], None]] = {
             snapshot.SETTING: self._load_setting,
             snapshot.QUEUE: self._begin_queue,
             snapshot.READY: self._load_ready,
             snapshot.UNSORTED: self._load_unsorted,
             snapshot.WAITING: self._load_waiting,
             snapshot.DOC_SET: self._begin_set,
+            snapshot.LOCKED_BY: self._load_locked_by,
             snapshot.DOC: self._load_doc,
             snapshot.KEY: self._load_key,
             snapshot.FIRST_VERSIONS: self._load_first_versions,
             snapshot.SPENT: self._load_spent,
-            snapshot.OUTDATED: self._load_outdated,
-            snapshot.FOLLOWING: self._load_following,
+            snapshot.OLD_SETTINGS: self._load_old_settings,
+            snapshot.CHANGED_PATTERN: self._load_changed_pattern,
         }
 
     def take(self, records: Iterable[Record]) -> None:
@@ -63,7 +64,7 @@ class RecordLoader:
         """
         for number, record in enumerate(records):
             try:
-                self.loaders[record[0]](record)
+                self.load_by_kind[record[0]](record)
             except MALFORMED as error:
                 raise MachineError(f"record {number} is malformed") from error
 
@@ -93,6 +94,7 @@ class RecordLoader:
     def _load_ready(self, record: Record) -> None:
         task = self._create_task(record)
         task.queue.add_ready(task)
+        # For imports, which have no unsorted tasks. After a snapshot, ``core.restore`` watches all queues anyway.
         if task.queue.spent_us:
             self._state.rate_limits.watch(task.queue, self._state.now_ms)
 
@@ -102,7 +104,7 @@ class RecordLoader:
 
     def _load_waiting(self, record: Record) -> None:
         task = self._create_task(record)
-        if task.work.claimant and task.version:
+        if task.work.claimant and task.version:  # held; see ``Task``
             task.queue.count_held(task, 1)
         self._state.timers.add(task)
 
@@ -154,11 +156,11 @@ class RecordLoader:
         else:
             raise MachineError(f"the set {key!a} stands where it cannot")
 
-    def load_locked_by(self, record: Record) -> None:
-        """Load the name of the token that locked the current set. Snapshots have this record; exports do not."""
+    def _load_locked_by(self, record: Record) -> None:
+        """Load the name of the access token that locked the current set."""
         if self._set is None:
             raise MachineError("a token stands where it cannot")
-        self._state.docs.assign(self._set, record[1])
+        self._state.docs.charge_to_token(self._set, record[1])
 
     def _load_doc(self, record: Record) -> None:
         _, id_, *fields = record
@@ -175,18 +177,20 @@ class RecordLoader:
         self._state.numbered_queues.first_serials.restore(serials)
 
     def _load_spent(self, record: Record) -> None:
+        """Load the used rate tokens of a queue or group; see ``RateLimits.store_spent``."""
         _, name, spent_us, full_ms = record
-        self._state.rate_limits.store_spent(
-            name, min(spent_us, self._state.now_ms * 1_000), full_ms
-        )
+        # An export can come from a store whose clock was ahead.
+        spent_us = min(spent_us, self._state.now_ms * 1_000)
+        self._state.rate_limits.store_spent(name, spent_us, full_ms)
 
-    def _load_outdated(self, record: Record) -> None:
+    def _load_old_settings(self, record: Record) -> None:
+        """Note the settings with which a queue is to be created, because a change may not have reached it yet."""
         _, name, *old = record
         self.old_settings[name] = SettingsRow("", *old)
 
-    def _load_following(self, record: Record) -> None:
-        _, pattern, since = record
-        self._state.outdated[pattern] = since
+    def _load_changed_pattern(self, record: Record) -> None:
+        _, pattern, next_name = record
+        self._state.outdated[pattern] = next_name
 
     def _load_key(self, record: Record) -> None:
         _, key, *fields = record

@@ -45,13 +45,13 @@ FIRST_VERSIONS: Final = 10  # after the head: the first versions of reused ids
 SPENT: Final = 11  # before all queues: the used rate tokens of a queue or group
 # A ready task that has not been sorted yet after its queue's order was changed.
 UNSORTED: Final = 12
-# Before all queues: the old settings of a queue to which changed settings may not have been applied yet.
-OUTDATED: Final = 13
-# Before all queues: a queue or group whose new token or changed rate later entries still have to process.
+# Before all queues: the settings that a queue still has while a change is spreading; see ``handlers/queue_settings``.
+OLD_SETTINGS: Final = 13
+# Before all queues: a queue or group that has not been woken or given its new rate yet; see ``tables/rate_tokens``.
 LATE: Final = 14
 # Before all queues: a pattern whose settings have changed, and the first queue that may still have the old ones.
-FOLLOWING: Final = 15
-LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the token that last locked the set
+CHANGED_PATTERN: Final = 15
+LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the access token that last locked the set
 GRACE: Final = 17  # after the head, while leases are extended because of an outage
 
 # The field types of a SettingsRow. They are read from ``Configure``, because the compiled build drops the annotations
@@ -70,18 +70,18 @@ RECORDS: Final[Mapping[int, Any]] = {
     QUEUE: tuple[str, Positive, bool],  # name, next integer id, whether TaskQ's protocol made it
     READY: _Task,
     WAITING: _Task,
-    KEY: tuple[str, bytes, Moment, _SizeBytes, int, tuple[Any, ...]],  # key, IdempotencyRecord
+    KEY: tuple[str, bytes, Moment, _SizeBytes, int, tuple[Any, ...]],  # key, *IdempotencyRecord
     END: tuple[Count],  # the number of records before this one
-    DOC_SET: tuple[str, str, Count, str, Moment, Number],  # namespace, key, Lock
+    DOC_SET: tuple[str, str, Count, str, Moment, Number],  # namespace, key, *Lock
     DOC: tuple[str, str, bytes, ValueKind, Number, Number],  # a Doc without its key
     IMPORT: tuple[str, Count, str, bool],  # file id, parts imported, failure, whether finished
     # First versions of sets of docs and of task ids; first integer ids of queues.
     FIRST_VERSIONS: tuple[Count, _ByHash, _ByHash],
     SPENT: tuple[str, _SpentUs, Moment],  # see ``RateLimits.store_spent``
     UNSORTED: _Task,
-    OUTDATED: _Setting,  # with the queue's name instead of a pattern
+    OLD_SETTINGS: _Setting,  # with the queue's name instead of a pattern
     LATE: tuple[str, Count, bool],  # see ``RateLimits.late``
-    FOLLOWING: tuple[str, str],
+    CHANGED_PATTERN: tuple[str, str],
     LOCKED_BY: tuple[str],
     GRACE: tuple[Count, Count, bool],  # see ``LeaseGrace``
 }
@@ -107,8 +107,10 @@ class Snapshot:
     def _sources(self, state: State) -> list[Iterable[Record]]:
         """Return the sources of all records but ``END``, in the order of the snapshot.
 
-        Each table is copied now, as references only, which takes a few milliseconds. That includes the table after the
-        ``in`` of a generator expression, which Python evaluates at once. The records are built later.
+        The sources are read later, while the state changes. So a source must not refer to a table of ``state``, but to
+        a copy that is made now: each call on ``state`` below returns one, and Python evaluates the expression after the
+        ``in`` of a generator expression at once. The copies hold only references, so this takes a few milliseconds.
+        Queues, tasks, sets and blocks can change behind these references, so they are read with ``_copies.take``.
         """
         queues = list(state.queues.values())
         return [
@@ -166,12 +168,12 @@ class Snapshot:
 
     def _outdated_records(self, queues: list[Queue], outdated: dict[str, str]) -> Iterator[Record]:
         """Yield the patterns whose settings have changed, and the settings that their queues still have."""
-        for pattern, since in outdated.items():
-            yield (FOLLOWING, pattern, since)
+        for pattern, next_name in outdated.items():
+            yield (CHANGED_PATTERN, pattern, next_name)
         for queue in queues:
             if any(matches(pattern, queue.name) for pattern in outdated):
                 _pattern, *settings = self._read_queue(queue).effective
-                yield (OUTDATED, queue.name, *settings)
+                yield (OLD_SETTINGS, queue.name, *settings)
 
     def _read_queue(self, queue: Queue) -> SavedQueue:
         """Return a queue as of the start. It is cached, because several sources need it and ``take`` works once."""
@@ -183,24 +185,24 @@ class Snapshot:
         """Yield the record of each queue, followed by the records of its tasks."""
         take = self._copies.take
         for queue in queues:
-            numbers, _, _, ready, waiting = self._read_queue(queue)
+            saved = self._read_queue(queue)
             del self._saved_queues[queue]
-            yield (QUEUE, *numbers)
+            yield (QUEUE, *saved.header)
             kind = READY
-            for member in ready:
+            for member in saved.ready:
                 if member is None:  # marks the start or the end of the unsorted tasks
                     kind = UNSORTED if kind == READY else READY
                 else:
                     yield (kind, *take(member))
-            for task in filter(None, waiting):
+            for task in filter(None, saved.waiting):  # only the type of a view allows None here
                 yield (WAITING, *take(task))
 
     def _doc_records(self, sets: list[DocSet]) -> Iterator[Record]:
         for doc_set in sets:
-            lock, token, members = self._copies.take(doc_set)
-            yield (DOC_SET, *lock)
-            if token:
-                yield (LOCKED_BY, token)
+            header, access_token, members = self._copies.take(doc_set)
+            yield (DOC_SET, *header)
+            if access_token:
+                yield (LOCKED_BY, access_token)
             for doc in members:
                 yield (DOC, doc[0], *doc[2:])  # without Doc.key, which the set's record has
 

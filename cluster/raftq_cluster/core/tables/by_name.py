@@ -13,8 +13,8 @@ T = TypeVar("T")
 class ByName(dict[str, T]):
     """A dict that also keeps its keys sorted, which costs about a microsecond per insertion or deletion.
 
-    Assign only to new keys, because an existing key would be indexed twice. ``popitem`` and ``clear`` do not update the
-    index, so use them only on a dict that is being discarded.
+    Assign only to new keys, because an existing key would be indexed twice. Only ``[]=`` and ``del`` update the
+    index. Use other changing methods, such as ``pop`` or ``clear``, only on a dict that is being discarded.
     """
 
     __slots__ = ("_names",)

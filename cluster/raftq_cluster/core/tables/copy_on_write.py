@@ -40,7 +40,7 @@ class CopyOnWrite:
         self._saved[item] = item.saved()
 
     def take(self, item: Saveable[Saved_co]) -> Saved_co:
-        """Return an item's data as of the start of the snapshot. The item must have existed then. Call this only once."""
+        """Return an item's data as of the snapshot's start, when it must have existed. Call this once per item."""
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved
@@ -56,6 +56,7 @@ def save_before_change(newest: CopyOnWrite | None, item: Saveable[Any]) -> None:
     if newest is None or epoch >= newest.epoch:
         return
     item.epoch = newest.epoch
-    while newest is not None and epoch < newest.epoch:
-        newest.save(item)
-        newest = newest.older
+    copies: CopyOnWrite | None = newest
+    while copies is not None and epoch < copies.epoch:
+        copies.save(item)
+        copies = copies.older

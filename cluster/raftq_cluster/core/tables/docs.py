@@ -43,7 +43,7 @@ class Doc(NamedTuple):
     key: str
     secondary_key: str
     value: bytes
-    kind: int
+    kind: int  # of the value: ``JSON`` or ``BYTES``
     created: int
     modified: int
 
@@ -180,7 +180,7 @@ class DocStore:
         """Return whether this many more empty sets stay within ``EMPTY_SETS_MAX``."""
         return self._empty + empty_sets <= EMPTY_SETS_MAX
 
-    def refusal(self, claimed: Sequence[DocSet | None], token: str) -> Refused | None:
+    def claim_refusal(self, claimed: Sequence[DocSet | None], token: str) -> Refused | None:
         """Return a refusal if a claim would exceed a limit on empty sets. None in ``claimed`` is a new set."""
         if not self.has_room_for(claimed.count(None)):
             return store_full("empty_sets_max", EMPTY_SETS_MAX)
@@ -218,7 +218,7 @@ class DocStore:
         return doc_set
 
     def put_lock(self, namespace: str, key: str, lock: Lock) -> DocSet:
-        """Set the lock of a set, creating the set if needed. If the set is empty, schedule its deletion."""
+        """Do what ``open_set`` does, and schedule the deletion of the set if it is empty."""
         doc_set = self.open_set(namespace, key, lock)
         if not doc_set.count():
             heappush(self.deletion_heap, (doc_set.delete_at(), namespace, key))
@@ -242,7 +242,7 @@ class DocStore:
         if not doc_set.count():
             self._count_empty(doc_set, 1)
 
-    def assign(self, doc_set: DocSet, token: str) -> None:
+    def charge_to_token(self, doc_set: DocSet, token: str) -> None:
         """Charge a set to a token's quota whenever the set is empty; "" means no token."""
         if doc_set.token == token:
             return
@@ -309,7 +309,7 @@ class DocStore:
         ]
 
     def free_memory(self) -> None:
-        """Free all docs one by one. The store is unusable afterwards."""
+        """Free all docs one by one, so that other threads can run in between. The store is unusable afterwards."""
         for space in self._namespaces.values():
             while space.sets:
                 space.sets.popitem()

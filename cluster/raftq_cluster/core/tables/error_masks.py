@@ -29,7 +29,7 @@ _match_server = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 ).match
-CLIENT_PORTS: Final = 32_768  # ports from here on are ephemeral, so they are masked
+EPHEMERAL_PORT_MIN: Final = 32_768  # an address with such a port is a client's, so it is masked
 
 
 @lru_cache(maxsize=4_096)
@@ -52,11 +52,12 @@ def _mask_word(word: str, before: str, after: str) -> str:
     """
     if _names_code(word) or (_is_short_number(word) and _announces_code(before)):
         return word
-    is_quantity = word[-1].isdigit() and after[:1].islower()  # "returned 404 rows", "after 500 ms"
+    # A guess: a number directly before a lowercase word counts something, as in "404 rows" and "500 ms".
+    is_quantity = word[-1].isdigit() and after[:1].islower()
     if _is_status(word) and not is_quantity:
         return word
     server = None if "@" in word else _match_server(word)
-    if server is None or int(server["port"] or 0) >= CLIENT_PORTS:
+    if server is None or int(server["port"] or 0) >= EPHEMERAL_PORT_MIN:
         return "…"
     rest = word[server.end() :]
     return f"{server[0]}…" if _varies(rest) else word

@@ -3,10 +3,10 @@
 A task counts as failed if an error has moved it to another queue. Two errors are the same if their first lines are
 equal after ``mask_error``. The counts are derived from the tasks, so snapshots do not contain them.
 
-There are two levels of overflow. Beyond ``ERRORS_MAX`` different errors, new errors share one count per queue. Beyond
-``QUEUES_MAX`` such counts, the remaining tasks share one global count. While an overflow count exists, it takes all new
-errors that it could cover, even if there is room again. This ensures that a task is removed from the same count to
-which it was added.
+There are two levels of overflow. Beyond ``ERRORS_MAX`` different errors, new errors share one count for each pair
+of queue and origin. Beyond ``QUEUES_MAX`` such counts, the remaining tasks share one global count. While an overflow
+count exists, it takes all new errors that it could cover, even if there is room again. This ensures that a task is
+removed from the same count to which it was added.
 """
 
 from collections import deque
@@ -19,7 +19,7 @@ from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
 
 ERRORS_MAX: Final = 1_000  # distinct errors that get a count of their own
-QUEUES_MAX: Final = 1_000  # queues that get an overflow count for further errors
+QUEUES_MAX: Final = 1_000  # pairs of queue and origin that get an overflow count
 EXAMPLES: Final = 50  # task ids that each count keeps as examples, the newest ones
 OTHERS: Final = ""  # the error text of a count that mixes different errors
 
@@ -34,7 +34,7 @@ class _Error(NamedTuple):
 
 
 class _Group:
-    """Tasks that are counted together. ``first`` and ``last`` also reflect tasks that no longer exist.
+    """Tasks that are counted together. The times ``first`` and ``last`` also reflect tasks that no longer exist.
 
     ``text`` is the tasks' error, or ``OTHERS`` if they had different errors.
     """

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
-HASHES: Final = 4_096  # a power of two
+HASHES: Final = 4_096  # the number of slots: a power of two, and part of the format of snapshots
 
 
 class FirstVersions:

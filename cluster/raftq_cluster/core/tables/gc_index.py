@@ -1,10 +1,12 @@
 """Find queues and namespaces by the time from which their contents can be deleted (``gc=`` in their names).
 
 Names are in buckets of about 17 minutes, so adding and removing one takes the same time among a million others. The
-order within a bucket is not part of the state.
+order within a bucket can differ between nodes. That is safe, because only a query of the leader reads the index, and
+the leader then logs the names that it has found.
 
-One query must not block the node, so it examines only one *window* of ``SCANNED_MAX`` names. The next query examines
-the next window. Otherwise names whose contents cannot be deleted yet, such as held tasks, would hide all later names.
+One query must not block the node, so it examines only one *window* of ``SCANNED_MAX`` names, and the next query the
+next window. If each query began at the start, queues whose tasks are all held would hide the later ones.
+``handlers/queue_gc`` goes through the docs of the namespaces in windows too, with ``rotating_slice``.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -14,8 +16,7 @@ from typing import Any, Final, TypeVar
 
 from raftq_cluster.core.tables.gc_names import MALFORMED
 
-# Names, or sets of docs, that one query examines at most (2 to 5 ms of work).
-SCANNED_MAX: Final = 10_000
+SCANNED_MAX: Final = 10_000  # the items in a window (2 to 5 ms of work)
 _SHIFT: Final = 20  # a bucket covers 2**20 ms
 _Item = TypeVar("_Item")
 
@@ -64,7 +65,8 @@ class GcIndex:
         """Return ``(names, passes)``: the names in one window whose gc time has come, and the passes made so far.
 
         ``query_number`` counts the caller's queries, and selects the window. ``passes`` is how often earlier queries
-        have gone through all windows. The caller uses it in the same way, to select a window of the namespaces' sets.
+        have gone through all windows. A caller that divides the contents of these names into windows again selects with
+        ``passes``. With ``query_number`` on both levels, some pairs of windows would never come up.
         """
         numbers = self._numbers[: bisect_right(self._numbers, now_ms >> _SHIFT)]
         buckets = [self._buckets[number] for number in numbers]

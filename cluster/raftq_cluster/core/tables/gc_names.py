@@ -1,8 +1,10 @@
 """Parse the ``gc`` parameter in names of queues and namespaces: the time from which their contents can be deleted.
 
-A component of a path can have parameters: ``/sess=a;gc=1700000000/``. A backslash escapes a slash, a semicolon or a
-backslash. If there are several ``gc`` parameters, the last one counts. Its value is empty (delete at once), a number of
-seconds since the epoch, or an RFC 3339 time with a zone. The syntax is that of EntroQ 1.12.
+A component of a path can have parameters: ``/sess=a;gc=1700000000/``. A backslash is dropped, and makes the next
+character plain text, also a slash or a semicolon. A name without the literal text ``gc=`` has no ``gc`` parameter.
+
+If there are several ``gc`` parameters, the last one counts. Its value is empty (delete at once), a number of seconds
+since the epoch, or an RFC 3339 time with a zone. The syntax is that of EntroQ 1.12.
 """
 
 import re
@@ -10,7 +12,7 @@ from typing import Final
 
 MALFORMED: Final = 1 << 80  # the time of an invalid value; later than any real time, so never due
 _SECONDS_MAX: Final = 2**63 - 1
-_PARAMETER: Final = "gc="  # names without this substring need no parsing
+_PARAMETER: Final = "gc="
 _TIME: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))", re.ASCII
 )

@@ -10,8 +10,9 @@ one line for each number of held (claimed) tasks. An example with three groups a
     2 held:  c (turn 4)
 
 A claim compares only the first groups of the lines that are below the limit. So it takes a task of a, which then gets
-turn 10 and moves to the line "1 held". With a limit of 3, the claim would have taken a task of c. Each step takes about
-the same time for any number of groups and tasks. A new limit moves no group; it only changes which lines are compared.
+turn 10 (``take``) and moves to the line "1 held" (``hold``). With a limit of 3, the claim would have taken a task of c.
+Each step takes about the same time for any number of groups and tasks. A new limit moves no group; it only changes
+which lines are compared.
 
 A group that has used up its ``rate_per_group`` *rests*: it is in no line until it gets its next token.
 """
@@ -115,7 +116,7 @@ class GroupedReady(Generic[T]):
         )
 
     def marked_view(self) -> Iterable[T | None]:
-        """Return ``ReadyTasks.marked_view`` of all groups, chained together."""
+        """Return a view of the tasks, group by group, with None before and after the unsorted tasks of each group."""
         return chain.from_iterable([group.ready.marked_view() for group in self.groups()])
 
     def adopt_ungrouped(self, tasks: ReadyTasks[T]) -> None:
@@ -156,13 +157,13 @@ class GroupedReady(Generic[T]):
         """Sort up to ``limit`` tasks of the next group into the queue's order, and return how many were sorted."""
         return self._next_group().ready.sort_some(limit)
 
-    def hold(self, name: str, tasks: int) -> None:
-        """Add ``tasks``, which may be negative, to a group's number of held tasks.
+    def hold(self, name: str, delta: int) -> None:
+        """Add ``delta``, which may be negative, to a group's number of held tasks.
 
         The queue does not call this for the unnamed group, so its only line is "0 held".
         """
         group = self.group_for(name)
-        group.held += tasks
+        group.held += delta
         self._reposition(group)
 
     def set_resting(self, name: str, rests: bool) -> None:

@@ -8,7 +8,8 @@ Each access token has its own keys. So an operation carries a *full key*, "KEY T
 log format has only "KEY". The first token that uses a key has its record stored under "KEY", so that a retry finds it
 in either format. Other tokens with the same key have theirs under "KEY TOKEN".
 
-Each token also has a quota (*share*) of the table, unless it has all rights. Then its name begins with ``UNLIMITED``.
+Each token also has a quota (*share*): half of ``KEY_BYTES_MAX`` for new work, and three quarters for other work. A
+token with all rights has no quota, and its name begins with ``UNLIMITED``.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -37,7 +38,9 @@ EXPIRED_MAX: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
 
-MARK_BYTES: Final = 8  # length of the fingerprint in ``mark``; the token's name follows it
+FINGERPRINT_BYTES: Final = (
+    8  # the length of a request's fingerprint, which operations call ``mark``
+)
 
 _UNLIMITED: Final = ord(UNLIMITED)
 _RECORD_BYTES: Final = 300  # estimated memory of a record without its key and outcome
@@ -47,9 +50,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 class IdempotencyRecord(NamedTuple):
     """What is stored for a key."""
 
-    mark: (
-        bytes  # the request's fingerprint (``MARK_BYTES`` long), followed by the name of its token
-    )
+    mark: bytes  # the request's fingerprint, followed by the name of its token
     expires_at: int  # log time
     size_bytes: int
     number: int  # identifies the outcome's class; see ``stored_outcomes``
@@ -100,14 +101,14 @@ class IdempotencyTable:
     def find(
         self, full_key: str, fingerprint: bytes
     ) -> tuple[str, bytes, IdempotencyRecord | None]:
-        """Look up the record of a request.
+        """Look up the record of a request. With an empty ``fingerprint``, only the token's name identifies it.
 
         Returns:
             the key under which the record is or would be stored, the token's name, and the record or None.
         """
         key, _, token_name = full_key.partition(" ")
         token = token_name.encode()
-        # Strip the prefix, because the token's rights may change before a retry.
+        # A stored key never has the prefix, so that a retry finds it even if the token's rights have changed.
         if token_name[:1] == UNLIMITED:
             full_key = f"{key} {token_name[1:]}"
         if key not in self._block_of and full_key not in self._block_of:
@@ -115,10 +116,10 @@ class IdempotencyTable:
         first = self.get(key)  # the record of the first token that used the key
         if not token:
             return key, token, first
-        # Fingerprints differ between tokens. So an equal one also identifies the token, if the record has no name
-        # because it comes from the older log format.
+        # Fingerprints differ between tokens, so an equal one also identifies the token. That finds a record whose name
+        # does not match: one from the older log format, which has none, or one from before the prefix came or went.
         if first is not None and (
-            first.mark[MARK_BYTES:] == token or first.mark[:MARK_BYTES] == fingerprint
+            first.mark[FINGERPRINT_BYTES:] == token or first.mark[:FINGERPRINT_BYTES] == fingerprint
         ):
             return key, token, first
         return full_key, token, self.get(full_key)
@@ -126,7 +127,7 @@ class IdempotencyTable:
     def refusal(self, operation: Operation) -> Refused | None:
         """Return a refusal if there is no room for an operation's key. New work is refused before other work."""
         if len(self) < KEYS_MAX and self.size_bytes < KEY_BYTES_MAX // 2:
-            return None  # below these limits, no token can have used up its share
+            return None  # below all of the limits and shares that follow
         if is_new_work(operation):
             keys_max, bytes_max, share = KEYS_MAX, KEY_BYTES_MAX, KEY_BYTES_MAX // 2
         else:
@@ -143,10 +144,10 @@ class IdempotencyTable:
         return None
 
     def add(
-        self, key: str, mark: bytes, now_ms: int, outcome: Outcome, is_short: bool = True
+        self, key: str, mark: bytes, now_ms: int, outcome: Outcome, drops_texts: bool = True
     ) -> None:
-        """Store the outcome for a new key. For ``mark``, see the record; for ``is_short``, :func:`pack_outcome`."""
-        number, fields, size_bytes = pack_outcome(outcome, is_short)
+        """Store the outcome for a new key. For ``mark``, see the record; for ``drops_texts``, :func:`pack_outcome`."""
+        number, fields, size_bytes = pack_outcome(outcome, drops_texts)
         size_bytes += _RECORD_BYTES + len(key)
         record = (mark, now_ms + WINDOW_MS, size_bytes, number, fields)
         self.restore(key, _new(IdempotencyRecord, record))
@@ -160,9 +161,11 @@ class IdempotencyTable:
         block.records[key] = record
         self._block_of[key] = block
         self.size_bytes += record.size_bytes
-        has_share = len(record.mark) > MARK_BYTES and record.mark[MARK_BYTES] != _UNLIMITED
+        has_share = (
+            len(record.mark) > FINGERPRINT_BYTES and record.mark[FINGERPRINT_BYTES] != _UNLIMITED
+        )
         if has_share:
-            token = record.mark[MARK_BYTES:]
+            token = record.mark[FINGERPRINT_BYTES:]
             self._bytes_by_token[token] = self._bytes_by_token.get(token, 0) + record.size_bytes
 
     def note_repeated(self, key: str) -> None:
@@ -178,9 +181,11 @@ class IdempotencyTable:
         save_before_change(self.copies, block)
         record = block.records.pop(key)
         self.size_bytes -= record.size_bytes
-        has_share = len(record.mark) > MARK_BYTES and record.mark[MARK_BYTES] != _UNLIMITED
+        has_share = (
+            len(record.mark) > FINGERPRINT_BYTES and record.mark[FINGERPRINT_BYTES] != _UNLIMITED
+        )
         if has_share:
-            token = record.mark[MARK_BYTES:]
+            token = record.mark[FINGERPRINT_BYTES:]
             self._bytes_by_token[token] -= record.size_bytes
             if not self._bytes_by_token[token]:
                 del self._bytes_by_token[token]
@@ -190,11 +195,14 @@ class IdempotencyTable:
     def forget_own(self, full_key: str) -> None:
         """Delete the record of "KEY TOKEN" if it belongs to that token."""
         key, token, record = self.find(full_key, b"")
-        if record is not None and record.mark[MARK_BYTES:] == token:
+        if record is not None and record.mark[FINGERPRINT_BYTES:] == token:
             self.forget(key)
 
     def forget_refusals(self) -> None:
-        """Delete the oldest records of refused requests. This is safe because those requests changed nothing."""
+        """Delete the records of refused requests, which changed nothing, so that an import finds the store empty.
+
+        Only the oldest blocks are searched, to limit the work of one log entry.
+        """
         oldest = list(self._blocks)[: EXPIRED_MAX // BLOCK_RECORDS]
         for key, record in [item for block in oldest for item in block.records.items()]:
             if type(record.outcome()) is Refused:
@@ -220,7 +228,10 @@ class IdempotencyTable:
                 self.restore(key, record._replace(expires_at=latest))
 
     def tables(self) -> list[MutableMapping[Any, Any]]:
-        """Return the large tables, so that the caller can free them in steps when it discards this table."""
+        """Return dicts that hold all data, so that a caller that drops this table can free the data item by item.
+
+        Each block is wrapped in a dict of its own, so that one step of ``free_in_steps`` frees only one block.
+        """
         return [self._block_of, *[{block: None} for block in self._blocks]]
 
     def free_memory(self) -> None:

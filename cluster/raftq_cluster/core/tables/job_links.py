@@ -53,7 +53,7 @@ class JobLinks:
             heappush(self._ended_heap, id_)
 
     def first_ended(self) -> str | None:
-        """Return the smallest id of an ended task that still has followers, or None."""
+        """Return the smallest id of an ended task that still has followers, or None. All nodes choose alike."""
         while self._ended_heap:
             if self._ended_heap[0] in self.ended:
                 return self._ended_heap[0]

@@ -5,7 +5,8 @@ grace period that is as long as the outage, but at most 30 seconds. That gives w
 a dead worker still become ready soon.
 
 The log shows only that there may have been an outage, not when it began. So the outage is taken to begin at the
-previous entry.
+previous entry. The backend calls ``interrupt`` at a new leader or a stalled log, and ``State.begin`` extends the
+leases.
 """
 
 from typing import Final

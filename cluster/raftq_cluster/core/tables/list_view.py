@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 @mypyc_attr(weakrefs=True)
 class ListView(Generic[T]):
-    """A view of ``items`` as of the view's creation. It can be iterated only once.
+    """A view of ``items`` as of the view's creation. It can be iterated only once. No member may be None.
 
     Call ``keep`` before replacing or removing the member at a position. Appending to the list needs no call.
     """
@@ -69,7 +69,7 @@ def view_of(
 def keep(
     views: "tuple[ref[ListView[T]], ...]", first: int, second: int
 ) -> "tuple[ref[ListView[T]], ...]":
-    """Report to each view the two positions that a swap or a removal will change. Return the live views."""
+    """Report two positions that will change (swapped ones, or a removed one and the last). Return the live views."""
     alive = []
     for reference in views:
         view = reference()

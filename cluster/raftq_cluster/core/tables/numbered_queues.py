@@ -12,7 +12,7 @@ from typing import Final
 from raftq_cluster.core.tables.first_versions import FirstVersions
 
 KEPT_MAX: Final = 10_000
-FOLDED_MAX: Final = 1_000  # queues that one entry folds at most (half a millisecond of work)
+FOLDS_PER_ENTRY_MAX: Final = 1_000  # half a millisecond of work
 
 
 class NumberedQueues:
@@ -50,14 +50,14 @@ class NumberedQueues:
 
     def fold(self) -> None:
         """Fold the oldest queues beyond ``KEPT_MAX``. ``State`` calls this when it deletes expired data."""
-        for _ in range(min(FOLDED_MAX, len(self.kept) - KEPT_MAX)):
+        for _ in range(min(FOLDS_PER_ENTRY_MAX, len(self.kept) - KEPT_MAX)):
             name, (next_serial, _) = self.kept.popitem(last=False)
-            self.first_serials.end(name, next_serial - 1)
+            self.first_serials.end(name, next_serial - 1)  # ``end`` adds 1
 
     def skip(self, count: int) -> None:
         """Skip the next ``count`` serials of all kept and folded queues, for the operation ``SkipSerials``.
 
-        The PostgreSQL backend applies that operation in case log entries were lost that have assigned these serials.
+        The PostgreSQL backend applies that operation after losing log entries, which may have assigned these serials.
         """
         for name, (next_serial, made_by_taskq) in self.kept.items():
             self.kept[name] = (next_serial + count, made_by_taskq)

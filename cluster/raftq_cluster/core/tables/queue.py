@@ -41,7 +41,7 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 @mypyc_attr(acyclic=True)
 class Task(Item):
-    """A task: the fields of :class:`TaskRow`, and the task's position in its queue (see :class:`Item`).
+    """A task: the fields of :class:`TaskRow`, and the task's position in its queue (see :class:`Item` for ``pos``).
 
     Some fields are in the objects ``traits`` and ``work``, which many tasks can share; see ``task_fields``.
 
@@ -107,7 +107,7 @@ class Task(Item):
         return self.queue.collected_from == 0
 
     def state(self) -> str:
-        """Return ``ready``, ``claimed`` or ``delayed``."""
+        """Return ``ready``, ``claimed`` or ``delayed``. The task must not be deleted."""
         if self.pos > WAITING:
             return "ready"
         return "claimed" if self.is_held() else "delayed"
@@ -136,12 +136,12 @@ class SavedQueue(NamedTuple):
     header: tuple[str, int, bool]  # ``name``, ``next_serial`` and ``made_by_taskq``
     spent: tuple[str, int, int] | None  # the arguments of ``RateLimits.store_spent``
     effective: SettingsRow
-    ready: Iterable[Task | None]  # can be iterated once; see ``ReadyTasks.marked_view``
+    ready: Iterable[Task | None]  # can be iterated once; None surrounds the unsorted tasks
     waiting: Iterable[Task | None]  # can be iterated once; never contains None
 
 
 class Queue(Owner):
-    """A queue. It exists while it has tasks; afterwards ``NumberedQueues`` keeps its next integer id.
+    """A queue. This object exists while it has tasks; afterwards ``NumberedQueues`` keeps its next integer id.
 
     Each task of the queue is either in ``ready`` or in ``waiting``, and ``held`` counts some of the waiting ones. So
     ``size == len(ready) + len(waiting)``, and the number of delayed tasks is ``len(waiting) - held``.
@@ -220,13 +220,13 @@ class Queue(Owner):
         self.size = 0  # in any state
         self.held = 0  # under a live lease
         self.ages: dict[int, int] = {}  # arrival time >> BUCKET_SHIFT -> ready tasks
-        self.claimed_once = 0  # apart from ``_claim_counts``, because it is the common case
+        self.claimed_once = 0  # a field of its own, because one claim is the common case
         self._claim_counts: dict[int, int] = {}  # claims (2 or more) -> tasks
 
         # Integer ids, for TaskQ's protocol.
         self.made_by_taskq = made_by_taskq  # then the default order is fifo
         self.next_serial = 1
-        self.serials: dict[int, Task] = {}  # only tasks that have been claimed are looked up here
+        self.serials: dict[int, Task] = {}  # may lack tasks that were never claimed
 
         # What limits claims.
         self.paused = bool(effective.paused)
@@ -243,12 +243,12 @@ class Queue(Owner):
             self.ready = groups
         return self.groups
 
-    def count_held(self, task: Task, tasks: int) -> None:
-        """Update the counts of held tasks: ``tasks`` is 1 if the task is now held, and -1 if it no longer is."""
-        self.held += tasks
+    def count_held(self, task: Task, delta: int) -> None:
+        """Update the counts of held tasks: ``delta`` is 1 if the task is now held, and -1 if it no longer is."""
+        self.held += delta
         group = task.traits.group
         if group:
-            self.use_groups().hold(group, tasks)
+            self.use_groups().hold(group, delta)
 
     def add_ready(self, task: Task, is_sorted: bool = True) -> None:
         """Add a ready task. With ``is_sorted=False``, the task is left for ``sort_some`` to sort."""

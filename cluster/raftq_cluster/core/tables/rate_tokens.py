@@ -1,12 +1,14 @@
 """Track which rate-limited queues and groups wait for their next token, and remember used tokens.
 
-A *token* allows one claim; see ``rates``. A queue with tasks stores its used tokens itself. This table stores them for
-empty queues, and for the groups of queues with a ``rate_per_group``. The key of a group is "QUEUE GROUP", which cannot
-be mistaken for a queue because names contain no spaces.
+A *token* allows one claim. The used tokens of a queue or group are one timestamp, ``spent_us``: all tokens that were
+generated up to that time are used (see ``rates``). A queue with tasks stores it itself. This table stores it for empty
+queues, and for the groups of queues with a ``rate_per_group``. The key of a group is "QUEUE GROUP", which cannot be
+mistaken for a queue because names contain no spaces.
 
-A queue without a token *waits*, and a group without a token *rests*. ``State`` wakes the queues, and
-``handlers/group_rates`` the groups. One log entry wakes only a limited number of them. The others are *late*: their
-state does not follow from the used tokens and the log time, so a snapshot has to list them.
+A queue without a token *waits*, and a group without a token *rests*. ``State`` wakes the queues.
+``handlers/group_rates`` wakes the groups, and decides anew whether a group rests when its rate has changed. One log
+entry does this for a limited number only. The others are *late*: their state does not follow from ``spent_us`` and the
+log time, so a snapshot has to list them.
 """
 
 from collections.abc import Iterator
@@ -43,17 +45,16 @@ class Late(NamedTuple):
 
     name: str  # of the queue, or the key of the group
     due_ms: int  # until when it waits or rests; 0 if it does not
-    is_unsettled: bool
+    is_rate_changed: bool  # whether it is in ``RateLimits.rate_changed``
 
 
 class RateLimits:
     """The rate limit state that is not stored in the queues themselves."""
 
-    __slots__ = ("_spent", "resting", "unsettled", "waiting")
+    __slots__ = ("_spent", "rate_changed", "resting", "waiting")
 
     def __init__(self) -> None:
-        # The used tokens of empty queues and of groups. The deadline is the time at which all tokens are available
-        # again, so that the entry can be forgotten. The extra number is the ``spent_us``.
+        # Empty queue or group -> the time at which all its tokens are available again, and its ``spent_us``.
         self._spent = Deadlines()
         # Queue with ready tasks but no token -> time of its next token. See ``watch``.
         self.waiting = Deadlines()
@@ -61,7 +62,7 @@ class RateLimits:
         # ``handlers/group_rates`` fills and empties these two.
         self.resting = Deadlines()  # group without a token -> time of its next token
         # An ordered set of the groups whose rate has changed, and for which it is not decided yet whether they rest.
-        self.unsettled: dict[str, None] = {}
+        self.rate_changed: dict[str, None] = {}
 
     def watch(self, queue: Queue, now_ms: int) -> None:
         """Add a queue to ``waiting`` if it has ready tasks but no token, and remove it otherwise."""
@@ -69,28 +70,25 @@ class RateLimits:
         if queue.rate is not None and queue.ready and not queue.paused:
             due_ms = wake_ms(queue.rate, queue.spent_us)
         if due_ms > now_ms:
-            self.set_waiting(queue.name, due_ms)
+            self.waiting.put(queue.name, due_ms)
         else:
             self.waiting.remove(queue.name)
 
     def late(self, now_ms: int) -> Iterator[Late]:
         """Return the late queues and groups, for a snapshot. The iterator reads copies, so changes do not affect it."""
-        if not (self.unsettled or self.resting.is_due(now_ms) or self.waiting.is_due(now_ms)):
+        if not (self.rate_changed or self.resting.is_due(now_ms) or self.waiting.is_due(now_ms)):
             return iter(())
         return _late_items(
-            now_ms, dict(self.unsettled), dict(self.resting.items()), dict(self.waiting.items())
+            now_ms, dict(self.rate_changed), dict(self.resting.items()), dict(self.waiting.items())
         )
 
-    def set_waiting(self, name: str, due_ms: int) -> None:
-        """Record that a queue waits for a token until ``due_ms``."""
-        self.waiting.put(name, due_ms)
-
-    def take_due_queues(self, now_ms: int) -> Iterator[str]:
-        """Remove and yield some waiting queues whose token is available. Also forget used tokens that have refilled."""
-        for name in self._spent.due(now_ms, _STEPS_MAX, kept_max=KEPT_MAX):
-            if name in self.resting:  # evicted early because of ``KEPT_MAX``, so wake it now
+    def advance(self, now_ms: int) -> Iterator[str]:
+        """Let time pass. Remove and return some of the waiting queues whose token is available."""
+        # Forget the ``spent_us`` of those whose tokens have refilled, and of others if there are too many.
+        for name in self._spent.take_due(now_ms, _STEPS_MAX, kept_max=KEPT_MAX):
+            if name in self.resting:  # it has all its tokens now, so make the end of its rest due
                 self.resting.put(name, now_ms)
-        return self.waiting.due(now_ms, _STEPS_MAX, kept_max=len(self.waiting))
+        return self.waiting.take_due(now_ms, _STEPS_MAX)
 
     def remember_queue(self, queue: Queue) -> None:
         """Remember the used tokens of a queue that has become empty, so that its rate limit is not reset."""
@@ -104,21 +102,21 @@ class RateLimits:
 
     def spent_us(self, name: str) -> int:
         """Return the stored ``spent_us`` of an empty queue or a group, or 0."""
-        return self._spent.get(name)
+        return self._spent.number_of(name)
 
     def groups(self) -> list[str]:
-        """Return the keys of the groups that have spent tokens."""
+        """Return the keys of the groups that have used tokens."""
         return [key for key, _ in self._spent.items() if is_group_key(key)]
 
     def prepare_group(self, queue: Queue, group: str) -> None:
         """Prepare a queue for a task of a group: enable groups, and mark the group as resting if it has no token."""
         groups = queue.use_groups()
-        if self.resting:
+        if self.resting:  # a shortcut: usually no group rests at all
             groups.set_resting(group, group_key(queue.name, group) in self.resting)
 
     def resume_queue(self, queue: Queue) -> None:
         """Move the remembered ``spent_us`` into a queue that has just been created."""
-        queue.spent_us = self._spent.get(queue.name)
+        queue.spent_us = self._spent.number_of(queue.name)
         self._spent.remove(queue.name)
 
     def items(self) -> Iterator[tuple[str, int, int]]:
@@ -129,15 +127,15 @@ class RateLimits:
 
 def _late_items(
     now_ms: int,
-    unsettled: dict[str, None],
+    rate_changed: dict[str, None],
     resting: dict[str, tuple[int, int]],
     waiting: dict[str, tuple[int, int]],
 ) -> Iterator[Late]:
-    """Yield the unsettled groups, and then the other groups and the queues whose token is due."""
-    for name in unsettled:
-        due_ms, _ = resting.get(name) or waiting.get(name, (0, 0))
-        yield Late(name, due_ms, is_unsettled=True)
+    """Yield the groups whose rate has changed, and then the other groups and the queues whose token is due."""
+    for name in rate_changed:
+        due_ms, _ = resting.get(name, (0, 0))
+        yield Late(name, due_ms, is_rate_changed=True)
     for deadlines in (resting, waiting):
         for name, (due_ms, _) in deadlines.items():
-            if due_ms <= now_ms and name not in unsettled:
-                yield Late(name, due_ms, is_unsettled=False)
+            if due_ms <= now_ms and name not in rate_changed:
+                yield Late(name, due_ms, is_rate_changed=False)

@@ -40,13 +40,13 @@ class SettingsRow(NamedTuple):
     rate: Rate | None = None
     running_max_per_group: Positive | None = None
     tasks_max: Positive | None = None
-    claims_max: Positive | None = None
+    claims_max: Positive | None = None  # expired leases in a row; see ``handlers/quarantine``
     rate_per_group: Rate | None = None
 
     @classmethod
     def of(cls, configure: Any) -> "SettingsRow":
         """Return the settings that a ``Configure`` operation sets."""
-        # From its pattern up to its claimant, the operation has the fields of this class, in the same order.
+        # From its pattern up to its claimant (``SET_BY``), the operation has this class's fields in the same order.
         return cls(*configure[_PATTERN : op.SET_BY])
 
     def operation(self, claimant: str, key: str = "") -> op.Configure:
@@ -117,7 +117,7 @@ class SettingsTable:
         "_with_tasks_max",
         "has_claims_max",
         "has_limits",
-        "limits_inserts",
+        "has_tasks_max",
     )
 
     def __init__(self) -> None:
@@ -132,7 +132,7 @@ class SettingsTable:
 
         # Flags with which operations skip the checks for settings that nobody uses; see ``_update_flags``.
         self.has_limits = False  # whether any pattern limits claims or tasks
-        self.limits_inserts = False  # whether any pattern sets ``tasks_max``
+        self.has_tasks_max = False  # whether any pattern sets ``tasks_max``
         self.has_claims_max = False  # whether any pattern sets ``claims_max``
         # The patterns that make each of the three flags true.
         self._with_limits: set[str] = set()
@@ -176,7 +176,7 @@ class SettingsTable:
             else:
                 patterns.discard(row.pattern)
         self.has_limits = bool(self._with_limits)
-        self.limits_inserts = bool(self._with_tasks_max)
+        self.has_tasks_max = bool(self._with_tasks_max)
         self.has_claims_max = bool(self._with_claims_max)
 
     def get(self, pattern: str) -> SettingsRow:

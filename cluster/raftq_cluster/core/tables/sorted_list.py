@@ -8,6 +8,7 @@ stale entries at once would stall the node.
 from bisect import bisect, bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
+from sys import maxsize
 from typing import Any, Final, Generic, TypeVar
 
 PART_MAX: Final = 1_000  # a part with more items is split in half
@@ -98,6 +99,7 @@ class SortedList(Generic[T]):
         self.size -= count
         if not part and self._bounds:
             del self._parts[number]
+            # The last part has no bound after it, so it takes the one before it along.
             del self._bounds[min(number, len(self._bounds) - 1)]
 
 
@@ -127,7 +129,7 @@ class Deadlines:
             self._times[name] = (ms, number)
             self._order.add((ms, name))
 
-    def get(self, name: str) -> int:
+    def number_of(self, name: str) -> int:
         """Return the number of a name, 0 if it is not there."""
         return self._times.get(name, (0, 0))[1]
 
@@ -144,7 +146,7 @@ class Deadlines:
         """Return whether the earliest time has come."""
         return bool(self._times) and self._order.first()[0] <= now_ms
 
-    def due(self, now_ms: int, limit: int, kept_max: int) -> Iterator[str]:
+    def take_due(self, now_ms: int, limit: int, kept_max: int = maxsize) -> Iterator[str]:
         """Remove and yield up to ``limit`` names that are due, the earliest first.
 
         While there are more than ``kept_max`` names, the earliest are removed even if they are not due.

@@ -9,7 +9,8 @@ column with equal items is stored as one item. That takes some 60 bytes for each
     several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
 
 The first column always stays a tuple, which tells the last two forms apart. The values of tasks and docs are not
-stored: a repeated modification is answered without them, and a repeated claim reads them from the tasks.
+stored: a repeated modification is answered without them, and a repeated claim reads them from the tasks. The same holds
+for ``TaskRow.rare``, and since version 2 of the rules for error texts.
 """
 
 from collections.abc import Sequence
@@ -66,14 +67,14 @@ OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     8: (outcomes.DocsClaimed, (_SETS, _DOCS)),
     REPEATED_CLAIM: (outcomes.ClaimReplayed, (_TASKS,)),
 }
-_ONLY_DELETES: Final = (MODIFIED, ((), ()), 0)
+_ONLY_DELETES: Final = (MODIFIED, ((), ()), 0)  # packed: no inserted or changed rows, and no size
 _NUMBERS: Final = {type_: (number, shapes) for number, (type_, shapes) in OUTCOMES.items()}
 
 
-def pack_outcome(outcome: Any, is_short: bool = True) -> tuple[int, Fields, int]:
+def pack_outcome(outcome: Any, drops_texts: bool = True) -> tuple[int, Fields, int]:
     """Return the number of an outcome's class, its fields in compact form, and their estimated size in bytes.
 
-    With ``is_short``, error texts are dropped, because the caller has sent them itself, and a refusal keeps only
+    With ``drops_texts``, error texts are dropped, because tracebacks would fill the table, and a refusal keeps only
     ``FAILED_MAX`` failed parts. It is false only under version 1 of the rules (``core/rules``).
     """
     # Shortcuts for the most common outcomes: only deletes, one insert, or a claim of one task.
@@ -82,15 +83,15 @@ def pack_outcome(outcome: Any, is_short: bool = True) -> tuple[int, Fields, int]
         if not inserted and not changed:
             return _ONLY_DELETES
         if not changed and len(inserted) == 1:
-            row = _without_error(inserted[0]) if is_short else inserted[0]
+            row = _without_error(inserted[0]) if drops_texts else inserted[0]
             return MODIFIED, (_without_value(row), ()), _ROW_BYTES + len(row.err) + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
-        row = _without_error(outcome.tasks[0]) if is_short else outcome.tasks[0]
-        return CLAIMED, (_without_value(row),), _ROW_BYTES + len(row.err)
+        row = _without_error(outcome.tasks[0]) if drops_texts else outcome.tasks[0]
+        return CLAIMED, (_without_value(row),), _ROW_BYTES + len(row.err)  # it has no ``after``
 
     number, shapes = _NUMBERS[type(outcome)]
     if number == REFUSED:
-        return _pack_refusal(outcome, is_short)
+        return _pack_refusal(outcome, drops_texts)
 
     # Each field of the other outcomes is a list of rows. Only ``Settled`` has a single row instead.
     row_lists = (outcome,) if type(outcome) is outcomes.Settled else outcome
@@ -102,16 +103,18 @@ def pack_outcome(outcome: Any, is_short: bool = True) -> tuple[int, Fields, int]
             continue
         trimmed = rows
         if shape is _TASKS:
-            trimmed = [(_without_error(row) if is_short else row)[: outcomes.RARE] for row in rows]
+            trimmed = [
+                (_without_error(row) if drops_texts else row)[: outcomes.RARE] for row in rows
+            ]
         packed, more_bytes = _pack(shape, trimmed)
         fields.append(packed)
         size_bytes += more_bytes
     return number, tuple(fields), size_bytes
 
 
-def _pack_refusal(refused: outcomes.Refused, is_short: bool) -> tuple[int, Fields, int]:
+def _pack_refusal(refused: outcomes.Refused, drops_texts: bool) -> tuple[int, Fields, int]:
     code, detail, failed, limit_name, limit = refused
-    parts = tuple([tuple(part) for part in (failed[:FAILED_MAX] if is_short else failed)])
+    parts = tuple([tuple(part) for part in (failed[:FAILED_MAX] if drops_texts else failed)])
     return REFUSED, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
 
 

@@ -24,7 +24,7 @@ class Traits:
 
     __slots__ = ("after", "attempt", "err", "group", "kind", "origin", "priority", "rare")
 
-    kind: int
+    kind: int  # of the value: ``JSON`` or ``BYTES``
     attempt: int
     priority: int
     err: str
@@ -88,7 +88,7 @@ PLAIN: Final = {kind: _shared_traits(kind, 0, 0, "") for kind in (JSON, BYTES)}
 
 
 NO_WORK: Final = Work()
-"""The ``Work`` that all unchanged tasks share. Do not write to it."""
+"""The ``Work`` that all unchanged tasks share. Do not write to it; give the task a new one, as ``State.lease`` does."""
 NO_WORK.claimant = ""
 NO_WORK.claims = NO_WORK.expired_leases = NO_WORK.modified = 0
 

@@ -88,7 +88,8 @@ class ReadyTasks(Generic[T]):
     def marked_view(self) -> Iterable[T | None]:
         """Return a view of the current members by position, with None before and after the run of unsorted tasks.
 
-        The view can be iterated once, and later changes to the list do not affect it.
+        The view can be iterated once, and later changes to the list do not affect it. A snapshot needs the markers,
+        because a restored machine must have the same tasks sorted.
         """
         view, self._views = view_of(self._items, self.sorted_count(), self._views)
         return view
@@ -127,9 +128,9 @@ class ReadyTasks(Generic[T]):
         index = self._index
         if index is not None and index.size:
             task = index.take_first()
-            if index.size + 1 < len(self._items):  # else ``_drop`` fills the gap with a sorted task
+            if index.size + 1 < len(self._items):  # there are unsorted tasks, which must stay last
                 self._swap(task, self._items[index.size])
-        else:
+        else:  # the order is random, or no task is sorted into a new order yet
             task = self._items[prng.below(len(self._items))]
         self._drop(task)
         return task

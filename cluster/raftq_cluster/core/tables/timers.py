@@ -1,7 +1,10 @@
 """Find the tasks whose arrival time or lease end has come.
 
-Waiting tasks are grouped into buckets that each cover 1,024 ms. A bucket is sorted when it becomes due, or earlier if
-it grows beyond ``UNSORTED_MAX`` tasks. So no step takes long even if very many tasks become due together, and the many
+A *waiting* task is delayed or under a lease. It is in two places, and this module keeps both: in its queue's list
+``waiting``, where ``task.pos`` says at which position, and in a bucket here.
+
+Each bucket covers 1,024 ms of arrival times and lease ends. A bucket is sorted when it becomes due, or earlier if it
+grows beyond ``UNSORTED_MAX`` tasks. So no step takes long even if very many tasks become due together, and the many
 leases that end early are never sorted. Tasks come out ordered by time, then by insertion number. This order does not
 depend on the buckets, so a state that was restored from a snapshot continues exactly like the original.
 """
@@ -55,7 +58,7 @@ class Timers:
             self._sort(number)
 
     def remove(self, task: Task) -> None:
-        """Remove a waiting task. The caller sets its ``pos``."""
+        """Remove a waiting task. Its ``pos`` is stale until the caller adds it to a list again, or deletes it."""
         task.queue.waiting.remove(task.pos)
         number = task.at >> BUCKET_SHIFT
         tasks = self._unsorted.get(number)
@@ -71,9 +74,11 @@ class Timers:
     def arrivals(self, now_ms: int, limit: int) -> Iterator[Task]:
         """Remove and yield up to ``limit`` tasks that are due at ``now_ms``, in arrival order.
 
-        Tasks beyond the limit stay due. The caller sets each task's ``pos``, and must exhaust the iterator, because
-        otherwise removed tasks are lost. A task leaves its queue's waiting list only when the caller asks for the next
-        task.
+        Tasks beyond the limit stay due. The caller must exhaust the iterator, because otherwise removed tasks are lost.
+
+        A task leaves its queue's waiting list only after it was yielded, so that the caller can first save the
+        unchanged queue for snapshots. The caller then makes the task ready or adds it here again, which overwrites its
+        ``pos``. It must not remove a waiting task meanwhile, because that could move this task to another position.
         """
         self._current = now_ms >> BUCKET_SHIFT
         while limit and self._numbers.size and self._numbers.first() <= self._current:
