@@ -17,7 +17,7 @@ import math
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from raftq.client import AsyncClient
 from raftq.clock import Clock
@@ -52,6 +52,8 @@ STUCK_S: Final = 10.0
 # The delay before a task runs again if a full queue has refused its commit. Other tasks may make room meanwhile.
 FULL_QUEUE_DELAY_MS: Final = 1_000
 
+_StopCause = Literal["timeout", "cancellation"]
+
 
 class WorkTimeoutError(Exception):
     """The handler took longer than ``timeout``."""
@@ -61,7 +63,7 @@ class WorkTimeoutError(Exception):
 
 
 class HandlerCancelledError(Exception):
-    """The handler was cancelled, but not by the worker."""
+    """The handler was cancelled: by its own code, or for a cancellation of its task that was undone later."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -114,7 +116,7 @@ class TaskRun:
         self._handler = self._rules.handler
         self._work: asyncio.Future[Any] | None = None  # the handler's result; None before it starts
         self._call: InterruptibleCall | None = None  # interrupts a ``def`` handler in its thread
-        self._has_to_stop = False  # true after a timeout, or if the task was cancelled
+        self._stopped_by: _StopCause | None = None  # set by ``_stop_work``
         # What can interrupt that function, and the progress of the commit.
         self._replacement: Replacement | None = None
         if self._rules.replacement is not None:
@@ -195,7 +197,7 @@ class TaskRun:
     def _start(self, function: HandlerFunction, second_argument: object) -> None:
         """Start the handler or the dependency handler, and watch for its timeout and for the end of the lease."""
         self._handler = function
-        self._has_to_stop = False
+        self._stopped_by = None
         context = self.lease.context
         if not function.is_async:
             self._call = InterruptibleCall()
@@ -229,9 +231,9 @@ class TaskRun:
             self._timer.cancel()
 
     def _on_timeout(self, timer: asyncio.Future[None]) -> None:
-        assert self._work is not None
+        assert self._rules.timeout_s is not None
         if not timer.cancelled():
-            self._stop_work(self._interruption_error())
+            self._stop_work("timeout", WorkTimeoutError(self._rules.timeout_s))
 
     def _on_change(self, task: Task) -> None:
         """React to another client's change of the task. If the task was cancelled, interrupt the handler."""
@@ -239,18 +241,18 @@ class TaskRun:
         self._replacement = self._rules.replacement(task)
         self.lease.is_replaced = self._replacement is not None
         if self._replacement is not None and self._replacement.is_cancelled:
-            self._stop_work(FunctionStopped("the task was cancelled"))
+            self._stop_work("cancellation", FunctionStopped("the task was cancelled"))
 
-    def _stop_work(self, reason: BaseException) -> None:
+    def _stop_work(self, cause: _StopCause, reason: BaseException) -> None:
         """Interrupt the handler, and keep renewing its lease until it has ended."""
-        if self._work is None or self._work.done() or self._has_to_stop:
+        if self._work is None or self._work.done() or self._stopped_by:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._deadline_s = math.inf
         self.lease.context.lost.set()
         self._interrupt(self._work, reason)
-        self._has_to_stop = True
+        self._stopped_by = cause
         self._timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
         self._timer.add_done_callback(self._on_stuck)
 
@@ -259,7 +261,7 @@ class TaskRun:
         if not self._handler.is_async:
             assert self._call is not None
             self._call.interrupt(reason)
-        elif not self._has_to_stop:
+        elif not self._stopped_by:
             work.cancel(reason)
 
     def _on_stuck(self, timer: asyncio.Future[None]) -> None:
@@ -275,9 +277,10 @@ class TaskRun:
         self._services.on_change()
 
     def _interruption_error(self) -> Exception:
-        """Return the error to record for a handler that was interrupted."""
-        if self._rules.timeout_s is None:  # the task was cancelled, and the cancellation was undone
+        """Return the error to record for a handler that was interrupted or has cancelled itself."""
+        if self._stopped_by != "timeout":
             return HandlerCancelledError()
+        assert self._rules.timeout_s is not None
         return WorkTimeoutError(self._rules.timeout_s)
 
     def _on_work_done(self, work: asyncio.Future[Any]) -> None:
@@ -340,7 +343,7 @@ class TaskRun:
         if self._has_returned():
             assert self._work is not None
             return self._settlement_of_result(self._work)
-        if self._has_to_stop:
+        if self._stopped_by:
             return self._rules.policy.retry_or_move(task, self._interruption_error())
         return release(task)
 
@@ -358,12 +361,11 @@ class TaskRun:
         """Return what to commit for the handler's result or exception. Raises a FatalWorker from the handler."""
         task = self.lease.newest_task()
         if work.cancelled():
-            reason = self._interruption_error() if self._has_to_stop else HandlerCancelledError()
-            return self._rules.policy.retry_or_move(task, reason)
+            return self._rules.policy.retry_or_move(task, self._interruption_error())
         error = work.exception()
         if error is not None:
             error = only_error(error)
-        saw_stop_request = self._has_to_stop and (
+        saw_stop_request = self._stopped_by and (
             self._handler.is_async or self.lease.context.lost.was_seen
         )
         if saw_stop_request and (error is None or isinstance(error, Later)):
@@ -376,7 +378,7 @@ class TaskRun:
             return release(task, then_stop=True)
         if isinstance(error, Later):
             return postpone(task, error)
-        if self._has_to_stop:  # after an interruption, retry even if the error is not in retry_on
+        if self._stopped_by:  # after an interruption, retry even if the error is not in retry_on
             return self._rules.policy.retry_or_move(task, error)
         return self._rules.policy.after_raise(task, error)
 

@@ -179,10 +179,13 @@ async def test_a_job_that_is_enqueued_or_requeued_while_it_is_being_cancelled_ru
 
 
 @pytest.mark.asyncio
-async def test_a_program_that_undoes_a_cancellation_has_the_job_run_again(app, client, clock):
+@pytest.mark.parametrize("limit", [None, "1h"])
+async def test_a_program_that_undoes_a_cancellation_has_the_job_run_again(
+    app, client, clock, limit
+):
     began, may_end = list[int](), asyncio.Event()
 
-    @app.job
+    @app.job(timeout=limit)
     async def charge(order: int) -> None:
         began.append(order)
         try:
@@ -201,6 +204,7 @@ async def test_a_program_that_undoes_a_cancellation_has_the_job_run_again(app, c
         await clock.advance(20_000)
         may_end.set()
         await until(lambda: worker.counts.retried)
+        assert "HandlerCancelledError" in (await client.task(job.id)).err
         await clock.advance(2_000)
         await until(lambda: worker.counts.done)
         assert began == [1, 2]
