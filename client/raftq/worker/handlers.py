@@ -145,6 +145,10 @@ class Context:
 
     def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
         """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
+        if (
+            self.is_over
+        ):  # those callbacks have been failed; any in the list now wait for later values
+            return
         answered = self.stores[:count]
         del self.stores[:count]
         for on_stored in answered:
@@ -153,8 +157,12 @@ class Context:
     def fail_stores(self) -> None:
         """Fail all current and future store callbacks, because the worker writes no more values for this task."""
         self.is_over = True
-        if self.stores:
-            self.resolve_stores(len(self.stores), FunctionStopped("the task is not held any more"))
+        while self.stores:
+            try:
+                on_stored = self.stores.pop(0)
+            except IndexError:  # ``store_value`` runs this loop too, in another thread
+                return
+            on_stored(FunctionStopped("the task is not held any more"))
 
     def take_value(self) -> object:
         """Return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""

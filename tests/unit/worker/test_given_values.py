@@ -9,6 +9,7 @@ from tests.support.working import serving, until
 import raftq
 from raftq import Context, Task, Worker
 from raftq.testing import ManualClock
+from raftq.worker.interrupts import FunctionStopped
 
 LEASE_MS = 6_000
 
@@ -235,3 +236,17 @@ async def test_a_value_is_not_written_while_its_task_is_committed(client):
     async with serving(worker):
         await until(lambda: worker.counts.done == 2)
     assert len(written) == 1
+
+
+def test_a_late_answer_to_an_earlier_write_does_not_confirm_a_value_that_is_never_written():
+    class Interleaved(list):
+        def append(self, on_stored):
+            super().append(on_stored)
+            context.resolve_stores(1)  # the event loop runs between two lines of the thread
+
+    context, outcomes = Context(Task(id="t", version=1, queue="q", at=0)), []
+    context.store_value(1, outcomes.append)
+    context.fail_stores()
+    context.stores = Interleaved()
+    context.store_value(2, outcomes.append)
+    assert [type(outcome) for outcome in outcomes] == [FunctionStopped, FunctionStopped]
