@@ -186,11 +186,10 @@ class LeaseRenewer:
         self._rescue_began_s = 0.0
         self._lock = threading.Lock()  # guards the handover of leases to and from that thread
 
-        # The renewal loop sleeps on one of these two events.
-        self._has_leases = asyncio.Event()  # while no lease is active
-        self._wakeup = asyncio.Event()  # until the next renewal or write may be due
+        # The renewal loop sleeps on ``_wakeup``. Whatever makes a renewal or write due before the alarm must set it.
+        self._wakeup = asyncio.Event()
         self._alarm: asyncio.Future[None] | None = None  # sets ``_wakeup`` at ``_alarm_at``
-        self._alarm_at = 0.0
+        self._alarm_at = math.inf  # infinity while no alarm is pending
         self._is_wakeup_scheduled = False
         """Whether a handler's thread has already scheduled a wake-up of the renewal loop."""
         self._loop = asyncio.get_running_loop()
@@ -204,8 +203,7 @@ class LeaseRenewer:
         now = self._clock.monotonic() if claimed_s is None else claimed_s
         lease = Lease(task, now, self._wake_for_value)
         self._leases[task.id] = lease
-        self._has_leases.set()
-        if lease.due_at(RENEW_LATEST) < self._alarm_at:  # a queue can shorten its leases
+        if lease.due_at(RENEW_LATEST) < self._alarm_at:
             self._wakeup.set()
         return lease
 
@@ -232,8 +230,7 @@ class LeaseRenewer:
     def thaw(self, lease: Lease) -> None:
         """Resume the renewals of a frozen lease."""
         lease.is_frozen = False
-        self._has_leases.set()
-        self._wakeup.set()  # this lease may be due before the loop's next wake-up
+        self._wakeup.set()
 
     # --- rescue -------------------------------------------------------------------------------
 
@@ -271,7 +268,7 @@ class LeaseRenewer:
             if lease.on_change is not None and lease.ending is None:
                 lease.on_change(lease.task)  # the thread may have read another client's change
         self._request_done.set()
-        self._has_leases.set()
+        self._wakeup.set()
 
     # --- the renewal loop ---------------------------------------------------------------------
 
@@ -290,8 +287,7 @@ class LeaseRenewer:
             self._wakeup.clear()
             active = self._active()
             if not active:
-                self._has_leases.clear()
-                await self._has_leases.wait()
+                await self._wakeup.wait()
                 continue
             renew_at = min(lease.due_at(RENEW_LATEST) for lease in active)
             write_at = min(lease.write_at() for lease in active)
@@ -327,9 +323,10 @@ class LeaseRenewer:
 
         def wake(alarm: asyncio.Future[None]) -> None:
             if not alarm.cancelled():
+                self._alarm_at = math.inf
                 self._wakeup.set()
 
-        if self._alarm is None or self._alarm.done() or at < self._alarm_at:
+        if at < self._alarm_at:
             if self._alarm is not None:
                 self._alarm.cancel()
             self._alarm, self._alarm_at = asyncio.ensure_future(self._clock.sleep_until(at)), at

@@ -7,6 +7,8 @@ from tests.support.working import Held, serving, until
 
 import raftq
 from raftq import AsyncClient, Insert, Modification, Worker
+from raftq.worker.leases import LeaseRenewer
+from raftq.worker.stats import WorkerStats
 
 LEASE_MS = 6_000
 
@@ -261,3 +263,22 @@ async def test_a_lease_is_renewed_after_a_refused_commit_although_another_has_mo
         await clock.advance(LEASE_MS // 2 - 2)
         # The worker waits for a third task, and would get the first one again.
         assert worker.counts.claimed == 2
+
+
+@pytest.mark.asyncio
+async def test_a_lease_that_a_rescue_has_not_renewed_is_renewed_at_once(client, clock):
+    await client.put_many([Insert("short"), Insert("long")])
+    counts = WorkerStats()
+    leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, counts)
+    leases.hold(*await client.claim("long", lease="10m"))
+    leases.hold(*await client.claim("short", lease=LEASE_MS / 1_000))
+    await clock.advance(4_000)
+    rescued = leases.begin_rescue(5 / 8)
+    renewing = asyncio.create_task(leases.run())
+    await clock.advance(0)  # the loop now sleeps until the long lease is due
+    leases.end_rescue(rescued, renewed=[])
+    leases.resume_after_rescue()
+    await clock.advance(0)
+    renewing.cancel()
+    await asyncio.wait({renewing})
+    assert counts.renewed == 1
