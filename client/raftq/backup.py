@@ -70,6 +70,7 @@ async def export(
         RaftqError: the node refused the request, or the download was interrupted. The written file is incomplete.
     """
     path = f"{BACKUP_PATH}?stale" if stale else BACKUP_PATH
+    has_written = False
     for number, address in enumerate(addresses, 1):
         channel = HttpChannel(address, credentials)
         reader = Reader()
@@ -77,11 +78,11 @@ async def export(
             async for chunk in channel.download(path):
                 _verify_chunk(reader, chunk)
                 write(chunk)
+                has_written = True
             return _verify_end(reader)
         except ConnectionLost:
-            # Try the next node only if the export has not begun, because written bytes cannot be taken back.
-            has_begun = reader.header is not None
-            if has_begun or number == len(addresses):
+            # Try the next node only if nothing is written yet, because written bytes cannot be taken back.
+            if has_written or number == len(addresses):
                 raise
         except ExportFileError as error:
             raise ConnectionLost(f"the export was interrupted: {error}", maybe_done=True) from error

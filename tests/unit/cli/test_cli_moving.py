@@ -8,9 +8,12 @@ import pytest
 from tests.support.raftq_command import cluster, invoke
 from tests.support.recording_client import RecordingClient
 
-from raftq.backup import http_addresses
+from raftq.backup import export, http_addresses
 from raftq.cli.backup import opened_for_writing
-from raftq.errors import RaftqError, Unavailable
+from raftq.credentials import Credentials
+from raftq.errors import ConnectionLost, RaftqError, Unavailable
+from raftq.transport.http import HttpChannel
+from raftq.transport.urls import parse_urls
 from raftq.wire.export_file import Header, RecordCounts, Writer
 
 
@@ -187,3 +190,18 @@ def test_an_error_while_writing_to_a_device_is_passed_on():
 def test_abandon_takes_no_flag_of_an_import(flag):
     ran = invoke(RecordingClient(), "import", "--abandon", flag)
     assert (ran.code, "--abandon alone" in ran.err) == (2, True)
+
+
+@pytest.mark.asyncio
+async def test_an_export_that_breaks_within_its_header_is_not_continued_at_another_node(
+    monkeypatch,
+):
+    async def download(channel, _path):
+        if channel.name == "http://a:1":
+            yield WHOLE[:4]
+            raise ConnectionLost("the connection ended", maybe_done=True)
+        yield WHOLE
+
+    monkeypatch.setattr(HttpChannel, "download", download)
+    with pytest.raises(ConnectionLost):
+        await export(parse_urls("http://a:1,b:1"), Credentials(), bytearray().extend)
