@@ -31,6 +31,8 @@ def translate_keywords(keywords: dict[str, Any], names: dict[str, str]) -> dict[
     for old in names.keys() & keywords:
         new, value = names[old], keywords[old]
         message = f"{old}= is now {new}="
+        if new in keywords:
+            raise TypeError(f"{message}; pass only {new}=")
         if old.endswith(("_ms", "_s")):
             message += ', such as "30s" or 30'
         warnings.warn(message, DeprecationWarning, stacklevel=_caller_stacklevel())

@@ -19,3 +19,8 @@ def test_an_old_name_works_and_says_the_new_one() -> None:
 def test_milliseconds_become_seconds() -> None:
     with pytest.warns(DeprecationWarning, match='is now lease=, such as "30s"'):
         assert [take(lease_ms=ms)["lease"] for ms in (1_500, None)] == [1.5, None]
+
+
+def test_an_old_name_beside_its_new_one_is_refused() -> None:
+    with pytest.raises(TypeError, match="lease_ms= is now lease=; pass only lease="):
+        take(lease=60, lease_ms=1_000)
