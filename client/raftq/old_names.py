@@ -44,6 +44,6 @@ def translate_keywords(keywords: dict[str, Any], names: dict[str, str]) -> dict[
 def _caller_stacklevel() -> int:
     """Return the ``stacklevel`` that makes a warning point at the first caller outside raftq."""
     level, frame = 1, sys._getframe(1)  # noqa: SLF001 - as warnings itself does
-    while frame.f_back and frame.f_globals["__name__"].startswith("raftq."):
+    while frame.f_back and frame.f_globals.get("__name__", "").startswith("raftq."):
         level, frame = level + 1, frame.f_back
     return level

@@ -24,3 +24,8 @@ def test_milliseconds_become_seconds() -> None:
 def test_an_old_name_beside_its_new_one_is_refused() -> None:
     with pytest.raises(TypeError, match="lease_ms= is now lease=; pass only lease="):
         take(lease=60, lease_ms=1_000)
+
+
+def test_an_old_name_works_in_code_without_a_module() -> None:
+    with pytest.warns(DeprecationWarning, match="is now"):
+        exec("take(running=5)", {"take": take})  # noqa: S102 - globals without __name__
