@@ -15,6 +15,8 @@ DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 URL_VARIABLE: Final = "RAFTQ_URL"
 ADDRESSES_MAX: Final = 64  # a cluster has a handful of nodes; more is a mistake
 _DEFAULT_PORTS: Final = {"raftq": 7979, "raftqs": 7979, "http": 7677, "https": 7677}
+# "node1" or "[::1]", with an optional port: "node1:7979".
+_HOST_PORT: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:\[\]]+))(?::(?P<port>[^:]*))?")
 _SECRET: Final = re.compile(r"(?<=://)([^@/,]*)@")
 # Matches a token even in the wrong position, so that error messages can hide it.
 _ANY_SECRET: Final = re.compile(r"(^|,|://)(?:(?!://)[^,])*@")
@@ -84,26 +86,15 @@ def _parse_address(scheme: str, host_port: str, text: str) -> Address:
         raise _invalid_url(text, "a token goes before the first host, and an address is HOST:PORT")
     if "/" in host_port:
         raise _invalid_url(text, "an address is HOST:PORT, without a path")
-    host, port = _split_host_port(host_port)
-    bare_ipv6 = ":" in host and not host_port.startswith("[")
-    if not host or bare_ipv6 or any(char in " ?#@" or not char.isprintable() for char in host):
+    match = _HOST_PORT.fullmatch(host_port)
+    host, port = (match["ipv6"] or match["host"], match["port"]) if match else ("", "")
+    if not host or any(char in " ?#" or not char.isprintable() for char in host):
         raise _invalid_url(text, "an address is HOST:PORT")
     if not port:
         return Address(scheme, host, _DEFAULT_PORTS[scheme])
     if not (port.isascii() and port.isdigit() and 0 < int(port) < 2**16):
         raise _invalid_url(text, f"{port!r} is not a valid port")
     return Address(scheme, host, int(port))
-
-
-def _split_host_port(host_port: str) -> tuple[str, str]:
-    """Return the host and the port, which is "" if there is none."""
-    if host_port.startswith("["):
-        host, _, rest = host_port[1:].partition("]")
-        return host, rest.removeprefix(":")
-    if ":" not in host_port:
-        return host_port, ""
-    host, _, port = host_port.rpartition(":")
-    return host, port
 
 
 def _invalid_url(text: str, reason: str) -> InvalidRequest:

@@ -33,6 +33,8 @@ def test_addresses_are_read_in_order(text, addresses):
         ("raftq://", "HOST:PORT"),
         ("raftq://a:1,,b:2", "HOST:PORT"),
         ("raftq://::1:5", "HOST:PORT"),
+        ("raftq://[::1", "HOST:PORT"),
+        ("raftq://[::1]80", "HOST:PORT"),
         ("raftq://a b:1", "HOST:PORT"),
         ("raftq://a:1,me@b:1", "HOST:PORT"),
         ("raftqs://one@a,raftqs://two@b", "one token"),
