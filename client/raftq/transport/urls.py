@@ -18,8 +18,8 @@ _DEFAULT_PORTS: Final = {"raftq": 7979, "raftqs": 7979, "http": 7677, "https": 7
 # "node1" or "[::1]", with an optional port: "node1:7979".
 _HOST_PORT: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:\[\]]+))(?::(?P<port>[^:]*))?")
 _SECRET: Final = re.compile(r"(?<=://)([^@/,]*)@")
-# Matches a token even in the wrong position, so that error messages can hide it.
-_ANY_SECRET: Final = re.compile(r"(^|,|://)(?:(?!://)[^,])*@")
+# All that could be a token, for error messages to hide: in "raftqs://a,b@c" the token may be "b" or "a,b".
+_ANY_SECRET: Final = re.compile(r"(^|://)(?:(?!://).)*@", re.DOTALL)
 
 
 class Address(NamedTuple):
@@ -82,7 +82,9 @@ def parse_urls(urls: str | None) -> list[Address]:
 def _parse_address(scheme: str, host_port: str, text: str) -> Address:
     if scheme not in _DEFAULT_PORTS:
         raise _invalid_url(text, "it must begin with raftq://, raftqs://, http:// or https://")
-    if "@" in host_port:
+    if (
+        "@" in text
+    ):  # in any address, because the error about a port could quote a part of the token
         raise _invalid_url(text, "a token goes before the first host, and an address is HOST:PORT")
     if "/" in host_port:
         raise _invalid_url(text, "an address is HOST:PORT, without a path")
