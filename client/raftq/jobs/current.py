@@ -300,7 +300,7 @@ class CurrentJob(HintsForeignNames):
         commit = Modification(**merged_fields)
         if inserts:
             on_conflict = partial(self._enqueue_conflicting, commit)
-            self._context.on_taken = HandlerFunction(on_conflict, is_async=True, arguments=2)
+            self._context.on_id_conflict = HandlerFunction(on_conflict, is_async=True, arguments=2)
         return commit
 
     async def _enqueue_conflicting(

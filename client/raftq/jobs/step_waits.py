@@ -69,7 +69,7 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
     elif task_queue != open_queue:
         return Reject(f"{step.call} cannot ask: a task in {task_queue} has the id of the question")
     elif step.until > steps.now_ms:  # open, and there is time left
-        steps.context.on_taken = HandlerFunction(_retry_soon, is_async=True, arguments=2)
+        steps.context.on_id_conflict = HandlerFunction(_retry_soon, is_async=True, arguments=2)
         value = {"job": steps.job.id, "question": name}
         question = Insert(open_queue, value, id=id_, at=step.until)
         return Waits(after=[id_], inserts=[] if tasks else [question])

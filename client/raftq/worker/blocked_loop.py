@@ -24,7 +24,7 @@ _log = logging.getLogger("raftq.worker")
 
 
 class BlockedLoopRescue:
-    """A thread that watches the leases of one worker. Start it in the worker's event loop.
+    """A thread that watches the leases of one worker. Create it in the worker's event loop.
 
     ``open_client`` returns another client with the worker's claimant name, because the worker's own client needs the
     blocked loop.
@@ -103,7 +103,7 @@ async def _read_held_tasks(client: AsyncClient, known: dict[str, Task]) -> list[
         for task in current
         if task.claims == known[task.id].claims
     }
-    # Read the values of tasks that were changed meanwhile, because a new value can be a request to cancel.
+    # Read the values of tasks that were changed meanwhile, because ``QueueRules.replacement`` looks at them.
     changed_ids = [task.id for task in held.values() if task.version != known[task.id].version]
     if changed_ids:
         for task in await client.tasks(id=changed_ids, limit=len(changed_ids)):

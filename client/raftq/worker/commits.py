@@ -26,10 +26,11 @@ from raftq.worker.stats import WorkerStats
 # The most commits that are merged into one request, unless all of them only delete their tasks. Then it is PARTS_MAX.
 MERGED_COMMITS_MAX: Final = 200
 RETRY: Final = Backoff(0.1, 5.0)  # the pauses between retries of a commit
-# If a queue is full, a commit is retried for this fraction of the remaining lease. The last pause can double that time.
+# If a queue is full, a commit is retried until an attempt fails after this fraction of the remaining lease. Because the
+# pauses double, that attempt can come twice as late.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes")
-_unmergeable_parts = attrgetter(
+_unmergeable_fields = attrgetter(
     *[field.name for field in fields(Modification) if field.name not in _MERGEABLE]
 )
 
@@ -72,7 +73,7 @@ class Committer:
         definitely failed. While a queue is full, the commit is retried for a third of the time until ``lease_ends_s``.
         """
         commit = _Commit(parts, on_outcome, lease_ends_s)
-        if isinstance(parts, Modification) and any(_unmergeable_parts(parts)):
+        if isinstance(parts, Modification) and any(_unmergeable_fields(parts)):
             self._spawn(self._send([commit]))
             return
         self._waiting.append(commit)
@@ -122,12 +123,14 @@ class Committer:
         """
         key = ""  # set after an unknown outcome; all further attempts must use it
         tries = 0
-        may_repeat = len(commits) == 1
+        is_merged = len(commits) > 1
         now_s = self._clock.monotonic()
         room_deadline_s = now_s + (commits[0].lease_ends_s - now_s) * FULL_QUEUE_LEASE_FRACTION
-        while isinstance(error, OutcomeUnknown) or (may_repeat and _is_retryable(error)):
+        while isinstance(error, OutcomeUnknown) or (
+            (key or not is_merged) and _is_retryable(error)
+        ):
             if isinstance(error, OutcomeUnknown):
-                key, may_repeat = error.idempotency_key, True
+                key = error.idempotency_key
             self._counts.repeated_commits += 1
             _log.warning("the commit of %d tasks failed, trying again: %s", len(commits), error)
             await self._clock.sleep(RETRY.pause_s(tries))
@@ -140,14 +143,16 @@ class Committer:
             is_full = isinstance(error, TooBusy) and error.code == "store_full"
             if is_full and not key and self._clock.monotonic() >= room_deadline_s:
                 break
-        if len(commits) == 1:
-            _report(commits, error)
-        else:
+        if is_merged:
             await asyncio.gather(*[self._send([commit]) for commit in commits])
+        else:
+            _report(commits, error)
 
-    async def _send_once(self, parts: Modification, key: str) -> Exception | None:
+    async def _send_once(self, modification: Modification, key: str) -> Exception | None:
         """Send one request, with a new idempotency key if ``key`` is empty. Return the error, or None on success."""
-        arguments = {field.name: getattr(parts, field.name) for field in fields(Modification)}
+        arguments = {
+            field.name: getattr(modification, field.name) for field in fields(Modification)
+        }
         token = WAITS_FOR_ROOM.set(False)  # waiting for room would delay the other commits
         try:
             await self._client.modify(**arguments, idempotency_key=key)

@@ -1,12 +1,16 @@
 """Handle one task from its claim to its commit: run the handler while the lease is renewed, then commit the result.
 
-A *settlement* is what is committed for a task; see :mod:`raftq.worker.retry_policy`. The *drain* is the time that a
-stopping worker gives its handlers to finish. A *replacement* is another client's change of the running task, such as
-a cancellation; it overrides the settlement. ``DESIGN.md`` in this directory has the reasons for the order of the steps:
+A *run* (:class:`TaskRun`) has two phases. In the *work phase*, it waits for the handler's result or for the end of the
+lease, whichever comes first. In the *commit phase*, it *freezes* the lease, which pauses the renewals, and commits a
+``Settlement``. If that fails on another task or a doc, the dependency handler gets a second work phase. The run is
+*settled* when it will commit nothing more, because its task is committed, lost or abandoned.
+
+A lease ends if it is lost, or after the *drain*: the time that a stopping worker gives its handlers to finish. A
+*replacement* is another client's change of the running task, such as a cancellation; it overrides the settlement.
 
     usual        _begin > _start > _on_work_done > _commit_result > _commit > _send > _on_commit_outcome > _settle
-    timeout      _on_timeout > _stop_work; when the handler has ended, on from _on_work_done
-    cancelled    _on_change > _stop_work; the same
+    timeout      _on_timeout > _stop_work; the work phase goes on until _on_work_done
+    cancelled    _on_task_changed > _stop_work; the same
     lease ends   _on_lease_end > _interrupt_after_lease_end > _commit_after_lease_end > _commit, or _settle if lost
     refused      _on_commit_error > _commit or _send again, _start with the dependency handler, or _settle if lost
 """
@@ -43,7 +47,7 @@ from raftq.worker.retry_policy import (
 from raftq.worker.stats import WorkerStats
 from raftq.worker.threads import DaemonThreads
 
-# Commit attempts per run: the handler's result, the result of on_dependency, and a retry that records the error.
+# The most settlements that a run tries to commit: that of the handler, that of on_dependency, and one for the error.
 COMMITS_MAX: Final = 3
 # How long to wait for a handler to end after its lease is lost or the drain is over.
 CANCEL_S: Final = 1.0
@@ -81,22 +85,19 @@ class WorkerServices:
     rules: Callable[[str], QueueRules]
     """Returns the handler and the rules of a queue."""
     on_dependency: HandlerFunction | None
-    on_change: Callable[[], None]
+    """The user's *dependency handler*, which is called if a commit fails on another task or a doc."""
+    notify: Callable[[], None]
+    """Tells the worker that a run is committing, is settled, or has got stuck."""
     on_stop: Callable[[Exception | None], None]
     """Stops the worker: as a handler has asked, or with an error, which is a FatalWorker or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
+    """Frees the slot of a run that is settled, and whose handler has ended or outlasted the drain."""
 
 
 class TaskRun:
     """The handling of one task, from its claim to its commit. After ``begin``, callbacks drive the remaining steps.
 
-    Almost everything runs in callbacks, because a coroutine for each task would take the event loop more time.
-    ``on_change`` is called when ``is_committing`` or ``is_settled`` becomes true. ``on_ended`` is called when the run is
-    settled and the handler has ended too. A handler whose task was lost can continue in its thread, and still counts
-    towards the worker's ``concurrency``.
-
-    A handler that times out is interrupted. Its lease is renewed until it has ended, so that two runs of the task never
-    overlap. ``on_change`` is also called if the handler does not end within ``STUCK_S``.
+    It uses callbacks, because a coroutine for each task would take the event loop more time.
     """
 
     def __init__(self, services: WorkerServices, task: Task, claimed_s: float) -> None:
@@ -106,7 +107,6 @@ class TaskRun:
         self.is_committing = False
         """Whether the handler has ended and the commit is on its way: the next task can be claimed."""
         self.is_settled = False
-        """Whether the task is committed or lost."""
         self.delays_shutdown = True
         """Whether a stopping worker waits for this run. False once the run is settled or its handler is stuck."""
         self._services = services
@@ -117,11 +117,12 @@ class TaskRun:
         self._work: asyncio.Future[Any] | None = None  # the handler's result; None before it starts
         self._call: InterruptibleCall | None = None  # interrupts a ``def`` handler in its thread
         self._stopped_by: _StopCause | None = None  # set by ``_stop_work``
-        # What can interrupt that function, and the progress of the commit.
+        self._timer: asyncio.Future[None] | None = None  # first for the timeout, then for STUCK_S
+        self._is_in_work_phase = False
+        # What to commit, and the progress of the commit.
         self._replacement: Replacement | None = None
         if self._rules.replacement is not None:
-            self.lease.on_change = self._on_change
-        self._timer: asyncio.Future[None] | None = None  # first for the timeout, then for STUCK_S
+            self.lease.on_task_changed = self._on_task_changed
         self._waiting: asyncio.Future[None] | None = None  # what ``_wait_for`` awaits
         self._commit_attempts = 0
         self._has_called_on_dependency = False
@@ -170,13 +171,13 @@ class TaskRun:
         self._waiting.add_done_callback(on_done)
 
     def _settle(self) -> None:
-        """Mark the task as committed or lost, and stop renewing its lease."""
+        """Mark the run as settled, and stop renewing its lease."""
         self.is_settled = True
         self.delays_shutdown = False
-        self.lease.on_change = None  # break the reference cycle, which keeps the error alive
-        self._stop_watching()
+        self.lease.on_task_changed = None  # break the reference cycle, which keeps the error alive
+        self._leave_work_phase()
         self._services.leases.drop(self.lease)
-        self._services.on_change()
+        self._services.notify()
         if self._work is None or self._work.done() or self.lease.ending == "drain":
             self._services.on_ended(self)
         else:  # the handler still runs, and occupies a slot until it ends
@@ -195,7 +196,7 @@ class TaskRun:
             self._commit(settlement)
 
     def _start(self, function: HandlerFunction, second_argument: object) -> None:
-        """Start the handler or the dependency handler, and watch for its timeout and for the end of the lease."""
+        """Begin a work phase with the handler or the dependency handler."""
         self._handler = function
         self._stopped_by = None
         context = self.lease.context
@@ -207,8 +208,8 @@ class TaskRun:
                 self._services.threads,
                 context.task,
                 second_argument,
-                call=context.call,
-                context=self._context_vars,
+                run_interruptibly=context.call,
+                variables=self._context_vars,
                 name=f"{context.task.queue} {context.task.id}",
             )
         except Exception as error:  # noqa: BLE001 - a call with the wrong arguments fails before there is a coroutine
@@ -219,12 +220,14 @@ class TaskRun:
             self._deadline_s = self._services.clock.monotonic() + self._rules.timeout_s
             self._timer = asyncio.ensure_future(self._services.clock.sleep(self._rules.timeout_s))
             self._timer.add_done_callback(self._on_timeout)
+        self._is_in_work_phase = True
         self.lease.on_end = self._on_lease_end
         if self.lease.ending is not None:
             self._on_lease_end()
 
-    def _stop_watching(self) -> None:
+    def _leave_work_phase(self) -> None:
         """Stop watching for the timeout and for the end of the lease."""
+        self._is_in_work_phase = False
         self.lease.on_end = None
         self._deadline_s = math.inf
         if self._timer is not None:
@@ -235,7 +238,7 @@ class TaskRun:
         if not timer.cancelled():
             self._stop_work("timeout", WorkTimeoutError(self._rules.timeout_s))
 
-    def _on_change(self, task: Task) -> None:
+    def _on_task_changed(self, task: Task) -> None:
         """React to another client's change of the task. If the task was cancelled, interrupt the handler."""
         assert self._rules.replacement is not None
         self._replacement = self._rules.replacement(task)
@@ -244,13 +247,13 @@ class TaskRun:
             self._stop_work("cancellation", FunctionStopped("the task was cancelled"))
 
     def _stop_work(self, cause: _StopCause, reason: BaseException) -> None:
-        """Interrupt the handler, and keep renewing its lease until it has ended."""
+        """Interrupt the handler. Its lease is renewed until it has ended, so that runs of a task never overlap."""
         if self._work is None or self._work.done() or self._stopped_by:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._deadline_s = math.inf
-        self.lease.context.lost.set()
+        self.lease.context.lost.set()  # to the handler this only means "stop"
         self._interrupt(self._work, reason)
         self._stopped_by = cause
         self._timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
@@ -260,8 +263,8 @@ class TaskRun:
         """Interrupt the handler at most once, because a second exception could cut its ``finally`` block short."""
         if not self._handler.is_async:
             assert self._call is not None
-            self._call.interrupt(reason)
-        elif not self._stopped_by:
+            self._call.interrupt(reason)  # ignores all calls but the first
+        elif not self._stopped_by:  # otherwise ``_stop_work`` has cancelled it
             work.cancel(reason)
 
     def _on_stuck(self, timer: asyncio.Future[None]) -> None:
@@ -274,7 +277,7 @@ class TaskRun:
             self.lease.task.id,
         )
         self.delays_shutdown = False
-        self._services.on_change()
+        self._services.notify()
 
     def _interruption_error(self) -> Exception:
         """Return the error to record for a handler that was interrupted or has cancelled itself."""
@@ -284,14 +287,13 @@ class TaskRun:
         return WorkTimeoutError(self._rules.timeout_s)
 
     def _on_work_done(self, work: asyncio.Future[Any]) -> None:
-        # ``on_end`` is None after ``_stop_watching``, which means that another step has taken over the run.
-        if self.lease.on_end is None or self.lease.ending == "lost":
-            _ignore_result(work)  # too late: the lease has ended first
-        else:
+        if self._is_in_work_phase and self.lease.ending != "lost":
             self._run_step(self._commit_result, work)
+        else:
+            _ignore_result(work)  # too late: the run is abandoned, or the lease has ended first
 
     def _commit_result(self, work: asyncio.Future[Any]) -> None:
-        self._stop_watching()
+        self._leave_work_phase()
         self.delays_shutdown = True  # also if the handler was considered stuck
         if self._is_cancelled():
             _ignore_result(work)
@@ -307,9 +309,10 @@ class TaskRun:
     def _interrupt_after_lease_end(self) -> None:
         """Interrupt the handler, because its lease is lost or the drain is over."""
         assert self._work is not None
-        if self.lease.on_end is None or (self._work.done() and self.lease.ending != "lost"):
+        has_usable_result = self._work.done() and self.lease.ending != "lost"
+        if not self._is_in_work_phase or has_usable_result:
             return  # _on_work_done has handled the result, or is about to
-        self._stop_watching()
+        self._leave_work_phase()
         if self._work.done():
             self._commit_after_lease_end()
             return
@@ -325,37 +328,31 @@ class TaskRun:
             self._log(logging.WARNING, text, id_)
 
     def _commit_after_lease_end(self) -> None:
-        """Commit or settle the task after its lease was lost or the drain ended."""
-        settlement = self._settlement_after_lease_end()
-        if settlement is None:
-            self._settle()
-        else:
-            self._commit(settlement)
-
-    def _settlement_after_lease_end(self) -> Settlement | None:
-        """Return what to commit after the lease was lost or the drain ended, or None if nothing can be committed."""
-        task = self.lease.newest_task()
+        """Give up a lost task. After the drain, commit a complete result, or else retry or release the task."""
+        task, work = self.lease.newest_task(), self._work
+        assert work is not None
+        has_returned = work.done() and not work.cancelled() and work.exception() is None
         if self.lease.ending == "lost":
-            self._services.counts.lost += 1
-            return None
-        if self._is_cancelled():
-            return release(task)
-        if self._has_returned():
-            assert self._work is not None
-            return self._settlement_of_result(self._work)
-        if self._stopped_by:
-            return self._rules.policy.retry_or_move(task, self._interruption_error())
-        return release(task)
+            self._settle_as_lost()
+        elif self._is_cancelled():
+            self._commit(release(task))  # its replacement is committed instead
+        elif has_returned and not self._has_noticed_interruption():
+            self._commit(self._settlement_of_result(work))
+        elif self._stopped_by:
+            self._commit(self._rules.policy.retry_or_move(task, self._interruption_error()))
+        else:
+            self._commit(release(task))
 
     def _is_cancelled(self) -> bool:
         return self._replacement is not None and self._replacement.is_cancelled
 
-    def _has_returned(self) -> bool:
-        """Return whether a ``def`` handler has returned normally, without having seen ``context.lost``."""
-        work = self._work
-        if self._handler.is_async or work is None or not work.done() or work.cancelled():
-            return False
-        return work.exception() is None and not self.lease.context.lost.was_seen
+    def _has_noticed_interruption(self) -> bool:
+        """Return whether an interrupted handler may have skipped work, so that its result must not be committed.
+
+        An ``async def`` handler has noticed its cancellation. A ``def`` handler has noticed only if it has found
+        ``context.lost`` set.
+        """
+        return self._handler.is_async or self.lease.context.lost.was_seen
 
     def _settlement_of_result(self, work: asyncio.Future[Any]) -> Settlement:
         """Return what to commit for the handler's result or exception. Raises a FatalWorker from the handler."""
@@ -365,11 +362,9 @@ class TaskRun:
         error = work.exception()
         if error is not None:
             error = only_error(error)
-        saw_stop_request = self._stopped_by and (
-            self._handler.is_async or self.lease.context.lost.was_seen
-        )
-        if saw_stop_request and (error is None or isinstance(error, Later)):
-            error = self._interruption_error()  # the handler may have skipped work
+        may_have_skipped_work = self._stopped_by and self._has_noticed_interruption()
+        if may_have_skipped_work and (error is None or isinstance(error, Later)):
+            error = self._interruption_error()
         if error is None:
             return self._rules.policy.after_result(task, work.result())
         if isinstance(error, FatalWorker):
@@ -404,7 +399,7 @@ class TaskRun:
         if self.lease.ending == "lost":
             self._settle_as_lost()
             return
-        task, value = self.lease.task, self.lease.unwritten()
+        task, value = self.lease.task, self.lease.unwritten_value()
         if self._replacement is not None:
             settlement = settlement.replaced_by(self._replacement, task.id)
         try:
@@ -417,7 +412,7 @@ class TaskRun:
         # An interrupted handler that still runs keeps its slot, so the worker must not claim another task for it.
         if (self._work is None or self._work.done()) and not settlement.then_stop:
             self.is_committing = True
-            self._services.on_change()
+            self._services.notify()
 
     def _on_commit_outcome(self, settlement: Settlement, error: Exception | None) -> None:
         """Count a successful commit, or choose the next step after a failed one."""
@@ -430,7 +425,7 @@ class TaskRun:
             self._services.done_log.add(self._log, self.lease.held_since)
         else:
             took_s = self._services.clock.monotonic() - self.lease.held_since
-            self._log.settled(settlement, took_s)
+            self._log.committed(settlement, took_s)
         if settlement.then_stop:
             self._services.on_stop(None)
         self._settle()
@@ -438,7 +433,7 @@ class TaskRun:
     def _on_commit_error(self, settlement: Settlement, error: Exception) -> None:
         """Choose the next step after a failed commit. If a queue is full, the task is released to run again later."""
         if isinstance(error, DependencyError) and self._concerns_own_task(error):
-            self._on_own_task_changed(settlement, error)
+            self._on_own_task_conflict(settlement, error)
         elif isinstance(error, DependencyError):
             self._call_on_dependency(error)
         elif isinstance(error, TooBusy):
@@ -449,9 +444,12 @@ class TaskRun:
             self._log(logging.WARNING, text, self.lease.task.id, error)
             self._commit(self._rules.policy.give_up(self.lease.task, error))
 
-    def _on_own_task_changed(self, settlement: Settlement, error: DependencyError) -> None:
-        """Give the task up as lost, unless its queue has a ``replacement`` rule: then read it and commit again."""
-        if self.lease.on_change is None or self.lease.ending == "lost":
+    def _on_own_task_conflict(self, settlement: Settlement, error: DependencyError) -> None:
+        """Give the task up as lost, unless its queue has a ``replacement`` rule: then read it and commit again.
+
+        These repeats do not count towards ``COMMITS_MAX``, because each needs another change by another client.
+        """
+        if self._rules.replacement is None or self.lease.ending == "lost":
             text = "task %s was lost before its commit: %s"
             self._log(logging.WARNING, text, self.lease.task.id, error)
             self._settle_as_lost()
@@ -472,13 +470,13 @@ class TaskRun:
         """Call the dependency handler about the failed parts of the commit. If there is none, retry the task later."""
         on_dependency = self._services.on_dependency
         if all(part.part == "insert" for part in error.failed):  # ids of new tasks are taken
-            on_dependency = self.lease.context.on_taken or on_dependency
+            on_dependency = self.lease.context.on_id_conflict or on_dependency
         if on_dependency is None or self._has_called_on_dependency:
             self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
             return
         self._has_called_on_dependency = True
         self.is_committing = False
-        self._services.leases.thaw(self.lease)
+        self._services.leases.unfreeze(self.lease)
         self._start(on_dependency, error)
 
 

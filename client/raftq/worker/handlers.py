@@ -74,12 +74,12 @@ class Lost:
 class Context:
     """What a handler gets as its second argument.
 
-    ``lost`` is set when the handler should stop, because its result will not be used: the lease is lost, the handler
-    has timed out, or the worker stops. An ``async def`` handler is cancelled instead, and in the thread of a ``def``
-    handler an exception is raised.
+    ``lost`` is set when the handler should stop: its lease is lost, its task is cancelled, it has timed out, or the
+    worker cannot wait any longer. The worker then also cancels an ``async def`` handler, or raises an exception in the
+    thread of a ``def`` handler. So check ``lost`` where these do not reach, such as in a thread that you have started.
 
-    ``is_worker_stopping`` becomes true earlier, when the worker begins to stop: the handler has
-    ``drain`` to finish. To leave the task to another worker, it can raise ``Later(0)``.
+    ``is_worker_stopping`` becomes true earlier, when the worker begins to stop. The handler can still run for the
+    worker's ``drain`` time (default 20 s). To leave the task to another worker, it can raise ``raftq.Later(0)``.
     """
 
     __slots__ = (
@@ -90,7 +90,7 @@ class Context:
         "is_worker_stopping",
         "latest_value",
         "lost",
-        "on_taken",
+        "on_id_conflict",
         "stores",
         "task",
     )
@@ -101,12 +101,13 @@ class Context:
         self.is_worker_stopping = False
 
         # For handlers that raftq itself provides, such as the one that runs jobs.
-        self.on_taken: HandlerFunction | None = None
-        """Called instead of ``on_dependency`` if a commit fails only because the ids of its inserts are taken."""
+        self.on_id_conflict: HandlerFunction | None = None
+        """Called instead of the worker's ``on_dependency`` if a commit fails only because ids of its inserts exist."""
         self.call: Callable[..., Any] = call_directly
         """Calls a function in the handler's thread. The worker can interrupt the thread only during this call."""
 
-        # New values of the task, on their way to the *writer*: the loop in :mod:`raftq.worker.leases`.
+        # New values of the task, on their way to the *writer*: the loop in :mod:`raftq.worker.leases`. They
+        # need no lock, because handlers only append to ``stores``, and until ``is_over`` only the writer removes.
         self.latest_value: object = UNSET  # the last value passed to change_value or store_value
         self.stores: list[Stored] = []
         """Callbacks that wait until the value is written."""
@@ -145,10 +146,8 @@ class Context:
 
     def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
         """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
-        if (
-            self.is_over
-        ):  # those callbacks have been failed; any in the list now wait for later values
-            return
+        if self.is_over:
+            return  # ``fail_stores`` has called them; any in the list wait for later values
         answered = self.stores[:count]
         del self.stores[:count]
         for on_stored in answered:
@@ -164,7 +163,7 @@ class Context:
                 return
             on_stored(FunctionStopped("the task is not held any more"))
 
-    def take_value(self) -> object:
+    def value_to_write(self) -> object:
         """Return the last value that was set, or UNSET. The next ``change_value`` wakes the writer again."""
         self._is_writer_woken = False
         return self.latest_value
@@ -186,7 +185,7 @@ DependencyHandler: TypeAlias = (
 class HandlerFunction:
     """A user's function and how to call it."""
 
-    call: Callable[..., Any]
+    function: Callable[..., Any]
     is_async: bool
     arguments: int  # how many it takes: 1 or 2
     uses_context_call: bool = False  # see the decorator of this name
@@ -195,8 +194,8 @@ class HandlerFunction:
         self,
         threads: DaemonThreads,
         *arguments: object,
-        call: Callable[..., Any] = call_directly,
-        context: contextvars.Context | None = None,
+        run_interruptibly: Callable[..., Any] = call_directly,
+        variables: contextvars.Context | None = None,
         name: str = "",
     ) -> "asyncio.Future[Any]":
         """Start the function with as many of ``arguments`` as it takes, and return a future for its result.
@@ -204,17 +203,17 @@ class HandlerFunction:
         Args:
             threads: where a ``def`` function runs.
             arguments: the task, and the :class:`Context` or the error of the commit.
-            call: the wrapper that makes a ``def`` function interruptible: ``Context.call``.
-            context: the context variables with which the function runs.
+            run_interruptibly: calls a ``def`` function so that the worker can interrupt it: ``Context.call``.
+            variables: the context variables with which the function runs.
             name: of the asyncio task or the thread, for tools such as ``python -m asyncio pstree`` and py-spy.
         """
         passed = arguments[: self.arguments]
         if self.is_async:
-            work = _catch_system_exit(self.call(*passed))
-            return threads.loop.create_task(work, name=name or None, context=context)
-        if self.uses_context_call:
-            return threads.start(lambda: self.call(*passed), context, name)
-        return threads.start(lambda: call(self.call, *passed), context, name)
+            work = _catch_system_exit(self.function(*passed))
+            return threads.loop.create_task(work, name=name or None, context=variables)
+        if self.uses_context_call:  # the function itself chooses what can be interrupted
+            return threads.start(lambda: self.function(*passed), variables, name)
+        return threads.start(lambda: run_interruptibly(self.function, *passed), variables, name)
 
 
 async def _catch_system_exit(work: Awaitable[Any]) -> Any:

@@ -1,7 +1,7 @@
 """Stop a user's function that runs in a thread, by raising an exception in that thread.
 
 The exception is raised when the thread next runs Python code, so it cannot interrupt a blocking call into a C library.
-Only the user's function can see it, never raftq's own code or the next function in the same thread. Interrupting needs
+It is raised only during the call of that function, never in code that the thread runs afterwards. Interrupting needs
 CPython and ``ctypes``; without them, the function keeps running.
 """
 
@@ -54,6 +54,7 @@ class InterruptibleCall:
         if self._reason is not None:
             _release_log_handlers()
         if result is _NO_RESULT:
+            # There is no reason if the function itself has raised FunctionStopped.
             reason, self._reason = self._reason or FunctionStopped(), None
             try:
                 raise reason.with_traceback(traceback) from None
@@ -78,7 +79,10 @@ def call_directly(function: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
 
 
 def _discard_pending(thread: int) -> None:
-    """Discard a pending exception of this thread, by replacing it with a new one that is caught here."""
+    """Discard a pending exception of this thread, by replacing it with a new one that is caught here.
+
+    Clearing it with NULL would not do: CPython 3.11 then keeps looking for it, and hangs in the next traced function.
+    """
     try:  # noqa: SIM105 - the exception could be raised inside ``suppress``
         _raise_in_thread(thread, FunctionStopped)
     except FunctionStopped:

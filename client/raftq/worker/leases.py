@@ -1,12 +1,13 @@
 """Renew the leases of all tasks of a worker together, when half of the earliest lease has passed.
 
-The same loop writes the values that handlers set while they run, such as progress notes and job steps. Renewals, writes
-and commits all change a task's version, so they must not overlap. Before a commit, the worker therefore *freezes* the
-lease: it waits for the request in progress and starts no new one. If a lease is lost, the handler is told to stop.
+The same loop writes the values that handlers set while they run, such as progress notes and job steps. A *store* is a
+write for which the handler waits, with a callback in ``context.stores``. If a lease is lost, the handler has to stop.
 
-A *store* is a write for which the handler waits (``store_value``). Its callback is kept in ``context.stores``.
+Every renewal and write changes a task's version, and the next request must name the current one. So the loop sends one
+at a time. Before a commit, the worker *freezes* the lease: it waits for the request in progress and starts no new one.
 
-While a handler blocks the event loop, a thread *rescues* the leases: see :mod:`raftq.worker.blocked_loop`.
+While a handler blocks the event loop, a thread *rescues* the leases (:mod:`raftq.worker.blocked_loop`). A rescue skips
+frozen leases, but it cannot wait for a request of the blocked loop. So the two can overlap; the higher version wins.
 """
 
 import asyncio
@@ -65,12 +66,12 @@ class Lease:
         "granted_s",
         "held_since",
         "is_frozen",
-        "is_renewing",
+        "is_in_request",
+        "is_in_rescue",
         "is_replaced",
-        "is_rescued",
-        "on_change",
+        "next_store_at",
         "on_end",
-        "retry_store_at",
+        "on_task_changed",
         "task",
         "written",
         "written_at",
@@ -86,19 +87,19 @@ class Lease:
         self.held_since = now
         self.expires_at = now + self.granted_s
 
-        # Who may change the task's version. A commit is sent only if the lease is frozen and the other two are false.
+        # A commit is sent only if the lease is frozen and the other two are false.
         self.is_frozen = False  # a commit waits or is in progress
-        self.is_renewing = False  # the event loop is renewing the lease, or writing a value
-        self.is_rescued = False  # the rescue thread is renewing the lease
+        self.is_in_request = False  # the event loop is renewing, writing or reading the task
+        self.is_in_rescue = False  # the rescue thread is renewing the lease
 
         # The writes of the handler's values.
         self.written: object = UNSET  # the last value from the handler that was written or refused
         self.written_at = -math.inf
-        self.retry_store_at = -math.inf  # set if a full cluster has refused a write
+        self.next_store_at = -math.inf  # at once, unless a full cluster has just refused a write
 
         # Set by the task's ``TaskRun``.
         self.on_end: Callable[[], None] | None = None  # called by ``end``
-        self.on_change: Callable[[Task], None] | None = None
+        self.on_task_changed: Callable[[Task], None] | None = None
         """Called when another client has changed the held task. If None, such a change ends the lease."""
         self.is_replaced = False
         """Whether another client has cancelled the task or replaced its value. If so, no more values are written."""
@@ -114,7 +115,7 @@ class Lease:
 
     def is_active(self) -> bool:
         """Return whether the event loop may renew the lease or write the task's value now."""
-        return not (self.is_frozen or self.is_rescued or self.ending)
+        return not (self.is_frozen or self.is_in_rescue or self.ending)
 
     def due_at(self, fraction: float) -> float:
         """Return the time at which ``fraction`` of the lease has passed."""
@@ -122,28 +123,11 @@ class Lease:
 
     def write_at(self) -> float:
         """Return when to write the value that the handler has set, or infinity if there is no new value."""
-        if self.context.stores:
-            return self.retry_store_at
-        if self.unwritten() is UNSET:
+        if self.context.stores:  # the handler waits
+            return self.next_store_at
+        if self.unwritten_value() is UNSET:
             return math.inf
         return self.written_at + max(WRITE_S, self.value_bytes() / WRITE_BYTES_PER_S)
-
-    def record_write(self, store_count: int, value: object, now: float) -> None:
-        """Record that a value was written, and call the first ``store_count`` store callbacks."""
-        self.written, self.written_at = value, now
-        self.context.resolve_stores(store_count)
-
-    def record_refusal(
-        self, store_count: int, value: object, now: float, error: RaftqError
-    ) -> None:
-        """Postpone a refused write if the cluster is full. Otherwise drop the value, and fail its store callbacks."""
-        self.written_at = now
-        if error.code == "store_full":
-            self.retry_store_at = now + WRITE_S
-        else:
-            _log.warning("the new value of task %s was refused: %s", self.task.id, error)
-            self.written = value
-            self.context.resolve_stores(store_count, error)
 
     def value_bytes(self) -> int:
         """Return the size of the task's stored value, as an estimate for the size of the next one."""
@@ -152,7 +136,7 @@ class Lease:
 
     def newest_task(self) -> Task:
         """Return the task with the last value that its handler has set, unless that value cannot be encoded."""
-        value = self.unwritten()
+        value = self.unwritten_value()
         if value is UNSET:
             return self.task
         try:
@@ -163,7 +147,7 @@ class Lease:
             return self.task
         return msgspec.structs.replace(self.task, value_json=text, value_bytes=data)
 
-    def unwritten(self) -> object:
+    def unwritten_value(self) -> object:
         """Return the handler's value that still has to be written, or UNSET if there is none."""
         value = self.context.latest_value
         return UNSET if value is self.written or self.is_replaced else value
@@ -184,7 +168,8 @@ class LeaseRenewer:
 
         # The rescue thread.
         self._rescue_began_s = 0.0
-        self._lock = threading.Lock()  # guards the handover of leases to and from that thread
+        self._lock = threading.Lock()
+        """Keeps ``begin_rescue`` from taking a lease that is being frozen, and two ``_extend`` from overlapping."""
 
         # The renewal loop sleeps on ``_wakeup``. Whatever makes a renewal or write due before the alarm must set it.
         self._wakeup = asyncio.Event()
@@ -217,17 +202,17 @@ class LeaseRenewer:
         """Freeze a lease without waiting. Return False if a renewal is in progress: then await ``freeze``."""
         with self._lock:
             lease.is_frozen = True
-            return not (lease.is_renewing or lease.is_rescued)
+            return not (lease.is_in_request or lease.is_in_rescue)
 
     async def freeze(self, lease: Lease) -> None:
         """Pause the renewals of a task, and wait for a renewal in progress, so that its version stays the same."""
         with self._lock:
             lease.is_frozen = True
-        while lease.is_renewing or lease.is_rescued:
+        while lease.is_in_request or lease.is_in_rescue:
             self._request_done.clear()
             await self._request_done.wait()
 
-    def thaw(self, lease: Lease) -> None:
+    def unfreeze(self, lease: Lease) -> None:
         """Resume the renewals of a frozen lease."""
         lease.is_frozen = False
         self._wakeup.set()
@@ -249,7 +234,7 @@ class LeaseRenewer:
             self._rescue_began_s = self._clock.monotonic()
             overdue = self.overdue(fraction)
             for lease in overdue:
-                lease.is_rescued = True
+                lease.is_in_rescue = True
         return overdue
 
     def end_rescue(self, rescued: list[Lease], renewed: list[Task]) -> None:
@@ -260,13 +245,15 @@ class LeaseRenewer:
                 if task := tasks.get(lease.task.id):
                     # Count from the start of the rescue, because in a busy process the response may be read late.
                     self._extend(lease, task, self._rescue_began_s)
-                lease.is_rescued = False
+                lease.is_in_rescue = False
 
     def resume_after_rescue(self) -> None:
         """Resume after a rescue. Called in the event loop."""
         for lease in self:
-            if lease.on_change is not None and lease.ending is None:
-                lease.on_change(lease.task)  # the thread may have read another client's change
+            if lease.on_task_changed is not None and lease.ending is None:
+                lease.on_task_changed(
+                    lease.task
+                )  # the thread may have read another client's change
         self._request_done.set()
         self._wakeup.set()
 
@@ -292,32 +279,33 @@ class LeaseRenewer:
             renew_at = min(lease.due_at(RENEW_LATEST) for lease in active)
             write_at = min(lease.write_at() for lease in active)
             await self._wait_until(min(renew_at, write_at))
+            # Leases and values may have changed during the wait. If nothing is due, the loop just starts over.
             now = self._clock.monotonic()
             if renew_at <= now:
                 batch = [lease for lease in self._active() if lease.due_at(RENEW_EARLIEST) <= now]
                 await self._send_batch(batch[:BATCH_MAX], self._renew_request)
-            else:
-                await self._write([lease for lease in self._active() if lease.write_at() <= now])
+            elif batch := [lease for lease in self._active() if lease.write_at() <= now]:
+                await self._write(batch)
 
     async def _write(self, leases: Sequence[Lease]) -> None:
         """Write the values that handlers have set, or as many as fit into one request."""
         batch = []
         for lease in leases[:BATCH_MAX]:
             store_count = len(lease.context.stores)
-            if lease.unwritten() is UNSET:  # already written, or replaced by another client
+            if lease.unwritten_value() is UNSET:  # already written, or replaced by another client
                 lease.context.resolve_stores(store_count)
             else:
                 batch.append(lease)
         batch = _first_batch(batch)
-        writes = ValueWrites(self._client, self._clock, self._lease_s)
+        writes = ValueWrites(self._client, self._clock, self._lease_s, retry_s=WRITE_S)
         await self._send_batch(batch, writes.prepare)
-        # Retry one by one, so that a bad value does not block the others.
+        # If several values were refused, retry them one by one, so that a bad value does not block the others.
         for lease in writes.refused_together:
             if lease.is_active():
                 await self._write([lease])
 
     async def _wait_until(self, at: float) -> None:
-        """Wait until ``at``, or until a handler sets a value. May return early, because an earlier timer is kept."""
+        """Wait until ``at``, or until ``_wakeup`` is set. An alarm that is pending for an earlier time is kept."""
         if at <= self._clock.monotonic():
             return
 
@@ -354,7 +342,7 @@ class LeaseRenewer:
         if not batch:
             return
         for lease in batch:
-            lease.is_renewing = True
+            lease.is_in_request = True
         self._request_done.clear()
         versions = {lease.task.id: lease.task.version for lease in batch}
         try:
@@ -363,7 +351,7 @@ class LeaseRenewer:
                 await self.read_again(changed)
         finally:
             for lease in batch:
-                lease.is_renewing = False
+                lease.is_in_request = False
             self._request_done.set()
 
     def _renew_request(self, batch: list[Lease]) -> _Request:
@@ -382,17 +370,22 @@ class LeaseRenewer:
         held = {task.id: task for task in tasks}
         for lease in changed:
             task = held.get(lease.task.id)
-            if task is None or lease.on_change is None or self._leases.get(task.id) is not lease:
+            if (
+                task is None
+                or lease.on_task_changed is None
+                or self._leases.get(task.id) is not lease
+            ):
                 self._mark_lost(lease, "version")
             elif task.version > lease.task.version:
                 lease.task = task  # the lease's expiry time stays the same
-                lease.on_change(task)
+                lease.on_task_changed(task)
 
     async def _retry(self, request: Callable[[str], Awaitable[T]], count: int) -> tuple[T, float]:
         """Retry a request until it succeeds. Return the response and the earliest time at which it may have been done.
 
-        Handlers keep running meanwhile, because leases do not expire while the cluster is down. If another worker has
-        claimed a task by then, the response says so. After an unknown outcome, the retry uses the same idempotency key.
+        Every error is retried, even a refused token or a missing right, because an operator can restore both. Meanwhile
+        handlers keep running, but the loop sends nothing else and ``freeze`` waits. If another worker has claimed a
+        task by then, the response says so. After an unknown outcome, the retry uses the same idempotency key.
         """
         key = ""
         began_s = self._clock.monotonic()
@@ -403,7 +396,7 @@ class LeaseRenewer:
             except RaftqError as error:
                 if isinstance(error, OutcomeUnknown):
                     key = error.idempotency_key
-                self._counts.failed_renewals += 1
+                self._counts.failed_renewals += 1  # writes and reads count as renewals here
                 _log.warning("renewal of %d leases failed, trying again: %s", count, error)
                 await self._clock.sleep(RETRY.pause_s(tries))
                 tries += 1
@@ -424,9 +417,9 @@ class LeaseRenewer:
         changed = []
         for lost in renewed.lost:
             lease = leases[lost.id]
-            if lease.is_rescued or lease.task.version != versions[lost.id]:
+            if lease.is_in_rescue or lease.task.version != versions[lost.id]:
                 continue  # the rescue thread has taken over this lease, or renewed it already
-            if lost.reason == "version" and lease.on_change is not None:
+            if lost.reason == "version" and lease.on_task_changed is not None:
                 changed.append(lease)
             else:
                 self._mark_lost(lease, lost.reason)

@@ -15,7 +15,7 @@ from raftq.tasks import Change, Task
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
 from raftq.worker.contexts import run_in_copy
-from raftq.worker.retry_policy import Settlement, frames_of, headline
+from raftq.worker.retry_policy import Settlement, frames_of, headline, own_message
 
 # The most "done" lines per second. More would cost as much time as the tasks themselves.
 LINES_PER_S: Final = 100
@@ -50,13 +50,13 @@ class TaskLog:
                 *args,
                 exc_info=exc_info,
                 extra=extra,
-                stacklevel=4,  # skips run_in_copy, this method and its caller
+                stacklevel=4,  # skips run_in_copy, this method, and its caller: mostly a helper in this module
             )
 
-    def settled(self, settlement: Settlement, took_s: float) -> None:
-        """Log the outcome of a task that was retried, moved, released or cancelled."""
+    def committed(self, settlement: Settlement, took_s: float) -> None:
+        """Log a successful commit that has retried, moved, released or cancelled the task."""
         name = f"task {self.task.id} of {self.task.queue}"
-        if settlement.kind == "lost":  # a lost lease commits nothing, so this is a cancellation
+        if settlement.kind == "lost":  # the kind that ``replaced_by`` gives a cancellation
             text = "%s was cancelled, and its function has ended"
             self(logging.INFO, text, name, seconds=took_s)
             return
@@ -68,10 +68,10 @@ class TaskLog:
 
     def _log_release(self, name: str, change: Change, took_s: float) -> None:
         pause_s = (change.delay_ms or 0) / 1_000
-        if change.err:
+        if change.err:  # the handler has raised OtherCodeNeeded
             text = "%s cannot run here; next try in %g s: %s"
             self(logging.WARNING, text, name, pause_s, printable(change.err))
-        elif change.after:
+        elif change.after:  # it has raised Waits
             text = "%s waits for other jobs or an answer, after %.3f s"
             self(logging.INFO, text, name, took_s, seconds=took_s)
         else:
@@ -81,14 +81,14 @@ class TaskLog:
     def _log_failure(self, settlement: Settlement, name: str, change: Change) -> None:
         """Log a failure. ``exc_info`` is passed because Sentry would otherwise group all failures by their format."""
         error = settlement.error
-        # ``change.err`` is the stored text. If the error has a traceback, log only its headline beside that traceback.
-        summary, exc_info = change.err, None
+        is_retried = settlement.kind == "retried"
+        why, exc_info = printable(change.err or ""), None  # the text that is stored in the task
         if error is not None and (frames := frames_of(error)):
-            summary, exc_info = headline(error), (type(error), error, frames)
-        why = printable(summary or "")
-        if settlement.kind == "retried":
-            if summary == change.err:  # the handler gave its own message, so omit the traceback
-                exc_info = None
+            why = printable(headline(error))
+            # A retry that the handler has asked for is routine, and needs no traceback. A final failure always has one.
+            if not (is_retried and own_message(error)):
+                exc_info = (type(error), error, frames)
+        if is_retried:
             attempt = change.attempt or self.task.attempt + 1
             pause_s = (change.delay_ms or 0) / 1_000
             text = "%s failed, attempt %s; next try in %g s: %s"
@@ -110,7 +110,9 @@ class DoneLog:
         self._clock = clock
         self._since_s = -math.inf
         self._lines = 0  # lines logged since _since_s
-        self._omitted = 0
+        self._omitted = (
+            0  # tasks without a line; once there is one, all are omitted until ``log_omitted``
+        )
         self._summary_task: asyncio.Task[None] | None = None
 
     def add(self, log: TaskLog, began_s: float) -> None:

@@ -16,7 +16,7 @@ def close(runner: asyncio.Runner) -> None:
 
 
 def _keep_alive(_stuck: object) -> None:
-    """Keep stuck tasks referenced forever. Freeing one would close its coroutine, which could hang again."""
+    """Keep stuck tasks referenced, even at exit, when globals are freed. Freeing one could hang in its coroutine."""
     threading.Event().wait()
 
 

@@ -20,12 +20,12 @@ _log = logging.getLogger("raftq.worker")
 
 
 async def log_outages(
-    client: AsyncClient, on_answer: Callable[[], None], clock: Clock = SYSTEM_CLOCK
+    client: AsyncClient, on_success: Callable[[], None], clock: Clock = SYSTEM_CLOCK
 ) -> None:
     """Probe the cluster until cancelled, by asking for its time. That succeeds only while a majority of nodes runs."""
     is_outage = False
     while True:
-        probe = asyncio.create_task(_probe(client, on_answer, clock))
+        probe = asyncio.create_task(_probe(client, on_success, clock))
         try:
             # Sleep one second at a time, so that a handler that blocks the event loop does not look like an outage.
             for _ in range(SILENCE_S):
@@ -36,16 +36,16 @@ async def log_outages(
                 _log.warning(
                     "the cluster does not answer: check that a majority of its nodes is running, and that the worker has their URL"
                 )
-            is_answered = await probe
+            has_succeeded = await probe
         finally:
             probe.cancel()
-        if is_answered and is_outage:
+        if has_succeeded and is_outage:
             is_outage = False
             _log.info("the cluster answers again")
         await clock.sleep(PROBE_INTERVAL_S)
 
 
-async def _probe(client: AsyncClient, on_answer: Callable[[], None], clock: Clock) -> bool:
+async def _probe(client: AsyncClient, on_success: Callable[[], None], clock: Clock) -> bool:
     """Repeat the probe until a node answers. Return False if the answer is an error."""
     while True:
         try:
@@ -55,5 +55,5 @@ async def _probe(client: AsyncClient, on_answer: Callable[[], None], clock: Cloc
         except RaftqError:  # claims get the same error and log it
             return False
         else:
-            on_answer()
+            on_success()
             return True

@@ -6,7 +6,8 @@ A handler influences the decision by raising the exceptions defined here. The de
     it raises ``Later``              :func:`postpone`
     the worker stops first           :func:`release`
 
-:func:`format_error` makes the text that a failed task keeps in ``err``. ``docs/worker.md`` has the rules. Pure.
+:class:`QueueRules` holds the policy and the handler of a queue. :func:`format_error` makes the text that a failed task
+keeps in ``err``. ``docs/worker.md`` has the rules. Pure.
 """
 
 import logging
@@ -86,7 +87,7 @@ class Waits(Later):
 class OtherCodeNeeded(Later):
     """This worker's version of the code cannot run the task, but that of another worker may. No failure is counted.
 
-    The message is stored as the task's error, and ``value`` as its value.
+    ``err`` is stored as the task's error, and must end with ``OTHER_CODE``. ``value`` is stored as the task's value.
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
@@ -106,7 +107,7 @@ class FatalWorker(Exception):  # noqa: N818 - an order, not an error
 # --- settlements ------------------------------------------------------------------------------
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
-"""How a run has ended. "released" is a retry that counts no failure; "lost" discards the handler's result."""
+"""Which counter of ``WorkerStats`` a commit raises. "released" counts no failure; "lost" is for a cancelled task."""
 Parts = Modification | Target
 """What a run commits. A ``Target`` is a task to delete: most runs need no more, and it is much cheaper to build."""
 
@@ -134,7 +135,7 @@ class Settlement:
     def for_version(self, version: int, id_: str, value: object = UNSET) -> Parts:
         """Return what to commit, updated to the task's version after all renewals.
 
-        ``value`` is the handler's unwritten value. It is stored unless the change of the task has a value of its own.
+        ``value`` is from ``Context.change_value`` and not written yet. A value in the task's change overrides it.
         """
         modification = self.modification
         if modification is _EMPTY:
@@ -324,26 +325,27 @@ class QueueRules:
 
 def postpone(task: Task, later: Later) -> Settlement:
     """Release a task as the handler has requested with ``Later``, without counting a failure."""
-    released = release(task, delay_ms=later.delay_ms)
-    (change,) = released.modification.changes
-    change = replace(change, value=later.value)
+    change = replace(_release_change(task, later.delay_ms), value=later.value)
     inserts: Sequence[Insert] = []
     if isinstance(later, OtherCodeNeeded):
         change = replace(change, err=_truncate(str(later)))
     if isinstance(later, Waits):
         change, inserts = replace(change, after=later.after), later.inserts
-    return replace(released, modification=Modification(changes=[change], inserts=inserts))
+    return Settlement(kind="released", modification=Modification(changes=[change], inserts=inserts))
 
 
 def release(
     task: Task, *, delay_ms: int = 0, then_stop: bool = False, was_started: bool = True
 ) -> Settlement:
-    """Release a task without counting a failure. If it was never started, a first claim is not counted either."""
-    # Keep the task's error (None), unless it is only the note that an earlier ``OtherCodeNeeded`` has left.
-    err = "" if task.err.endswith(OTHER_CODE) else None
-    change = task.change(delay=delay_ms / 1_000, err=err) if was_started else task.unclaim()
+    """Release a task without counting a failure. One that was not started is ready at once: see ``Task.unclaim``."""
+    change = _release_change(task, delay_ms) if was_started else task.unclaim()
     modification = Modification(changes=[change])
     return Settlement(kind="released", modification=modification, then_stop=then_stop)
+
+
+def _release_change(task: Task, delay_ms: int) -> Change:
+    # Keep the task's error (None), unless it is only the note that an earlier ``OtherCodeNeeded`` has left.
+    return task.change(delay=delay_ms / 1_000, err="" if task.err.endswith(OTHER_CODE) else None)
 
 
 def with_lists(modification: Modification) -> Modification:
@@ -379,7 +381,7 @@ def only_error(error: BaseException | None) -> BaseException | None:
 def format_error(error: BaseException) -> str:
     """Format an error for the task's ``err``. Only a RetryError or MoveError with a message has no traceback."""
     head = headline(error)
-    if isinstance(error, RetryError | MoveError) and _message(error):
+    if own_message(error):
         return head
     stack = "".join(traceback.format_exception(type(error), error, frames_of(error))).strip()
     return _truncate(head if stack == head else f"{head}\n\n{stack}")
@@ -387,9 +389,7 @@ def format_error(error: BaseException) -> str:
 
 def headline(error: BaseException) -> str:
     """Format an error without its traceback. For a RetryError or MoveError, the type is left out, too."""
-    if isinstance(error, RetryError | MoveError) and (message := _message(error)):
-        return _truncate(message)
-    return _truncate("".join(traceback.format_exception_only(error)).strip())
+    return _truncate(own_message(error) or "".join(traceback.format_exception_only(error)).strip())
 
 
 def frames_of(error: BaseException) -> TracebackType | None:
@@ -400,10 +400,10 @@ def frames_of(error: BaseException) -> TracebackType | None:
     return frames
 
 
-def _message(error: BaseException) -> str:
-    """Return the message of an error, or "" if its ``__str__`` raises."""
+def own_message(error: BaseException) -> str:
+    """Return the message that a handler has given its RetryError or MoveError. Return "" for any other error."""
     try:
-        return str(error)
+        return str(error) if isinstance(error, RetryError | MoveError) else ""
     except Exception:  # noqa: BLE001 - the user's class may raise anything
         return ""
 

@@ -1,4 +1,4 @@
-"""Handle the signals that stop a worker, and restore their default action in processes that handlers fork."""
+"""Handle the signals that stop a worker, and restore their default action in processes that tasks fork."""
 
 import asyncio
 import os
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
-SAME_REQUEST_S: Final = 1.0
+SAME_REQUEST_S: Final = 1.0  # signals within this time count as one request to stop
 _STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # For the fork hooks at the end of this module: the signals to reset in a child, and the processes that are inside
 # ``call_on_stop_signals``. A flag would not do for the latter, because a child inherits it.
@@ -47,7 +47,10 @@ def restoring_signal_handlers() -> Iterator[None]:
 
 @contextmanager
 def call_on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
-    """Call ``on_signal`` on SIGTERM and SIGINT. Must be entered in the main thread, with a running event loop."""
+    """Call ``on_signal`` on SIGTERM and SIGINT until the running event loop closes. Enter it in the main thread.
+
+    A child that is forked inside the ``with`` block has the default actions, also for ``install_signal_handlers``.
+    """
     loop = asyncio.get_running_loop()
     on_each_signal = debounced(on_signal, loop.time)
     for number in _STOP_SIGNALS:

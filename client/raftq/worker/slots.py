@@ -1,6 +1,6 @@
-"""Keep the runs of a worker, from the claim until the handler has ended, and let ``concurrency`` of them run at once.
+"""Keep a worker's *runs*, one for each claimed task (see ``execution``), and let ``concurrency`` of them run at once.
 
-The worker claims the next task as soon as a commit is on its way. So a run may have to wait for the slot of another.
+The worker claims the next task while it still commits the last result. So a run may have to wait for another's slot.
 """
 
 import asyncio

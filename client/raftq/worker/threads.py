@@ -30,17 +30,18 @@ _pools: Final[set["DaemonThreads"]] = set()  # of all event loops, until they ar
 async def wait_for_threads(timeout_s: float) -> bool:
     """Wait up to ``timeout_s`` for this event loop's handlers that run in threads. Return whether there were any.
 
+    The clock of ``raftq.testing`` calls this, so that it does not move the time while a handler works.
     Handlers that have ended since the last call count too, because the event loop may not have handled their results.
     Each handler is waited for only once: later calls ignore a handler that did not finish in time.
     """
     loop = asyncio.get_running_loop()
     pools = [pool for pool in list(_pools) if pool.loop is loop]
-    unfinished = [future for pool in pools for future in pool.running if not future.done()]
+    unfinished = [future for pool in pools for future in pool.unawaited if not future.done()]
     if unfinished:
         await asyncio.wait(unfinished, timeout=timeout_s)
     were_any = bool(unfinished) or any(pool.has_new_results for pool in pools)
     for pool in pools:
-        pool.running.difference_update(unfinished)
+        pool.unawaited.difference_update(unfinished)
         pool.has_new_results = False
     return were_any
 
@@ -50,7 +51,7 @@ class DaemonThreads:
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.running: set[asyncio.Future[Any]] = set()  # used only by the event loop's thread
+        self.unawaited: set[asyncio.Future[Any]] = set()  # by ``wait_for_threads``
         self.has_new_results = False  # since the last ``wait_for_threads``
 
         # Calls on their way to the threads. The lock guards this group.
@@ -82,7 +83,7 @@ class DaemonThreads:
             if not self._seeking:
                 self._wake()
             self._queued.append((lambda: run_context.run(function), future, name))
-        self.running.add(future)
+        self.unawaited.add(future)
         return future
 
     def stop(self) -> None:
@@ -162,7 +163,7 @@ class DaemonThreads:
         self.has_new_results = True
         while self._results:
             future, result, error = self._results.popleft()
-            self.running.discard(future)
+            self.unawaited.discard(future)
             if future.done():
                 continue
             if error is not None:

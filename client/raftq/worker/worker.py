@@ -146,7 +146,7 @@ class Worker:
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
         # Claims and runs.
         self._slots = Slots(concurrency)
-        self._is_full = asyncio.Event()  # set while the worker has no free slot
+        self._is_full = asyncio.Event()  # set while the worker has no room to claim a task
         self._has_claimed = self._is_authenticated = False  # see ``_is_fatal``
 
     def handler(self, function: HandlerT) -> HandlerT:
@@ -170,10 +170,11 @@ class Worker:
     ) -> None:
         """Give one of the worker's queues its own handler and retry rules. Call this before the worker runs.
 
-        ``attempts`` and ``backoff`` default to the worker's. An exception that is not in ``retry_on`` moves the task to
-        the error queue at once. ``failed_value`` returns the value to store in a failed task. ``expired_leases``
-        returns how many leases of a task have expired in a row (default: ``task.expired_leases``). ``replacement`` is
-        called if another client changes a task while its handler runs, and returns what to commit for the task.
+        ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
+        not in ``retry_on`` moves the task to the error queue at once. ``failed_value`` returns the value to store in a
+        failed task. ``expired_leases`` returns how many leases of a task have expired in a row (default:
+        ``task.expired_leases``). ``replacement`` is called if another client changes a task while its handler runs, and
+        returns what to commit for the task.
         """
         overrides = {
             "attempts": attempts,
@@ -286,7 +287,7 @@ class Worker:
             contexts=TaskContexts(),
             rules=self._rules_of,
             on_dependency=self._on_dependency,
-            on_change=self._slots.notify,
+            notify=self._slots.notify,
             on_stop=self._stop_after,
             on_ended=self._slots.remove,
         )
@@ -374,7 +375,8 @@ class Worker:
     def _is_fatal(self, error: RaftqError) -> bool:
         """Return whether the node refuses the claim for a reason that a retry cannot fix.
 
-        If the token was accepted earlier, it has probably been rotated, and its file will soon have the new one.
+        A refusal of what was accepted earlier is not fatal: a rotated token will soon be in its file, and a right can
+        be granted again. Any successful call shows that the token was valid, but only a claim shows the right to claim.
         """
         if error.code == "unauthenticated":
             return not (self._is_authenticated or self._has_claimed)
@@ -421,15 +423,17 @@ class Worker:
             run.abandon()
 
     async def _wait_for_runs(self, *limits: Coroutine[Any, Any, object]) -> None:
-        """Wait until all runs are settled, except stuck ones, or until one of ``limits`` completes."""
-        waits = {asyncio.ensure_future(wait) for wait in (self._all_settled(), *limits)}
+        """Wait until each run is settled or its interrupted handler is stuck, or until one of ``limits`` completes."""
+        waits = {
+            asyncio.ensure_future(wait) for wait in (self._until_no_run_delays_shutdown(), *limits)
+        }
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for wait in waits:
                 wait.cancel()
 
-    async def _all_settled(self) -> None:
+    async def _until_no_run_delays_shutdown(self) -> None:
         while any(run.delays_shutdown for run in self._slots.runs):
             await self._slots.wait_for_change()
 
