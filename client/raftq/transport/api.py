@@ -36,9 +36,9 @@ class Transport(Protocol):
     ) -> CallResult[R]:
         """Send a request, wait for the reply, and decode it as ``reply_type``.
 
-        Retryable errors are retried until ``timeout_s`` plus ``wait_s`` have passed. ``wait_s`` is how long the node
-        may hold the request while it waits for a task. A document with an idempotency key is treated as one that
-        changes state. If the caller is cancelled, the reply is dropped, but the node may still do the call.
+        Retryable errors are retried until ``timeout_s`` plus ``wait_s`` have passed (but see ``WAITS_FOR_ROOM``).
+        ``wait_s`` is how long the node may hold the request while it waits for a task. A document with an idempotency
+        key is treated as one that changes state. If the caller is cancelled, the node may still do the call.
 
         Raises:
             RaftqError: the call was refused or failed, or its outcome is unknown.
@@ -54,7 +54,7 @@ class Channel(Protocol):
     """Carries calls to one address. Connects when it is first used, and again when the connection is lost."""
 
     cluster_id: str | None
-    """The cluster id of the connected node, set by ``ClusterIds``. None if not asked since the channel connected."""
+    """The cluster id of the connected node, or None until :mod:`~raftq.transport.cluster_ids` has asked that node."""
 
     @property
     def name(self) -> str:

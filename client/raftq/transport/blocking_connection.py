@@ -107,7 +107,7 @@ class BlockingConnections:
 
 
 class _BlockingConnection:
-    """One connection. Any exception closes it, because a late reply could otherwise reach the next call."""
+    """One connection. Any exception closes it, because a request may be half sent or a reply half read."""
 
     def __init__(self, name: str, sock: socket.socket, quiet_s: float, pong_s: float) -> None:
         self.is_open = True
@@ -178,7 +178,7 @@ class _BlockingConnection:
     def _set_timeout(self, deadline: float, timeout_s: float) -> None:
         """Set the socket's timeout to ``timeout_s``, or to the time until ``deadline`` if that is shorter."""
         now = monotonic()
-        timeout_s = max(_EARLY_S, min(timeout_s, deadline - now))
+        timeout_s = max(_EARLY_S, min(timeout_s, deadline - now))  # 0 would mean non-blocking
         self._timeout_at = now + timeout_s
         if timeout_s != self._timeout_s:
             self._timeout_s = timeout_s
@@ -186,5 +186,6 @@ class _BlockingConnection:
 
     def _is_socket_error(self, error: BaseException) -> bool:
         """Return whether the socket raised the error, and not a signal handler with its own TimeoutError."""
+        # Neither TimeoutError has an ``errno``, so only the clock tells them apart.
         has_timed_out = monotonic() >= self._timeout_at - _EARLY_S
         return isinstance(error, OSError) and (error.errno is not None or has_timed_out)

@@ -41,7 +41,7 @@ class ClusterIds:
 
     def __init__(self, channels: Sequence[Channel]) -> None:
         self._channels = channels
-        self._nodes = [Node(channel.name, "") for channel in channels]  # the latest answers
+        self._nodes = [Node(channel.name, "") for channel in channels]  # outlive a lost connection
         self._requests: dict[int, asyncio.Task[ConnectionLost | None]] = {}
         self._has_warned = False
 

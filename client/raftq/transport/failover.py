@@ -84,39 +84,40 @@ class Failover:
         began_at = monotonic()
         deadline = began_at + timeout_s + wait_s
         # None until an attempt has failed, in this call or in an earlier call with the same idempotency key.
-        history = self._history_of_repeat(document, began_at) if self._unknown_calls else None
+        failures = self._earlier_attempts(document, began_at) if self._unknown_calls else None
         try_s = self._timeouts.try_s + wait_s
         while True:
             position = self._current
             try:
                 # A retry must stay in its cluster. A first attempt only has to learn the cluster of a new connection.
                 if self._clusters is not None and (
-                    history is not None or self._needs_cluster_id(position)
+                    failures is not None or self._needs_cluster_id(position)
                 ):
-                    first_node = None if history is None else history.first_node
+                    first_node = None if failures is None else failures.first_node
                     await self._clusters.check(position, first_node, deadline - monotonic())
                 log_index, answer = await self._channel(position).send(
                     verb, body, min(try_s, deadline - monotonic())
                 )
                 reply = _decode_reply(answer, reply_type)
             except RaftqError as error:
-                failure = error
+                last_error = error
             else:
                 # The text protocol has the log index in the reply document, not in a header.
                 log_index = log_index or getattr(reply, "index", 0) or 0
-                return CallResult(log_index, reply, is_first_try=history is None)
-            if history is None:
-                history = FailedAttempts(document, began_at)
-            history.add(failure, self._clusters.last_known(position) if self._clusters else None)
-            if not self._is_worth_retrying(failure, history):
-                raise self._verdict(history, failure)
+                return CallResult(log_index, reply, is_first_try=failures is None)
+            if failures is None:
+                failures = FailedAttempts(document, began_at)
+            node = self._clusters.last_known(position) if self._clusters else None
+            failures.add(last_error, node)
+            if not self._is_worth_retrying(last_error, failures):
+                raise self._verdict(failures, last_error)
             try:
                 await enter_loop()  # a first attempt may run without an event loop; a retry cannot
             except MisuseError:  # the client was closed during the call
-                raise self._verdict(history, failure) from None
+                raise self._verdict(failures, last_error) from None
             if self._current == position:  # unless another call has already switched nodes
                 self._current = (position + 1) % len(self._channels)
-            await self._pause(failure, history, deadline)
+            await self._pause_or_give_up(last_error, failures, deadline)
 
     async def close(self) -> None:
         """Close all channels."""
@@ -126,22 +127,22 @@ class Failover:
         if self._clusters is not None:
             await self._clusters.close()
 
-    def _history_of_repeat(self, document: Document, began_at: float) -> FailedAttempts | None:
-        """Return a history for the call if it repeats an earlier call of unknown outcome, otherwise None."""
+    def _earlier_attempts(self, document: Document, began_at: float) -> FailedAttempts | None:
+        """Return the failed attempts so far if the call repeats an earlier call of unknown outcome, otherwise None."""
         key = getattr(document, "idempotency_key", "")
         first_node, remembered_until = self._unknown_calls.get(key, (None, 0.0))
         if first_node is None or remembered_until <= began_at:
             return None
-        history = FailedAttempts(document, began_at)
-        history.add_earlier_call(first_node)
-        return history
+        failures = FailedAttempts(document, began_at)
+        failures.add_earlier_call(first_node)
+        return failures
 
-    def _verdict(self, history: FailedAttempts, error: RaftqError) -> RaftqError:
+    def _verdict(self, failures: FailedAttempts, error: RaftqError) -> RaftqError:
         """Return the error to raise. If the outcome is unknown, remember which cluster may have done the call."""
-        verdict = history.verdict(error)
-        first_node = None if history.was_never_sent else history.first_node
-        if isinstance(verdict, OutcomeUnknown) and history.key and first_node is not None:
-            self._unknown_calls[history.key] = first_node, monotonic() + KEY_LIFETIME_S
+        verdict = failures.verdict(error)
+        first_node = None if failures.was_never_sent else failures.first_node
+        if isinstance(verdict, OutcomeUnknown) and failures.key and first_node is not None:
+            self._unknown_calls[failures.key] = first_node, monotonic() + KEY_LIFETIME_S
             if len(self._unknown_calls) > UNKNOWN_MAX:
                 self._unknown_calls.popitem(last=False)
         return verdict
@@ -165,30 +166,32 @@ class Failover:
             raise error
         return body
 
-    def _is_worth_retrying(self, error: RaftqError, history: FailedAttempts) -> bool:
+    def _is_worth_retrying(self, error: RaftqError, failures: FailedAttempts) -> bool:
         """Return whether another attempt, at this or another node, could succeed."""
         if is_node_specific(error):  # another node may accept the call, so try each one once
             # Allow one extra attempt for a refused token, because it is read again and may have been renewed.
             extra_tries = 1 if error.code == "unauthenticated" else 0
-            return history.node_refusals < len(self._channels) + extra_tries
+            return failures.node_refusals < len(self._channels) + extra_tries
         return error.retryable and (error.code != "store_full" or WAITS_FOR_ROOM.get())
 
-    async def _pause(self, error: RaftqError, history: FailedAttempts, deadline: float) -> None:
+    async def _pause_or_give_up(
+        self, error: RaftqError, failures: FailedAttempts, deadline: float
+    ) -> None:
         """Pause before the next attempt if a round is complete, or give up.
 
         Raises:
             RaftqError: the deadline has passed, or would pass during the pause.
         """
         pause_s = 0.0
-        full_rounds, tries_in_round = divmod(history.tries, len(self._channels))
+        full_rounds, tries_in_round = divmod(failures.tries, len(self._channels))
         if tries_in_round == 0:
             pause_s = self._timeouts.backoff.pause_s(full_rounds - 1)
             if isinstance(error, TooBusy):
                 pause_s = max(pause_s, (error.retry_after_ms or 0) / 1_000)
-        if history.was_never_sent and full_rounds:  # no node can be reached
-            deadline = min(deadline, history.began_at + self._timeouts.unreachable_s)
+        if failures.was_never_sent and full_rounds:  # no node can be reached
+            deadline = min(deadline, failures.began_at + self._timeouts.unreachable_s)
         if monotonic() + pause_s >= deadline:
-            raise self._verdict(history, error)
+            raise self._verdict(failures, error)
         if pause_s:
             await asyncio.sleep(pause_s)
 

@@ -1,7 +1,7 @@
 """Carry calls over HTTP/1.1, with a pool of connections to one node.
 
-The only module of the client that imports aiohttp. It is loaded only for ``http://`` addresses. A call takes several
-times the CPU time of the text protocol, so use it where only HTTP reaches the nodes.
+The only module of the client that imports aiohttp. It is loaded only for ``http://`` and ``https://`` addresses. A call
+takes several times the CPU time of the text protocol, so use it where only HTTP reaches the nodes.
 """
 
 import asyncio
@@ -129,7 +129,7 @@ class HttpChannel:
         self._base = str(address)
         self._credentials = credentials
         self._tls = TlsContexts(credentials) if address.has_tls else None
-        self._secret: str | None = None  # the cached token; read again after a refusal
+        self._secret: str | None = None  # the cached token; ``send`` drops it if it is refused
         self._connect_s = connect_s
         self._session: aiohttp.ClientSession | None = None
         self._is_closed = False
@@ -172,7 +172,7 @@ class HttpChannel:
                 answer = await response.read()
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             self._cluster_id = None  # another node may be at this address next time
-            raise explain_tls_error(error, self._base) or self._request_error(error) from error
+            raise self._request_error(error) from error
         self._answered_at = monotonic()
         if response.status == _OK and response.content_type == "application/json":
             index = response.headers.get("X-Raftq-Index", "")
@@ -196,7 +196,7 @@ class HttpChannel:
                 async for chunk in response.content.iter_any():
                     yield chunk
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise explain_tls_error(error, self._base) or self._request_error(error) from error
+            raise self._request_error(error) from error
 
     async def upload(
         self, method: str, path: str, chunks: AsyncIterator[bytes] | None = None
@@ -209,7 +209,7 @@ class HttpChannel:
                 if response.status != _OK:
                     raise self._response_error(response, answer)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            raise explain_tls_error(error, self._base) or self._request_error(error) from error
+            raise self._request_error(error) from error
         return answer
 
     def _stream(
@@ -261,12 +261,14 @@ class HttpChannel:
             self._secret = self._credentials.secret()
         return {"Authorization": f"Bearer {self._secret}"} if self._secret else {}
 
-    def _request_error(self, error: Exception) -> RaftqError:
-        """Return the exception for a request that got no response. The caller has already checked for TLS errors.
+    def _request_error(self, error: Exception) -> RaftqError:  # noqa: PLR0911 - one for each kind
+        """Return the exception for a request that got no response.
 
         If connecting failed, the request was certainly not done. After any later failure it may have been done.
         """
-        if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        if tls_error := explain_tls_error(error, self._base):
+            return tls_error
+        if isinstance(error, aiohttp.ClientConnectorCertificateError):  # one without a known cause
             return Untrusted(f"{self._base}: {error}")
         if isinstance(error, aiohttp.ClientConnectorError):
             return ConnectionLost(f"{self._base}: {connect_error_text(error)}")

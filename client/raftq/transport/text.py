@@ -110,7 +110,7 @@ class TextChannel:
             await enter_loop()
             timeout_s = max(0.0, deadline - monotonic())
         connection = self._connection
-        if connection is None or connection.is_closed or connection.writable is not None:
+        if connection is None or connection.is_closed or connection.write_pause is not None:
             connection, timeout_s = await self._wait_until_writable(timeout_s)
         reply = await connection.request(verb, body, timeout_s)
         if reply.word == "ok":
@@ -153,8 +153,8 @@ class TextChannel:
                 connection = self._connection
                 if connection is None or connection.is_closed:
                     connection = await self._connect()
-                while connection.writable is not None:
-                    await asyncio.shield(connection.writable)
+                while connection.write_pause is not None:
+                    await asyncio.shield(connection.write_pause)
         except TimeoutError as error:
             raise ConnectionLost(f"{self._address} did not accept the request in time") from error
         return connection, max(0.0, deadline - loop.time())
@@ -238,9 +238,9 @@ class _Connection(asyncio.Protocol):
 
         # Used by the channel.
         self.is_closed = False
-        self.cluster_id: str | None = None  # set by ClusterIds
+        self.cluster_id: str | None = None  # set by ``cluster_ids.ClusterIds``
         self.blocking: BlockingConnections | None = None  # for threads without an event loop
-        self.writable: asyncio.Future[None] | None = None  # set while the write buffer is full
+        self.write_pause: asyncio.Future[None] | None = None  # exists while the buffer is full
 
         # The calls in flight. A request stays in the outbox until the next turn of the event loop.
         self._transport: asyncio.Transport  # set by connection_made
@@ -342,13 +342,13 @@ class _Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """Make new calls wait, because the write buffer is full."""
-        self.writable = self._loop.create_future()
+        self.write_pause = self._loop.create_future()
 
     def resume_writing(self) -> None:
         """Wake the calls that wait for room in the write buffer."""
-        if self.writable is not None and not self.writable.done():
-            self.writable.set_result(None)
-        self.writable = None
+        if self.write_pause is not None and not self.write_pause.done():
+            self.write_pause.set_result(None)
+        self.write_pause = None
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the calls in flight. Those that were not written yet are reported as certainly not done."""
@@ -390,8 +390,8 @@ class _Connection(asyncio.Protocol):
         unsent_from = self._first_unsent_rid if self._outbox else self._next_rid
         pending, self._pending = self._pending, {}
         # If the unreadable data began like a reply to one of these calls, a node may have done them.
-        first_rid = _REPLY_START.match(self._first_bytes)
-        was_reply = first_rid is not None and int(first_rid[0]) in pending
+        rid_match = _REPLY_START.match(self._first_bytes)
+        was_reply = rid_match is not None and int(rid_match[0]) in pending
         for rid, (future, _, _) in pending.items():
             if future.done():
                 continue
@@ -417,7 +417,7 @@ class _Connection(asyncio.Protocol):
             future, sent_at, _ = self._pending.pop(rid)
             if not future.done():
                 error = ConnectionLost(f"{self._name}: no answer in time", maybe_done=True)
-                error.__cause__ = TimeoutError()  # ``verdicts`` recognizes a timeout by its cause
+                error.__cause__ = TimeoutError()  # by this, ``verdicts.py`` recognizes a timeout
                 future.set_exception(error)
             if self._last_heard_at < sent_at:  # nothing at all has arrived since this call was sent
                 self._abort("the node has gone silent")  # this ends all other calls, too

@@ -25,8 +25,8 @@ def auth_error(reply: Reply, address: str) -> RaftqError:
 def reply_error(reply: Reply) -> RaftqError:
     """Return the exception for a failed call. A ``fail`` reply has a problem document, an ``error`` only a line."""
     if reply.word == "error":
-        name, _, detail = reply.text.partition(": ")
-        if name == "too_large":  # the node stopped reading the request
+        code, _, detail = reply.text.partition(": ")
+        if code == "too_large":  # the node stopped reading the request
             return TooLarge(detail)
         return ProtocolError(f"the node says: {reply.text}")
     if reply.word != "fail":
@@ -34,13 +34,13 @@ def reply_error(reply: Reply) -> RaftqError:
     try:
         return error_of(decode(reply.body, Problem, sniff(reply.body)))
     except MalformedError:  # the head of the reply still has the code
-        code = CODES.get(reply.text, CODES["internal"])
+        known = CODES.get(reply.text, CODES["internal"])
         problem = Problem(
             type="",
-            title=code.title,
-            status=code.status,
-            detail=code.title,
-            code=code.name,
-            retryable=code.retryable,
+            title=known.title,
+            status=known.status,
+            detail=known.title,
+            code=known.name,
+            retryable=known.retryable,
         )
         return error_of(problem)

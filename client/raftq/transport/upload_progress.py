@@ -35,7 +35,7 @@ class UploadProgress:
         self._transport = transport
         self._written_bytes = 0
         self._before_ping_bytes = 0
-        self._received_bytes = 0  # measure 1, as of the last check
+        self._delivered_bytes = 0  # measure 1, as of the last check
         self._acknowledged_bytes = 0  # measure 2; 0 unless a large request is in flight
 
     def write(self, data: bytes) -> None:
@@ -44,23 +44,24 @@ class UploadProgress:
         self._transport.write(data)
 
     def ping(self, data: bytes) -> None:
-        """Write a ping. Later bytes do not count as progress, because the kernel of a hung node accepts them too."""
+        """Write a ping. Measure 1 ignores later bytes, because the kernel of a hung node accepts them too."""
         self._before_ping_bytes = self._written_bytes
         self._measure()
         self.write(data)
 
     def has_moved(self) -> bool:
         """Return whether the upload has made progress since the last check."""
-        received_bytes, acknowledged_bytes = self._received_bytes, self._acknowledged_bytes
+        # Measure 2 jumps up from 0 when it begins to count. That can keep a dead connection for one more check.
+        delivered_bytes, acknowledged_bytes = self._delivered_bytes, self._acknowledged_bytes
         self._measure()
         return (
-            self._received_bytes > received_bytes or self._acknowledged_bytes > acknowledged_bytes
+            self._delivered_bytes > delivered_bytes or self._acknowledged_bytes > acknowledged_bytes
         )
 
     def _measure(self) -> None:
         unacknowledged_bytes, self._acknowledged_bytes = self._read_socket_counters()
         unsent_bytes = self._transport.get_write_buffer_size() + unacknowledged_bytes
-        self._received_bytes = min(self._before_ping_bytes, self._written_bytes - unsent_bytes)
+        self._delivered_bytes = min(self._before_ping_bytes, self._written_bytes - unsent_bytes)
 
     def _read_socket_counters(self) -> tuple[int, int]:
         """Return the socket's unacknowledged bytes and, if there are many, its acknowledged bytes (otherwise 0).

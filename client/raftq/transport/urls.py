@@ -1,7 +1,7 @@
 """Parse node URLs: ``raftq://HOST:PORT[,HOST:PORT…]``, ``http://HOST:PORT[,…]``, and ``raftqs`` or ``https`` for TLS.
 
-A token can be before the first host: ``raftqs://TOKEN@HOST``. It is removed before anything else reads the URL, so that
-no error can show it.
+A token's *secret* can be before the first host: ``raftqs://SECRET@HOST``. It is removed before anything else reads the
+URL, so that no error can show it.
 """
 
 import os
@@ -54,15 +54,14 @@ def split_secret(urls: str | Sequence[str] | None) -> tuple[str, str]:
     return _SECRET.sub("", text), next(iter(secrets), "")
 
 
-def parse_urls(urls: str | None) -> list[Address]:
-    """Return the addresses in ``urls``, in order. The default is ``RAFTQ_URL``, or a local node.
+def parse_urls(text: str) -> list[Address]:
+    """Return the addresses in ``text``, in order. :func:`split_secret` must have removed its token.
 
     ``raftq://a:1,b:2`` and ``raftq://a:1,raftq://b:2`` mean the same. IPv6 hosts are written in brackets.
 
     Raises:
         InvalidRequest: an address is malformed, the schemes differ, or there are too many addresses.
     """
-    text = urls or os.environ.get(URL_VARIABLE) or DEFAULT_URL
     addresses: list[Address] = []
     scheme = ""
     for part in text.split(","):

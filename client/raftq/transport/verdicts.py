@@ -59,8 +59,8 @@ class FailedAttempts:
             self.node_refusals += 1
         was_sent = not _is_not_sent(error)
         # A failure to connect says less than the error of an earlier attempt that reached a node.
-        says_less = not was_sent and not self.was_never_sent
-        if not _is_timeout(error) and not says_less:
+        is_informative = was_sent or self.was_never_sent
+        if is_informative and not _is_timeout(error):
             self.timeout_cause = error
         if was_sent:
             self.was_never_sent = False
@@ -73,7 +73,8 @@ class FailedAttempts:
     def verdict(self, error: RaftqError) -> RaftqError:
         """Return the error to raise, given that the last attempt failed with ``error``.
 
-        If a node of another cluster was skipped, a retryable error also says so, because that may be the cause.
+        If a node of another cluster was skipped, a retryable error becomes an Unavailable or OutcomeUnknown that says
+        so, because that may be the cause.
         """
         if not self.other_cluster_note:
             return self._verdict_of_cluster(error)
@@ -98,9 +99,9 @@ class FailedAttempts:
         4. Otherwise ``error``. If it is only a timeout, a more informative earlier error replaces it.
         """
         cause = self._explain_timeout(error) if _is_timeout(error) else error
-        # A member can be missing because an earlier attempt has removed or replaced it.
-        is_refused = error.decisive and error.code != "member_not_found"
-        if self.changes_state and self.maybe_done and not is_refused:
+        # A missing member proves nothing, because an earlier attempt may have removed or replaced it.
+        proves_not_done = error.decisive and error.code != "member_not_found"
+        if self.changes_state and self.maybe_done and not proves_not_done:
             unknown = OutcomeUnknown(
                 f"it is not known whether the call was done: {cause.detail}",
                 idempotency_key=self.key,
@@ -118,7 +119,7 @@ class FailedAttempts:
         """Return an earlier error that says more than ``timeout``, or else ``timeout`` itself."""
         if self.timeout_cause is None:
             return timeout
-        # A failure to connect to one node does not explain why another node is silent.
+        # A failure to connect to one node does not explain why a node that was reached later is silent.
         if _is_not_sent(self.timeout_cause) and not self.was_never_sent:
             return timeout
         return self.timeout_cause

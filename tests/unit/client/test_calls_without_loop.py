@@ -212,7 +212,7 @@ async def test_the_event_loop_gets_what_is_left_of_the_time(monkeypatch):
     asked: list[float] = []
 
     class Connection:
-        blocking = writable = None
+        blocking = write_pause = None
         is_closed = False
 
         async def request(self, _verb: str, _body: bytes, timeout_s: float) -> Reply:

@@ -53,9 +53,9 @@ def test_what_is_no_address_is_refused_with_the_reason(text, why):
 
 def test_the_environment_and_the_default_decide_where_nothing_is_said(monkeypatch):
     monkeypatch.delenv("RAFTQ_URL", raising=False)
-    assert parse_urls(None) == [Address("raftq", "127.0.0.1", 7979)]
+    assert split_secret(None) == ("raftq://127.0.0.1:7979", "")
     monkeypatch.setenv("RAFTQ_URL", "http://n1,n2")
-    assert [address.host for address in parse_urls(None)] == ["n1", "n2"]
+    assert split_secret(None) == ("http://n1,n2", "")
 
 
 def test_an_address_shows_itself_as_a_url():

@@ -28,4 +28,4 @@ def test_an_old_name_beside_its_new_one_is_refused() -> None:
 
 def test_an_old_name_works_in_code_without_a_module() -> None:
     with pytest.warns(DeprecationWarning, match="is now"):
-        exec("take(running=5)", {"take": take})  # noqa: S102 - globals without __name__
+        exec("take(running=5)", {"take": take})
