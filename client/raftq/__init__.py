@@ -56,6 +56,7 @@ if TYPE_CHECKING:
         Worker,
     )
 
+# A new public name goes into three lists: the imports above for type checkers, this one, and ``__all__``.
 _EXPORTS: "Final" = {
     "raftq.sync_client": ("Client",),
     "raftq.client": ("AsyncClient",),

@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 BACKUP_PATH: Final = "/v1/backup"
 IMPORT_PATH: Final = "/v1/import"
-PIECE_BYTES: Final = 256 * 1024
+PIECE_BYTES: Final = 256 * 1024  # how much of an export file a caller should read at a time
 BAD_FILE: Final = "bad_file"
 _WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - wildcard hosts that a node may report
-_HTTP_SCHEMES: Final = {"raftq": "http", "raftqs": "https"}
+_HTTP_SCHEMES: Final = {"raftq": "http", "raftqs": "https"}  # for URLs of the text protocol
 
 
 def http_addresses(url: str, cluster: "Callable[[], ClusterReply]") -> list[Address]:

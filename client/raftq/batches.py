@@ -13,7 +13,10 @@ BATCH_BYTES_MAX: Final = 1 << 20
 
 
 def batches(items: Iterable[T], value_of: Callable[[T], object]) -> Iterator[list[T]]:
-    """Yield the items in lists, each of which fits into one request."""
+    """Yield the items in lists, one for each request. An item above ``BATCH_BYTES_MAX`` gets a list of its own.
+
+    ``value_of`` must return bytes, or a value that ``json.dumps`` accepts.
+    """
     batch: list[T] = []
     size_bytes = 0
     for item in items:

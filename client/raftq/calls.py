@@ -143,7 +143,8 @@ class Calls:
         if not matches_request(answer.reply):
             reason = "it is not known whether the call was done: the answer does not match it"
             raise OutcomeUnknown(reason, idempotency_key=key)
-        if not idempotency_key and answer.is_first_try:  # nobody can send this key again
+        # The caller may repeat a key of its own, and after a retry the first attempt may still be on its way.
+        if not idempotency_key and answer.is_first_try:
             self._answered_keys.add(key, _count_rows(answer.reply))
         return answer.reply
 
@@ -151,11 +152,11 @@ class Calls:
         """Claim tasks, with ``idempotency_key`` or a new key. A long wait is split into several requests.
 
         The requests share one key, until a reply says ``gone``. That happens if an attempt has claimed tasks, its reply
-        was lost, and the client lost the tasks too before the retry. Such a key can claim nothing more. So the wait
-        continues with a new key or, if the caller chose the key, ends with an empty list.
+        was lost, and the client no longer holds these tasks when it retries. Such a key can claim nothing more. So the
+        wait continues with a new key or, if the caller chose the key, ends with an empty list.
         """
         request.idempotency_key = idempotency_key or self.new_key()
-        can_forget_key = not idempotency_key  # the key is ours, and no request with it was retried
+        can_forget_key = not idempotency_key  # by the same rule as in ``change``
         deadline = self._clock.monotonic() + request.wait_ms / 1_000
         remaining_ms = request.wait_ms
         while True:
@@ -215,8 +216,8 @@ class Calls:
         try:
             return await asyncio.shield(claiming)
         except asyncio.CancelledError:
-            # The event loop is shutting down and has cancelled all its tasks. Closing the connection ends the claim.
             if claiming.cancelling():
+                # The event loop shuts down and has cancelled all its tasks. Closing the connection ends the claim.
                 raise
             withdrawing = asyncio.create_task(self._withdraw(claiming, request.idempotency_key))
             self._withdrawing.add(withdrawing)
@@ -241,7 +242,7 @@ class Calls:
 
 
 def _count_rows(reply: Any) -> int:
-    """Count the tasks, docs and sets of an answer."""
+    """Count the items in the lists of an answer, as a measure of the memory that the cluster needs to keep it."""
     return sum([len(rows) for rows in astuple(reply) if isinstance(rows, list)])
 
 

@@ -35,10 +35,10 @@ from raftq.tasks import (
     Target,
     Task,
     TaskList,
+    complete_reply,
     versions_of,
     with_err,
     with_value,
-    with_values,
 )
 from raftq.transport.api import Transport
 from raftq.transport.factory import open_transport
@@ -311,7 +311,7 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
                 setattr(request, name, value)
         await self._calls.change("configure", request, ConfigureReply, idempotency_key)
 
-    # --- built out of modify ------------------------------------------------------------------
+    # --- shorthands and helpers ---------------------------------------------------------------
 
     @renamed(delay_ms="delay")
     async def put(  # noqa: PLR0913 - the fields of a task
@@ -405,11 +405,11 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
         queue for a retry. Claimed tasks stay where they are.
 
         Pass an error queue or the ids of tasks. With an error queue, ``err`` selects the tasks whose error contains
-        this text, and ``error`` those with exactly this error, as :meth:`failures` returns it. ``to`` moves all the
-        tasks to that queue instead.
+        this text, and ``error`` those with exactly this error, as :meth:`failures` returns it. With ids, both are
+        ignored. ``to`` moves all the tasks to that queue instead.
 
         Raises:
-            InvalidRequest: a task has not failed.
+            InvalidRequest: a task has no error and would stay in its queue.
         """
         ids = as_list(id)
         if bool(ids) == bool(queue):
@@ -429,7 +429,7 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
     @renamed(timeout_ms="timeout")
     async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - uses self.clock
         """Wait until none of the queues has a task. Return False if ``timeout`` has passed before."""
-        await enter_loop()
+        await enter_loop()  # the pauses below need an event loop
         deadline = None if timeout is None else self.clock.monotonic() + duration_s(timeout)
         pause_s = POLL_S_FIRST
         while any(queue.tasks for queue in await self.queues(exact=queues)):
@@ -465,9 +465,10 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
             modified = await self._calls.change(
                 "modify", request, Modified, idempotency_key, matches_request
             )
-        return with_values(modified, request, known or [None] * len(request.changes))
+        return complete_reply(modified, request, known or [None] * len(request.changes))
 
     async def _release_unstarted(self, tasks: list[Task]) -> None:
+        """Release the tasks that a claim got after its caller was cancelled."""
         await self.modify(changes=[task.unclaim() for task in tasks])
 
 

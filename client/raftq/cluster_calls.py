@@ -17,8 +17,8 @@ class ClusterCalls:
     async def add_member(self, peer: str, *, voter: bool = True) -> ClusterReply:
         """Add a node that was started with ``--join wait``. ``peer`` is its ``--peer`` address.
 
-        A node that was started with ``--join HOST:PORT`` joins by itself. You can repeat this and
-        the other changes of the cluster safely.
+        With ``voter=False``, the node stays a learner. A node that was started with ``--join HOST:PORT`` joins by
+        itself. You can repeat this and the other changes of the cluster safely.
         """
         request = membership.AddMemberRequest(peer=peer, voter=voter)
         return await self._calls.reply("add_member", request, ClusterReply)
@@ -82,7 +82,7 @@ class ClusterCalls:
         """Check that all nodes store the same data.
 
         The first call (``entry=0``) starts the check. While a node in the answer is ``pending``,
-        call again with the ``entry`` of the answer.
+        call again with the ``entry`` of the answer: the log index at which the nodes are compared.
         """
         request = verification.VerifyRequest(entry=entry)
         return await self._calls.reply("verify", request, verification.VerifyReply)

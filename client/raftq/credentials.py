@@ -21,7 +21,9 @@ KEY_VARIABLE: Final = "RAFTQ_KEY"
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Credentials:
-    """A token and certificate files. Each empty field is read from its environment variable.
+    """A token and certificate files. A client fills empty fields from their environment variables.
+
+    It ignores the environment's token if you give ``token`` or ``token_file``, and its key if you give ``cert``.
 
     Args:
         token: the secret; ``RAFTQ_TOKEN``. It can also be in the URL: ``raftqs://TOKEN@HOST``.

@@ -35,7 +35,7 @@ class DocList(IndexedReply, kw_only=True):
 
 
 class DocCalls:
-    """Reads and claims docs."""
+    """A mixin of ``AsyncClient``, which sets the two attributes. It reads and claims docs."""
 
     claimant: str
     _calls: Calls
@@ -49,10 +49,10 @@ class DocCalls:
         omit_docs: bool = False,
         idempotency_key: str = "",
     ) -> ClaimedDocs:
-        """Lock sets of docs, each given as (namespace, key): all of them or none.
+        """Claim sets of docs, all or none. A *set* is the docs with one ``(namespace, key)``; it can be empty.
 
-        Until the lock ends, only this client can write to the sets. It ends after ``lease``, or
-        with the current lease of ``task``. You can lock a set that has no docs yet.
+        The claim locks the sets: only this client can write to them. It ends after ``lease`` or, if you give ``task``,
+        with the current lease of that task instead. With ``omit_docs``, the answer has the sets without their docs.
 
         Raises:
             DependencyError: another client has locked one of them, or you do not hold this version

@@ -33,7 +33,7 @@ class DocSet(Struct, frozen=True, kw_only=True):
     version: int
     claimant: str = ""
     at: int = 0
-    docs: int = 0
+    docs: int = 0  # how many docs the set has
 
     @renamed(lease_ms="lease")
     def lease(self, *, lease: Duration) -> documents.DocLease:

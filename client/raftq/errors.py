@@ -19,8 +19,9 @@ class RaftqError(Exception):
 
     code: str = "internal"
     retryable: bool = False
-    # Whether this error is the call's final answer even if an earlier attempt has an unknown outcome. That is so if the
-    # node checked the idempotency key, or would have refused the earlier attempt for the same reason.
+    # Whether this error proves that no attempt was done, not even one of unknown outcome (see ``verdicts``).
+    # It does if the node has checked the idempotency key, or would have refused every attempt alike. ``Denied`` does
+    # not, because the token may have been valid for an earlier attempt.
     decisive: ClassVar[bool] = False
 
     def __init__(self, detail: str = "", *, code: str = "") -> None:
@@ -43,7 +44,7 @@ class RaftqError(Exception):
         return str(self.args[0])
 
 
-# --- caller errors: the same call will be refused again ------------------------------------------
+# --- refusals: an immediate retry would be refused too -------------------------------------------
 
 
 class InvalidRequest(RaftqError, ValueError):  # noqa: N818 - public name
@@ -83,8 +84,8 @@ class EventsGone(RaftqError):  # noqa: N818 - public name
 class DependencyError(RaftqError):
     """Nothing was done, because a part of the request was refused.
 
-    ``failed`` lists the refused parts. Each has its ``part`` (insert, change, delete, depend), its
-    ``index`` in that list of the request, the ``id`` of the task, and the ``reason``: ``exists``,
+    ``failed`` lists the refused parts. Each has its ``part`` (such as ``insert`` or ``doc_change``), its position
+    ``index`` in that list of the request, the ``id`` of the task or doc, and the ``reason``: ``exists``,
     ``missing``, ``version``, ``claimed`` or ``shard``.
     """
 

@@ -1,4 +1,4 @@
-"""The methods of :class:`raftq.AsyncClient` that read events, statistics and diagnoses, or wait for a change."""
+"""The methods of :class:`raftq.AsyncClient` that watch tasks: one task, events, statistics and diagnoses."""
 
 from collections.abc import Iterable
 
@@ -36,9 +36,9 @@ from raftq.wire.events import (
 
 
 class EventCalls:
-    """Reads events of tasks, statistics and diagnoses, and waits for changes."""
+    """A mixin of ``AsyncClient``. ``task`` is here because, like ``events``, it can wait for a change."""
 
-    _calls: Calls
+    _calls: Calls  # set by ``AsyncClient``
 
     @renamed(wait_ms="wait")
     async def task(
@@ -82,9 +82,9 @@ class EventCalls:
     ) -> EventsReply:
         """Return what happened to tasks and settings after a cursor, oldest first.
 
-        ``after="0"`` starts with the oldest event that the node still has. If there is no event,
-        wait up to ``wait`` for one. To continue without missing an event, pass the ``cursor`` of
-        the answer as ``after``.
+        Without ``after``, you get only events that happen from now on. ``after="0"`` starts with the oldest event that
+        the node still has. If there is no event, wait up to ``wait`` for one. To continue without missing an event,
+        pass the ``cursor`` of the answer as ``after``.
 
         Raises:
             EventsGone: the node no longer has the events after this cursor.
@@ -104,7 +104,7 @@ class EventCalls:
         return await self._calls.wait("events", request, EventsReply, duration_ms(wait), has_events)
 
     async def history(self, id: str) -> HistoryReply:  # noqa: A002 - the field's name
-        """Return the recent events of a task, even if it was deleted. Raises as :meth:`events`."""
+        """Return the recent events of a task, even if it was deleted."""
         return await self._calls.reply("history", HistoryRequest(id=id), HistoryReply)
 
     async def reason(self, id: str) -> Reason:  # noqa: A002 - the field's name
@@ -116,26 +116,20 @@ class EventCalls:
         return await self._calls.reply("reason", ReasonRequest(id=id), Reason)
 
     async def series(self, queue: str = "") -> SeriesReply:
-        """Return how much work was done in the last hour, in one queue or in all.
-
-        Raises as :meth:`events`.
-        """
+        """Return how much work was done in the last hour, in one queue or in all."""
         return await self._calls.reply("series", SeriesRequest(queue=queue), SeriesReply)
 
     async def durations(
         self, prefix: str | Iterable[str] = (), exact: str | Iterable[str] = ()
     ) -> list[QueueDurations]:
-        """Return how long the tasks of each queue waited and ran in the last hour. Raises as :meth:`events`."""
+        """Return how long the tasks of each queue waited and ran in the last hour."""
         request = DurationsRequest(prefix=as_list(prefix), exact=as_list(exact))
         return (await self._calls.reply("durations", request, DurationsReply)).queues
 
     async def failures(
         self, prefix: str | Iterable[str] = (), limit: int = 100, *, retried: bool = False
     ) -> list[Failure]:
-        """Count failed tasks by their error. With ``retried``, count the tasks that wait for a retry instead.
-
-        Raises as :meth:`events`.
-        """
+        """Count failed tasks by their error. With ``retried``, count the tasks that wait for a retry instead."""
         request = FailuresRequest(prefix=as_list(prefix), limit=limit, retried=retried)
         return (await self._calls.reply("failures", request, FailuresReply)).failures
 
@@ -152,7 +146,7 @@ class EventCalls:
         return await self._calls.reply("failure", request, FailureReply)
 
     async def workers(self) -> list[Worker]:
-        """List the active workers, and those that have stopped within the last day. Raises as :meth:`events`."""
+        """List the active workers, and those that have stopped within the last day."""
         return (await self._calls.reply("workers", WorkersRequest(), WorkersReply)).workers
 
     async def needs(self) -> list[Need]:

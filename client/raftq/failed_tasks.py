@@ -1,6 +1,7 @@
-"""The names of error queues, and how :meth:`raftq.AsyncClient.requeue` moves all failed tasks back.
+"""Name error queues, and *requeue* failed tasks: make them ready again, with their error and ``attempt`` reset.
 
-Like other changes of many tasks, that uses :func:`modify_skipping_conflicts`, so that one busy task does not stop it.
+A requeued task goes to the queue ``to`` or, if that is "", to the queue in which it failed.
+:func:`modify_skipping_conflicts` is for any change of many tasks, such as a purge, that one busy task must not stop.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -63,7 +64,7 @@ async def requeue_all(client: "AsyncClient", queue: str, errors: ErrorFilter, to
 
 
 async def retry_now(client: "AsyncClient", queue: str, errors: ErrorFilter, to: str) -> int:
-    """Make the tasks that wait for a retry and match ``errors`` ready at once. Return their number."""
+    """Requeue the tasks that wait for a retry and match ``errors``. Return their number."""
     return await _requeue_pages(
         client, queue, "delayed", lambda task: awaits_retry(task, errors), to
     )

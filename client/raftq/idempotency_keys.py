@@ -21,12 +21,15 @@ KEYS_MAX: Final = 100_000
 
 
 class AnsweredKeys:
-    """Collects keys of answered calls and hands them in batches to ``forget``. If ``forget`` fails, the keys expire."""
+    """Collects keys of answered calls and hands them in batches to ``forget``. If ``forget`` fails, the keys expire.
+
+    Any thread can call ``add`` and ``needs_flush``. The other methods need the client's event loop.
+    """
 
     def __init__(self, forget: Callable[[list[str]], Awaitable[object]]) -> None:
         self._forget = forget
         self._keys: list[str] = []
-        self._rows = 0  # tasks and docs in the answers of these keys
+        self._rows = 0  # tasks and docs in the answers that were added since the last batch
         self._flushing: asyncio.Task[None] | None = None
 
     def add(self, key: str, rows: int = 1) -> None:

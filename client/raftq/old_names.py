@@ -11,7 +11,10 @@ R = TypeVar("R")
 
 
 def renamed(**names: str) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Return a decorator that accepts old keyword names with a warning: ``renamed(lease_ms="lease")``."""
+    """Return a decorator that accepts old keyword names with a warning: ``renamed(lease_ms="lease")``.
+
+    If an old name contains ``_ms``, its value is converted to seconds.
+    """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         @wraps(function)
@@ -33,7 +36,7 @@ def translate_keywords(keywords: dict[str, Any], names: dict[str, str]) -> dict[
         message = f"{old}= is now {new}="
         if new in keywords:
             raise TypeError(f"{message}; pass only {new}=")
-        if old.endswith(("_ms", "_s")):
+        if "_ms" in old or old.endswith("_s"):
             message += ', such as "30s" or 30'
         warnings.warn(message, DeprecationWarning, stacklevel=_caller_stacklevel())
         keywords = {name: argument for name, argument in keywords.items() if name != old}

@@ -28,12 +28,12 @@ class PageCalls:
     ) -> TaskPage:
         """Return up to ``limit`` tasks of a queue, and in ``next`` the cursor for the next page.
 
-        With ``after``, the id of a task, only the tasks that wait for that task to end are returned. You can then leave
-        out ``queue`` to search all queues.
-
         To list the whole queue, call this again with ``next`` as ``cursor``, until ``next`` is
         empty. A page can have fewer tasks, or none, without being the last one. A task that stays
         in the queue is on one of the pages, even if it is claimed or changed meanwhile.
+
+        ``state`` and ``omit_values`` are as in :meth:`tasks`. ``after`` is not a cursor but the id of a task: it
+        selects the tasks that wait for that task to end. You can then leave out ``queue`` to search all queues.
         """
         while True:
             request = TasksRequest(

@@ -93,7 +93,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         "wake": wake,
         "task_group": group,
     }
-    if value_json is UNSET:
+    if value_bytes is not UNSET:
         call = _FunctionCall(f"{schema}.insert_bytes", arguments, value_type="bytea")
     else:
         call = _FunctionCall(f"{schema}.insert", arguments, value_type="json")

@@ -28,7 +28,7 @@ def delete_unclaimed(
 
 
 def move_unclaimed(client: "Client", queue: str, to: str) -> int:
-    """Move the unclaimed tasks to another queue, keeping their arrival times. Return how many were moved."""
+    """Move the unclaimed tasks to another queue, with their arrival times but without errors. Return their number."""
     began_at, moved = client.time(), 0
     for tasks in unclaimed(client, queue):
         # Skip tasks that were inserted after the start, or a busy producer could keep this loop running forever. Clear
@@ -47,9 +47,11 @@ def unclaimed(
     while cursor:
         page = client.page(queue, cursor, omit_values=True)
         cursor = page.next
-        # A task at version 0 is never claimed. If it has a claimant, that client inserted it over EntroQ's protocol.
         yield [
-            task
-            for task in page.tasks
-            if errors.matches(task) and not (task.claimant and task.version and task.at > now_ms)
+            task for task in page.tasks if errors.matches(task) and not _is_claimed(task, now_ms)
         ]
+
+
+def _is_claimed(task: "Task", now_ms: int) -> bool:
+    # A task at version 0 is never claimed. If it has a claimant, that client inserted it over EntroQ's protocol.
+    return bool(task.claimant) and task.version > 0 and task.at > now_ms

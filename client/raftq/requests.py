@@ -1,4 +1,4 @@
-"""Turn tasks, inserts and changes into the documents that are sent."""
+"""Turn the arguments of calls, such as inserts and changes, into the documents and fields that are sent."""
 
 from collections.abc import Iterable, Sequence
 from typing import Literal, TypeVar
@@ -34,7 +34,7 @@ def insert_document(insert: Insert, value_bytes_max: int) -> documents.Insert:
         raise InvalidRequest("at most one of at and delay can be given")
     value, value_b64 = encode_value(insert.value, value_bytes_max)
     delay_ms, expires_ms, keep_ms = insert.delay_ms, insert.expires_ms, insert.keep_ms
-    # An option that is None is not sent, so that its default applies.
+    # None means the default, also in the fields whose type does not allow None, because callers may be untyped.
     return documents.Insert(
         queue=insert.queue,
         id=UNSET if insert.id is None else insert.id,

@@ -24,7 +24,7 @@ if sys.version_info >= (3, 14):
 
     def annotations_of(function: Callable[..., Any]) -> dict[str, Any]:
         """Return the annotations of a function. Names that are not defined yet become forward references."""
-        if not hasattr(function, "__annotate__"):
+        if not hasattr(function, "__annotate__"):  # such as a partial or a callable object
             return getattr(function, "__annotations__", {})
         return annotationlib.get_annotations(function, format=annotationlib.Format.FORWARDREF)
 else:

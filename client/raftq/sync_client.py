@@ -118,7 +118,8 @@ class Client:
     def close(self) -> None:
         """Close the connections and end the thread. Idempotent.
 
-        Waiting calls fail. A call whose request was already sent may still get its answer.
+        Calls that wait for the cluster fail. A call whose request was already sent may still get its answer. With
+        gevent, a coroutine of :meth:`run` that waits for something else is not cancelled.
         """
         with self._lock:
             self._is_closed = True
@@ -135,15 +136,16 @@ class Client:
         return self._run_in_loop(start(self._client))
 
     def call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`run`, but twice as fast. Only for a coroutine that makes one call at a time.
+        """Like :meth:`run`, but without a switch of threads. Only for a coroutine that makes one call at a time.
 
         The coroutine runs in the caller's thread until it needs the event loop, for example to retry a call.
         """
         coroutine = start(self._client)
+        # If the caller has a running loop, ``event_loop.enter_loop`` would take it for the client's and not yield.
         if self._needs_loop or running_loop() is not None:
             return self._run_in_loop(coroutine)
         try:
-            coroutine.send(None)  # runs until the coroutine ends or calls enter_loop()
+            coroutine.send(None)  # runs until the coroutine ends or ``enter_loop`` yields
         except StopIteration as stop:
             result: R = stop.value
             return result

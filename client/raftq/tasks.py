@@ -2,7 +2,7 @@
 
 A :class:`Task` is a copy as of one version. It never changes; a call that changes the task in the cluster returns a new
 copy. To save bytes, the answer to a change leaves out what the client already knows, such as the value.
-:func:`with_values` puts that back, so that callers always get complete tasks.
+:func:`complete_reply` puts that back, so that callers always get complete tasks.
 """
 
 from collections.abc import Iterable, Sequence
@@ -177,7 +177,8 @@ class Insert:
     customer a ``group``, and none has to wait for all tasks of another one.
 
     With ``expires``, the cluster deletes the task if no client has claimed it within that time after it became ready.
-    With ``keep``, the expired task is first kept for that long in ``QUEUE/done/gc=0``.
+    With ``keep``, the expired task is first kept for that long in the queue ``QUEUE/done/gc=0``. The cluster deletes
+    the ready tasks of any queue whose name ends in ``/gc=0``.
     """
 
     queue: str
@@ -287,7 +288,10 @@ class TaskPage(TaskList, kw_only=True):
 
 
 class ClaimedTasks(TaskList, kw_only=True):
-    """The answer of a claim. ``gone`` means that this key claimed tasks earlier, which the caller no longer holds."""
+    """The answer of a claim.
+
+    ``gone`` means that the request's idempotency key has claimed tasks earlier, which the caller no longer holds.
+    """
 
     gone: bool = False
 
@@ -313,7 +317,7 @@ def versions_of(tasks: Iterable[Task | Target]) -> list[documents.Target]:
     return [documents.Target(id=task.id, version=task.version) for task in tasks]
 
 
-def with_values(
+def complete_reply(
     modified: Modified, request: documents.ModifyRequest, known: Sequence[Task | None]
 ) -> Modified:
     """Fill in the values and errors that a modify reply leaves out, from the request and the old tasks ``known``."""

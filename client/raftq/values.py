@@ -1,6 +1,6 @@
 """Encode, decode and check the values of tasks and docs. A value is any JSON, or bytes.
 
-The node stores the JSON text and returns it unchanged, so integers of any size survive.
+The node stores the JSON text and returns it unchanged, so integers keep all their digits.
 """
 
 import json
@@ -28,7 +28,7 @@ def to_plain(value: object) -> object:
         TypeError: the value is not a string, number or time.
     """
     if isinstance(value, str):
-        return str.__str__(value)
+        return str.__str__(value)  # a plain copy; ``str(value)`` could return the subclass
     if isinstance(value, Integral):
         return int(value)
     # A Fraction is refused, because a float would lose precision.
@@ -42,7 +42,7 @@ def to_plain(value: object) -> object:
         if isinstance(value, kind):
             return kind.isoformat(value)
     if isinstance(value, timedelta):
-        return timedelta(value.days, value.seconds, value.microseconds)
+        return timedelta(value.days, value.seconds, value.microseconds)  # without the subclass
     raise TypeError(f"JSON cannot express {type(value).__module__}.{type(value).__qualname__}")
 
 
@@ -72,7 +72,10 @@ def encode_value(
 
 
 class cached_value(cached_property[Any]):  # noqa: N801 - a decorator
-    """A ``cached_property`` for ``value``. In Python 3.11, the original takes one lock for all objects of a class."""
+    """A ``cached_property`` without a lock, only for a property named ``value``. Two threads may both compute it.
+
+    In Python 3.11, the original takes one lock for all objects of a class.
+    """
 
     def __get__(self, instance: object, owner: type[Any] | None = None) -> Any:
         if instance is None:
@@ -83,7 +86,7 @@ class cached_value(cached_property[Any]):  # noqa: N801 - a decorator
 def decode_json(text: bytes | Raw) -> Any:
     """Decode the JSON text of a value.
 
-    Integers that exceed Python's limit for parsing (4,300 digits by default) become floats.
+    Integers that exceed Python's limit for parsing (4,300 digits by default) become infinity, as ``1e400`` does.
     """
     try:
         return _decode(text)
