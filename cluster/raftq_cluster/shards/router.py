@@ -6,7 +6,7 @@ keys: their parts are independent, so they are divided among the shards.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from functools import partial
 from itertools import starmap
 from random import Random
@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias
 
 import structlog
 
-from raftq_cluster.backends.api import Sink
+from raftq_cluster.backends.api import UNKNOWN, Sink
 from raftq_cluster.backends.raft.proposals.proposals import JoiningSink
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.core import operations as op
@@ -217,12 +217,12 @@ class Router:
         answers = []
         for home in self.with_leader(parts):
             index, outcome = await self.run(home, parts[home])
-            if isinstance(outcome, Claimed) and not found_nothing(outcome):
+            if ends_claim(outcome):
                 return index, outcome
             answers.append((index, outcome))
-        # Prefer "nothing is ready", then any other failure. "Unavailable" comes last, because it tells the client that
-        # nothing was done, which must be true of all shards.
-        return min(answers, key=lambda a: (not found_nothing(a[1]), _is_unavailable(a[1])))
+        # An unknown outcome comes first, because that shard may have leased a task. A failure is reported only if no
+        # shard could be searched.
+        return _preferred(answers, is_unknown, found_nothing, _is_refused)
 
     def with_leader(self, homes: Collection[str]) -> Collection[str]:
         """Leave out the shards without a leader, which would answer only after seconds, unless none has one."""
@@ -252,7 +252,7 @@ class Router:
         parts = {home: with_field(operation, targets=some) for home, some in by_home.items()}
         answers = await asyncio.gather(*starmap(self.run, parts.items()))
         for index, outcome in answers:
-            if isinstance(outcome, NotDone) and outcome.code == "outcome_unknown":
+            if is_unknown(outcome):
                 return index, outcome  # on a retry, the other shards replay their answers
         done = [outcome for _, outcome in answers if isinstance(outcome, Renewed)]
         if not done:
@@ -260,6 +260,26 @@ class Router:
         renewed = in_order_of(ids, [outcome.renewed for outcome in done])
         lost = in_order_of(ids, [outcome.lost for outcome in done])
         return answers[0][0], Renewed(tuple(renewed), tuple(lost))
+
+
+def _preferred(
+    answers: Sequence[IndexedOutcome], *tests: Callable[[Outcome], bool]
+) -> IndexedOutcome:
+    """Return an answer that passes the first test, or else the second, and so on; otherwise the first answer."""
+    return next((answer for test in tests for answer in answers if test(answer[1])), answers[0])
+
+
+def ends_claim(outcome: Outcome) -> bool:
+    """Return whether a shard has returned tasks or the stored answer of an earlier attempt, so that no other is asked."""
+    return isinstance(outcome, Claimed) and not found_nothing(outcome)
+
+
+def is_unknown(outcome: Outcome) -> bool:
+    return isinstance(outcome, NotDone) and outcome.code == UNKNOWN
+
+
+def _is_refused(outcome: Outcome) -> bool:
+    return isinstance(outcome, Refused)
 
 
 def _is_unavailable(outcome: Outcome) -> bool:

@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from raftq_cluster.backends.api import UNKNOWN, Sink
+from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Claim
 from raftq_cluster.core.outcomes import NotDone, Outcome
 from raftq_cluster.service.facade import STOPPING, cancel_nothing
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
-from raftq_cluster.shards.router import IndexedOutcome, Router
+from raftq_cluster.shards.router import IndexedOutcome, Router, ends_claim, is_unknown
 
 RETRY_S: Final = 0.25  # the pause before a waiting claim retries an unavailable shard
 _END: Final = ("", (0, NO_TASKS))  # the entry of the inbox that ends the wait; it names no shard
@@ -34,6 +34,7 @@ class WaitInShards:
         self._watches: dict[str, Callable[..., None]] = {}  # their cancel functions, by shard
         self._woken: set[str] = set()  # shards that count on this claim to take a task
         self._failing: set[str] = set()  # shards that were unavailable; a timer retries each
+        self._unknown: dict[str, Outcome] = {}  # by shard: a claim there may have got a task
         # What to do next: ask a shard (None), or handle the outcome of its watch.
         self._inbox = asyncio.Queue[tuple[str, IndexedOutcome | None]]()
         for home in self._parts:
@@ -72,8 +73,6 @@ class WaitInShards:
 
     async def _run(self) -> None:
         """Go on until a shard has tasks or refuses, a watch ends with nothing, or all shards are unavailable."""
-        # The outcome of a claim that may have got a task. After it, the client must not be told that nothing was done.
-        unknown = None
         while True:
             home, result = await self._inbox.get()
             index, outcome = result or await self._claim_in(home)
@@ -85,13 +84,13 @@ class WaitInShards:
             if result is None and found_nothing(outcome):
                 continue  # the shard was asked and has no task, so its watch goes on
             if isinstance(outcome, NotDone) and outcome != STOPPING:
-                unknown = outcome if outcome.code == UNKNOWN else unknown
                 if home not in self._failing:
                     self._loop.call_later(RETRY_S, self._inbox.put_nowait, (home, None))
                 self._failing.add(home)
                 if len(self._failing) < len(self._parts):
                     continue
-                outcome = unknown or outcome
+            if self._unknown and not ends_claim(outcome):
+                _, outcome = self._unknown.popitem()
             self.cancel(is_gone=False)
             self._sink(index, [outcome])
             return
@@ -110,4 +109,8 @@ class WaitInShards:
         index, outcome = await self._router.run(home, part) if part.limit else (0, NO_TASKS)
         if was_woken and not found_nothing(outcome):  # the task that woke it may still be there
             self._woken.add(home)
+        if is_unknown(outcome):
+            self._unknown[home] = outcome
+        elif part.key and found_nothing(outcome):
+            self._unknown.pop(home, None)
         return index, outcome

@@ -117,6 +117,27 @@ async def test_a_claim_that_one_shard_may_have_done_is_not_called_undone(first, 
             assert (await do(shards["main"], asked)).code == "outcome_unknown"
 
 
+@pytest.mark.parametrize("wait_ms", [0, 1])
+async def test_a_claim_that_one_shard_may_have_done_is_not_called_empty(wait_ms):
+    async with joined_shards(mail="mail") as shards:
+        shards.own("mail").submit = lambda _, sink: sink(0, [NotDone("outcome_unknown", "")])
+        asked, node = claim("/mail", "/shop", key="k", mark=b"1"), shards["main"]
+        outcome = (await node.wait_claim(asked, wait_ms))[1] if wait_ms else await do(node, asked)
+        assert outcome == NotDone("outcome_unknown", "")
+
+
+async def test_a_claim_is_empty_if_its_repetition_shows_that_the_shard_has_not_done_it(monkeypatch):
+    monkeypatch.setattr("raftq_cluster.shards.waiting.RETRY_S", 0.001)
+    async with joined_shards(mail="mail") as shards:
+        outcomes = [NotDone("outcome_unknown", ""), Claimed(())]
+        shards.own("mail").submit = lambda _, sink: sink(0, [outcomes.pop(0)])
+        asked = claim("/mail", "/shop", key="k", mark=b"1")
+        waiting = asyncio.create_task(shards["main"].wait_claim(asked, LONG_MS))
+        await until(lambda: not outcomes)
+        shards.own("main").end_waits()
+        assert (await waiting)[1] == Claimed(())
+
+
 async def test_a_repeated_claim_whose_task_is_gone_does_not_wait():
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], ("/mail", "x"))
