@@ -160,9 +160,10 @@ async def test_closing_finishes_what_was_submitted_without_telling() -> None:
     runner = ThreadRunner(asyncio.get_running_loop(), "sync")
     seen: list[object] = []
     for n in range(20):
-        runner.submit(lambda n=n: seen.append(n), lambda _error: None)
+        runner.submit(lambda n=n: seen.append(n), seen.append)
     runner.close()
     runner.close()
+    await asyncio.sleep(0)
     assert seen == list(range(20))
 
 

@@ -109,7 +109,7 @@ class ThreadRunner:
     def _run_callbacks(self) -> None:
         if self._eventfd is not None:
             os.eventfd_read(self._eventfd)
-        while self._finished:
+        while self._finished and not self._is_closed:
             done, error = self._finished.popleft()
             done(error)
 
