@@ -6,6 +6,7 @@ import gc
 import pickle
 import random
 import socket
+from unittest.mock import Mock
 
 import pytest
 from tests.support.peer_certificates import Authority
@@ -234,6 +235,14 @@ async def test_a_member_that_has_moved_need_not_wait_for_the_end_of_a_silent_con
     moved = await nodes("n2")
     moved.know(one)
     await until(lambda: moved.network.is_up("n1"))
+
+
+async def test_a_member_that_returns_to_its_configured_address_is_dialled_there(nodes):
+    one, other = await nodes("n1"), await nodes("n2")
+    one.know(other)
+    for address in ("127.0.0.1:1", other.network.address):  # the first connection is never closed
+        one.network.on_identified(Mock(), Mock(node_id="n2", address=address))
+        assert one.network._routes["n2"].address == address
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "nowhere", "10.0.0.1:7678"])

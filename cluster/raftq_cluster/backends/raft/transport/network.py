@@ -353,6 +353,8 @@ class PeerNetwork:
             # configuration does not list yet, and that needs this node's replies.
             self._advertised_addresses[peer] = hello.address
             self._update_routes()
+        elif self._advertised_addresses.pop(peer, None):  # it is back at its configured address
+            self._update_routes()
         if peer in self._routes:
             self._routes[peer].nudge()
 
