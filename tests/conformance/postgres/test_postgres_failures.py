@@ -19,6 +19,7 @@ from raftq_cluster.backends.postgres import backend, neighbours, snapshots
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
+from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified, NotDone
 
 pytestmark = pytest.mark.asyncio
@@ -279,3 +280,14 @@ async def test_a_server_that_is_killed_is_waited_for(database: Database) -> None
             assert isinstance(await subject.do(insert("z")), Modified)
         else:
             assert await ids_in(subject) == ["x", "y"]
+
+
+async def test_a_snapshot_that_is_left_to_another_node_does_not_count_as_a_quick_one(
+    database: Database,
+) -> None:
+    writer = snapshots.SnapshotWriter(database)
+    writer._last_write_s = 20.0
+    async with person_at(database) as other, other.transaction():
+        assert await other.fetchval(snapshots._LOCK.format(schema=database.schema))
+        await writer._write(Machine().snapshot(), 1, snapshots.START, 0)
+    assert writer._last_write_s == 20.0

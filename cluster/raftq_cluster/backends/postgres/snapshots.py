@@ -123,9 +123,10 @@ class SnapshotWriter:
             # Use one transaction, so that a crash leaves nothing behind and other nodes see the old snapshot until the
             # new one is complete.
             async with connection.transaction():
-                if await self._prepare_write(connection, position):
-                    await self._store(connection, snapshot, log_format, position)
-                    self._latest_index = position.log_index
+                if not await self._prepare_write(connection, position):
+                    return
+                await self._store(connection, snapshot, log_format, position)
+                self._latest_index = position.log_index
             self._last_write_s = time.monotonic() - began_s
         except (*FAILURES, StartError, TimeoutError) as error:
             _log.warning("no snapshot was written", reason=error_message(error))
