@@ -231,10 +231,12 @@ class LogConnection:
         """
         earlier: list[Row] = []
         if self._is_new or self._was_slow:
-            earlier = await self._append_marker(after, reads_format, test_ms)
+            marker_id = uuid4()
+            earlier = await self._append_marker(marker_id, after, reads_format, test_ms)
             last = earlier[-1]
-            is_far_behind = last.entry != AFTER_GAP
-            if is_far_behind or any(row.id == batch.id for row in earlier):
+            if last.id != marker_id:  # this node is far behind, and must apply these rows first
+                return earlier
+            if any(row.id == batch.id for row in earlier):  # an attempt whose reply was lost
                 return earlier
             after = Position(last.log_index, last.id)
         began_s = time.monotonic()
@@ -252,9 +254,9 @@ class LogConnection:
         return earlier + rows
 
     async def _append_marker(
-        self, after: Position, reads_format: int, test_ms: int | None
+        self, id_: UUID, after: Position, reads_format: int, test_ms: int | None
     ) -> list[Row]:
-        """Append ``AFTER_GAP``, and return the entries after ``after``. The marker is the last, unless there are many.
+        """Append ``AFTER_GAP``, and return the entries after ``after``, as ``append`` does for a batch.
 
         The inbox is held back, because its entry would come before the marker and its time would expire the leases.
         """
@@ -263,13 +265,13 @@ class LogConnection:
             reads_format=reads_format,
             holds=True,
             is_first=self._is_new,
-            new_id=uuid4(),
+            new_id=id_,
             new_entry=AFTER_GAP,
             test_ms=test_ms,
         )
         rows = await self._fetch(self._append_sql, *after, *arguments)
         # If the marker is the only new entry, the database sends its row without the bytes.
-        return [row._replace(entry=row.entry or AFTER_GAP) for row in rows]
+        return [row._replace(entry=AFTER_GAP) if row.id == id_ else row for row in rows]
 
     async def _fetch(self, sql: str, *values: Any) -> list[Row]:
         try:

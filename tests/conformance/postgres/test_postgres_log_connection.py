@@ -1,0 +1,42 @@
+"""The marker that a new connection logs before its first batch."""
+
+import pytest
+from tests.support.postgres_nodes import person_at
+
+from raftq_cluster.backends.postgres.batches import Batch
+from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.log_connection import (
+    AFTER_GAP,
+    ROWS_MAX,
+    START,
+    LogConnection,
+    Position,
+)
+from raftq_cluster.core.rules import NEWEST
+
+pytestmark = pytest.mark.asyncio
+COPY_FIRST_ENTRY = """
+INSERT INTO {0}.log SELECT n, at, timeline, server, kind, format, holds_inbox, gen_random_uuid(), taken, entry
+FROM {0}.log, generate_series(3, $1) n WHERE index = 1
+"""
+
+
+async def append_over_new_connection(database: Database) -> list[bytes]:
+    """Append a batch as a node that has applied nothing, and return the entries before it."""
+    log, batch, after, entries = LogConnection(database), Batch([], [], 0), START, []
+    await log.open()
+    while after.id != batch.id:
+        rows = await log.append(after, batch, NEWEST, hold_inbox=False, test_ms=None)
+        entries += [row.entry for row in rows]
+        after = Position(rows[-1].log_index, rows[-1].id)
+    log.close()
+    return entries[:-1]
+
+
+async def test_a_node_that_is_far_behind_does_not_take_an_old_marker_for_its_own(
+    database: Database,
+) -> None:
+    assert await append_over_new_connection(database) == [AFTER_GAP]
+    async with person_at(database) as person:
+        await person.execute(COPY_FIRST_ENTRY.format(database.schema), ROWS_MAX + 1)
+    assert (await append_over_new_connection(database))[ROWS_MAX + 1 :] == [AFTER_GAP]
