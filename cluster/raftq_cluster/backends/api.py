@@ -40,7 +40,8 @@ FIRST_PAGE: Final = "0"
 class TaskPage(NamedTuple):
     """A query for one page of a queue's tasks, or of the tasks that wait for a task. Answer: :class:`TaskRows`.
 
-    A task that stays in the queue (or keeps waiting) during the whole listing is on exactly one page.
+    A task that stays in the queue (or keeps waiting) during the whole listing is on exactly one page, unless a change
+    makes it, or a task that it follows, wait for another task.
     """
 
     query: Tasks  # without ids; with ``after``, its queue may be ""

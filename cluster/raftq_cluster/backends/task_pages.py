@@ -3,7 +3,8 @@
 Pages follow the order of insertion, but the state machine keeps no list in that order. So for the first page of a long
 queue, this module builds such a list (``_CachedListing``) over several event loop iterations, and caches it. Later
 pages use the cached list, so their cost does not depend on the queue's length. A task that stays in the queue is on
-exactly one page, even if it is changed meanwhile.
+exactly one page, even if it is changed meanwhile. The exception is a task that a change makes wait for another: it and
+its followers get new insertion numbers (``Task.seq``), as if they were deleted and inserted again.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from bisect import bisect_right
 from collections.abc import Generator, Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.backends.api import Question, TaskPage, TaskRows
@@ -44,12 +45,26 @@ class _Cursor(NamedTuple):
         return f"{self.last_seq}-{self.start_index}"
 
 
+class _Run(NamedTuple):
+    """Some tasks of a listing, sorted by insertion."""
+
+    tasks: Sequence[Task]
+    seqs: Sequence[
+        int
+    ]  # a copy of their insertion numbers, which stays sorted if a task gets a new one
+
+
+def _sorted_run(tasks: list[Task]) -> _Run:
+    tasks.sort(key=_seq)
+    return _Run(tasks, list(map(_seq, tasks)))
+
+
 class _CachedListing(NamedTuple):
-    """The tasks of a listing at one log index, in runs that are sorted by insertion."""
+    """The tasks of a listing at one log index."""
 
     machine: Machine
     as_of: int  # the log index
-    runs: Sequence[Sequence[Task]]
+    runs: Sequence[_Run]
 
     def is_current(self, machine: Machine, start_index: int) -> bool:
         """Return whether this has the tasks of ``machine`` for a listing that began at ``start_index``."""
@@ -72,7 +87,8 @@ class TaskPages:
         is_first_page = cursor.last_seq == 0
         if is_first_page or cached is None or not cached.is_current(machine, cursor.start_index):
             cached = await _build_listing(machine, *listing)
-            if sum(map(len, cached.runs)) > TASKS_PER_STEP:  # a shorter one is quickly built again
+            # A shorter listing is quickly built again.
+            if sum(len(run.tasks) for run in cached.runs) > TASKS_PER_STEP:
                 self._add_to_cache(listing, cached)
         if not cursor.start_index:
             cursor = cursor._replace(start_index=cached.as_of)
@@ -104,12 +120,12 @@ async def _build_listing(machine: Machine, name: str, awaited_id: str) -> _Cache
     """Collect the tasks that wait for ``awaited_id``, or else those of the queue ``name``, in insertion order."""
     if awaited_id:
         followers = list(machine.links.followers.get(awaited_id, {}).values())
-        return _CachedListing(machine, machine.index, [followers])
+        return _CachedListing(machine, machine.index, [_sorted_run(followers)])
     index, queue = machine.index, machine.queues.get(name)
     if queue is None:
         return _CachedListing(machine, index, ())
     if queue.size <= TASKS_PER_STEP:
-        return _CachedListing(machine, index, [sorted([*queue.ready, *queue.waiting], key=_seq)])
+        return _CachedListing(machine, index, [_sorted_run([*queue.ready, *queue.waiting])])
     # Capture the tasks as they are now, because the queue can change between iterations. For a queue with groups,
     # copying all tasks is cheaper than capturing the list of every group. The views also yield None, which is skipped.
     members = (
@@ -120,7 +136,7 @@ async def _build_listing(machine: Machine, name: str, awaited_id: str) -> _Cache
     runs = []
     while batch := list(islice(members, TASKS_PER_STEP)):
         run = [task for task in batch if task is not None and task.queue.name == name]
-        runs.append(sorted(run, key=_seq))
+        runs.append(_sorted_run(run))
         await asyncio.sleep(0)
     return _CachedListing(machine, index, runs)
 
@@ -129,17 +145,18 @@ def _next_page(page: TaskPage, cached: _CachedListing, cursor: _Cursor) -> TaskR
     """Return the next page of tasks that still exist and match. Examine at most ``TASKS_PER_STEP`` tasks."""
     query = page.query
     rows: list[TaskRow] = []
-    tasks = merge(*[_tasks_after(run, cursor.last_seq) for run in cached.runs], key=_seq)
-    for examined, task in enumerate(tasks, 1):
+    tasks = merge(*[_tasks_after(run, cursor.last_seq) for run in cached.runs], key=itemgetter(0))
+    for examined, (seq, task) in enumerate(tasks, 1):
         if _matches(task, page):
             rows.append(task.row()._replace(value=b"") if query.omit_values else task.row())
         if len(rows) == query.limit or examined == TASKS_PER_STEP:
-            return TaskRows(rows, next=str(cursor._replace(last_seq=task.seq)))
+            return TaskRows(rows, next=str(cursor._replace(last_seq=seq)))
     return TaskRows(rows, next="")
 
 
-def _tasks_after(run: Sequence[Task], after_seq: int) -> Iterator[Task]:
-    return map(run.__getitem__, range(bisect_right(run, after_seq, key=_seq), len(run)))
+def _tasks_after(run: _Run, last_seq: int) -> Iterator[tuple[int, Task]]:
+    rest = range(bisect_right(run.seqs, last_seq), len(run.seqs))
+    return zip(map(run.seqs.__getitem__, rest), map(run.tasks.__getitem__, rest), strict=True)
 
 
 def _matches(task: Task, page: TaskPage) -> bool:

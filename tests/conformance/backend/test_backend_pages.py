@@ -98,3 +98,20 @@ async def test_a_task_that_joined_a_queue_after_an_older_listing_is_in_the_next_
         rows, cursor = await subject.ask(page_of(cursor=cursor, limit=2))
         seen |= {row.id for row in rows}
     assert seen == {moved, *ids}
+
+
+async def test_a_task_that_begins_to_wait_for_another_does_not_hide_the_rest_of_a_long_queue(
+    subject: Subject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 4)
+    ids = await fill(subject, 9)
+    rows, cursor = await subject.ask(page_of(limit=1))
+    (last,) = await subject.ask(queries.Tasks("/a", "", (ids[3],), 1, True))
+    fields = modify(changes=[change(last)])[1:]
+    waits = op.Transact(op.TRANSACT, *fields, (), (), ((),) * 5, links=[(0, (ids[8],))])
+    assert (await subject.do(waits)).changed[0].after == ids[8]
+    seen = [row.id for row in rows]
+    while cursor:
+        rows, cursor = await subject.ask(page_of(cursor=cursor, limit=1))
+        seen += [row.id for row in rows]
+    assert seen == ids
