@@ -24,15 +24,17 @@ SILENT_CHECKS_MAX: Final = 5
 BUFFERED_BYTES_MAX: Final = 64 * 2**20  # no new request is sent while the write buffer is this full
 _MALFORMED: Final = (CodecError, PeerError, LookupError, ValueError, TypeError, UnpackException)
 
-_pack = msgspec.msgpack.Encoder(enc_hook=dict).encode  # the claims of a token are a mapping
+# The hook converts read-only mappings, such as the fields of a signed token.
+_pack = msgspec.msgpack.Encoder(enc_hook=dict).encode
 _log = structlog.get_logger(__name__)
 
 
 class ShardConnection(asyncio.Protocol):
     """One connection between shards. ``on_frame`` is called with each frame, and ``on_lost`` when the connection closes.
 
-    A malformed frame aborts the connection. ``is_server`` is true on the serving side, which stops reading requests
-    while the other side does not read the responses.
+    A malformed frame aborts the connection, also if ``on_frame`` finds it so and raises one of ``_MALFORMED``.
+    ``is_server`` is true on the serving side, which stops reading requests while the other side does not read the
+    responses. That time counts as silence.
     """
 
     def __init__(

@@ -1,4 +1,8 @@
-"""Wait for the answers of several shards to the same question, and merge them."""
+"""Wait for the answers of several shards to the same read, and merge them.
+
+A verb's reply lists *documents* (structs), and a dialect's query gets *rows* (named tuples). Both have the same fields.
+While a queue moves to another shard, both its new and its old shard answer for it, in this order.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
@@ -15,7 +19,7 @@ T = TypeVar("T")
 
 _MERGE_RULES: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     # verb: (the list field of its reply, the sort key of the merged list)
-    "tasks": ("tasks", lambda _: 0),
+    "tasks": ("tasks", lambda _: 0),  # keep the order of the shards
     "queues": ("queues", lambda queue: queue.name),
     "namespaces": ("namespaces", lambda namespace: namespace.name),
     "settings": ("settings", lambda settings: settings.pattern),
@@ -24,7 +28,8 @@ _MERGE_RULES: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
     "workers": ("workers", lambda worker: -worker.asked_at),
     "durations": ("queues", lambda queue: queue.name),
 }
-_COUNTS: Final = ("tasks", "ready", "claimed", "delayed")
+# The fields that are added up: of a queue, of the total of all queues, and of a reply to "series".
+_QUEUE_COUNTS: Final = ("tasks", "ready", "claimed", "delayed")
 _TOTALS: Final = ("queues", "ready", "paused", "claimed", "delayed", "failed", "finished")
 _SERIES: Final = ("inserted", "claimed", "done", "retried", "failed")
 
@@ -38,31 +43,31 @@ async def answers_of(
     """Return the answers by shard, in the order of ``requests``.
 
     As soon as ``is_enough`` accepts the answers so far, the other shards are left out. With ``is_partial``, shards that
-    cannot answer are left out too.
+    cannot answer are left out too, if at least one has answered.
 
     Raises:
         Refusal: that of a shard. It is ``task_not_found`` only if no shard has another reason.
     """
-    running = {asyncio.ensure_future(request): home for home, request in requests.items()}
+    running = {asyncio.ensure_future(request): shard for shard, request in requests.items()}
     answers: dict[str, T] = {}
     refusals: list[Refusal] = []
     try:
         while running and not is_enough(answers.values()):
             done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
             task = done.pop()
-            home = running.pop(task)
+            shard = running.pop(task)
             try:
-                answers[home] = task.result()
+                answers[shard] = task.result()
             except Refusal as refusal:
-                if refusal.code in ("invalid", "forbidden"):
+                if refusal.code in ("invalid", "forbidden"):  # the request itself is wrong
                     raise
                 refusals.append(refusal)
     finally:
         for task in running:
             task.cancel()
-    if refusals and not (is_enough(answers.values()) or (is_partial and answers)):
-        raise min(refusals, key=lambda refusal: refusal.code == "task_not_found")
-    return {home: answers[home] for home in requests if home in answers}
+    if not refusals or is_enough(answers.values()) or (is_partial and answers):
+        return {shard: answers[shard] for shard in requests if shard in answers}
+    raise next((refusal for refusal in refusals if refusal.code != "task_not_found"), refusals[0])
 
 
 def has_all(ids: Collection[str], lists: Iterable[Iterable[Any]]) -> bool:
@@ -93,21 +98,29 @@ def merge_replies(verb: str, document: Any, replies: Sequence[Any]) -> Any:
         sums = {name: list(map(sum, zip(*[getattr(reply, name) for reply in replies], strict=True)))
                 for name in _SERIES}  # fmt: skip
         return replace(first, **sums)
-    name, _ = _MERGE_RULES[verb]
-    ids = document.id if verb == "tasks" else ()
-    items = merge_lists(verb, [getattr(reply, name) for reply in replies], ids)
-    if getattr(document, "sort", "") == "tasks":
-        items.sort(key=lambda queue: -queue.tasks)
-    # Never truncate a page, because the next page would then skip the dropped items.
-    limit = None if getattr(document, "cursor", "") else getattr(document, "limit", None)
-    fields: dict[str, Any] = {name: items[:limit]}
-    # The next page of a queue is in its new shard. The tasks that wait for a given task are all in one shard.
     if verb == "tasks":
-        more = [reply.next for reply in replies if reply.next]
-        fields["next"] = first.next if document.queue else (*more, UNSET)[0]
-    if (total := getattr(first, "total", UNSET)) is not UNSET:
-        fields["total"] = replace(total, **_sums([reply.total for reply in replies], _TOTALS))
-    return replace(first, **fields)
+        return _merge_task_replies(document, replies)
+    field, _ = _MERGE_RULES[verb]
+    items = merge_lists(verb, [getattr(reply, field) for reply in replies], ())
+    if verb == "queues" and document.sort == "tasks":  # only these replies have a total
+        items.sort(key=lambda queue: -queue.tasks)
+        totals = _sums([reply.total for reply in replies], _TOTALS)
+        first = replace(first, total=replace(first.total, **totals))
+    limit = getattr(document, "limit", None)  # "settings", "needs" and "workers" have none
+    return replace(first, **{field: items[:limit]})
+
+
+def _merge_task_replies(document: Any, replies: Sequence[Any]) -> Any:
+    tasks = merge_lists("tasks", [reply.tasks for reply in replies], document.id)
+    if (
+        not document.cursor
+    ):  # a page is never cut, because the next page would skip the dropped tasks
+        tasks = tasks[: document.limit]
+    if document.queue:  # later pages are read only from the queue's new shard
+        cursor = replies[0].next
+    else:  # only a request with ``after`` has pages, and all its tasks are in one shard
+        cursor = next((reply.next for reply in replies if reply.next), UNSET)
+    return replace(replies[0], tasks=tasks, next=cursor)
 
 
 def _merge_queues(queues: Sequence[Any]) -> list[Any]:
@@ -118,7 +131,9 @@ def _merge_queues(queues: Sequence[Any]) -> list[Any]:
         if first is not queue:
             copy: Any = QueueStats._replace if isinstance(queue, QueueStats) else replace
             claims = max(first.max_claims, queue.max_claims)
-            by_name[queue.name] = copy(first, **_sums([first, queue], _COUNTS), max_claims=claims)
+            by_name[queue.name] = copy(
+                first, **_sums([first, queue], _QUEUE_COUNTS), max_claims=claims
+            )
     return list(by_name.values())
 
 

@@ -1,7 +1,7 @@
 """Forward requests to another shard through one of its nodes, preferably the leader.
 
-``Link`` has the same interface as ``Service``. If a connection breaks, the operations sent on it end with an unknown
-outcome. The client then retries with the same idempotency key, which the other shard recognises.
+``Link`` has the methods of ``Service`` that the router needs. If a connection breaks, the operations sent on it end with
+an unknown outcome. The client then retries with the same idempotency key, which the other shard recognises.
 """
 
 import asyncio
@@ -40,7 +40,9 @@ _log = structlog.get_logger(__name__)
 
 class _Request(NamedTuple):
     connection: ShardConnection
-    sink: Sink  # gets the results: the outcomes of operations, or the answer or ``Refusal`` of a question
+    sink: (
+        Sink  # gets the results: the outcomes of operations, or the answer or ``Refusal`` of a read
+    )
     size: int  # the number of results
     waits: bool  # whether it is a long poll, which can take minutes
     results: list[Any]  # those received so far
@@ -58,7 +60,8 @@ class Link:
         self._stopping_address = ""  # the address of a node that has announced that it is stopping
         self._address = ""  # the address of the node to which requests go
         self._current: ShardConnection | None = None
-        # ``_current`` takes new requests. Earlier connections stay here until they close, because replies may follow.
+        # ``_current`` takes new requests. Earlier connections stay here, because replies may follow, until they close
+        # themselves for lack of input.
         self._connections: set[ShardConnection] = set()
         self._numbers = count(1)  # request numbers, which the replies repeat
         self._pending: dict[int, _Request] = {}
@@ -95,8 +98,8 @@ class Link:
                 known = dict.fromkeys((*self._status.members, *self._file.shards[self._name].nodes))
                 # Try the node that was used last after all others.
                 await self._reconnect(sorted(known, key=self._address.__eq__))
-            elif self._status.address not in ("", self._address, self._stopping_address):
-                await self._reconnect([self._status.address])  # the leader
+            elif self._status.leader_address not in ("", self._address, self._stopping_address):
+                await self._reconnect([self._status.leader_address])
             self._send(wire.STATUS, None, self._on_status)
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_S if self._current is None else STATUS_S):
@@ -141,9 +144,9 @@ class Link:
 
     def _on_status(self, _index: int, results: Sequence[Any]) -> None:
         if not isinstance(results[0], NotDone):
-            leader = self._status.address
+            leader = self._status.leader_address
             self._status = ShardStatus(*results[0][:4])  # a later version may add fields
-            if self._status.address != leader:
+            if self._status.leader_address != leader:
                 self._stopping_address = ""
                 self._changed.set()
 
@@ -158,7 +161,7 @@ class Link:
                 self._pending.pop(number).sink(body[0], request.results)
 
     def _send(self, kind: str, body: Any, sink: Sink, size: int = 1, *, waits: bool = False) -> int:
-        """Send a request, and return its number. Only a question can be too large, which raises a ``Refusal``."""
+        """Send a request, and return its number. Only a read can be too large, which raises a ``Refusal``."""
         connection, number = self._current, next(self._numbers)
         if connection is None or not connection.has_room:
             why = f"no node of the shard {self._name} can be reached"
@@ -230,7 +233,7 @@ class Link:
         return index, decode(reply, verb.reply, fmt)
 
     async def _request(self, kind: str, body: Any, *, waits: bool = False) -> tuple[int, Any]:
-        """Ask a question, and return the log index and the answer."""
+        """Send a ``READ`` or an ``ASK``, and return the log index and the answer."""
         inbox = asyncio.Queue[Any]()  # unlike a future, it takes a reply after a cancellation too
         number = self._send(kind, body, lambda *reply: inbox.put_nowait(reply), waits=waits)
         try:
@@ -240,7 +243,8 @@ class Link:
             raise
         if isinstance(result, Refusal):
             raise result
-        if isinstance(result, NotDone | Claimed):  # an empty claim confirms a cancellation
+        # The other node answers every cancelled request with an empty claim.
+        if isinstance(result, NotDone | Claimed):
             why = getattr(result, "detail", f"the shard {self._name} has not answered")
-            raise Refusal("unavailable", why)  # never unknown, because a question changes nothing
+            raise Refusal("unavailable", why)  # never unknown, because a read changes nothing
         return index, result

@@ -3,6 +3,9 @@
 A queue or namespace belongs to the shard that owns the first word of its name (see ``shard_file``). So does a job with
 a key, because its id contains its queue. Any other task is looked for in a cache of the tasks of other shards, then in
 this node's state, and then in all shards. Tasks of this shard are not cached, so that they cost almost nothing extra.
+
+``Locator.homes`` is the fast path, which asks no other shard. If it returns "", the router takes the slow path,
+``find_home``. While a word *moves* to another shard, its queues have two possible homes, and always take the slow path.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -24,8 +27,8 @@ from raftq_cluster.shards.shard_file import ShardFile
 SEEN_MAX: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
 # Outcomes with tasks in the first field.
 _WITH_TASKS: Final = frozenset({out.Claimed, out.ClaimReplayed, out.Modified, out.Transacted})
-# The kinds of operations that can concern another shard, besides those that ``Locator.homes`` reads.
-_ROUTED_KINDS: Final = {op.TRANSACT, op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_SETTINGS, op.FORGET}
+# The kinds of operations that can concern another shard, and for which ``Locator.homes`` has no fast path.
+_SLOW_KINDS: Final = {op.TRANSACT, op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_SETTINGS, op.FORGET}
 
 
 class Located(NamedTuple):
@@ -36,11 +39,13 @@ class Located(NamedTuple):
 
 
 class Locator:
-    """Finds shards. ``own`` is the service of this node's shard, and ``at`` returns that or the link to another."""
+    """Finds shards. ``own`` is the service of this node's shard, and ``shard`` returns a service or link by name."""
 
-    def __init__(self, own: Service, file: ShardFile, at: Callable[[str], Service | Link]) -> None:
+    def __init__(
+        self, own: Service, file: ShardFile, shard: Callable[[str], Service | Link]
+    ) -> None:
         self.seen: dict[str, str] = {}  # id of a task -> the other shard where it was seen last
-        self._own, self._file, self._at = own, file, at
+        self._own, self._file, self._shard = own, file, shard
 
     # --- without asking other shards; "" means unknown, moving or several shards ------------------
 
@@ -60,7 +65,7 @@ class Locator:
             elif kind == op.GUARD:
                 (home,) = self.homes([op.unwrap(operation)])
             else:
-                home = "" if kind in _ROUTED_KINDS else self._file.own
+                home = "" if kind in _SLOW_KINDS else self._file.own
             homes.append(home)
         return homes
 
@@ -74,9 +79,11 @@ class Locator:
         return common_home([*map(self._file.home, queues), *map(task_home, ids)])
 
     def home_to_change(self, id_: str) -> str:
-        """Return the shard of a task, or "" for a task of this shard that was never claimed.
+        """Return the shard of a task that is to be changed, or "" if all shards must be asked.
 
-        Another shard may have the same id, so all shards are asked before such a task is changed.
+        Two shards may have the same id. So a task of this shard is taken to be the right one only if it was ever claimed,
+        which is the usual case of a worker that finishes its task. ``task_claims`` counts a task's claims, and is None
+        if this shard has no such task.
         """
         if ":" in id_ and (queue := _queue_of_key(id_)):  # the first test saves a call
             return self._file.home(queue)
@@ -110,10 +117,13 @@ class Locator:
         ids = tuple(id_ for id_ in known if id_ not in homes)
         if not ids:
             return Located(homes, set())
-        # A task would start early if one that it awaits were overlooked. Then all shards must give a current answer.
+        # Awaited tasks need a current answer from every shard, because a task would start early if one were overlooked.
+        # Tasks to change do not, because the router tries every shard before it reports a task as missing.
         is_lenient = not awaited
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
-        reads = {home: self._at(home).read(query, stale=is_lenient) for home in self._file.shards}
+        reads = {
+            home: self._shard(home).read(query, stale=is_lenient) for home in self._file.shards
+        }
         answers = await answers_of(reads, is_partial=is_lenient)
         for home, answer in answers.items():
             for id_, *_ in answer.value:
@@ -122,12 +132,18 @@ class Locator:
         return Located(homes, set() if len(answers) == len(reads) else ids - homes.keys())
 
     def _choose(self, id_: str, will_change: bool, first: str, second: str) -> str:
-        """Refuse an id that two shards have, unless it is that of a job with a key, whose word is moving."""
-        last_seen = self.seen.get(id_, self._file.own)
-        # Changing the wrong job would do harm, so this node must have seen the job, or it must be claimed here.
-        is_guess = id_ not in self.seen and not self._own.task_claims(id_)
-        if _queue_of_key(id_) and last_seen in (first, second) and not (will_change and is_guess):
-            return last_seen
+        """Return which of two shards with the same id is meant, or refuse the request."""
+        if _queue_of_key(
+            id_
+        ):  # while a word moves, both its shards can have a job with the same key
+            if id_ in self.seen:
+                meant = self.seen[id_]
+            elif will_change and not self._own.task_claims(id_):
+                meant = ""  # do not guess, because changing the wrong job would do harm
+            else:
+                meant = self._file.own
+            if meant in (first, second):
+                return meant
         why = f"the shards {first} and {second} both have a task {id_}"
         raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
 
@@ -135,8 +151,8 @@ class Locator:
         """Return the shard of an operation, or "" if its tasks are gone or undecided. Refuse it if it needs two."""
         parts, awaited = list(parts_of(operation)), awaited_by(operation)
         inserted = {part.id: part.owners(self._file) for part in parts if part.insert is not None}
-        by_id = {part.id for part in parts if not part.name}
-        homes, undecided = await self.locate(by_id - inserted.keys(), awaited - inserted.keys())
+        to_change = {part.id for part in parts if not part.name}
+        homes, undecided = await self.locate(to_change - inserted.keys(), awaited - inserted.keys())
         # The shards that can execute each part: two while its word moves. Tasks that do not exist are left out.
         shards_of = {
             part: part.owners(self._file) if part.name else (homes[part.id],)
@@ -145,11 +161,16 @@ class Locator:
         }
         if undecided or not shards_of:
             return ""
-        # The first part decides. While its word moves, a new task goes to the old shard if it waits for a task there.
+        # The first part decides. While its word moves, it has two candidates: the new shard, and then the old one.
+        # A shard that has an awaited task is preferred, because a task can wait only within its shard.
         candidates = next(iter(shards_of.values()))
-        home = next((name for name in candidates if name in map(homes.get, awaited)), candidates[0])
-        for id_ in awaited & (inserted.keys() | homes.keys()):  # any other has ended already
-            _refuse_wait_elsewhere(home, id_, inserted.get(id_) or [homes[id_]])
+        awaited_homes = {homes[id_] for id_ in awaited if id_ in homes}
+        home = next((shard for shard in candidates if shard in awaited_homes), candidates[0])
+        for id_ in awaited:  # one that is neither inserted nor found has ended already
+            if id_ in inserted:
+                _refuse_wait_elsewhere(home, id_, inserted[id_])
+            elif id_ in homes:
+                _refuse_wait_elsewhere(home, id_, [homes[id_]])
         _refuse_parts_elsewhere(home, shards_of)
         return home
 

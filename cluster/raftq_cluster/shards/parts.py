@@ -1,4 +1,7 @@
-"""Extract the queues, docs and tasks that an operation names, from which the router finds its shard. Pure."""
+"""Read and replace the fields of an operation by which it is routed. Pure.
+
+Here, a *part* of an operation is a queue, namespace or task that it names.
+"""
 
 from collections.abc import Iterator
 from itertools import chain, starmap
@@ -14,21 +17,24 @@ class Part(NamedTuple):
 
     name: str  # a queue or namespace; "" if the part is a task that is named only by its id
     id: str = ""  # of the task
-    is_pinned: bool = False  # docs and integer ids stay in the old shard while their word moves
+    # Whether it stays in the old shard while its word moves to another (see ``moving``). That is true of docs, and of
+    # tasks with integer ids, which are inserted and claimed with ``serial``.
+    is_pinned: bool = False
     insert: int | None = None  # for an insert, its position in the request
 
     def owners(self, file: ShardFile) -> tuple[str, ...]:
         """Return the shards that can execute this part, which must have a name."""
-        shards = file.owners(self.name)
-        return shards[-1:] if self.is_pinned else shards
+        return (file.old_owner(self.name),) if self.is_pinned else file.owners(self.name)
 
 
 def parts_of(operation: Any) -> Iterator[Part]:
     """Yield the parts that decide the shard of a claim, a modification or the like. A renewal has none."""
-    inner = op.unwrap(operation)  # from another shard, it can be a plain tuple; [0] is its kind
+    # [0] is the kind. An operation that another shard has sent inside a wrapper is a plain tuple. Only claims and
+    # ``Settle`` are never wrapped, so that their fields always have names.
+    inner = op.unwrap(operation)
     if inner[0] == op.CLAIM:
         yield from (Part(queue, is_pinned=inner.serial) for queue in inner.queues)
-    elif inner[0] == SETTLE:
+    elif inner[0] == SETTLE:  # completes, renews or releases a task by its integer id
         yield Part(inner.queue, is_pinned=True)
     elif inner[0] == op.CLAIM_DOCS:
         claim = op.ClaimDocs(*inner)
@@ -60,7 +66,9 @@ def pattern_of(operation: Any) -> str:
 
 
 def with_field(operation: Any, **field: Any) -> Any:
-    """Return a copy of an operation with a field replaced. A wrapper with the client's rights is kept."""
-    if operation[0] == op.GUARD:
+    """Return a copy of an operation with a field replaced, inside its wrapper with the client's rights if it has one."""
+    if isinstance(
+        operation, op.Restricted
+    ):  # the other wrapper, ``WhenFull``, is added after routing
         return operation._replace(operation=with_field(operation.operation, **field))
     return operation._replace(**field)

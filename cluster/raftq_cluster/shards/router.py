@@ -2,6 +2,9 @@
 
 One shard executes an operation as a whole. The exceptions are claims, renewals, settings and deletions of idempotency
 keys: their parts are independent, so they are divided among the shards.
+
+While a queue moves to another shard, an insert is first *closed* in the old shard, so that this shard can never execute
+it too. ``moving`` explains how.
 """
 
 import asyncio
@@ -31,8 +34,10 @@ from raftq_cluster.shards.parts import parts_of, pattern_of, with_field
 from raftq_cluster.shards.shard_file import ShardFile
 from raftq_cluster.shards.wire import outcome_of
 
-CHECK_S: Final = 60.0  # between two checks for what moving words have left behind
-RETRY_S: Final = 1.0  # the pause after a check that has failed
+CHECK_S: Final = 60.0  # between two rounds of ``_keep_tidying``
+RETRY_S: Final = 1.0  # the pause after a round that has failed
+# The outcome for a client that retries a closed insert in the old shard. The new shard may have executed the insert.
+MOVED: Final = NotDone(UNKNOWN, "this queue moves to another shard: ask again")
 
 IndexedOutcome: TypeAlias = tuple[int, Outcome]
 
@@ -53,7 +58,7 @@ class Router:
         self._own = own
         self._connect = connect
         self.links: dict[str, Link] = {}
-        self.locator = Locator(own, file, self.at)
+        self.locator = Locator(own, file, self.shard)
         self._stray = ""  # a queue or namespace in this shard that belongs to another
         self._tasks: set[asyncio.Task[None]] = set()
         self._checking = asyncio.Future[None]()  # ``_apply_file`` replaces it with a task
@@ -67,10 +72,10 @@ class Router:
         # A queue may have moved to another shard. End the waiting claims, so that their clients retry and wait there.
         self.end_waits()
         self._checking.cancel()
-        self._checking = asyncio.create_task(self._keep_checking())
+        self._checking = asyncio.create_task(self._keep_tidying())
 
-    async def _keep_checking(self) -> None:
-        """Look for what moving words have left behind: now, and then periodically."""
+    async def _keep_tidying(self) -> None:
+        """Periodically look for queues that belong to another shard, and copy the settings of queues that move here."""
         while True:
             try:
                 self._stray = await moving.find_stray(self._own, self.file)
@@ -80,7 +85,7 @@ class Router:
                 await asyncio.sleep(RETRY_S)
 
     async def stop(self) -> None:
-        """Stop checking for leftovers, and close the connections to all shards."""
+        """Stop tidying, and close the connections to all shards. Requests in flight there get an unknown outcome."""
         self._checking.cancel()
         await asyncio.gather(*[link.stop() for link in self.links.values()])
 
@@ -105,19 +110,19 @@ class Router:
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             self.locator.remember(home, outcomes)
             if Refused in map(type, outcomes):
-                outcomes = [moving.MOVED if moving.is_closed(item) else item for item in outcomes]
+                outcomes = [MOVED if moving.is_closed(item) else item for item in outcomes]
             sink(index, outcomes)
 
         return on_outcomes
 
-    def at(self, home: str) -> Service | Link:
+    def shard(self, home: str) -> Service | Link:
         """Return the service of a shard, or the link to it."""
         return self._own if home == self.file.own else self.links[home]
 
     def split(
         self, operations: list[op.Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[op.Operation], list[Any]]]:
-        """See ``Shards.split``. An operation whose shard is not known yet is a group of its own."""
+        """See ``split`` in ``service/api.py``. An operation whose shard is not known yet is a group of its own."""
         if home := common_home(self.locator.homes(operations[:1] if is_one_queue else operations)):
             routed = _Routed(operations)
             routed.home = home
@@ -142,16 +147,16 @@ class Router:
             if home:
                 self._submit_to(home, [operation], joining.sink_of(position))
             else:
-                self.start(self._execute_into(joining.sink_of(position), operation))
+                self.spawn(self._execute_into(joining.sink_of(position), operation))
 
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run a coroutine, and keep a reference to it until it ends."""
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine as a task, and keep a reference to the task until it ends."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
     def _submit_to(self, home: str, operations: Sequence[op.Operation], sink: Sink) -> None:
-        self.at(home).submit(operations, self.sink_for(home, sink))
+        self.shard(home).submit(operations, self.sink_for(home, sink))
 
     async def _execute_into(self, sink: Sink, operation: Any) -> None:
         """Find the shards of an operation, asking them if necessary, and execute it. Errors become outcomes."""
@@ -169,54 +174,59 @@ class Router:
         if kind == op.CLAIM:
             return await self._claim(operation)
         if kind == op.FORGET:
+            # Any shard may have the keys. If one misses this, it only keeps them until they expire.
             for link in self.links.values():
                 link.submit([operation], discard_outcomes)
-            return await self.run(self.file.own, operation)
+            return await self.run_in(self.file.own, operation)
         if pattern := pattern_of(operation):
             homes = self.file.matching([pattern])
-            answers = await asyncio.gather(*[self.run(home, operation) for home in homes])
+            answers = await asyncio.gather(*[self.run_in(home, operation) for home in homes])
             # A change of settings goes to every shard that the pattern matches. Report the first failure, if any.
-            return min(answers, key=lambda answer: isinstance(answer[1], out.Done))
+            return _preferred(answers, lambda outcome: not isinstance(outcome, out.Done))
         if kind == op.RENEW:
             return await self._renew(operation)
         if home := await self.locator.find_home(operation):
-            return await self._run_once(home, operation)
+            return await self._run_without_duplicate(home, operation)
         return await self._try_all(operation)
 
-    async def _run_once(self, home: str, operation: Any) -> IndexedOutcome:
-        """Execute an operation in ``home``, unless the old shard of a moving queue has done its inserts: see ``moving``."""
+    async def _run_without_duplicate(self, home: str, operation: Any) -> IndexedOutcome:
+        """Execute an operation in ``home``, unless its inserts cannot be closed in the old shards of their queues."""
         queues = [part.name for part in parts_of(operation) if part.insert is not None]
-        for old in {self.file.owners(queue)[-1] for queue in queues} - {home}:
-            index, (outcome,) = await submitted(self.at(old).submit, [moving.closed(operation)])
-            if (answer := moving.first_answer(outcome)) is not None:
+        for old in {self.file.old_owner(queue) for queue in queues} - {home}:
+            # This bypasses ``sink_for``, which would turn the expected refusal into ``MOVED``.
+            index, (outcome,) = await submitted(
+                self.shard(old).submit, [moving.closing_copy(operation)]
+            )
+            if (answer := moving.answer_from_old_shard(outcome)) is not None:
                 return index, answer
-        return await self.run(home, operation)
+        return await self.run_in(home, operation)
 
-    async def run(self, home: str, operation: op.Operation) -> IndexedOutcome:
+    async def run_in(self, home: str, operation: op.Operation) -> IndexedOutcome:
         """Execute an operation in the shard ``home``."""
         index, (outcome,) = await submitted(partial(self._submit_to, home), [operation])
         return index, outcome
 
     async def _try_all(self, operation: op.Operation) -> IndexedOutcome:
-        """Try an operation on each shard in turn, because its tasks were not found.
+        """Try an operation whose tasks were not found on each shard in turn, first on those that have a leader.
 
         The request can be a retry whose first attempt deleted the tasks. One shard then has the stored answer.
         """
         answers = []
-        for home in sorted(self.file.shards, key=lambda home: not self.at(home).status().leader):
-            index, outcome = await self.run(home, operation)
+        led = self.with_leader(self.file.shards)
+        for home in [*led, *[home for home in self.file.shards if home not in led]]:
+            index, outcome = await self.run_in(home, operation)
             if not (_lacks_tasks(outcome) or _is_unavailable(outcome)):
                 return index, outcome
             answers.append((index, outcome))
         # Prefer "unavailable" to "the tasks are missing", because the unavailable shard may have them.
-        return min(answers, key=lambda answer: _lacks_tasks(answer[1]))
+        return _preferred(answers, _is_unavailable)
 
     async def _claim(self, claim: op.Claim) -> IndexedOutcome:
         """Try a claim on each shard until one returns tasks, or the stored answer of an earlier attempt."""
-        parts = self.parts_of_claim(claim)
+        claims = self.claims_by_shard(claim)
         answers = []
-        for home in self.with_leader(parts):
-            index, outcome = await self.run(home, parts[home])
+        for home in self.with_leader(claims):
+            index, outcome = await self.run_in(home, claims[home])
             if ends_claim(outcome):
                 return index, outcome
             answers.append((index, outcome))
@@ -226,9 +236,9 @@ class Router:
 
     def with_leader(self, homes: Collection[str]) -> Collection[str]:
         """Leave out the shards without a leader, which would answer only after seconds, unless none has one."""
-        return [home for home in homes if self.at(home).status().leader] or homes
+        return [home for home in homes if self.shard(home).status().leader] or homes
 
-    def parts_of_claim(self, claim: op.Claim) -> dict[str, op.Claim]:
+    def claims_by_shard(self, claim: op.Claim) -> dict[str, op.Claim]:
         """Split a claim by shard, in random order. A retry with the same idempotency key gets the same order."""
         queues = defaultdict[str, list[str]](list)
         for part in parts_of(claim):
@@ -250,7 +260,7 @@ class Router:
             if id_ not in undecided:
                 by_home[homes.get(id_, self.file.own)].append((id_, version))
         parts = {home: with_field(operation, targets=some) for home, some in by_home.items()}
-        answers = await asyncio.gather(*starmap(self.run, parts.items()))
+        answers = await asyncio.gather(*starmap(self.run_in, parts.items()))
         for index, outcome in answers:
             if is_unknown(outcome):
                 return index, outcome  # on a retry, the other shards replay their answers
@@ -275,6 +285,7 @@ def ends_claim(outcome: Outcome) -> bool:
 
 
 def is_unknown(outcome: Outcome) -> bool:
+    """Return whether the operation may or may not have been done."""
     return isinstance(outcome, NotDone) and outcome.code == UNKNOWN
 
 

@@ -2,16 +2,19 @@
 
 A forwarded request is never forwarded again, so that it cannot loop. The forwarding node has authenticated the client
 and counts its connections. A waiting claim counts against the limit of this node, under the name of the client's token.
+
+A claim that waits in several shards ``only_watches`` here. It gets no task but a *wake-up*, ``WOKEN``, and sends that
+back in a ``WAKE`` frame if it leaves the task to the next waiter (see ``waiting``).
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
-from raftq.wire.formats import decode, encode
+from raftq.wire.formats import Format, decode, encode
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone, Outcome
@@ -26,6 +29,8 @@ from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
 from raftq_cluster.shards.parts import parts_of
 from raftq_cluster.shards.shard_file import ShardFile
+
+_NO_INDEX: Final = 0  # the log index in a response that is not based on the log
 
 _log = structlog.get_logger(__name__)
 
@@ -43,7 +48,8 @@ class ShardServer:
         self._file = file
         self._restricted = restricted
         self._waits = AuthorizedWaits(service)
-        # The cancel function of each running request, by connection and request number.
+        # The cancel function of each waiting claim and running read, by connection and request number. All take the
+        # optional argument ``is_gone``, which says that a claim's worker has ended; reads ignore it.
         self._running: dict[ShardConnection, dict[int, Callable[..., object]]] = {}
 
     def connection(self) -> ShardConnection:
@@ -55,7 +61,7 @@ class ShardServer:
     def drain(self) -> None:
         """Tell the connected nodes to switch to another node of this shard."""
         for connection in self._running:
-            connection.send(0, wire.LEAVING, None)
+            connection.send(number=0, kind=wire.LEAVING, body=None)  # it answers no request
 
     def stop(self) -> None:
         """Close all connections."""
@@ -65,23 +71,29 @@ class ShardServer:
     def _on_lost(self, connection: ShardConnection) -> None:
         for cancel in list(self._running.pop(connection).values()):
             cancel()  # a cancelled claim releases any task that it still gets
-        self._service.end_waits()  # a wake-up may be lost with the connection, so let all workers ask again
+        # The other node may hold wake-ups that it can no longer send back. Any waiter here could then sleep although a
+        # task is ready, so let all of them ask again.
+        self._service.end_waits()
 
     def _on_frame(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
         if kind == wire.SUBMIT:
             self._submit(connection, number, *body)
         elif kind == wire.WAKE:
             (claim,) = wire.unpack_operations(body)
-            self._service.give_back(claim, WOKEN)
+            self._service.give_back(claim, WOKEN)  # wakes the next waiter of its queues
         elif kind == wire.CANCEL:
-            if cancel := self._running[connection].pop(number, None):
-                cancel(is_gone=body)
-                self._send_outcomes(connection, number, 0, [NO_TASKS])
+            self._cancel(connection, number, is_gone=body)
         elif kind == wire.STATUS:
-            connection.send(number, wire.ANSWER, (0, self._status()))
+            connection.send(number, wire.ANSWER, (_NO_INDEX, self._status()))
         else:
             task = asyncio.create_task(self._answer(connection, number, kind, body))
             self._running[connection][number] = lambda **_: task.cancel()
+
+    def _cancel(self, connection: ShardConnection, number: int, *, is_gone: bool) -> None:
+        """Cancel a request if it is still running, and confirm that with an empty claim, even for a read."""
+        if cancel := self._running[connection].pop(number, None):
+            cancel(is_gone=is_gone)
+            self._send_outcomes(connection, number, _NO_INDEX, [NO_TASKS])
 
     def _status(self) -> wire.ShardStatus:
         status = self._service.status()
@@ -89,15 +101,22 @@ class ShardServer:
         leader = nodes.get(status.leader, "")
         return wire.ShardStatus(status.cluster_id, status.leader, leader, tuple(nodes.values()))
 
-    def _submit(self, connection: ShardConnection, number: int, segment: bytes, wait: Any) -> None:
+    def _submit(
+        self,
+        connection: ShardConnection,
+        number: int,
+        segment: bytes,
+        wait: tuple[int, str, bool] | None,
+    ) -> None:
         operations = wire.unpack_operations(segment)
         sink = partial(self._send_outcomes, connection, number)
         if why := self._why_not(operations):
-            sink(0, [NotDone("unavailable", why)] * len(operations))
+            sink(_NO_INDEX, [NotDone("unavailable", why)] * len(operations))
         elif wait is None:
             self._service.submit(operations, sink)
         else:
-            (claim,), (wait_ms, owner, only_watches) = operations, wait
+            (claim,) = operations
+            wait_ms, owner, only_watches = wait
             running = self._running[connection]
             running[number] = cancel_nothing  # ``sink`` can remove it before ``claim`` returns
             cancel = self._service.claim(claim, wait_ms, sink, owner, only_watches=only_watches)
@@ -122,7 +141,9 @@ class ShardServer:
             return
         if all(connection.send(number, wire.PART, (index, [outcome])) for outcome in packed):
             connection.send(number, wire.DONE, (index, ()))
-        else:  # one outcome is too large; a retry gets the stored answer, which is shorter
+        else:
+            # A single outcome is too large. Aborting makes the outcomes of all pending requests unknown, so that their
+            # clients retry. The stored answer of a modification, which an idempotency key gets, has no values.
             connection.abort()
 
     async def _answer(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
@@ -133,7 +154,7 @@ class ShardServer:
         except Exception as error:  # noqa: BLE001 - a bug in one answer must not lose the other answers
             refusal = error if isinstance(error, Refusal) else INTERNAL
             if refusal is INTERNAL:
-                _log.exception("a question of another shard failed")
+                _log.exception("a read for another shard failed")
             outcome = wire.outcome_fields(wire.outcome_of(refusal))
             connection.send(number, wire.REFUSAL, (refusal.index, outcome, refusal.field))
         finally:
@@ -145,16 +166,18 @@ class ShardServer:
             check_listing(answer.value, self._service.limits)
         return answer.index, answer.value
 
-    async def _call_verb(self, name: str, data: bytes, fmt: Any, token: Any) -> tuple[int, bytes]:
-        if name not in wire.VERBS:
+    async def _call_verb(
+        self, name: str, data: bytes, fmt: Format, token: Sequence[Any] | None
+    ) -> tuple[int, bytes]:
+        if name not in wire.FORWARDED_VERBS:
             raise Refusal("forbidden", "a shard cannot ask this of another one")
         verb, service = VERBS[name], self.service_for(token)
         index, reply = await call(service, verb, decode(data, verb.request, fmt), fmt)
         return index, encode(reply, fmt)
 
     def service_for(self, token: Sequence[Any] | None) -> ServiceApi:
-        """Return the service of this shard with the rights of a token, or with all rights for None."""
+        """Return the service of this shard with the rights of a token (the fields of a ``Principal``), or all for None."""
         if token is None:
             return self._service
-        principal = Principal(*token)
+        principal = Principal(*token)  # the token itself is not sent, so there is no digest
         return self._restricted(self._service, principal, digest="", waits=self._waits)

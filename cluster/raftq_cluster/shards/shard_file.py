@@ -1,8 +1,10 @@
 """Read the shards file, which says which shard owns which queues and where its nodes are.
 
 A shard owns *words*. The first segment of a name is its word: ``/mail/out`` and ``mail`` both belong to the shard that
-owns ``mail``. One shard, the *default shard*, lists no words and owns everything else. All nodes have the same file;
-see ``docs/shards.md``.
+owns ``mail``. One shard, the *default shard*, lists no words and owns everything else. A word is *moving* while the file
+also names its old shard.
+
+All nodes have the same file, with the secret by which different shards trust each other; see ``docs/shards.md``.
 """
 
 import re
@@ -38,6 +40,10 @@ class ShardFile(WatchedFiles):
     """The content of the shards file, which is read at once, as by ``load``. ``own`` names this node's shard."""
 
     what = "shards file"
+    # Set by each reload.
+    shards: Mapping[str, Shard]
+    secret: bytes
+    default_shard: str
 
     def __init__(self, path: Path, own: str) -> None:
         super().__init__(path)
@@ -48,6 +54,10 @@ class ShardFile(WatchedFiles):
     def owners(self, name: str) -> tuple[str, ...]:
         """Return the shard that owns a queue or namespace, followed by its old shard if the name is moving."""
         return self._owners.get(_first_word(name), (self.default_shard,))
+
+    def old_owner(self, name: str) -> str:
+        """Return the shard that a name is moving from, or its owner if it is not moving."""
+        return self.owners(name)[-1]
 
     def _home(self, name: str) -> str:
         """Return the shard that has all tasks of a queue, or "" while it is moving. ``home`` is this with a cache."""
@@ -76,10 +86,10 @@ class ShardFile(WatchedFiles):
     def _read(self) -> None:
         (path,) = self._paths
         try:
-            data, is_open = read_secret(path, FILE_BYTES_MAX)
+            data, is_exposed = read_secret(path, FILE_BYTES_MAX)
         except OSError as error:
             raise StartError(f"--shards: {path} cannot be read: {error.strerror}") from error
-        if is_open:
+        if is_exposed:
             raise StartError(f"--shards: other users can read or change {path}: chmod 600 {path}")
         try:
             document = msgspec.toml.decode(data.decode("utf-8-sig"), type=dict[str, Any])
@@ -95,7 +105,7 @@ class ShardFile(WatchedFiles):
             for name, shard in shards.items()
             for word in shard.words
         }
-        self.home = lru_cache(NAMES_MAX)(self._home)
+        self.home = lru_cache(NAMES_MAX)(self._home)  # a new cache, because owners may have changed
         self.default_shard = next(name for name, shard in shards.items() if not shard.words)
         self.on_change()
 
@@ -109,7 +119,7 @@ def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[st
     if len(shards) > SHARDS_MAX:
         yield f"{len(shards)} shards; there can be {SHARDS_MAX}"
     if sum(not shard.words for shard in shards.values()) != 1:
-        yield "exactly one shard has no words: it owns all others"
+        yield "exactly one shard must have no words: it owns all others"
     yield from (f"the shard {name} has no nodes" for name in shards if not shards[name].nodes)
     owners = Counter(word for shard in shards.values() for word in shard.words)
     yield from (f"several shards have the word {word}" for word in owners if owners[word] > 1)

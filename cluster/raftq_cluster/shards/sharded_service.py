@@ -4,10 +4,11 @@ Each shard runs the whole verb of a read itself, with the rights of the client's
 events and workers.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
+from raftq.wire.events import HistoryReply
 from raftq.wire.formats import Format
 from raftq_cluster.backends.api import FIRST_PAGE, Answer, Question, Sink, Status
 from raftq_cluster.core import queries
@@ -22,18 +23,21 @@ from raftq_cluster.shards.gathering import answers_of, has_all, merge_lists, mer
 from raftq_cluster.shards.router import Router
 from raftq_cluster.shards.serving import ShardServer
 from raftq_cluster.shards.waiting import WaitInShards
-from raftq_cluster.shards.wire import SINGLE_ITEM_VERBS, VERBS
+from raftq_cluster.shards.wire import FORWARDED_VERBS, SINGLE_ITEM_VERBS
 
 
 class ShardedService(Service):
-    """Shares its state with ``own``, the service of this node's shard, but routes each request to the right shard."""
+    """A second view of ``own``, the service of this node's shard, whose methods route each request to its shard.
 
-    # Attributes in slots are not in ``__dict__``, so ``own`` does not get them.
+    Both objects have the same ``__dict__``, so an attribute that ``Service`` sets is shared. Delegating to ``own`` would
+    not do, because inherited methods such as ``run`` must call the ``submit`` of this class. List each attribute of this
+    class in ``__slots__``: otherwise ``own`` would get it too, and with ``shards`` it would forward requests again.
+    """
 
     __slots__ = ("_router", "_server", "shards", "split")
 
     def __init__(self, own: Service, router: Router, server: ShardServer) -> None:
-        self.__dict__ = own.__dict__  # the state is the same: only the methods below differ
+        self.__dict__ = own.__dict__
         self._router = router
         self._server = server
         self.shards = self  # ``split`` and ``ask`` are the interface ``Shards``
@@ -53,20 +57,20 @@ class ShardedService(Service):
     ) -> Callable[..., None]:
         if self._stopping or only_watches:  # it is refused, or concerns only this shard
             return super().claim(claim, wait_ms, sink, owner, only_watches=only_watches)
-        if home := self._router.locator.homes([claim])[0]:
+        if home := self._router.locator.homes([claim])[0]:  # "" if it needs several shards
             sink = self._router.sink_for(home, sink)
-            return self._router.at(home).claim(claim, wait_ms, sink, owner)
+            return self._router.shard(home).claim(claim, wait_ms, sink, owner)
         return WaitInShards(self._router, claim, wait_ms, sink, owner).cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
         if isinstance(outcome, Claimed) and outcome.tasks:
             home = self._router.locator.seen.get(outcome.tasks[0].id, self._router.file.own)
-            self._router.at(home).give_back(claim, outcome)
+            self._router.shard(home).give_back(claim, outcome)
 
     def cluster(self) -> Status:
         """Add the shards. All nodes report the default shard's cluster id, because clients retry only within one cluster."""
         file, status = self._router.file, super().cluster()
-        cluster_id = self._router.at(file.default_shard).status().cluster_id
+        cluster_id = self._router.shard(file.default_shard).status().cluster_id
         return replace(status, cluster_id=cluster_id, shard=file.own, shards=file.owned())
 
     def drain(self) -> None:
@@ -76,37 +80,42 @@ class ShardedService(Service):
 
     async def read(self, query: Question, *, stale: bool = False, owner: str = NO_TOKEN) -> Answer:
         """Run a dialect's query on the shards that it concerns, and merge the rows."""
-        file, ids = self._router.file, query.ids if isinstance(query, queries.Tasks) else ()
-        homes: Collection[str] = [file.own]
-        if isinstance(query, queries.Docs):
-            homes = file.owners(query.namespace)[-1:]
-        elif isinstance(query, queries.Tasks):
+        file = self._router.file
+        homes: Collection[str]
+        ids: Sequence[str] = ()
+        if isinstance(query, queries.Tasks):
             homes = file.owners(query.queue) if query.queue else file.shards
-        elif isinstance(query, queries.Queues | queries.Namespaces):
-            homes = file.matching(query.names, query.prefixes)
+            verb, ids = "tasks", query.ids
+        elif isinstance(query, queries.Docs):  # docs stay in the old shard during a move
+            verb, homes = "docs", [file.old_owner(query.namespace)]
+        elif isinstance(query, queries.Queues):
+            verb, homes = "queues", file.matching(query.names, query.prefixes)
+        elif isinstance(query, queries.Namespaces):
+            verb, homes = "namespaces", file.matching(query.names, query.prefixes)
+        else:
+            return await super().read(query, stale=stale, owner=owner)
         if list(homes) == [file.own]:
             return await super().read(query, stale=stale, owner=owner)
-        answers = await answers_of(
-            {home: self._router.at(home).read(query, stale=stale) for home in homes},
+        answers = await answers_of(  # without ``owner``, which a link does not pass on
+            {home: self._router.shard(home).read(query, stale=stale) for home in homes},
             is_partial=stale,
             is_enough=lambda results: has_all(ids, (answer.value for answer in results)),
         )
         lists = [answer.value for answer in answers.values()]
-        rows = merge_lists(type(query).__name__.lower(), lists, ids) if len(homes) > 1 else lists[0]
-        return Answer(next(iter(answers.values())).index, rows[: cast(Any, query).limit])
+        rows = merge_lists(verb, lists, ids) if len(homes) > 1 else lists[0]
+        return Answer(next(iter(answers.values())).index, rows[: query.limit])
 
     async def ask(self, client: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
         """Run a verb that is not an operation, for a client of this node. Raises as ``verbs.call``."""
-        if isinstance(verb, QueryVerb) and verb.name not in VERBS:  # it is about this node's shard
-            return await verb.run(client, document, fmt)
+        if isinstance(verb, QueryVerb) and verb.name not in FORWARDED_VERBS:
+            return await verb.run(client, document, fmt)  # it is about this node's shard
         homes = await self._homes(client, verb, document, fmt)
         token = client.principal if isinstance(client, AuthorizedService) else None
         requests = {home: self._ask(home, token, verb, document, fmt) for home in homes}
         if len(requests) == 1:
             return await requests.popitem()[1]
         if verb.name in SINGLE_ITEM_VERBS:
-            known = await answers_of(requests, is_partial=False, is_enough=_is_known)
-            return max(known.values(), key=lambda answer: _is_known([answer]))
+            return await _first_found(requests)
         # Accept a partial result only for stale reads and for "needs", with which the web page and ``raftq check``
         # report an unreachable shard. Elsewhere a program would mistake a partial result for a complete one.
         is_partial = verb.name == "needs" or getattr(document, "consistency", "") == "stale"
@@ -132,28 +141,48 @@ class ShardedService(Service):
         self, client: ServiceApi, verb: Verb, document: Any, fmt: Format
     ) -> Collection[str]:
         """Return the shards that can know the answer."""
-        file = self._router.file
+        file, locator = self._router.file, self._router.locator
         if isinstance(verb, OperationVerb):  # a dry run
-            return [
-                await self._router.locator.find_home(verb.build(client, document, fmt)) or file.own
-            ]
-        if verb.name == "docs":
-            return file.owners(document.namespace)[-1:]  # docs stay in the old shard during a move
-        if queue := getattr(document, "queue", ""):
-            # While a queue moves, only the first page includes the tasks that are left in the old shard.
-            is_first = getattr(document, "cursor", "") in ("", FIRST_PAGE)
-            return file.owners(queue) if is_first else file.owners(queue)[:1]
-        id_ = document.after if verb.name == "tasks" else getattr(document, "id", "")
-        if id_ and isinstance(id_, str):
-            home = self._router.locator.home_to_read(id_)
-            return [home] if home else file.shards
-        if verb.name == "events":  # a cursor belongs to one shard
-            homes = [self._router.locator.home_to_read(id_) for id_ in document.id]
-            homes += [file.owners(prefix)[0] for prefix in document.prefix]
-            return [next(filter(None, homes), file.own)]
-        return file.matching(getattr(document, "exact", ()), getattr(document, "prefix", ()))
+            return [await locator.find_home(verb.build(client, document, fmt)) or file.own]
+        homes: Collection[str]
+        match verb.name:
+            case "docs":  # docs stay in the old shard during a move
+                homes = [file.old_owner(document.namespace)]
+            case "tasks" if document.queue and document.cursor not in ("", FIRST_PAGE):
+                # While a queue moves, only the first page includes the tasks that are left in the old shard.
+                homes = file.owners(document.queue)[:1]
+            case "tasks" | "failure" | "series" if document.queue:
+                homes = file.owners(document.queue)
+            case "tasks" if document.after:
+                homes = self._homes_of_task(document.after)
+            case "task" | "reason" | "history":
+                homes = self._homes_of_task(document.id)
+            case "events":
+                # A cursor belongs to one shard, so ask only the first shard that an id or a prefix leads to.
+                named = [locator.home_to_read(id_) for id_ in document.id]
+                named += [file.owners(prefix)[0] for prefix in document.prefix]
+                homes = [next(filter(None, named), file.own)]
+            case _:  # all shards, unless the request selects names
+                homes = file.matching(
+                    getattr(document, "exact", ()), getattr(document, "prefix", ())
+                )
+        return homes
+
+    def _homes_of_task(self, id_: str) -> Collection[str]:
+        home = self._router.locator.home_to_read(id_)
+        return [home] if home else self._router.file.shards
 
 
-def _is_known(answers: Iterable[Result]) -> bool:
-    """Return whether a shard has the task that was asked for. The others raise "not found" or return no events."""
-    return any(getattr(reply, "events", True) for _, reply in answers)
+async def _first_found(requests: Mapping[str, Awaitable[Result]]) -> Result:
+    """Return the answer of a shard that has the task or failure. If none has, return an empty history, or raise."""
+    answers = await answers_of(
+        requests, is_partial=False, is_enough=lambda results: any(map(_is_found, results))
+    )
+    results = list(answers.values())
+    return next(filter(_is_found, results), results[0])
+
+
+def _is_found(result: Result) -> bool:
+    """Return False for an empty history. The other verbs raise a ``Refusal`` if they find nothing."""
+    _, reply = result
+    return not isinstance(reply, HistoryReply) or bool(reply.events)

@@ -5,12 +5,15 @@ released, and each such claim counts against the task's ``claims_max``. So the c
 shard (see ``service/waiters``), and is submitted to one woken shard after the other until it gets a task.
 
 A shard is watched before it is asked, because a task could otherwise arrive unnoticed in between.
+
+A shard wakes only one waiter for each new task. So a claim that was woken must pass the *wake-up* on to the next waiter
+when it ends, unless it has found the shard empty. Otherwise that waiter could sleep although a task is ready.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Claim
@@ -20,8 +23,20 @@ from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
 from raftq_cluster.shards.router import IndexedOutcome, Router, ends_claim, is_unknown
 
 RETRY_S: Final = 0.25  # the pause before a waiting claim retries an unavailable shard
-_END: Final = ("", (0, NO_TASKS))  # the entry of the inbox that ends the wait; it names no shard
 _NO_LEADER: Final = NotDone("unavailable", "the shard has no leader")
+
+
+class _Ask(NamedTuple):
+    """Claim in this shard."""
+
+    shard: str
+
+
+class _WatchEnded(NamedTuple):
+    """The watch in a shard has ended without a wake-up: with no task, or with a failure."""
+
+    shard: str
+    result: IndexedOutcome
 
 
 class WaitInShards:
@@ -29,88 +44,103 @@ class WaitInShards:
 
     def __init__(self, router: Router, claim: Claim, wait_ms: int, sink: Sink, owner: str) -> None:
         self._router, self._wait_ms, self._owner = router, wait_ms, owner
-        self._sink, self._is_wanted = sink, True
-        self._parts = router.parts_of_claim(claim)
+        self._sink, self._is_cancelled = sink, False
+        self._claims = router.claims_by_shard(claim)
         self._watches: dict[str, Callable[..., None]] = {}  # their cancel functions, by shard
-        self._woken: set[str] = set()  # shards that count on this claim to take a task
+        self._woken: set[str] = set()  # shards whose wake-up this claim holds
         self._failing: set[str] = set()  # shards that were unavailable; a timer retries each
-        self._unknown: dict[str, Outcome] = {}  # by shard: a claim there may have got a task
-        # What to do next: ask a shard (None), or handle the outcome of its watch.
-        self._inbox = asyncio.Queue[tuple[str, IndexedOutcome | None]]()
-        for home in self._parts:
-            self._inbox.put_nowait((home, None))
-        for home in self._parts:
-            self._watch(home)
+        self._unknown: dict[str, Outcome] = {}  # by shard, if a claim there may have got a task
+        self._inbox = asyncio.Queue[_Ask | _WatchEnded | None]()  # None ends the wait
+        for shard in self._claims:
+            self._inbox.put_nowait(_Ask(shard))
+        for shard in self._claims:
+            self._watch(shard)
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(wait_ms / 1_000, self._inbox.put_nowait, _END)
-        router.start(self._run())
+        self._timer = self._loop.call_later(wait_ms / 1_000, self._inbox.put_nowait, None)
+        router.spawn(self._run())
 
     def cancel(self, *, is_gone: bool = True) -> None:
-        """End the wait without an answer. A claim in flight releases any task that it gets."""
-        self._is_wanted = False
+        """End the wait without an answer. With ``is_gone``, the shards count the worker as ended."""
+        self._is_cancelled = True
+        self._inbox.put_nowait(None)
+        self._clean_up(is_gone=is_gone)
+
+    def _clean_up(self, *, is_gone: bool) -> None:
+        """Cancel the timer and the watches, and pass the wake-ups on."""
         self._timer.cancel()
-        self._inbox.put_nowait(_END)
         while self._watches:
-            self._watches.popitem()[1](is_gone=is_gone)
+            _, cancel_watch = self._watches.popitem()
+            cancel_watch(is_gone=is_gone)
         while self._woken:
-            home = self._woken.pop()
-            self._router.at(home).give_back(self._parts[home], WOKEN)
+            self._give_back(self._woken.pop(), WOKEN)
 
-    def _watch(self, home: str) -> None:
-        if home not in self._watches:
-            self._watches[home] = cancel_nothing  # a refusal removes it at once
-            sink = partial(self._on_watch, home)
-            shard, part = self._router.at(home), self._parts[home]
-            cancel = shard.claim(part, self._wait_ms, sink, self._owner, only_watches=True)
-            if home in self._watches:
-                self._watches[home] = cancel
+    def _give_back(self, shard: str, outcome: Outcome) -> None:
+        self._router.shard(shard).give_back(self._claims[shard], outcome)
 
-    def _on_watch(self, home: str, index: int, outcomes: Sequence[Outcome]) -> None:
-        self._watches.pop(home, None)
+    def _watch(self, shard: str) -> None:
+        if shard not in self._watches:
+            # ``claim`` may call ``_on_watch`` before it returns. The watch has then ended, and this entry is gone.
+            self._watches[shard] = cancel_nothing
+            sink = partial(self._on_watch, shard)
+            service, claim = self._router.shard(shard), self._claims[shard]
+            cancel = service.claim(claim, self._wait_ms, sink, self._owner, only_watches=True)
+            if shard in self._watches:
+                self._watches[shard] = cancel
+
+    def _on_watch(self, shard: str, index: int, outcomes: Sequence[Outcome]) -> None:
+        self._watches.pop(shard, None)
         if outcomes[0] == WOKEN:
-            self._woken.add(home)
-        self._inbox.put_nowait((home, None if outcomes[0] == WOKEN else (index, outcomes[0])))
+            self._woken.add(shard)
+            self._inbox.put_nowait(_Ask(shard))
+        else:
+            self._inbox.put_nowait(_WatchEnded(shard, (index, outcomes[0])))
 
     async def _run(self) -> None:
-        """Go on until a shard has tasks or refuses, a watch ends with nothing, or all shards are unavailable."""
-        while True:
-            home, result = await self._inbox.get()
-            index, outcome = result or await self._claim_in(home)
-            if not self._is_wanted:
-                if home:
-                    self._router.at(home).give_back(self._parts[home], outcome)
-                self.cancel()  # passes on the wake-up that this claim held
-                return
-            if result is None and found_nothing(outcome):
-                continue  # the shard was asked and has no task, so its watch goes on
-            if isinstance(outcome, NotDone) and outcome != STOPPING:
-                if home not in self._failing:
-                    self._loop.call_later(RETRY_S, self._inbox.put_nowait, (home, None))
-                self._failing.add(home)
-                if len(self._failing) < len(self._parts):
-                    continue
-            if self._unknown and not ends_claim(outcome):
-                _, outcome = self._unknown.popitem()
-            self.cancel(is_gone=False)
+        index, outcome = await self._wait()
+        self._clean_up(is_gone=False)  # after ``cancel`` too: the last claim may hold a wake-up
+        if self._unknown and not ends_claim(outcome):
+            _, outcome = self._unknown.popitem()  # the client must not hear that it has no task
+        if not self._is_cancelled:
             self._sink(index, [outcome])
-            return
 
-    async def _claim_in(self, home: str) -> IndexedOutcome:
-        """Watch a shard again, and claim there."""
-        if not self._is_wanted:
-            return 0, NO_TASKS
-        self._failing.discard(home)
-        if home not in self._router.with_leader(self._parts):
+    async def _wait(self) -> IndexedOutcome:
+        """Go on until a shard has tasks or refuses, a watch or the wait ends, or all shards are unavailable."""
+        while (message := await self._inbox.get()) is not None and not self._is_cancelled:
+            shard = message.shard
+            if isinstance(message, _WatchEnded):
+                index, outcome = message.result
+            else:
+                index, outcome = await self._claim_in(shard)
+                if found_nothing(outcome):
+                    continue
+            if not isinstance(outcome, NotDone) or outcome == STOPPING:
+                return index, outcome
+            if shard not in self._failing:
+                self._failing.add(shard)
+                self._loop.call_later(RETRY_S, self._inbox.put_nowait, _Ask(shard))
+            if len(self._failing) == len(self._claims):
+                return index, outcome
+        return 0, NO_TASKS
+
+    async def _claim_in(self, shard: str) -> IndexedOutcome:
+        """Watch a shard again, and claim there. If the wait is cancelled meanwhile, release the tasks."""
+        self._failing.discard(shard)
+        if shard not in self._router.with_leader(self._claims):
             return 0, _NO_LEADER
-        was_woken = home in self._woken
-        self._woken.discard(home)
-        self._watch(home)
-        part = self._parts[home]
-        index, outcome = await self._router.run(home, part) if part.limit else (0, NO_TASKS)
-        if was_woken and not found_nothing(outcome):  # the task that woke it may still be there
-            self._woken.add(home)
+        was_woken = shard in self._woken
+        self._woken.discard(shard)
+        self._watch(shard)
+        claim = self._claims[shard]
+        if not claim.limit:  # a busy worker waits only to show that it is still there
+            return 0, NO_TASKS
+        index, outcome = await self._router.run_in(shard, claim)
+        if self._is_cancelled:
+            self._give_back(shard, outcome)
+        # Even a claim that got tasks keeps the wake-up, because they may be other tasks than the one that woke it.
+        if was_woken and not found_nothing(outcome):
+            self._woken.add(shard)
         if is_unknown(outcome):
-            self._unknown[home] = outcome
-        elif part.key and found_nothing(outcome):
-            self._unknown.pop(home, None)
+            self._unknown[shard] = outcome
+        elif claim.key and found_nothing(outcome):  # the shard has no stored answer for the key
+            self._unknown.pop(shard, None)
         return index, outcome

@@ -1,6 +1,7 @@
 """Encode and decode the messages between nodes of different shards. Pure.
 
-Operations are encoded as in the log, outcomes as tuples, and documents as in the HTTP API.
+Operations are encoded as in the log, where a list of them is a *segment*. Outcomes are sent as tuples, and
+documents as in the HTTP API. The tables below list what one shard may ask of another.
 """
 
 from collections.abc import Mapping
@@ -22,11 +23,15 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 FORMAT_MIN: Final = 3
 
 # The kinds of request frames, with their bodies.
-SUBMIT: Final = "submit"  # (operations, None), or (a claim, (wait_ms, owner, only_watches))
+# (segment, None). For a claim that waits: (segment with that claim, the other arguments of ``Service.claim``).
+SUBMIT: Final = "submit"
 READ: Final = "read"  # (name of a query, its fields, stale)
-ASK: Final = "ask"  # (verb, document, its format, token or None)
-CANCEL: Final = "end"  # whether the worker has ended; the frame has the request's number
-WAKE: Final = "wake"  # a segment with one claim, whose wake-up goes to the next waiter; no response
+ASK: Final = "ask"  # (verb, document, its format, the fields of the client's ``Principal`` or None)
+# Cancels the pending request with the frame's number. The body is true if the request is the claim of a worker that has
+# ended. Whatever the request was, it is then answered with an empty claim.
+CANCEL: Final = "end"
+# A segment with a claim that was woken for a task, and leaves it to the next waiter (see ``waiting``). No response.
+WAKE: Final = "wake"
 STATUS: Final = "status"  # sent periodically, and so also a heartbeat
 # The kinds of response frames.
 DONE: Final = "done"  # (log index, outcomes)
@@ -52,10 +57,10 @@ ROWS: Final[Mapping[type, Any]] = {
     queries.AllSettings: SettingsRow,
 }
 QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
-# The verbs about a single task or failure, for which the reply of one shard is used.
+# The verbs about a single task or failure, which the shard that has it answers alone.
 SINGLE_ITEM_VERBS: Final = frozenset({"task", "reason", "history", "failure"})
 # The verbs that another shard may ask for. None changes the membership.
-VERBS: Final = SINGLE_ITEM_VERBS | {
+FORWARDED_VERBS: Final = SINGLE_ITEM_VERBS | {
     "tasks", "queues", "namespaces", "docs", "settings", "failures", "needs", "workers", "durations", "series",
     "events", "modify",
 }  # fmt: skip
@@ -66,7 +71,7 @@ class ShardStatus(NamedTuple):
 
     cluster_id: str = ""
     leader: str = ""  # id of the node; "" if there is none
-    address: str = ""  # of the leader, where other nodes reach it
+    leader_address: str = ""  # where other nodes reach the leader
     members: tuple[str, ...] = ()  # addresses
 
 
@@ -89,17 +94,18 @@ def _read_outcome(number: int, fields: Any) -> Any:
     """Rebuild an outcome from the result of :func:`outcome_fields`."""
     if number == _NUMBERS[out.NotDone]:
         return out.NotDone(*fields)
-    if number == REFUSED:
+    if number == REFUSED:  # only a refusal has the same form here as when it is stored
         return unpack_outcome(number, fields)
     type_, shapes = OUTCOMES[number]
-    if type_ is out.Settled:
+    if type_ is out.Settled:  # its only field is a single row
         return out.Settled(out.TaskRow._make(fields[0]))
-    tables = zip(shapes, fields, strict=True)
-    return type_(*[tuple(map(shape.type._make, rows)) for shape, rows in tables])
+    # Each field of the other outcomes is a list of rows, and its shape has the class of those rows.
+    row_lists = zip(shapes, fields, strict=True)
+    return type_(*[tuple(map(shape.type._make, rows)) for shape, rows in row_lists])
 
 
 def outcome_of(refusal: Refusal) -> out.Refused | out.NotDone:
-    """Return the outcome for a refusal: the reverse of ``refusal_of``."""
+    """Return the outcome for a refusal of a read or of routing. These change nothing, so none is ``outcome_unknown``."""
     if refusal.code == "unavailable":
         return out.NotDone(refusal.code, refusal.detail)
     limit = refusal.limit_name, refusal.limit or 0

@@ -50,7 +50,7 @@ def test_a_word_that_has_moved_is_looked_for_in_both_shards(tmp_path):
         (TEXT + "#" * FILE_BYTES_MAX, "it is larger than 1048576 bytes"),
         (TEXT.replace("[main]", "[other]"), "there is no shard 'main'"),
         (TEXT.replace("'sms'", "'a/b'"), "'a/b' is not the first word of a name"),
-        (TEXT + '[more]\nnodes = ["h:1"]\n', "exactly one shard has no words"),
+        (TEXT + '[more]\nnodes = ["h:1"]\n', "exactly one shard must have no words"),
         (TEXT + '[more]\nnodes = ["h:1"]\nwords = ["sms"]\n', "several shards have the word sms"),
         (TEXT + '[more]\nnodes = ["h"]\nwords = ["x"]\n', "'h', of the shard more, is not HOST:"),
         (TEXT + '[more]\nnodes = []\nwords = ["x"]\n', "the shard more has no nodes"),
