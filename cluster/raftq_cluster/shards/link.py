@@ -1,7 +1,7 @@
 """Forward requests to another shard through one of its nodes, preferably the leader.
 
-``Link`` has the methods of ``Service`` that the router needs. If a connection breaks, the operations sent on it end with
-an unknown outcome. The client then retries with the same idempotency key, which the other shard recognises.
+``Link`` has the methods of ``Service`` that the router needs. If a connection breaks, the operations sent on it end
+with an unknown outcome. The client then retries with the same idempotency key, which the other shard recognises.
 """
 
 import asyncio

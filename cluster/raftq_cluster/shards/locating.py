@@ -81,7 +81,7 @@ class Locator:
     def home_to_change(self, id_: str) -> str:
         """Return the shard of a task that is to be changed, or "" if all shards must be asked.
 
-        Two shards may have the same id. So a task of this shard is taken to be the right one only if it was ever claimed,
+        Two shards may have the same id. So a task of this shard counts as the right one only if it was ever claimed,
         which is the usual case of a worker that finishes its task. ``task_claims`` counts a task's claims, and is None
         if this shard has no such task.
         """

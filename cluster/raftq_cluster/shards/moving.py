@@ -39,7 +39,7 @@ def is_closed(outcome: Outcome) -> bool:
 
 
 def answer_from_old_shard(outcome: Outcome) -> Outcome | None:
-    """Return the client's answer from the outcome of a ``closing_copy``, or None if the new shard must do the insert."""
+    """Return the client's answer from the outcome of a ``closing_copy``, or None if the new shard must insert."""
     if not isinstance(outcome, Refused):  # the stored answer of an earlier attempt, or ``NotDone``
         return outcome
     if collisions := tuple([part for part in outcome.failed if part.part == INSERT]):

@@ -66,7 +66,7 @@ def pattern_of(operation: Any) -> str:
 
 
 def with_field(operation: Any, **field: Any) -> Any:
-    """Return a copy of an operation with a field replaced, inside its wrapper with the client's rights if it has one."""
+    """Return a copy of an operation with a field replaced, inside the wrapper with the client's rights, if any."""
     if isinstance(
         operation, op.Restricted
     ):  # the other wrapper, ``WhenFull``, is added after routing

@@ -280,7 +280,7 @@ def _preferred(
 
 
 def ends_claim(outcome: Outcome) -> bool:
-    """Return whether a shard has returned tasks or the stored answer of an earlier attempt, so that no other is asked."""
+    """Return whether a shard has returned tasks or an earlier attempt's answer, so that no other is asked."""
     return isinstance(outcome, Claimed) and not found_nothing(outcome)
 
 

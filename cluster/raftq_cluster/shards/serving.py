@@ -176,7 +176,7 @@ class ShardServer:
         return index, encode(reply, fmt)
 
     def service_for(self, token: Sequence[Any] | None) -> ServiceApi:
-        """Return the service of this shard with the rights of a token (the fields of a ``Principal``), or all for None."""
+        """Return this shard's service with the rights of a token (the fields of a ``Principal``), or all for None."""
         if token is None:
             return self._service
         principal = Principal(*token)  # the token itself is not sent, so there is no digest

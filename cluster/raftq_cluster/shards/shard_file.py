@@ -1,8 +1,8 @@
 """Read the shards file, which says which shard owns which queues and where its nodes are.
 
 A shard owns *words*. The first segment of a name is its word: ``/mail/out`` and ``mail`` both belong to the shard that
-owns ``mail``. One shard, the *default shard*, lists no words and owns everything else. A word is *moving* while the file
-also names its old shard.
+owns ``mail``. One shard, the *default shard*, lists no words and owns everything else. A word is *moving* while the
+file also names its old shard.
 
 All nodes have the same file, with the secret by which different shards trust each other; see ``docs/shards.md``.
 """

@@ -29,9 +29,11 @@ from raftq_cluster.shards.wire import FORWARDED_VERBS, SINGLE_ITEM_VERBS
 class ShardedService(Service):
     """A second view of ``own``, the service of this node's shard, whose methods route each request to its shard.
 
-    Both objects have the same ``__dict__``, so an attribute that ``Service`` sets is shared. Delegating to ``own`` would
-    not do, because inherited methods such as ``run`` must call the ``submit`` of this class. List each attribute of this
-    class in ``__slots__``: otherwise ``own`` would get it too, and with ``shards`` it would forward requests again.
+    Both objects have the same ``__dict__``, so an attribute that ``Service`` sets is shared. Delegating to ``own``
+    would not do, because inherited methods such as ``run`` must call the ``submit`` of this class.
+
+    List each attribute of this class in ``__slots__``. Otherwise ``own`` would get it too: with ``shards``, for
+    example, it would forward requests again.
     """
 
     __slots__ = ("_router", "_server", "shards", "split")

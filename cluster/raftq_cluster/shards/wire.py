@@ -105,7 +105,7 @@ def _read_outcome(number: int, fields: Any) -> Any:
 
 
 def outcome_of(refusal: Refusal) -> out.Refused | out.NotDone:
-    """Return the outcome for a refusal of a read or of routing. These change nothing, so none is ``outcome_unknown``."""
+    """Return the outcome for a refusal from reading or routing. Neither ever gives ``outcome_unknown``."""
     if refusal.code == "unavailable":
         return out.NotDone(refusal.code, refusal.detail)
     limit = refusal.limit_name, refusal.limit or 0
