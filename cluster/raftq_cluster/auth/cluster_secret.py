@@ -1,8 +1,8 @@
 """Find the file with the secret that all nodes of a cluster share, and read it again when it has changed.
 
 Without ``--cluster-secret-file``, all nodes that a user runs on one machine share a file in the user's home directory.
-The node that starts first creates it. If the user has no home directory, as in a service or a container, the secret is
-stored in the node's data directory.
+The node that starts first creates it. If that file cannot be created or read, as in a service or a container without a
+home directory, the node keeps a secret of its own in its data directory.
 """
 
 import os
@@ -72,7 +72,7 @@ class ClusterSecret(WatchedFiles):
         data = data.strip()
         if is_exposed:
             raise StartError(f"{_FLAG}: other users can read or change {path}: chmod 600 {path}")
-        if not BYTES_MIN <= len(data) <= _BYTES_MAX:
+        if len(data) < BYTES_MIN:
             raise StartError(
                 f"{_FLAG}: {path} has {len(data)} characters, and a secret has {BYTES_MIN} to {_BYTES_MAX}:"
                 f" openssl rand -hex 32 > {path}"

@@ -29,7 +29,8 @@ from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core.rights import Grants
 
 KEYS_MAX_AGE_S: Final = 300.0  # the keys are fetched again when they are this old
-FETCH_PAUSE_S: Final = 5.0  # minimum time between two attempts to fetch a provider's keys
+# Minimum time between two attempts to fetch a provider's keys. Keys that are younger than this count as complete.
+FETCH_PAUSE_S: Final = 5.0
 TIMEOUT_S: Final = 10.0
 RESPONSE_BYTES_MAX: Final = 2**20
 EXCHANGES_MAX: Final = 2  # limit of concurrent token requests to one provider
@@ -207,14 +208,14 @@ class Issuer:
         metadata.authorization_endpoint = self._for_browsers(metadata.authorization_endpoint)
         metadata.end_session_endpoint = self._for_browsers(metadata.end_session_endpoint)
         keys = PyJWKSet.from_dict(msgspec.json.decode(self._fetch(self.entry, metadata.jwks_uri)))
-        # An unchanged key keeps its object, because verified tokens stay valid only while the issuer has that object.
+        # An unchanged key keeps its object, because ``SignedTokens`` forgets the tokens of a key object that is gone.
         old_keys = {_key_identity(key): key for key in self.keys.values()}
         return metadata, {
             key.key_id or "": old_keys.get(_key_identity(key), key) for key in keys.keys
         }
 
     def _for_browsers(self, url: str) -> str:
-        """Return an address that the web page may open, or "" if it has no TLS. Tokens stay valid either way."""
+        """Return an address that the web page may open, or "" if it has no TLS, which must not fail the fetch."""
         try:
             if url:
                 _require_tls(url.replace("\\", "/"))  # browsers read a backslash as a slash

@@ -34,7 +34,7 @@ from raftq_cluster.auth.signed_tokens import (
 class Provider(Reply):
     """What the page needs to redirect a user to a provider.
 
-    ``authorization_endpoint`` is empty until the node has fetched the provider's metadata, and if it has no TLS.
+    ``authorization_endpoint`` is empty until the node has fetched the provider's metadata, or if that URL lacks TLS.
     """
 
     issuer: str

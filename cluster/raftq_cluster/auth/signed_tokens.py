@@ -45,7 +45,7 @@ _CLOCK_NOTE: Final = ", by the clock of this node"
 
 
 class TokenRefusedError(Exception):
-    """A provider's token or code is not valid. The message says why, in one sentence without a full stop."""
+    """A provider's token, or the code of a sign-in, is not valid. The message says why, without a full stop."""
 
 
 class VerifiedToken(NamedTuple):
@@ -176,6 +176,7 @@ class SignedTokens:
     def _is_valid(self, token: VerifiedToken, now_s: float) -> bool:
         """Return whether a verified token is unexpired, and its issuer, key and audience are still accepted."""
         issuer = self.issuers.get(token.url)
+        # Keys are compared by identity: ``Issuer`` keeps the object of a key that has not changed.
         if issuer is None or token.expires_at <= now_s or token.key not in issuer.keys.values():
             return False
         audience = token.claims["aud"]

@@ -1,12 +1,14 @@
 """Keep the tokens file in memory, and read it again when it has changed.
 
 A node does not start with an invalid file. If the file becomes invalid later, the node keeps the old tokens and logs an
-error. Tokens are looked up by their hash (the *digest*), so the response time reveals nothing about stored secrets.
+error. Besides tokens, the file lists *issuers*: identity providers whose signed tokens the node accepts too.
+
+Tokens are looked up by their hash (the *digest*). The lookup need not take constant time, because its time can reveal
+at most parts of stored hashes, from which nobody can compute a secret.
 Source: ``docs/security.md``.
 """
 
 from collections.abc import Callable, Container
-from hmac import compare_digest
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +25,6 @@ from raftq_cluster.config.files import WatchedFiles, read_secret
 FILE_BYTES_MAX: Final = 4 * 2**20
 TOKENS_MAX: Final = 10_000
 _DIGEST_CHARS: Final = 64
-_NO_DIGEST: Final = "-" * _DIGEST_CHARS  # as long as a digest, and equal to none
 
 _log = structlog.get_logger(__name__)
 
@@ -51,7 +52,7 @@ class TokenStore(WatchedFiles):
 
     Args:
         path: the file; it is read at once.
-        signed: checks the tokens of the providers in the file.
+        signed: checks the tokens of the issuers in the file.
 
     Raises:
         TokensError: the file cannot be used.
@@ -71,10 +72,7 @@ class TokenStore(WatchedFiles):
 
     def find(self, digest: str) -> Principal | None:
         """Return the owner of a token of the file or of a cached signed token, or None if the digest is unknown."""
-        principal = self._principals.get(digest)
-        # The lookup has already decided. Hit and miss both go on to one comparison in constant time.
-        stored = digest if principal is not None else _NO_DIGEST
-        return principal if compare_digest(stored, digest) else self.signed.find(digest)
+        return self._principals.get(digest) or self.signed.find(digest)
 
     def identify(self, secret: str) -> tuple[str, Principal] | None:
         """Return the digest of a secret and its owner, or None if the secret is unknown.

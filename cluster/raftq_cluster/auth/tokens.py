@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 from raftq.wire.tokens import parse_rights
 from raftq_cluster.core.rights import NAMES, Grant, Grants
 
-_BY_NAME: Final = {name: right for right, name in NAMES.items()}
+_BY_NAME: Final = {name: right for right, name in NAMES.items()}  # each right is one bit
 
 
 class Principal(NamedTuple):
