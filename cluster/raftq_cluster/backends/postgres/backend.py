@@ -4,12 +4,19 @@ A node passes a batch of operations to the SQL function ``append``, which takes 
 and returns the entries that the node lacks. So a batch costs one round trip, and no node starves. Applications can also
 insert tasks by SQL. Those tasks wait in the table ``inbox`` until the next ``append`` moves them into the log.
 
+One loop, ``_run``, makes all round trips. ``Neighbours`` wakes it through ``refresh`` at least once a second. So an
+idle node sees the entries of others, a node that is behind goes on reading, and a database that is back is noticed.
+
+An import, such as that of the tasks in the tables of version 1, needs an empty state, and the state machine refuses
+other changes until it is complete. So the inbox is *held* meanwhile: each entry says whether its tasks must stay there.
+
 What may go wrong, and why nothing is lost or done twice:
 
 - *The connection breaks during an append.* The node sends the entry again with the same id. ``append`` recognizes the
   id, so the entry is logged only once, whichever attempt arrives first.
 - *The log has lost entries that this node has applied* (a standby took over), *or was trimmed while the node lagged.*
   Each call names the node's last entry. If the log does not have that entry, the node reloads the snapshot.
+- *An old primary comes back.* The node refuses it, because each promotion increases PostgreSQL's *timeline* number.
 - *The database does not answer for some seconds.* A batch that was sent may still commit, so its callers get
   ``outcome_unknown``. All other callers get ``unavailable``.
 """
@@ -55,7 +62,6 @@ from raftq_cluster.backends.postgres.neighbours import Neighbours
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import IMPORT, TICK, Operation, Tick
-from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.core.rules import NEWEST
 
 REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not answer
@@ -99,7 +105,7 @@ class PostgresBackend(LogBackend):
         self._clock_offset_ms = time.time_ns() // 1_000_000 - _monotonic_ms()
         self._database = database
         self._on_fatal = on_fatal
-        self._log = LogConnection(database)
+        self._connection = LogConnection(database)
         self._snapshots = snapshots.SnapshotWriter(database)
         self._store = StoreInfo()  # read by ``start``
         self._position = START  # the last applied entry
@@ -131,11 +137,12 @@ class PostgresBackend(LogBackend):
             raise StartError(f"the database refuses this node: {error_message(error)}") from error
         finally:
             if not self._is_connected:
-                self._log.close()
+                self._connection.close()
         self._is_running = True
         loops = (self._run(), self._enforce_timeouts(), self._neighbours.run())
         self._tasks = [asyncio.create_task(self._run_or_fail_node(loop)) for loop in loops]
-        # Append an entry now, because only ``append`` detects a copied schema or a promoted standby.
+        # Append an entry now, because only ``append`` notices that the tables were copied to another server, or that a
+        # standby was promoted. It then repairs the inbox, or logs a ``PROMOTION``.
         self.submit([Tick()], discard_outcomes)
 
     async def stop(self) -> None:
@@ -151,7 +158,7 @@ class PostgresBackend(LogBackend):
         await asyncio.wait(others)
         await self._snapshots.stop()
         await self._neighbours.close()
-        self._log.close()
+        self._connection.close()
 
     async def _run_or_fail_node(self, loop: Awaitable[None]) -> None:
         """Run a background loop, and stop the node if the loop raises."""
@@ -268,13 +275,13 @@ class PostgresBackend(LogBackend):
         return is_caught_up
 
     async def _exchange_entries(self) -> bool:
-        """Append the current batch or read the log, and apply the returned entries. Return whether that was all.
+        """Append the current batch or read the log, and apply the entries. Return whether this node has caught up.
 
         Only the readers that waited before the round trip are woken, because later ones could miss newer entries.
         """
-        await self._log.open()  # first, so that a failure to connect leaves the batch unsent
+        await self._connection.open()  # first, so that a failure to connect leaves the batch unsent
         batch, reader_count = self._current_batch(), len(self._readers)
-        if batch is not None and self._unlogged_outcomes(batch) is None:
+        if batch is not None and self._needs_entry(batch):
             rows = await self._append(batch)
             await self._apply_rows(rows)
             is_caught_up = not log_connection.is_full_reply(rows)
@@ -282,7 +289,7 @@ class PostgresBackend(LogBackend):
             is_caught_up = await self._read_and_answer(batch)
         if is_caught_up:
             self._wake_readers(reader_count, is_fresh=True)
-            self._snapshots.start_if_due(self._machine, self._position, self._log.timeline)
+            self._snapshots.start_if_due(self._machine, self._position, self._connection.timeline)
         return is_caught_up
 
     async def _read_and_answer(self, batch: Batch | None) -> bool:
@@ -303,7 +310,7 @@ class PostgresBackend(LogBackend):
 
     async def _read_log(self) -> tuple[Sequence[Row], bool]:
         """Return the entries that this node has not applied yet, and whether tasks in the inbox can be logged now."""
-        rows = await self._log.read(self._position)
+        rows = await self._connection.read(self._position)
         if rows and rows[0].kind == INBOX:
             return rows[1:], not self._holds_inbox()
         return rows, False
@@ -316,7 +323,7 @@ class PostgresBackend(LogBackend):
 
     def _answer_without_entry(self, batch: Batch) -> None:
         """Report the outcomes of a batch if it changes nothing. Otherwise keep it for the next round trip."""
-        answers = self._unlogged_outcomes(batch)
+        answers = batch.answer_without_entry(self._machine, self._clock())
         if answers:
             self._batch = None
             for proposal, outcomes in zip(batch.proposals, answers, strict=True):
@@ -331,7 +338,7 @@ class PostgresBackend(LogBackend):
         test_ms = None if self._test_clock is None else self._test_clock()
         hold_inbox = is_import or self._holds_inbox()
         try:
-            rows = await self._log.append(
+            rows = await self._connection.append(
                 after, batch, self._reads_format, hold_inbox=hold_inbox, test_ms=test_ms
             )
         except NotInLogError:
@@ -355,8 +362,9 @@ class PostgresBackend(LogBackend):
             self._batch = next_batch(self._waiting, self._random, self._take_waiting_claims)
         return self._batch
 
-    def _unlogged_outcomes(self, batch: Batch) -> list[list[Outcome]] | None:
-        return batch.answer_without_entry(self._machine, self._clock())
+    def _needs_entry(self, batch: Batch) -> bool:
+        """Return whether a batch must be appended. A claim that finds no task, for example, need not be."""
+        return batch.answer_without_entry(self._machine, self._clock()) is None
 
     async def _apply_rows(self, rows: Sequence[Row]) -> None:
         was_inbox_held, yielded_s = self._holds_inbox(), time.perf_counter()
@@ -369,7 +377,7 @@ class PostgresBackend(LogBackend):
                 await asyncio.sleep(0)
                 yielded_s = time.perf_counter()
         if was_inbox_held and not self._holds_inbox():
-            # The import has ended, but the inbox stays held until another entry is appended.
+            # The import has ended, but its last entry still tells the database to hold the inbox. Append another.
             self.submit([Tick()], discard_outcomes)
 
     def _apply_row(self, row: Row) -> None:
@@ -387,7 +395,7 @@ class PostgresBackend(LogBackend):
             sinks = [] if batch.has_failed else [proposal.report for proposal in batch.proposals]
             # Other entries may be old, or copied from another server. So only this one sets clock and timeline.
             self._clock_offset_ms = row.at_ms - _monotonic_ms()
-            self._log.timeline = row.timeline
+            self._connection.timeline = row.timeline
         else:
             seed, segments = decode_row(row)
         self._position, self._machine.rules = Position(row.log_index, row.id), row.format
@@ -412,7 +420,7 @@ class PostgresBackend(LogBackend):
         """Load the latest snapshot: at startup, and when the log no longer has this node's last entry."""
         self._is_connected = False
         await self._snapshots.stop()
-        machine, position = await snapshots.load(self._database, self._log.timeline)
+        machine, position = await snapshots.load(self._database, self._connection.timeline)
         old_position, batch, old_machine = self._position, self._batch, self._machine
         if old_position != START:
             is_lost = position.log_index <= old_position.log_index

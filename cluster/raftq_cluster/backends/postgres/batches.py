@@ -16,7 +16,7 @@ from raftq_cluster.core.outcomes import NotDone, Outcome
 
 NO_ANSWER: Final = "the database does not answer"
 OPERATIONS_MAX: Final = 1_000  # soft limit per entry: about 10 ms of work
-BYTES_MAX: Final = 2**20
+BYTES_MAX: Final = 2**20  # a soft limit too
 
 
 class Proposal(NamedTuple):
@@ -48,7 +48,7 @@ class Batch:
         self.seed = seed
         self.proposals = proposals
         self.has_failed = False  # the failure has been reported to its callers
-        self.must_be_logged = False  # log it even if it changes nothing
+        self.must_be_logged = False  # set if only an append can empty the inbox
         self.entry = encode_entry(0, seed, segments)  # time 0: the database sets it
         # None while the batch is certainly not in the log. Otherwise it may be in the log, but only after this index.
         # ``backend.py`` sets it when it sends the batch, resets it if that first send certainly logged nothing, and
@@ -85,7 +85,7 @@ def next_batch(
     random: Random,
     take_claims: Callable[[Iterable[Operation]], tuple[Sequence[Operation], Sink]],
 ) -> Batch:
-    """Remove as many proposals from ``waiting`` as fit into one entry (at least one), and return their batch.
+    """Remove proposals from ``waiting`` until they reach or pass the limits of an entry, and return their batch.
 
     ``take_claims`` returns the waiting claims to add after these operations, and the sink for those claims.
     """

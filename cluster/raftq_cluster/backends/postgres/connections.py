@@ -60,7 +60,7 @@ async def connect(database: Database) -> asyncpg.Connection:
         options["statement_cache_size"] = 0
     try:
         return await _open(database.dsn, options)
-    except (*FAILURES, ValueError, TimeoutError) as error:
+    except (*FAILURES, ValueError) as error:
         if isinstance(error, asyncpg.TargetServerAttributeNotMatched):
             raise StartError(_NO_PRIMARY) from error
         if type(error) is ValueError:  # the message may quote part of the password

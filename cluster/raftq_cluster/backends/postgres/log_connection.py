@@ -2,6 +2,9 @@
 
 Before a connection is made, and during a slow append, clients may have been unable to renew their leases. So the next
 append first logs the marker entry ``AFTER_GAP``, which gives the leases a grace period (see ``LeaseGrace``).
+
+The *inbox* is the table of tasks that applications have inserted by SQL. An append first moves them into the log,
+unless the caller *holds* the inbox, as during an import.
 """
 
 import time
@@ -29,7 +32,8 @@ ROWS_MAX: Final = 500  # one call returns at most this many rows, and about BYTE
 BYTES_MAX: Final = 16 * 2**20
 TIMEOUT_MS_MIN: Final = 5_000  # the database's own timeouts must allow a commit this much time
 SLOW_S: Final = 1.0  # an append slower than this may have kept clients from renewing leases
-# The marker is recognized by its bytes: it has the time 1, and every batch has 0. Only the time of the row is applied.
+# An encoded entry has a time, which this backend ignores in favour of ``Row.at_ms``. So that field serves as a tag: it
+# is 1 in the marker and 0 in every batch, and all nodes can recognize the marker by its bytes.
 AFTER_GAP: Final = encode_entry(1, 0, [encode_segment([Tick()])])
 # The SQLSTATE codes that the SQL functions raise.
 _NOT_IN_LOG: Final = "RQ003"
@@ -104,7 +108,7 @@ async def fetch(connection: asyncpg.Connection, database: Database, sql: str, *v
     Behind a connection pooler the query runs in an explicit transaction. Otherwise the pooler could send its prepare
     and execute steps to different server connections.
     """
-    if database.listens:
+    if database.listens:  # there is no pooler
         return await connection.fetch(sql, *values)
     await connection.execute(_BEGIN)
     rows = await connection.fetch(sql, *values)
@@ -169,14 +173,19 @@ class _AppendArguments(NamedTuple):
     seen_timeline: int
     reads_format: int
     holds: bool  # keep new tasks in the inbox
-    is_first: bool  # the first append over this connection, which may lead to another server
+    # The first append over this connection. It checks whether the tables were copied to another server, and if so
+    # repairs the transaction numbers in the inbox.
+    is_first: bool
     new_id: UUID
     new_entry: bytes
     test_ms: int | None
 
 
 class LogConnection:
-    """Reads the log and appends to it. Any error closes the connection, and the next ``open`` reconnects."""
+    """Reads the log and appends to it. Any error closes the connection, and the next ``open`` reconnects.
+
+    Below, ``FAILURES`` stands for the driver's exceptions, which ``connections`` lists.
+    """
 
     def __init__(self, database: Database) -> None:
         self.database = database
@@ -221,8 +230,8 @@ class LogConnection:
     ) -> list[Row]:
         """Append a batch unless the log already has it, and return the entries after ``after``.
 
-        If the batch is not among them, call again. ``hold_inbox`` keeps new tasks in the inbox, and ``test_ms``
-        replaces the database's clock.
+        If the batch is not among them, apply them and call again: a reply has limited size, and the database appends
+        nothing for a node that is more than ``ROWS_MAX`` entries behind. ``test_ms`` replaces the database's clock.
 
         Raises:
             NotInLogError: the log does not have ``after``.

@@ -20,7 +20,7 @@ _log = structlog.get_logger(__name__)
 
 
 def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
-    """Return the seed and the segments of an entry. Entries that the database writes use their log index as the seed."""
+    """Return an entry's seed, and its operations by proposal. If the database wrote it, the seed is its log index."""
     if row.kind == OPERATIONS:
         _, seed, segments = FORMATS[row.format].split_entry(row.entry)
         return seed, [decode_segment(segment) for segment in segments]
@@ -29,6 +29,7 @@ def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
     if row.kind == FORMAT:
         _log.info("an operator allowed a newer log format", format=row.format)
         return row.log_index, []
+    # The only other kind of entry is ``PROMOTION``.
     _log.warning("the database was promoted", timeline=row.timeline)
     return row.log_index, [[op.SkipSerials(op.SKIP_SERIALS, SERIALS_SKIPPED)]]
 
@@ -42,6 +43,7 @@ def decode_tasks(data: bytes) -> op.InsertCommitted:
         value_start = head_start + head_bytes
         offset = value_start + value_bytes
         head, value = json.loads(data[head_start:value_start]), data[value_start:offset]
+        # The order is that of ``insert_bytes`` in ``sql/0002_log.sql``.
         queue, id_, at_ms, kind, attempt, priority, is_new_id, group = head
         insert = op.Insert(
             queue,

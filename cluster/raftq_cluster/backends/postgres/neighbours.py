@@ -34,7 +34,8 @@ _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{silent_s} s' AND session <> $1),
 me AS (
-    INSERT INTO {schema}.member VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
+    INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
     ON CONFLICT (session) DO UPDATE SET http = excluded.http, text = excluded.text, applied = excluded.applied,
         workers = excluded.workers, seen_at = excluded.seen_at)
 SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers,
@@ -85,7 +86,7 @@ class Reader(Protocol):
         ...
 
     async def refresh(self) -> None:
-        """Apply the entries of other nodes, and move the tasks that applications have inserted into the log."""
+        """Apply the entries of other nodes, and move new tasks from the inbox into the log."""
         ...
 
 
@@ -127,7 +128,7 @@ class Neighbours:
             version=VERSION,
             applied=self._reader.applied(),
             reads_format=self._reads_format,
-            workers=(),
+            workers=(),  # ``Service.cluster`` adds them
             silent_ms=0,
             up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
@@ -155,7 +156,7 @@ class Neighbours:
             self._disconnect()
 
     async def raise_format(self, number: int) -> bool:
-        """Switch the log to format ``number``. Return False if the database does not answer."""
+        """Switch the log to format ``number``, over this connection. Return False if the database does not answer."""
         sql = f"SELECT {self._database.schema}.raise_format($1)"
         async with self._connection_lock:
             return await self._try_step(

@@ -20,10 +20,11 @@ import asyncpg
 from raftq_cluster.backends.postgres.connections import SCHEMA, Database
 from raftq_cluster.config import StartError
 
-SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")  # names that need no quoting in SQL
+# Names that are safe in SQL without quotes. The database itself refuses reserved words, such as "user".
+SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _LOCK_KEY: Final = (7677, 1)  # the advisory lock that serializes schema changes
 _OLDEST_SERVER: Final = 130_000  # PostgreSQL 13, as ``server_version_num``
-_TABLES_VERSION: Final = 1  # the version that kept the tasks in tables
+_OLD_TABLES_VERSION: Final = 1  # the version that kept the tasks in tables
 _DEFAULT_SCHEMA_PREFIX: Final = re.compile(r"\braftq\.")
 
 
@@ -74,7 +75,7 @@ async def version_of(connection: asyncpg.Connection, schema: str) -> int:
     # During a move from version 1, the table ``migration`` still says 1 so that the old nodes keep running. The table
     # ``log`` shows that the schema is at least version 2. The move ends when the operator calls the SQL function
     # ``drop_old_tables``, which records version 2.
-    return max(version, _TABLES_VERSION + 1) if has_log else version
+    return max(version, _OLD_TABLES_VERSION + 1) if has_log else version
 
 
 async def move(connection: asyncpg.Connection, schema: str) -> None:
@@ -86,13 +87,13 @@ async def move(connection: asyncpg.Connection, schema: str) -> None:
     check_name(schema)
     async with connection.transaction():
         await connection.execute("SELECT pg_advisory_xact_lock($1, $2)", *_LOCK_KEY)
-        if await version_of(connection, schema) != _TABLES_VERSION:
+        if await version_of(connection, schema) != _OLD_TABLES_VERSION:
             raise StartError(
                 f"the schema {schema} has no tables of an earlier version to move from"
             )
         # Limit the wait for locks, because applications that insert tasks are blocked behind this transaction.
         await connection.execute("SET LOCAL lock_timeout = '10s'")
-        for name in ("move.sql", "0002_log.sql"):
+        for name in ("move.sql", "0002_log.sql"):  # not recorded as a migration: see ``version_of``
             sql = files(__package__).joinpath("sql", name).read_text("utf-8")
             await connection.execute(in_schema(sql, schema))
 
@@ -115,7 +116,7 @@ async def check(connection: asyncpg.Connection, database: Database) -> None:
         raise StartError(
             f"the database has no schema {database.schema}: create it with raftqd pg init"
         )
-    if version == _TABLES_VERSION:
+    if version == _OLD_TABLES_VERSION:
         raise _old_tables_error(database.schema)
     if version < wanted:
         raise StartError(
@@ -147,7 +148,7 @@ async def migrate(connection: asyncpg.Connection, schema: str, *, init: bool) ->
         wanted = latest_version()
         if before > wanted:
             raise _too_new_error(schema, before, wanted)
-        if before == _TABLES_VERSION:
+        if before == _OLD_TABLES_VERSION:
             raise _old_tables_error(schema)
         if not before:
             await connection.execute(f"CREATE SCHEMA IF NOT EXISTS {schema}")
