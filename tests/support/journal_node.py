@@ -31,7 +31,7 @@ class JournalNode:
         self.journal = Journal.open(
             LogDirectory(self.disk, DIRECTORY, b"c1/n1"),
             count(1).__next__,
-            may_start=True,
+            may_create=True,
             segment_bytes=SEGMENT_BYTES,
         )
 

@@ -34,13 +34,13 @@ BATCH_BYTES = MARK_BYTES + RECORD_BYTES
 
 
 def open_journal(
-    disk: VirtualDisk, *, may_start: bool = True, identity: bytes = IDENTITY
+    disk: VirtualDisk, *, may_create: bool = True, identity: bytes = IDENTITY
 ) -> Journal:
     disk.make_directory(DIRECTORY)
     return Journal.open(
         LogDirectory(disk, DIRECTORY, identity),
         count(1).__next__,
-        may_start=may_start,
+        may_create=may_create,
         segment_bytes=SEGMENT_BYTES,
     )
 
@@ -269,7 +269,7 @@ def test_a_segment_of_another_node_is_corruption() -> None:
 
 def test_a_log_that_is_gone_is_corruption_where_there_must_be_one() -> None:
     with pytest.raises(CorruptError, match="the log is gone"):
-        open_journal(VirtualDisk(), may_start=False)
+        open_journal(VirtualDisk(), may_create=False)
 
 
 def test_files_that_are_no_segments_are_left_alone() -> None:

@@ -92,7 +92,7 @@ class DataDir:
             UnsupportedFormatError: it has another format.
             DivergedError: its node stopped because its state differed from that of the other members.
             RolledBackDirError: other members found that it is an older copy of itself, such as a restored backup.
-            CorruptError: the identity is damaged or gone.
+            CorruptError: the identity is damaged.
             StorageFailedError: the operating system refuses.
         """
         _check_names(files, path)  # before the lock too, so that a foreign directory is not changed
@@ -222,6 +222,6 @@ def _read_identity(files: Files, directory: Path) -> NodeIdentity:
         )
     except (ValueError, KeyError, TypeError) as error:
         raise CorruptError(path, 0, "the identity cannot be read") from error
-    if data != _render(identity):
+    if data != _render(identity):  # this also checks the field ``crc32``
         raise CorruptError(path, 0, "the identity is damaged")
     return identity

@@ -1,11 +1,10 @@
-"""The exceptions of storage, grouped by what the node must do.
+"""The exceptions of storage. The node can go on only after ``StorageFullError``.
 
 ``OSError`` is translated here and nowhere else. Every message is one sentence that names the file.
 """
 
 import errno
 from pathlib import Path
-from typing import ClassVar
 
 # Running out of file descriptors is treated like a full disk, because it is temporary too: other programs may hold
 # them.
@@ -15,9 +14,6 @@ _NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
 class StorageError(Exception):
     """Storage cannot do what was asked."""
 
-    code: ClassVar[str] = "storage"
-    retryable: ClassVar[bool] = False
-
     def __init__(self, path: Path, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
         self.path = path
@@ -25,9 +21,6 @@ class StorageError(Exception):
 
 class StorageFullError(StorageError):
     """There is no space or no file descriptor left. Nothing has changed; the same call can succeed later."""
-
-    code = "store_full"
-    retryable = True
 
 
 class StorageFailedError(StorageError):

@@ -21,7 +21,7 @@ FREE_FILES_MIN: Final = 16
 
 
 class File(Protocol):
-    """An open file. Every method raises ``StorageFullError`` or ``StorageFailedError``."""
+    """An open file. Reads, writes and syncs can raise ``StorageFullError`` or ``StorageFailedError``."""
 
     @property
     def path(self) -> Path:
@@ -226,7 +226,7 @@ class DiskFiles:
     """The operating system's file system.
 
     A directory stays open after its first sync. Otherwise running out of file descriptors would make a later sync fail,
-    which stops the node.
+    which stops the node. So a directory must not be removed and created again.
     """
 
     def __init__(self) -> None:

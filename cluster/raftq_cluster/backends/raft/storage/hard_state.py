@@ -38,7 +38,7 @@ class HardStateFile:
     """The current term and this node's vote in it. Made by ``create`` or ``open``. Use it from one thread only.
 
     ``set`` changes the state only in memory. The write is left to ``begin_sync``, because a slot must not be written
-    while a sync of it is running.
+    while a sync of it is running. ``identity`` seeds the checksums, so that another node's file is not accepted.
     """
 
     def __init__(

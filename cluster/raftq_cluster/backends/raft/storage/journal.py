@@ -60,7 +60,7 @@ class Journal:
         take_number: Callable[[], int],
     ) -> None:
         self._directory = directory
-        self._contents = contents
+        self._contents = contents  # ``memory``, and which segment holds which entries
         self.memory = contents.log
         """The entries in memory. Other code may read them, but only the journal changes them."""
         self._writer = writer
@@ -78,12 +78,12 @@ class Journal:
         directory: LogDirectory,
         take_number: Callable[[], int],
         *,
-        may_start: bool,
+        may_create: bool,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> "Journal":
         """Load the log in a directory, or create an empty one. Everything loaded is durable on return.
 
-        If there is no log and ``may_start`` is false, the missing log counts as corruption.
+        If there is no log and ``may_create`` is false, because the node has voted, that counts as corruption.
 
         Raises:
             CorruptError: bytes that were on disk are damaged or gone.
@@ -92,7 +92,7 @@ class Journal:
             StorageFailedError: the disk has failed.
         """
         recovered = recover(directory)
-        if recovered.end is None and not may_start:  # no ``end`` means that there is no log
+        if recovered.end is None and not may_create:  # no ``end`` means that there is no log
             raise CorruptError(
                 directory.directory, 0, "the log is gone, although the node has voted"
             )
@@ -195,7 +195,10 @@ class Journal:
         return self._writer.dirty
 
     def mark(self) -> None:
-        """Make the next flush write a MARK if synced records lack one. Call this after a second without writes."""
+        """Make the next flush write a MARK if synced records lack one. Call this after a second without writes.
+
+        Without a MARK, recovery could take damage in these records for a torn write.
+        """
         self._writer.mark()
 
     def flush(self) -> None:
@@ -234,7 +237,7 @@ def _repair(directory: LogDirectory, recovered: RecoveredLog, segment_bytes: int
             _rewrite(directory, byte_range)
         active = _reopen(directory, recovered.end, segment_bytes)
         active = active._replace(marked=recovered.synced, content_end=recovered.content_end)
-        files.sync_directory(directory.directory)
+        files.sync_directory(directory.directory)  # the MARK's segment, before any is deleted
     for number in recovered.garbage:
         files.unlink(directory.path(number))
     files.sync_directory(directory.directory)

@@ -64,7 +64,7 @@ class RecoveredLog(NamedTuple):
     end: Position | None  # end of the last record; None if there is no log
     content_end: Position  # end of the last record that is not a MARK
     synced: Position  # how far the log is known to be on disk
-    unproven: list[ByteRange]  # the bytes after ``synced``, one range per segment
+    unproven: list[ByteRange]  # the bytes after ``synced``, by segment; rewrite and sync them
     floor: int
     garbage: list[int]  # numbers of segments that are not part of the log
 
@@ -123,7 +123,7 @@ def _end_of(kept: list[SegmentScan]) -> Position | None:
 
 def _scan(directory: LogDirectory, number: int) -> SegmentScan:
     """Parse one segment, and classify whatever follows its last intact record."""
-    path, seed = directory.path(number), directory.seed(number)
+    path, seed = directory.path(number), directory.seed(number)  # of the checksums
     file = directory.files.open(path)
     try:
         data = file.read(file.size(), 0)
@@ -180,7 +180,8 @@ def _newest_log(scans: list[SegmentScan], floors: set[int]) -> tuple[int, list[S
     """Return the log's floor and its segments. Choose the highest floor that a MARK in those segments confirms.
 
     A MARK past the end of the log may name a higher floor. Such a MARK is ignored: it was never synced, so no segment
-    below its floor has been deleted.
+    below its floor has been deleted. If no floor is confirmed, the highest is taken, and ``_check_nothing_lost``
+    decides whether data is missing.
     """
     for floor in sorted(floors, reverse=True):
         kept = _consecutive_segments(scans, floor)

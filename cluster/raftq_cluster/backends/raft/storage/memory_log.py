@@ -11,7 +11,7 @@ Entry: TypeAlias = tuple[int, bytes]
 
 
 class MemoryLog:
-    """Consecutive entries after a base. An index that is not held raises ``IndexError``."""
+    """Consecutive entries after a base. Reading an index that is not held raises ``IndexError``."""
 
     __slots__ = ("_entries", "base_index", "base_term", "data_bytes", "last_index")
 
@@ -64,6 +64,7 @@ class MemoryLog:
         return self.last_index
 
     def truncate_from(self, index: int) -> None:
+        """Remove the entries from ``index`` on. The caller must check that ``index`` is above the base."""
         self._remove(slice(index - self.first_index, None))
         self.last_index = self.base_index + len(self._entries)
 
@@ -117,7 +118,7 @@ class SegmentedLog:
         return index
 
     def end_at(self, index: int, term: int) -> None:
-        """Truncate the log so that ``(index, term)`` is its last entry."""
+        """Truncate the log so that it ends with ``(index, term)``. If that is before the base, it becomes the base."""
         if index < self.log.base_index:
             self.log.reset(index, term)
         else:

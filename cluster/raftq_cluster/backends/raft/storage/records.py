@@ -64,7 +64,8 @@ class SegmentHeader(NamedTuple):
 class Record:
     """One record. ``end`` is the offset after it.
 
-    MARK: the log is on disk up to ``Position(index, term)``; ``body`` contains the floor, the log's lowest segment.
+    MARK: the log is on disk up to a ``Position``, whose segment and offset are stored in the fields ``index`` and
+    ``term``; ``body`` contains the floor, the log's lowest segment.
     ENTRY: ``body`` is the log entry. END: the log now ends with the entry (index, term). RESET: the log is empty and
     continues after (index, term).
     """
@@ -108,7 +109,8 @@ def parse_header(data: bytes, seed: int) -> tuple[int, SegmentHeader] | None:
 def pack_record(kind: int, index: int, term: int, body: bytes, place: int) -> bytes:
     """Return the encoded header of a record. The caller writes ``body`` after it.
 
-    ``place`` is the segment's seed XOR the record's offset. ``index`` and ``term`` are unsigned 64-bit integers.
+    ``place`` is the segment's seed XOR the record's offset. It seeds the checksums, so that the record is valid only
+    there. ``index`` and ``term`` are unsigned 64-bit integers.
     """
     fields = _FIELDS.pack(MAGIC, kind, len(body), index, term, zlib.crc32(body, place))
     return _CRC.pack(zlib.crc32(fields, place)) + fields

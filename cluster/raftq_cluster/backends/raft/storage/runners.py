@@ -22,7 +22,7 @@ from raftq_cluster.backends.raft.storage.errors import sync_error
 from raftq_cluster.backends.raft.storage.files import DiskFile, File
 
 JOIN_TIMEOUT_S: Final = 10.0
-"""How long ``close`` waits for submitted jobs. The node must be able to exit even if the disk hangs."""
+"""How long ``close`` waits for the thread. There is no limit for a sync in the kernel, which cannot be cancelled."""
 
 
 class _AioCalls(NamedTuple):
@@ -44,7 +44,7 @@ Done: TypeAlias = Callable[[Exception | None], None]
 
 
 class Runner(Protocol):
-    """Runs jobs one after the other, in the order in which they were submitted."""
+    """Runs one job at a time. Submit the next only after ``done`` was called, because it could overtake this one."""
 
     def submit(self, job: Job, done: Done, only_file: File | None = None) -> None:
         """Run ``job``, then call ``done`` on the owner's thread with the exception that it raised, or None.
@@ -60,7 +60,7 @@ class Runner(Protocol):
 
 
 class ThreadRunner:
-    """Runs jobs in a thread of its own and reports to the event loop through an eventfd.
+    """Runs jobs in a thread of its own, in order, and reports to the event loop through an eventfd.
 
     On systems without eventfd it uses ``call_soon_threadsafe``, which takes about 30 µs longer.
     """
@@ -162,9 +162,7 @@ class AioSyncQueue:
     def __init__(self, context: Any, calls: _AioCalls) -> None:
         self._syscall = ctypes.CDLL(None, use_errno=True).syscall
         self._context = context  # the kernel's handle of the queue
-        self._destroy_call = calls.io_destroy
-        self._getevents_call = calls.io_getevents
-        self._submit_call = calls.io_submit
+        self._calls = calls
         self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # The arguments of the calls are built once, and used again for each sync: one request and one event.
         self._iocb = _Iocb(
@@ -190,8 +188,8 @@ class AioSyncQueue:
     def begin(self, fd: int) -> bool:
         """Start a sync of ``fd``. Return False, with no effect, if the kernel rejects the request."""
         self._iocb.fd = fd
-        submitted: int = self._syscall(self._submit_call, self._context, self._one, self._iocb_list)
-        return submitted == 1
+        count: int = self._syscall(self._calls.io_submit, self._context, self._one, self._iocb_list)
+        return count == 1
 
     def end(self) -> int | None:
         """Return the errno of a completed sync (0 for success), or None if no sync has completed."""
@@ -201,14 +199,19 @@ class AioSyncQueue:
             return None
         min_events = max_events = self._one
         completed = self._syscall(
-            self._getevents_call, self._context, min_events, max_events, self._event_pointer, None
+            self._calls.io_getevents,
+            self._context,
+            min_events,
+            max_events,
+            self._event_pointer,
+            None,
         )
         # The kernel reports an error as a negative errno.
         return -int(self._event.result) if completed == 1 else None
 
     def close(self) -> None:
         """Wait for running syncs, and destroy the queue."""
-        self._syscall(self._destroy_call, self._context)
+        self._syscall(self._calls.io_destroy, self._context)
         os.close(self.descriptor)
 
 
@@ -222,12 +225,11 @@ class AioRunner(ThreadRunner):
         loop.add_reader(syncs.descriptor, self._on_done)
 
     def submit(self, job: Job, done: Done, only_file: File | None = None) -> None:
-        if self._syncing is None and isinstance(only_file, DiskFile):
+        is_free = self._syncing is None
+        if is_free and isinstance(only_file, DiskFile) and self._syncs.begin(only_file.fileno()):
             self._syncing = (only_file, done)
-            if self._syncs.begin(only_file.fileno()):
-                return
-            self._syncing = None
-        super().submit(job, done)
+        else:
+            super().submit(job, done)
 
     def _on_done(self) -> None:
         error_number = self._syncs.end()

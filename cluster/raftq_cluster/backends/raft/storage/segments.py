@@ -82,7 +82,7 @@ class ActiveSegment(NamedTuple):
     """The newest segment, to which the node writes."""
 
     file: File
-    end: Position  # end of the last record; everything before it is on disk
+    end: Position  # end of the last record; all records before it are on disk
     size: int  # bytes reserved
     marked: Position = Position(0, 0)  # the synced position stored in the latest MARK
     content_end: Position = Position(0, 0)  # end of the last record that is not a MARK
@@ -189,7 +189,8 @@ class SegmentWriter:
         size = RECORD_HEADER_BYTES + len(body)
         self.reserve(size)
         self._begin_batch()
-        self._parts += (pack_record(kind, index, term, body, self._seed ^ self._end), body)
+        place = self._seed ^ self._end  # ties the record's checksums to this segment and offset
+        self._parts += (pack_record(kind, index, term, body, place), body)
         self._end += size
 
     def reserve(self, size: int) -> None:
@@ -227,7 +228,7 @@ class SegmentWriter:
             self._begin_batch()
 
     def raise_floor(self, floor: int) -> None:
-        """Make the next ``flush`` record that segments below ``floor`` no longer belong to the log."""
+        """Make the next MARK record that segments below ``floor`` no longer belong to the log."""
         self.floor = floor
 
     def flush(self) -> None:

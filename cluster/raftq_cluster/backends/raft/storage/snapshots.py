@@ -140,7 +140,7 @@ class SnapshotReader:
         header = self._file.read(_HEADER.size, 0)
         if len(header) < _HEADER.size:
             raise self._corrupt_error(0, "the header is cut off")
-        _, version, config_bytes, index, term = _HEADER.unpack(header)
+        _, version, config_bytes, index, term = _HEADER.unpack(header)  # the CRC covers the magic
         header += self._file.read(min(config_bytes, CONFIG_BYTES_MAX), _HEADER.size)
         crc = self._file.read(_CRC.size, len(header))
         if crc != _CRC.pack(zlib.crc32(header)) or SnapshotInfo(index, term) != self.info:

@@ -89,7 +89,7 @@ class Store:
         journal = Journal.open(
             LogDirectory(files, directory / JOURNAL_DIRECTORY, identity),
             take_number,
-            may_start=hard_state.term == 0,
+            may_create=hard_state.term == 0,
             segment_bytes=segment_bytes,
         )
         snapshots = SnapshotStore(files, directory / SNAPSHOT_DIRECTORY)
@@ -137,7 +137,7 @@ class Store:
 
     def end_sync(self, plan: SyncPlan) -> None:
         """Record that ``plan`` has run, so that its writes count as durable."""
-        if self._has_new_vote():
+        if self._has_new_vote():  # one that was set during the sync is not taken for durable
             self.hard_state.end_sync()
         self.journal.end_sync(plan.number)
         self.durable_number = plan.number
@@ -150,7 +150,7 @@ class Store:
         self.journal.fail(error)
 
     def close(self) -> None:
-        """Sync everything, write a final MARK record, and close the files. No sync may be running."""
+        """Sync everything, then sync a MARK record that says so, and close the files. No sync may be running."""
         with suppress(StorageFullError, StorageFailedError):
             # Errors can be ignored, because the node has not acknowledged any of these writes.
             self._sync()
@@ -230,7 +230,7 @@ class DurableLog:
         done(error)
 
     def sync_s(self) -> float:
-        """Return how many seconds the current sync has been running, or 0 if there is none."""
+        """Return how many seconds the current sync has been running, or 0 if there is none. A failed one never ends."""
         return 0.0 if self._sync_began_s is None else self._monotonic() - self._sync_began_s
 
 
