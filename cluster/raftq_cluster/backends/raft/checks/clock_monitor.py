@@ -86,7 +86,7 @@ class ClockMonitor:
         return {**self._offsets.status_fields(self._now()), "established": self._is_established}
 
     def on_status(self, peer: str, fields: object) -> bool:
-        """Record the clock fields of a member's status report. Return whether to send it our report at once."""
+        """Record the clock fields of a member's status report. Return True for its first, which we answer at once."""
         is_first = self._offsets.on_status(peer, fields, self._now())
         self._note_leader()
         is_leader = peer == self.engine.consensus.leader
@@ -141,7 +141,8 @@ class ClockMonitor:
         if is_wrong and not self._is_log_time_wrong:
             if ahead_ms > 0:
                 direction, effect = "ahead of", "early"
-            else:  # a node starts its log time at the wall clock unless it meets a running peer
+            else:
+                # A restart helps, because a node starts log time at the wall clock unless it meets a running peer.
                 direction = "behind"
                 effect = "late; to fix that, stop all nodes and start them again"
             _log.error(

@@ -127,7 +127,7 @@ class ClockOffsets:
                 wall_ahead_us=fields["wall_us"] - read_at_us,
                 log_ahead_us=fields["log_us"] - read_at_us,
                 uncertainty_us=half_us + 1,  # rounded up
-                is_established=fields.get("established") is True,
+                is_established=fields.get("established") is True,  # added by ``clock_monitor``
             )
         return is_first
 

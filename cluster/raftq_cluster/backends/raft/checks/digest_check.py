@@ -138,7 +138,7 @@ class DigestCheck:
         return is_known or self._engine.send(peer, StateDigestRequest(index))
 
     def _states(self, index: int, reachable: set[str]) -> dict[str, str]:
-        """Return the state of each member's digest for entry ``index``, by member id."""
+        """Return the status of each member's digest for entry ``index``, such as ``PENDING`` (see ``backends/api``)."""
         comparison = self._comparison_at(index)
         digests = comparison.digests
         states = {}
@@ -156,6 +156,7 @@ class DigestCheck:
         return states
 
     def _verdict(self, node: str, digests: dict[str, str]) -> str:
+        """Judge a node by the digests so far, as if they were all. This is only for display, and stops no node."""
         consensus = self._engine.consensus
         verdict, _ = judge_node(node, digests, consensus.voters, consensus.leader, is_final=True)
         if verdict == UNDECIDED:
@@ -169,7 +170,7 @@ class DigestCheck:
             for _ in digest:
                 await asyncio.sleep(0)
                 if self._applier.machine is not machine:
-                    break  # an installed snapshot has replaced the state
+                    break  # an installed snapshot has replaced the state; the result is then ""
         finally:
             digest.close()
             del self._running[index]

@@ -55,12 +55,12 @@ def judge_node(
     return Judgement(AGREES if reported[me] == reported[leader] else DIVERGED, is_by_majority=False)
 
 
-def divergence_message(me: str, divergence: Divergence, report: str) -> str:
-    """Return the error message with which a diverged node stops. ``report`` is the path of its report file."""
+def divergence_message(me: str, divergence: Divergence, report_path: str) -> str:
+    """Return the error message with which a diverged node stops."""
     others = "a majority" if divergence.is_by_majority else f"the leader {divergence.leader}"
     return (
         f"the state of node {me} differs from that of {others} at entry {divergence.entry}:"
-        f" the node stops, so that it serves no wrong data; {report} says what to do"
+        f" the node stops, so that it serves no wrong data; {report_path} says what to do"
     )
 
 

@@ -29,9 +29,10 @@ _log: Final = logging.getLogger(__name__)
 
 SEND_S: Final = 0.1  # the shortest interval at which this node sends its hash
 SEND_IDLE_S: Final = 1.0  # the interval while no entries are applied
-# How long an inquiry waits for answers. After that it is decided without the missing ones.
+# How long an inquiry waits for missing answers, and the shortest time between the starts of two inquiries.
 INQUIRY_S: Final = 1.0
-# The same while a missing voter is connected. Without its answer, a healthy node could stop for a diverged leader.
+# The wait while a missing voter is connected. It is longer, because without a majority the leader's hash wins, and a
+# healthy node would stop if the leader has diverged.
 SLOW_VOTER_S: Final = 5.0
 
 

@@ -31,11 +31,11 @@ class PeerError(Exception):
 
 
 class NodeRejectedError(PeerError):
-    """A peer refuses this node, which must stop: it has lost data, or cannot read the log."""
+    """A peer refuses this node, which must stop, for example because it cannot read the log."""
 
 
 class RolledBackError(NodeRejectedError):
-    """A peer refuses this node, which must stop and never start again on this data directory: it has lost data."""
+    """A peer refuses this node, whose data directory is an older copy. The node must never start on it again."""
 
 
 class PeerCallbacks(Protocol):
@@ -62,7 +62,7 @@ class PeerCallbacks(Protocol):
         ...
 
     def on_rejected(self, why: str, *, has_lost_past: bool) -> None:
-        """Handle a member's demand that this node stop. With ``has_lost_past``, the node must never restart."""
+        """Handle a member's demand that this node stop. ``has_lost_past`` is true for a ``RolledBackError``."""
         ...
 
     def on_frame(self, peer: str, frame: bytes) -> None:
@@ -129,7 +129,7 @@ class Network(Protocol):
         ...
 
     def missing_proofs(self) -> Iterable[str]:
-        """Return a sentence for each proof that a connected member lacks. Any of them blocks a new log format."""
+        """Return a sentence for each certificate name or secret that a member lacks. Any blocks a new log format."""
         ...
 
     def send(self, peer: str, frame: bytes) -> bool:

@@ -52,7 +52,8 @@ class FrameReader:
                     raise PeerError(
                         "the other node uses TLS, and this one does not: give --peer-cert, --peer-key and --peer-ca to all nodes"
                     )
-                raise PeerError(f"a frame of {size} bytes; the limit is {self.limit}")
+                limit = min(self.limit, FRAME_BYTES_MAX)
+                raise PeerError(f"a frame of {size} bytes; the limit is {limit}, and the minimum 1")
             end = start + LENGTH_BYTES + size
             if end > len(buffer):
                 break

@@ -4,8 +4,8 @@
     the node that accepts     HelloAccepted(version, its identity)  or  HelloRefused(reason)
 
 The frames are MessagePack maps. Unknown fields are ignored, so that a later version can add some. If the hello has a
-nonce, both nodes first prove that they know the cluster secret (see ``proof``). The first version of raftq has no
-secret and ignores the nonce.
+nonce, the accepting node first sends a ``HelloChallenge``, and both prove that they know the cluster secret (see
+``proof``). The first version of raftq has no secret and ignores the nonce.
 """
 
 from typing import Final, TypeAlias
@@ -75,7 +75,7 @@ class HelloRefused(msgspec.Struct, frozen=True, kw_only=True, tag="raftq refusal
 
     why: str
     is_final: bool = False  # the connecting node must stop
-    has_lost_past: bool = False  # it has lost data, and must never restart on its data directory
+    has_lost_past: bool = False  # the connecting node gets a ``RolledBackError``
 
 
 _Answer: TypeAlias = HelloAccepted | HelloRefused

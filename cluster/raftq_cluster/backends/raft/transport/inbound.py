@@ -101,7 +101,7 @@ class InboundConnection(asyncio.Protocol):
         """Start the handshake timeout and register the connection."""
         # uvloop's transport is no subclass of asyncio's.
         self._transport = cast(asyncio.Transport, transport)
-        self._timer = asyncio.get_running_loop().call_later(HANDSHAKE_S, self.abort)
+        self._timer = self._loop.call_later(HANDSHAKE_S, self.abort)
         self._network.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
@@ -131,7 +131,7 @@ class InboundConnection(asyncio.Protocol):
     # --- the handshake ------------------------------------------------------------------------
 
     def _on_hello(self, frame: bytes) -> None:
-        """Challenge the peer if both sides have a secret (a nonce shows that it has one). Otherwise decide at once."""
+        """Challenge the peer if both sides have a secret (the peer then sends a nonce). Otherwise decide at once."""
         hello = read_hello(frame)
         if hello.purpose == SHARD and self._network.shards is not None:
             self._trust = self._network.shards.trust
@@ -140,7 +140,7 @@ class InboundConnection(asyncio.Protocol):
             self._accept_or_refuse(hello)
             return
         challenge = pack(HelloChallenge(nonce=new_nonce()))
-        seals = Seals(secret(), frame, challenge, accepts=True)
+        seals = Seals(secret(), frame, challenge, accepts=True)  # this is the accepting side
         self._frame_handler = lambda proof: self._on_proof(hello, seals, proof)
         self._write(challenge)
 
@@ -195,7 +195,7 @@ class InboundConnection(asyncio.Protocol):
         else:
             self._reader.limit = QUESTION_BYTES_MAX
             self._frame_handler = self._on_question
-            self._timer = asyncio.get_running_loop().call_later(ANSWER_S, self.abort)
+            self._timer = self._loop.call_later(ANSWER_S, self.abort)
 
     def _hand_over(self) -> None:
         """Hand the connection over to the shard protocol."""

@@ -183,7 +183,7 @@ class PeerNetwork:
 
     def set_peers(self, addresses: Mapping[str, str]) -> None:
         self._peer_addresses = dict(addresses)
-        if not addresses:
+        if not addresses:  # as from ``stop``: connect to nobody
             self._advertised_addresses.clear()
         self._update_routes()
         for peer, connection in list(self._accepted.items()):
@@ -367,6 +367,6 @@ class PeerNetwork:
                 self._update_routes()
 
     def log_refusal(self, peer: str, reason: str) -> None:
-        """Log why a connection is closed. The same peer and reason are logged only once per ``COMPLAINTS_S``."""
+        """Count a refused connection, and log why. The same peer and reason are logged once per ``COMPLAINTS_S``."""
         self.refused += 1
         self._complaints.log(peer, reason)

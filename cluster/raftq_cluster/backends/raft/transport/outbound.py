@@ -61,7 +61,7 @@ _KEEPALIVE: Final = {
     "TCP_USER_TIMEOUT": 5_000,
 }
 # The exceptions that a failed attempt to connect can raise.
-_FAILURES: Final = (OSError, ssl.SSLError, TimeoutError, PeerError, StartError)
+_FAILURES: Final = (OSError, ValueError, PeerError, StartError)
 
 
 class AnswerCheck:
@@ -82,7 +82,7 @@ class AnswerCheck:
     def check_acceptance(
         self, accepted: HelloAccepted, certificate: dict[str, Any], *, is_sealed: bool
     ) -> str:
-        """Raise ``PeerError`` if the peer must not be used. Return a proof that it lacks but may still omit, or ""."""
+        """Raise ``PeerError`` if the peer must not be used. Otherwise return the result of ``Trust.check``."""
         address, hello = self._address, self._hello
         missing_proof = self._trust.check(
             accepted.node_id, certificate, accepted.identity, is_sealed=is_sealed
@@ -213,7 +213,7 @@ class OutboundConnection(asyncio.Protocol):
         return True
 
     def ask(self, question: bytes) -> None:
-        """Send a request. The response resolves the future ``response``."""
+        """Send a request, sealed unlike a member's frames (see ``proof``). Its response resolves ``response``."""
         self._write(question if self._seals is None else self._seals.seal(question))
 
     def flush(self) -> None:
@@ -333,7 +333,7 @@ class Connector:
         except NotSealedError:
             why = f"{address} has another secret for shards, or none: give all nodes the same --shards file"
             raise PeerRequestError(why) from None
-        except (*_FAILURES, ValueError) as error:
+        except _FAILURES as error:
             raise PeerRequestError(f"{address} is not connected: {_reason(error)}") from error
 
     async def ask(self, address: str, question: bytes, timeout_s: float) -> bytes:
@@ -346,7 +346,7 @@ class Connector:
                     return await connection.response
                 finally:
                     connection.abort()
-        except (*_FAILURES, ValueError) as error:
+        except _FAILURES as error:
             raise PeerRequestError(f"{address} cannot be asked: {_reason(error)}") from error
 
 
@@ -406,7 +406,7 @@ class PersistentConnection:
         while True:
             try:
                 connection = await self._connector.connect(self.address, PEER, self.peer)
-            except (*_FAILURES, ValueError) as error:
+            except _FAILURES as error:
                 self._log_failure(_reason(error))
                 if isinstance(error, NodeRejectedError):
                     self._callbacks.on_rejected(

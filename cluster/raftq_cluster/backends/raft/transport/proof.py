@@ -69,5 +69,7 @@ class Seals:
         return payload
 
     def _seal_of(self, frame: bytes, number: int, *, by_acceptor: bool) -> bytes:
-        prefix = bytes((by_acceptor, number))
+        prefix = bytes(
+            (by_acceptor, number)
+        )  # one byte is enough, because only a few frames are sealed
         return hmac.digest(self._key, prefix + frame, "sha256")

@@ -66,7 +66,7 @@ class TlsContexts(WatchedFiles):
 
 def node_id_of(certificate: Mapping[str, Any]) -> str:
     """Return the node id in a verified certificate (a result of ``getpeercert``), or "" if it has none."""
-    uris = _uris_of(certificate)
+    uris = _raftq_uris_of(certificate)
     return next((uri.removeprefix(_URI_PREFIX) for uri in uris if uri.startswith(_URI_PREFIX)), "")
 
 
@@ -75,7 +75,7 @@ def common_name_of(certificate: Mapping[str, Any]) -> str:
 
     Return "" if the certificate has no common name, or if it has a ``raftq:`` URI, which takes precedence.
     """
-    if _uris_of(certificate):
+    if _raftq_uris_of(certificate):
         return ""
     names = [
         str(value)
@@ -86,7 +86,7 @@ def common_name_of(certificate: Mapping[str, Any]) -> str:
     return names[0] if names else ""
 
 
-def _uris_of(certificate: Mapping[str, Any]) -> list[str]:
+def _raftq_uris_of(certificate: Mapping[str, Any]) -> list[str]:
     return [
         str(value)
         for kind, value in certificate.get("subjectAltName", ())

@@ -3,8 +3,9 @@
 With TLS, the peer's certificate must name the peer. Without TLS, or if this node has a secret in addition to its
 certificates, the peer must prove that it knows the cluster secret (see ``proof``).
 
-The first version of raftq required less, and clusters are upgraded one node at a time. So a member's missing proof is
-only recorded, until the log format shows that all members can provide one.
+The first version of raftq had no secret, and took the peer's name from the certificate's common name. Clusters are
+upgraded one node at a time. So a member's missing proof is only recorded, until the log format shows that all
+members can provide one.
 """
 
 import asyncio
