@@ -44,10 +44,10 @@ class TaskPage(NamedTuple):
     makes it, or a task that it follows, wait for another task.
     """
 
-    query: Tasks  # without ids; with ``after``, its queue may be ""
+    query: Tasks  # without ids; its queue may be "" if the tasks that wait for a task are listed
     # FIRST_PAGE, or the opaque ``next`` of the previous page. A cursor of another backend restarts the listing.
     cursor: str
-    after: str = ""  # if set, list the tasks that wait for the task with this id
+    after: str = ""  # not a position: if set, list the tasks that wait for the task with this id
 
 
 class TaskRows(NamedTuple):
@@ -57,7 +57,7 @@ class TaskRows(NamedTuple):
     next: str  # the cursor of the next page; "": there is none
 
 
-Question: TypeAlias = Query | TaskPage
+Question: TypeAlias = Query | TaskPage  # what ``Backend.read`` answers
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +261,7 @@ class Incoming(Protocol):
     """The exported state of another store, to be imported."""
 
     id: str  # id of the export file
-    seq: int  # the highest insertion number that the exporting store had assigned
+    seq: int  # the last number that the exporting store gave to a task, in the order of insertion
     is_paused: bool  # pause all queues after the import
     replaces: bool  # delete the store's contents first
 

@@ -7,47 +7,14 @@ export gets no end record, and ``raftq import`` refuses it.
 from collections import Counter
 from collections.abc import Generator, Sequence
 from contextlib import closing
-from typing import NamedTuple
+from typing import Final
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.state_import import refuse_while_importing
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.snapshots.snapshot import DOC, KEY, READY, UNSORTED, WAITING, Record
 
-
-class RecordCounts(NamedTuple):
-    """The number of records of each kind."""
-
-    tasks: int
-    docs: int
-    keys: int
-
-
-def count_state(machine: Machine) -> RecordCounts:
-    """Return the number of tasks, docs and idempotency keys in a state machine."""
-    return RecordCounts(len(machine.tasks), machine.docs.doc_count(), len(machine.keys))
-
-
-class ExportCheck:
-    """Counts the records of one export."""
-
-    def __init__(self) -> None:
-        self._counts: Counter[int] = Counter()
-
-    def add(self, records: Sequence[Record]) -> None:
-        """Count the next batch of exported records."""
-        self._counts.update([record[0] for record in records])
-
-    def check(self, expected: RecordCounts) -> None:
-        """Compare the counted records with ``expected``, the store's counts when the export began.
-
-        Raises:
-            BackendError: ``unavailable``: the counts differ.
-        """
-        counts = self._counts
-        exported = RecordCounts(counts[READY] + counts[WAITING], counts[DOC], counts[KEY])
-        if exported != expected:
-            raise BackendError("unavailable", f"the export is incomplete: {exported} of {expected}")
+_COUNTS: Final = "(tasks={}, docs={}, keys={})"
 
 
 def checked_records(machine: Machine) -> Generator[Sequence[Record], None, None]:
@@ -62,11 +29,14 @@ def checked_records(machine: Machine) -> Generator[Sequence[Record], None, None]
     # that intermediate state to other kinds of backends.
     if machine.links.ended or machine.outdated:
         raise BackendError("unavailable", "a bulk change of tasks or queues is in progress")
-    counter, expected = ExportCheck(), count_state(machine)
-    with closing(machine.snapshot(1)) as snapshot:
+    expected = _COUNTS.format(len(machine.tasks), machine.docs.doc_count(), len(machine.keys))
+    counts = Counter[int]()  # by the kind of the record
+    with closing(machine.snapshot(chunk_records=1)) as snapshot:
         for chunk in snapshot:
             # Export unsorted tasks as ready, because the importing store puts every task into its queue's order.
             records = [(READY, *row[1:]) if row[0] == UNSORTED else row for row in chunk]
-            counter.add(records)
+            counts.update([record[0] for record in records])
             yield records
-    counter.check(expected)
+    exported = _COUNTS.format(counts[READY] + counts[WAITING], counts[DOC], counts[KEY])
+    if exported != expected:
+        raise BackendError("unavailable", f"the export is incomplete: {exported} of {expected}")

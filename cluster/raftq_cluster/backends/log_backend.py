@@ -1,4 +1,4 @@
-"""The base class of backends that apply a log to one state machine in this process.
+"""The base class of the memory and PostgreSQL backends, which apply a log without Raft.
 
 It implements queries, listeners, export and import. The subclass supplies the log entries: :class:`MemoryBackend`
 creates them itself, and ``PostgresBackend`` gets them from the database.
@@ -43,7 +43,7 @@ _THIS_PROCESS: Final = 0
 
 
 class LogBackend(ABC):
-    """The part of a ``Backend`` that does not depend on where the log is kept.
+    """The part of a ``Backend`` that does not depend on where the log is kept. ``Backend`` documents the methods.
 
     A subclass adds ``start``, ``stop``, ``submit``, ``status`` and membership, and passes each entry to ``_apply``.
 
@@ -63,7 +63,7 @@ class LogBackend(ABC):
         self._event_listener: EventListener | None = None
         self._waiting_claims = WaitingClaims()
         self._on_handed: HandedListener | None = None
-        self._is_catching_up = False  # a call of ``_catch_up`` is scheduled
+        self._is_tick_scheduled = False
 
     @abstractmethod
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
@@ -90,9 +90,9 @@ class LogBackend(ABC):
             self._event_listener.applied(index, machine.now_ms, applied.events)
         if self._ready_listener is not None:
             self._ready_listener(machine.still_claimable(applied.ready))
-        if not self._is_catching_up and machine.is_behind():
-            self._is_catching_up = True
-            asyncio.get_running_loop().call_soon(self._catch_up)
+        if not self._is_tick_scheduled and machine.is_behind():
+            self._is_tick_scheduled = True
+            asyncio.get_running_loop().call_soon(self._submit_tick)
 
     def _take_waiting_claims(self, operations: Iterable[Operation]) -> tuple[list[Claim], Sink]:
         """Remove and return the waiting claims that can get the tasks that ``operations`` insert, with their sink.
@@ -108,9 +108,9 @@ class LogBackend(ABC):
 
         return [claim for _, claim in taken], on_outcomes
 
-    def _catch_up(self) -> None:
+    def _submit_tick(self) -> None:
         """Submit a tick to process more of the due tasks, because one entry processes only a limited number."""
-        self._is_catching_up = False
+        self._is_tick_scheduled = False
         self.submit([Tick()], discard_outcomes)
 
     def _replace_state(self, machine: Machine) -> None:

@@ -3,6 +3,9 @@
 The state is sent in numbered parts. A part is retried until it is applied, even across a leader change, and the state
 machine applies each number only once. Then the node computes the digest of its state. The import is completed only if
 that digest equals the one in the file.
+
+A part that comes before its predecessor is refused as ``unavailable``, and so is retried. If an interrupted import is
+run again, it skips the parts that are applied already.
 """
 
 import asyncio

@@ -126,8 +126,8 @@ async def _build_listing(machine: Machine, name: str, awaited_id: str) -> _Cache
         return _CachedListing(machine, index, ())
     if queue.size <= TASKS_PER_STEP:
         return _CachedListing(machine, index, [_sorted_run([*queue.ready, *queue.waiting])])
-    # Capture the tasks as they are now, because the queue can change between iterations. For a queue with groups,
-    # copying all tasks is cheaper than capturing the list of every group. The views also yield None, which is skipped.
+    # Capture the tasks as they are now, because the queue can change between iterations. A view does so without
+    # copying, and can yield None as a marker. With groups, copying all tasks is cheaper than a view of every group.
     members = (
         chain(queue.ready.marked_view(), queue.waiting.view())
         if queue.groups is None

@@ -2,6 +2,8 @@
 
 A worker then gets a new task after one log entry instead of two. This is only an optimization: a node also submits its
 waiting claims again when it sees ready tasks that no claim has taken (see ``service/waiters``).
+
+Fields are read by position, because operations that were decoded from another node are plain tuples.
 """
 
 from collections.abc import Iterable, Mapping
@@ -32,7 +34,7 @@ class WaitingClaims:
         claim = self.claims.pop(key, None)
         if claim is None:
             return
-        for name in dict.fromkeys(claim[4]):  # Claim.queues
+        for name in dict.fromkeys(claim[4]):  # Claim.queues, which can repeat a name
             waiting = self._by_queue[name]
             del waiting[key]
             if not waiting:
@@ -64,12 +66,12 @@ class WaitingClaims:
 
 
 def _count_ready_inserts(operations: Iterable[Operation]) -> dict[str, int]:
-    """Return how many of the inserted tasks are ready immediately, by queue."""
+    """Estimate how many inserted tasks are ready at once, by queue: count those without a delay or arrival time."""
     counts: dict[str, int] = {}
     for operation in operations:
         inner = unwrap(operation)
         if inner[0] in (MODIFY, TRANSACT):
-            for insert in inner[4]:  # inserts
+            for insert in inner[4]:  # Modify.inserts or Transact.inserts
                 if not insert[3]:  # Insert.ms
                     name = insert[0]  # Insert.queue
                     counts[name] = counts.get(name, 0) + 1
