@@ -111,3 +111,9 @@ def test_bytes_that_are_no_members_and_format_are_refused(data):
 def test_origins_that_are_no_numbers_are_refused(fields):
     with pytest.raises(CodecError):
         decode_proposals(bytes((PROPOSALS,)) + msgpack.packb(fields))
+
+
+@pytest.mark.parametrize(("decode", "rest"), [(decode_members, []), (decode_snapshot_meta, [1])])
+def test_members_of_a_later_version_are_not_taken_for_damage(decode, rest):
+    with pytest.raises(CodecError, match="of version 2 cannot be read"):
+        decode(msgpack.packb([2, [[*ONE, "a new field"]], *rest]))

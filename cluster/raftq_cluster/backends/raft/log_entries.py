@@ -104,7 +104,7 @@ def decode_members(data: bytes) -> tuple[Member, ...]:
     """
     try:
         version, rows = msgpack.unpackb(data, use_list=False)
-        members = _members_from_rows(rows)
+        members = _members_from_rows(rows) if version == _CONFIG_VERSION else ()
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CodecError(f"not a member list: {error}") from None
     if version != _CONFIG_VERSION:
@@ -157,7 +157,7 @@ def decode_snapshot_meta(data: bytes) -> tuple[tuple[Member, ...], int]:
     """
     try:
         version, rows, log_format = msgpack.unpackb(data, use_list=False)
-        members = _members_from_rows(rows)
+        members = _members_from_rows(rows) if version == _SNAPSHOT_META_VERSION else ()
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CodecError(f"not the members and format of a snapshot: {error}") from None
     if version != _SNAPSHOT_META_VERSION:
