@@ -1,7 +1,7 @@
 """How new nodes find their cluster, whatever dies on the way."""
 
 import asyncio
-from itertools import product
+from itertools import count, product
 
 import pytest
 from tests.support.forming_nodes import FormingWorld
@@ -86,8 +86,9 @@ async def test_nobody_forms_while_one_is_missing() -> None:
 
 
 async def test_nobody_forms_while_the_list_has_a_wrong_address_of_a_node(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", count(step=0.01).__next__)
     plan = InitialCluster({**THREE, "n1": "wrong:1"})
     world = FormingWorld(THREE, plans=dict.fromkeys(THREE, plan))
     waiting = asyncio.gather(*map(world.live, THREE))
@@ -253,6 +254,15 @@ async def test_a_newcomer_keeps_asking_until_somebody_can_let_it_in() -> None:
     later = RetryLater(why="no leader is known")
     network = Members(h1=[None, later, RedirectToLeader(leader="h2:1"), ENTERED], h2=[None, later])
     assert (await newcomer(network, "h1:1", "h2:1").settle()).cluster_id == "c"
+
+
+async def test_the_time_of_slow_requests_counts_until_a_newcomer_says_what_it_waits_for(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    network = Members(h1=[None, ENTERED])
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 10.0 * len(network.asked))
+    await newcomer(network, "h1:1").settle()
+    assert "waiting to join a cluster: nobody is there" in caplog.messages
 
 
 async def test_a_newcomer_that_is_refused_says_why() -> None:

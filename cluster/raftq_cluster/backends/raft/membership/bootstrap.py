@@ -109,7 +109,7 @@ class Bootstrap:
         self._random_id = random_id
         self._sleep = sleep
         self._warn_after_s = WARN_AFTER_S
-        self._waited_s = 0.0
+        self._started_s = asyncio.get_running_loop().time()
         self._failures: dict[str, str] = {}  # address -> why the last request to it failed
         # Completes when a member announces that it has added this node (``AdmitNotice``, after ``raftq cluster add``).
         self._admitted: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
@@ -273,9 +273,9 @@ class Bootstrap:
 
     async def _pause_and_warn(self, what: str) -> None:
         """Sleep until the next round of requests, and occasionally log ``what`` the node is waiting for."""
-        self._waited_s += RETRY_S
-        if self._waited_s >= self._warn_after_s:
-            self._warn_after_s *= 2
+        waited_s = asyncio.get_running_loop().time() - self._started_s
+        if waited_s >= self._warn_after_s:
+            self._warn_after_s = 2 * waited_s
             _log.warning("waiting %s", what)
         await self._sleep(RETRY_S)
 
