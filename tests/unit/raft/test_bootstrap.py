@@ -265,6 +265,17 @@ async def test_the_time_of_slow_requests_counts_until_a_newcomer_says_what_it_wa
     assert "waiting to join a cluster: nobody is there" in caplog.messages
 
 
+async def test_a_newcomer_that_is_sent_on_twice_blames_no_node_that_it_has_not_asked(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    network = Members(
+        h1=[RedirectToLeader(leader="h2:1"), ENTERED], h2=[RedirectToLeader(leader="h3:1")]
+    )
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 10.0 * len(network.asked))
+    await newcomer(network, "h1:1").settle()
+    assert "waiting to join a cluster: its members name different leaders" in caplog.messages
+
+
 async def test_a_newcomer_that_is_refused_says_why() -> None:
     network = Members(h1=[JoinRefused(why="node n4 is a member with another data directory")])
     with pytest.raises(StartError, match="--join: node n4 is a member with another data"):

@@ -322,6 +322,6 @@ def _form_cluster(addresses: Mapping[str, str], data_dir_ids: Mapping[str, str])
 def _retry_reason(answer: Answer | None) -> str:
     if isinstance(answer, RetryLater):
         return answer.why
-    if isinstance(answer, RedirectToLeader):
-        return f"its leader at {answer.leader} does not answer"
+    if isinstance(answer, RedirectToLeader):  # the supposed leader has redirected again
+        return "its members name different leaders"
     return ""
