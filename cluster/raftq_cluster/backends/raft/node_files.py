@@ -43,21 +43,24 @@ async def open_files(
             data_dir, env.plan, node_id, env.network, peer_handler, env.random, env.in_thread
         )
         identity = await identity_setup.settle()
-        loading = asyncio.ensure_future(env.in_thread(lambda: _load(data_dir, identity, env)))
-        # On an error, wait for the thread before the directory that it reads is closed.
+        loaded = opened.enter_context(ExitStack())  # closes what the thread has opened
+        loading = asyncio.ensure_future(
+            env.in_thread(lambda: _load(data_dir, identity, env, loaded))
+        )
+        # On an error, wait for the thread before its store and the directory are closed.
         opened.push_async_callback(asyncio.wait, [loading])
         files: NodeFiles = await asyncio.shield(loading)  # cancelling would not stop the thread
         opened.pop_all()
     return files
 
 
-def _load(data_dir: DataDir, identity: NodeIdentity, env: NodeEnvironment) -> NodeFiles:
-    """Open the store and load the state. Blocks."""
-    with ExitStack() as opened:
-        store = Store.open(env.files, data_dir.path, identity.seed, segment_bytes=env.segment_bytes)
-        opened.callback(store.close)
-        recovered = recover(store, initial_members_of(identity), env.formats)
-        check_plan(env.plan, identity.node_id, recovered.members)
-        peer_positions = PeerPositionsFile.open(env.files, data_dir.path)
-        opened.pop_all()
+def _load(
+    data_dir: DataDir, identity: NodeIdentity, env: NodeEnvironment, opened: ExitStack
+) -> NodeFiles:
+    """Open the store, leave its closing to ``opened``, and load the state. Blocks."""
+    store = Store.open(env.files, data_dir.path, identity.seed, segment_bytes=env.segment_bytes)
+    opened.callback(store.close)
+    recovered = recover(store, initial_members_of(identity), env.formats)
+    check_plan(env.plan, identity.node_id, recovered.members)
+    peer_positions = PeerPositionsFile.open(env.files, data_dir.path)
     return NodeFiles(data_dir, identity, store, recovered, peer_positions)

@@ -1,0 +1,24 @@
+"""Opening the files of a node."""
+
+import asyncio
+
+import pytest
+from tests.support.raft_node import DIRECTORY, in_turn
+from tests.support.virtual_disk import VirtualDisk
+
+from raftq_cluster.backends.raft import node_files
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.peer_handler import PeerHandler
+from raftq_cluster.backends.raft.storage.store import Store
+
+
+@pytest.mark.asyncio
+async def test_a_start_that_is_cancelled_while_it_loads_closes_the_store(monkeypatch):
+    closed = []
+    monkeypatch.setattr(Store, "close", lambda _store: closed.append(True))
+    monkeypatch.setattr(node_files, "check_plan", lambda *_: opening.cancel())
+    env = NodeEnvironment(files=VirtualDisk(), in_thread=in_turn)
+    opening = asyncio.ensure_future(node_files.open_files(DIRECTORY, "n1", env, PeerHandler(1)))
+    await asyncio.wait([opening])
+    assert opening.cancelled()
+    assert len(closed) == 1
