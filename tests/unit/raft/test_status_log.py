@@ -17,6 +17,7 @@ class Cluster:
         self.now_s = 0.0
         self.leader, self.term = "n1", 3
         self.lost: set[str] = set()
+        self.learners: list[str] = []
         self.free_bytes = 100 * MIB
         self.log = StatusLog(lambda: self.now_s)
 
@@ -25,9 +26,9 @@ class Cluster:
         members = [
             MemberStatus(
                 id=id_, role="lost" if id_ in self.lost else "follower", peer="", http="", text="",
-                applied=0, lag=0, last_contact_ms=0, version="",
+                applied=0, lag=0, last_contact_ms=0, version="", is_voter=id_ not in self.learners,
             )
-            for id_ in ("n1", "n2", "n3")
+            for id_ in ("n1", "n2", "n3", *self.learners)
         ]  # fmt: skip
         self.log.tick(self.leader, self.term, members, self.free_bytes, 64 * MIB)
 
@@ -77,6 +78,15 @@ def test_no_leader_for_longer_than_an_election_is_told_with_the_number_of_voters
     seen.leader, seen.term, seen.lost = "n1", 5, {"n3"}
     seen.tick()
     assert caplog.messages == ["n1 leads since term 5", "n1 is back"]
+
+
+def test_a_lost_learner_is_not_counted_as_a_voter(
+    seen: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen.leader, seen.learners, seen.lost = "", ["n4"], {"n1", "n3", "n4"}
+    for _ in range(int(LEADERLESS_S)):
+        seen.tick()
+    assert "no leader: this node reaches 1 of 3 voters, itself included" in caplog.messages
 
 
 def test_a_full_disk_is_told_and_so_is_its_end(

@@ -64,7 +64,7 @@ class StatusLog:
             self._leader, self._leader_seen_s, self._is_leaderless = leader, now_s, False
         elif now_s - self._leader_seen_s >= LEADERLESS_S and not self._is_leaderless:
             self._is_leaderless = True
-            voters = [member for member in members if member.role != "learner"]
+            voters = [member for member in members if member.is_voter]
             reachable = sum(member.role != "lost" for member in voters)
             _log.warning(
                 "no leader: this node reaches %d of %d voters, itself included",
