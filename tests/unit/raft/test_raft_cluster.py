@@ -65,6 +65,7 @@ async def test_a_member_whose_directory_was_deleted_stops(three, monkeypatch):
     monkeypatch.setattr(three.disks["n2"], "free_bytes", gone)
     await three.until(lambda: three.fatal["n2"])
     assert "the data directory is gone" in three.fatal.pop("n2")[0]
+    assert not three.backends["n2"].status().ready
 
 
 async def test_every_node_knows_how_far_the_others_are_and_where_they_serve(three):

@@ -425,7 +425,7 @@ class RaftNode:
     def _on_lost_directory(self, error: StorageError) -> None:
         """Stop the node, because its writes would not survive a restart. A single node stays up to allow an export."""
         if self._has_peers():
-            self._on_fatal(f"the data directory is gone: {error}")
+            self.engine.fail(f"the data directory is gone: {error}")
         elif self._disk_free_bytes:  # log only once: it is 0 from then on
             _log.error("the data directory is gone: save the tasks with raftq export: %s", error)
         self._disk_free_bytes = 0
