@@ -102,6 +102,18 @@ async def test_adding_may_be_repeated(three: RaftCluster) -> None:
     assert len(three.running(three.leader()).engine.members) == 4
 
 
+async def test_adding_a_removed_node_that_still_answers_is_refused(
+    three: RaftCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftq_cluster.backends.raft.membership.admin.ASK_S", 1.0)
+    leader, removed = three.leader(), three.follower()
+    monkeypatch.setattr(three.running(removed)._discovery, "tick", lambda *_, **__: None)
+    await three.backends[leader].change_members(RemoveMember(removed))
+    error = await refused(three, leader, AddMember(three.addresses[removed], voter=True))
+    assert error.code == "change_refused"
+    three.fatal.pop(removed, None)
+
+
 async def test_nobody_is_added_who_is_not_there_or_belongs_to_others(three: RaftCluster) -> None:
     nobody = await refused(three, "n1", AddMember("127.0.0.1:1", voter=True))
     assert nobody.code == "unavailable"

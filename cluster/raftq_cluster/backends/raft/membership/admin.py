@@ -126,6 +126,11 @@ class ClusterAdmin:
         answer = await self._request(peer, IdentifyRequest())
         if isinstance(answer, FormedNode):
             self._check_same_cluster(peer, answer)
+            if not await self._wait_until_listed(answer.node_id):
+                raise RpcError(
+                    "change_refused",
+                    f"node {answer.node_id} is not in the member list: if it was removed, it needs a new data directory",
+                )
             return answer.node_id
         if not isinstance(answer, UnformedNode) or answer.initial:
             raise RpcError("change_refused", f"the node at {peer} was not started with --join")
@@ -133,9 +138,8 @@ class ClusterAdmin:
             answer.node_id, peer, voter=False, data_dir_id=answer.data_dir_id, is_joining=is_joining
         )
         await self._membership.add(learner, answer.reads)
-        await self._wait_until(
-            lambda: configuration.find(self._engine.members, learner.id) is not None, ASK_S
-        )
+        # After a timeout, the list in the notice lacks the new node, which then refuses the notice.
+        await self._wait_until_listed(learner.id)
         engine = self._engine
         notice = AdmitNotice(
             cluster_id=self._identity.cluster_id,
@@ -147,6 +151,12 @@ class ClusterAdmin:
         if not isinstance(answer, AdmitAccepted):
             self._check_same_cluster(peer, await self._request(peer, IdentifyRequest()))
         return learner.id
+
+    async def _wait_until_listed(self, node_id: str) -> bool:
+        """Return whether this node's member list, which may lag behind the leader's, has the node within ``ASK_S``."""
+        return await self._wait_until(
+            lambda: configuration.find(self._engine.members, node_id) is not None, ASK_S
+        )
 
     def _check_same_cluster(self, peer: str, answer: Answer) -> None:
         if not isinstance(answer, FormedNode):
