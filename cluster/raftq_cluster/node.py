@@ -221,7 +221,7 @@ class Node:
             node_id=settings.node_id,
             on_fatal=self.fail,
             environment=NodeEnvironment(
-                bounds=CompactionLimits(
+                compaction_limits=CompactionLimits(
                     bytes_between_min=settings.snapshot_bytes,
                     disk_free_bytes_min=settings.disk_free_bytes_min,
                 ),

@@ -132,7 +132,7 @@ class SimNode:
                 monotonic=self.clock.monotonic_s,
                 network=network,
                 plan=self.plan,
-                bounds=cluster.bounds,
+                compaction_limits=cluster.bounds,
                 segment_bytes=cluster.segment_bytes,
                 formats={number: FORMATS[number] for number in range(FIRST, reads + 1)},
                 new_log_format=cluster.new_log_format,
@@ -209,13 +209,13 @@ class SimNode:
         if running is None:
             return
         upkeep = running._compactor
-        bounds = upkeep._bounds._replace(entries_kept=0, bytes_lagging=0)
+        bounds = upkeep._limits._replace(entries_kept=0, bytes_lagging=0)
 
         def take() -> None:
-            upkeep._bounds = bounds._replace(bytes_between_min=0)
+            upkeep._limits = bounds._replace(bytes_between_min=0)
             upkeep._last_bytes = 0
             upkeep.consider()
-            upkeep._bounds = bounds
+            upkeep._limits = bounds
 
         self.process.deliver(take)
 

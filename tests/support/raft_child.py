@@ -68,7 +68,9 @@ class Work:
 
 async def main() -> None:
     directory, first = Path(sys.argv[1]), int(sys.argv[2])
-    backend = RaftBackend(directory, on_fatal=sys.exit, environment=NodeEnvironment(bounds=BOUNDS))
+    backend = RaftBackend(
+        directory, on_fatal=sys.exit, environment=NodeEnvironment(compaction_limits=BOUNDS)
+    )
     await backend.start()
     say("ready")
     work = Work(backend, first)

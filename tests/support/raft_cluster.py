@@ -115,7 +115,7 @@ class RaftCluster:
                     random=random.random,
                 ),
                 plan=self.plans[node_id],
-                bounds=self._bounds,
+                compaction_limits=self._bounds,
                 segment_bytes=64 << 10,
                 formats=self.formats.get(node_id, FORMATS),
             ),

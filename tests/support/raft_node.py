@@ -91,7 +91,7 @@ class RaftNode:
                 clock=self.hands.clock(),
                 random=Random(seed),
                 in_thread=in_turn,
-                bounds=CompactionLimits(bytes_between_min=snapshot_bytes_min),
+                compaction_limits=CompactionLimits(bytes_between_min=snapshot_bytes_min),
                 segment_bytes=segment_bytes,
             ),
         )

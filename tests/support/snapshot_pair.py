@@ -66,7 +66,7 @@ class Follower:
             self.applier,
             self.failures.append,
             last_bytes=recovered.snapshot_bytes,
-            bounds=CompactionLimits(bytes_between_min=bytes_between_min, entries_kept=2),
+            limits=CompactionLimits(bytes_between_min=bytes_between_min, entries_kept=2),
             in_thread=in_turn,
         )
         self.receiver = SnapshotReceiver(

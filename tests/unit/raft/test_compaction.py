@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.raft_node import in_turn
+from tests.support.raft_node import RaftNode, in_turn
 from tests.support.raft_operations import drop, put
 from tests.support.virtual_disk import Fault, Loss, VirtualDisk
 
@@ -15,7 +15,6 @@ from raftq_cluster.backends.garbage_collection import LARGE_STATE_TASKS, gc_paus
 from raftq_cluster.backends.raft.log_entries import Member, proposals_command
 from raftq_cluster.backends.raft.snapshots.compaction import (
     CONSIDER_EVERY,
-    YOUNG_TASKS_MAX,
     CompactionLimits,
     Compactor,
 )
@@ -23,6 +22,7 @@ from raftq_cluster.backends.raft.snapshots.recovery import recover
 from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
 from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.backends.raft.young_collector import YOUNG_TASKS_MAX, YoungCollector
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.core.tables.queue import Task
 
@@ -52,7 +52,7 @@ class Log:
             self.applier,
             self.failures.append,
             last_bytes=recovered.snapshot_bytes,
-            bounds=bounds,
+            limits=bounds,
             in_thread=in_turn,
             needed_from=lambda: self.needed,
         )
@@ -158,12 +158,12 @@ async def test_tasks_that_come_as_others_go_do_not_pile_up_before_the_collector(
     )
     log.do(*(put(f"old{number}") for number in range(2 * YOUNG_TASKS_MAX)))
     gc.collect()
-    most = 0
+    most, collector = 0, YoungCollector(log.applier.machine.seq)
     with gc_paused():  # it counts, and would not run: as many objects go as come
         for start in range(0, 2 * YOUNG_TASKS_MAX, 1_000):
             come = [put(f"new{number}") for number in range(start, start + 1_000)]
             log.do(*come, *(drop(f"old{number}", 0) for number in range(start, start + 1_000)))
-            log.upkeep.consider()
+            collector.consider(log.applier.machine.seq)
             young = gc.get_objects(0) + gc.get_objects(1)
             most = max(most, sum(type(seen) is Task for seen in young))
             del young
@@ -288,11 +288,13 @@ async def test_the_room_for_the_next_snapshot_is_counted():
 
 async def test_new_tasks_leave_the_room_that_the_next_snapshot_needs():
     log = Log(VirtualDisk(), bounds=EARLY)
-    assert log.upkeep.left_bytes(100_000) == 100_000
+    assert log.upkeep.room_for_tasks_bytes(100_000) == 100_000
     for _ in range(50):
         log.add()  # a thousand bytes of value
-    assert 100_000 - 60_000 < log.upkeep.left_bytes(100_000) < 100_000 - 50_000 + 10_000 // 4
-    assert log.upkeep.left_bytes(40_000) < 0
+    assert (
+        100_000 - 60_000 < log.upkeep.room_for_tasks_bytes(100_000) < 100_000 - 50_000 + 10_000 // 4
+    )
+    assert log.upkeep.room_for_tasks_bytes(40_000) < 0
 
 
 async def test_a_snapshot_that_gives_no_room_back_is_not_begun():
@@ -310,14 +312,16 @@ async def test_segments_that_are_not_needed_are_removed_once_the_disk_knows():
 
 
 async def test_an_idle_log_notes_once_how_far_it_is_synced():
-    log = Log(VirtualDisk())
-    log.add()
-    notes = []
+    node = await RaftNode(VirtualDisk()).start()
+    await node.do(put("t"))
+    running, notes = node.backend._node, []
     for _ in range(4):
-        log.upkeep.tick(sys.maxsize)
-        notes.append(log.store.dirty)
-        log.sync()
+        running._run_periodic_checks()
+        notes.append(running._files.store.dirty)
+        await running.engine.confirm()  # runs a round, which syncs
+        await node.until(lambda: not running.engine._is_syncing)
     assert notes == [False, True, False, False]
+    await node.backend.stop()
 
 
 async def test_a_snapshot_with_a_log_tail_recovers_to_the_same_state():
@@ -411,8 +415,8 @@ async def test_a_state_that_cannot_be_written_stops_the_node(caplog):
     log.upkeep.consider()
     await log.upkeep_done()
     assert len(log.failures) == 1
-    assert log.failures[0].startswith("the state cannot be written to a snapshot")
-    assert "taking a snapshot has failed" in caplog.text
+    assert log.failures[0].startswith("the log cannot be compacted")
+    assert "taking a snapshot or deleting old log segments has failed" in caplog.text
 
 
 async def test_closing_gives_a_snapshot_up_and_begins_none():

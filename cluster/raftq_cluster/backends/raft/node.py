@@ -56,6 +56,7 @@ from raftq_cluster.backends.raft.storage.data_dir import (
 from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
+from raftq_cluster.backends.raft.young_collector import YoungCollector
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import Tick
@@ -112,12 +113,14 @@ class RaftNode:
         self._monotonic = env.monotonic
         self._is_started = False  # true once ``open`` has finished waiting for a leader
         self._timer: asyncio.TimerHandle | None = None  # calls ``_tick``
+        self._last_write_number = files.store.last_number  # as of the last ``_tick``
+        self._young_collector = YoungCollector(self.applier.machine.seq)
 
         # Disk space, updated once a second by ``_check_disk_space``.
         self._disk_free_bytes = sys.maxsize
         self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
         # The disk counts as full below this: inserts are refused, or a new log segment does not fit.
-        self._full_bytes = max(env.bounds.disk_free_bytes_min, env.segment_bytes)
+        self._full_bytes = max(env.compaction_limits.disk_free_bytes_min, env.segment_bytes)
 
         # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
         # reaches it through methods of this class, and the monitor gets it afterwards.
@@ -199,7 +202,7 @@ class RaftNode:
             self.applier,
             self.engine.fail,
             last_bytes=files.recovered.snapshot_bytes,
-            bounds=env.bounds,
+            limits=env.compaction_limits,
             in_thread=env.in_thread,
             needed_from=self._needed_from,
         )
@@ -285,8 +288,9 @@ class RaftNode:
     # --- for the engine (EngineCallbacks) ------------------------------------------------------
 
     def applied(self) -> None:
-        """Take a snapshot if one is due, and compare the applied hash with those of the other members."""
-        if self.applier.index >= self._compactor.next_index:
+        """Collect garbage and take a snapshot if they are due, and compare the applied hash with other members."""
+        if self.applier.index >= self._compactor.next_index:  # every few entries
+            self._young_collector.consider(self.applier.machine.seq)
             self._compactor.consider()
         if len(self.engine.members) > 1:
             self.hash_check.applied()
@@ -371,7 +375,9 @@ class RaftNode:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
 
     def _run_periodic_checks(self) -> None:
+        self._young_collector.consider(self.applier.machine.seq)
         self._check_disk_space()
+        self._mark_idle_log()
         self._receiver.tick()
         self.membership.tick()
         is_full = self.disk_left_bytes < self._full_bytes
@@ -392,13 +398,20 @@ class RaftNode:
             self._full_bytes,
         )
 
+    def _mark_idle_log(self) -> None:
+        """Let the log record how far it is synced, if nothing was written since the last ``_tick``."""
+        store = self._files.store
+        if store.last_number == self._last_write_number:
+            store.journal.mark()
+        self._last_write_number = store.last_number
+
     def _check_disk_space(self) -> None:
         try:
             self._disk_free_bytes = self._files.data_dir.free_bytes()
         except StorageError as error:
             self._on_lost_directory(error)
         self._compactor.tick(self._disk_free_bytes)
-        self.disk_left_bytes = self._compactor.left_bytes(self._disk_free_bytes)
+        self.disk_left_bytes = self._compactor.room_for_tasks_bytes(self._disk_free_bytes)
 
     # --- a data directory that cannot be used any more -----------------------------------------
 

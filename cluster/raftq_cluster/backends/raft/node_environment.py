@@ -37,7 +37,7 @@ async def _no_ports() -> None:
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class NodeEnvironment:
-    """Disk, threads, time, random numbers and network of a node. Tests replace them.
+    """The settings of a node, and its disk, threads, time, random numbers and network, which tests replace.
 
     ``try_ports`` is called before a new data directory gets an identity. It raises ``StartError`` if the node's servers
     cannot listen on their ports.
@@ -53,9 +53,10 @@ class NodeEnvironment:
     monotonic: Callable[[], float] = time.monotonic
     timing: Timing = field(default_factory=Timing)
     network: Network = field(default_factory=NullNetwork)
+    # How a new node finds its cluster.
     plan: Plan = Standalone()  # noqa: RUF009 - an immutable tuple
-    bounds: CompactionLimits = CompactionLimits()  # noqa: RUF009 - an immutable tuple
+    compaction_limits: CompactionLimits = CompactionLimits()  # noqa: RUF009 - an immutable tuple
     segment_bytes: int = SEGMENT_BYTES
-    formats: Formats = field(default_factory=lambda: FORMATS)
+    formats: Formats = field(default_factory=lambda: FORMATS)  # the log formats that it can read
     new_log_format: int = NEWEST  # the log format that a new cluster starts with
     events: EventListener | None = None

@@ -4,13 +4,10 @@ A snapshot is due when the log has grown long, the state has shrunk, or the disk
 the state in slices and serves requests between them; another thread syncs the file. A stopping node takes no snapshot,
 because it starts in the same way as after a crash.
 
-The compactor also estimates the size of the next snapshot, so that the node keeps room for it (``left_bytes``). And it
-does two chores, because it is called regularly anyway: it lets an idle log record how far it is synced (``tick``), and
-it keeps the pauses of Python's garbage collector short (``consider``).
+The compactor also estimates the size of the next snapshot, so that new tasks leave room for it on the disk.
 """
 
 import asyncio
-import gc
 import logging
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -37,16 +34,14 @@ SLICE_RECORDS: Final = 200
 SLICE_BYTES: Final = 1 << 20
 # A snapshot file is synced after this many bytes, because one large sync at the end would delay the syncs of the log.
 SYNC_BYTES: Final = 8 << 20
-# Force a collection of Python's young generations after this many new tasks; it takes about 5 ms (million.py). Python
-# counts allocations minus deallocations, so it does not collect while old tasks are deleted as fast as new ones arrive.
-# Its next collection would then scan all new objects at once: 400 ms for a million tasks.
-YOUNG_TASKS_MAX: Final = 10_000
 # The delay before the next attempt, after a snapshot has failed because the disk was full.
 RETRY_S: Final = 30.0
 # For estimating the size of a snapshot: the bytes of a task without its value and error, and the size of an idempotency
 # key in a snapshot relative to its size in memory.
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
+# A snapshot that is estimated at this size or more corrects later estimates. A smaller one says little about them.
+CALIBRATION_BYTES_MIN: Final = 1 << 20
 
 
 EncodeChunk: TypeAlias = Callable[[Sequence[Record]], bytes]
@@ -63,8 +58,6 @@ class CompactionLimits(NamedTuple):
     """Limits on the size of the log.
 
     Some entries are kept after a snapshot, so that a follower that was briefly offline can catch up from the log.
-
-    The disk is nearly full when :meth:`Compactor.left_bytes` is less than twice ``disk_free_bytes_min``.
     """
 
     # The least log between two snapshots: about 600,000 small operations, which replay in 2 to 3 s.
@@ -74,6 +67,8 @@ class CompactionLimits(NamedTuple):
     bytes_lagging: int = 64 << 20  # the higher limit while a lagging follower needs the entries
     # The least log between two snapshots on a nearly full disk. Less would not free a whole segment.
     early_bytes_min: int = 16 << 20
+    # New tasks are refused when less space is left for them. Below twice this value the disk is *nearly full*, so that
+    # an early snapshot can free space before any task is refused.
     disk_free_bytes_min: int = 64 << 20
 
 
@@ -81,6 +76,7 @@ class Compactor:
     """Takes the snapshots of one node, one at a time, and cuts its log.
 
     Calls ``fail`` with an error message if the disk fails or the state cannot be written; the node must then stop.
+    ``last_bytes`` is the size of the snapshot from which the node has started.
     ``needed_from`` returns the lowest log index that a follower may still need, None if there is none.
     """
 
@@ -91,7 +87,7 @@ class Compactor:
         fail: Callable[[str], None],
         *,
         last_bytes: int,
-        bounds: CompactionLimits,
+        limits: CompactionLimits,
         in_thread: InThread = asyncio.to_thread,
         needed_from: Callable[[], int | None] = _no_entries_needed,
     ) -> None:
@@ -99,7 +95,7 @@ class Compactor:
         self._journal = store.journal
         self._applier = applier
         self._fail = fail
-        self._bounds = bounds
+        self._limits = limits
         self._in_thread = in_thread
         self._needed_from = needed_from
 
@@ -109,7 +105,7 @@ class Compactor:
         # The bytes of task values in it. After a restart they are unknown, so assume the whole size.
         self._last_value_bytes = last_bytes
         self._kept_bytes = 0  # the size of the entries that it covers and that are still in the log
-        self._estimate_factor = 1.0  # actual / estimated size of the last large one taken here
+        self._estimate_factor = 1.0  # real size / estimated size; see ``CALIBRATION_BYTES_MIN``
 
         # When the next snapshot may begin.
         self.next_index = self._last_index + CONSIDER_EVERY
@@ -123,38 +119,19 @@ class Compactor:
         self._task: asyncio.Task[None] | None = None  # takes a snapshot or deletes log segments
         self._writer: SnapshotWriter | None = None  # set while a snapshot is being written
 
-        # The chores.
-        self._last_write_number = store.last_number  # as of the last ``tick``
-        # ``machine.seq`` counts inserted tasks. This is its value at the last forced garbage collection.
-        self._last_gc_seq = applier.machine.seq
-
     def consider(self) -> None:
-        """Begin a snapshot if one is due, and run a small garbage collection after many new tasks."""
+        """Begin a snapshot if one is due."""
         self.next_index = self._applier.index + CONSIDER_EVERY
-        new_tasks = self._applier.machine.seq - self._last_gc_seq
-        # The count is negative if the state was replaced by one with a lower ``seq``.
-        if new_tasks >= YOUNG_TASKS_MAX or new_tasks < 0:
-            self._last_gc_seq = self._applier.machine.seq
-            gc.collect(1)  # survivors move to the oldest generation, which is rarely scanned
         if self._task is None and self._is_due():
             self._task = asyncio.create_task(self._guard(self._take_snapshot), name="raft snapshot")
 
     def tick(self, disk_free_bytes: int) -> None:
-        """Delete unneeded log segments, and let an idle log record how far it is synced. Called once a second.
-
-        Also begins a due snapshot, so that an idle node retries one that failed on a full disk.
-        """
-        self._is_disk_low = self.left_bytes(disk_free_bytes) < 2 * self._bounds.disk_free_bytes_min
+        """Begin a due snapshot, even on an idle node, and delete unneeded log segments. Called once a second."""
+        self._is_disk_low = (
+            self.room_for_tasks_bytes(disk_free_bytes) < 2 * self._limits.disk_free_bytes_min
+        )
         self.consider()
-        self._mark_idle_log()
         self._delete_obsolete_segments()
-
-    def _mark_idle_log(self) -> None:
-        """Let the log record how far it is synced, if nothing was written since the last ``tick``."""
-        number = self._store.last_number
-        if number == self._last_write_number:
-            self._journal.mark()
-        self._last_write_number = number
 
     def _delete_obsolete_segments(self) -> None:
         if self._task is None and not self._is_closing:
@@ -187,9 +164,8 @@ class Compactor:
 
     def _is_due(self) -> bool:
         is_new = self._applier.index > self._last_index
-        if not is_new or self._is_suspended or _now_s() < self._not_before_s:
-            return False
-        return self._is_log_long() or self._has_state_shrunk() or self._is_room_needed()
+        is_wanted = self._is_log_long() or self._has_state_shrunk() or self._is_room_needed()
+        return is_new and is_wanted and not self._is_suspended and _now_s() >= self._not_before_s
 
     @property
     def _is_suspended(self) -> bool:
@@ -197,7 +173,7 @@ class Compactor:
 
     def _is_log_long(self) -> bool:
         """Return whether the log since the last snapshot has too many entries, or has outgrown that snapshot."""
-        bound = max(self._bounds.bytes_between_min, self._last_bytes)
+        bound = max(self._limits.bytes_between_min, self._last_bytes)
         return (
             self._applier.index - self._last_index >= ENTRIES_BETWEEN_MAX
             or self._log_bytes() >= bound
@@ -205,13 +181,13 @@ class Compactor:
 
     def _has_state_shrunk(self) -> bool:
         """Return whether so many task values were deleted that a new snapshot would be at most half as large."""
-        bound = max(self._bounds.bytes_between_min, self._last_bytes // 2)
+        bound = max(self._limits.bytes_between_min, self._last_bytes // 2)
         return self._last_value_bytes - self._value_bytes() >= bound
 
     def _is_room_needed(self) -> bool:
         """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
         # A large snapshot is not written again for a log of less than an eighth of its size.
-        min_bytes = max(self._bounds.early_bytes_min, self._last_bytes // 8)
+        min_bytes = max(self._limits.early_bytes_min, self._last_bytes // 8)
         return self._is_disk_low and self._log_bytes() >= min_bytes
 
     def _log_bytes(self) -> int:
@@ -224,21 +200,16 @@ class Compactor:
 
     # --- room for the next snapshot ------------------------------------------------------------
 
-    def left_bytes(self, disk_free_bytes: int) -> int:
+    def room_for_tasks_bytes(self, disk_free_bytes: int) -> int:
         """Return the free space that new tasks may use, after reserving room for the next snapshot. May be negative.
 
         Without that snapshot the log cannot be compacted, and the disk would fill up even while workers finish tasks.
-        The reservation is reduced by a quarter of ``disk_free_bytes_min``, because that space is kept free anyway.
         """
         written_bytes = 0 if self._writer is None else self._writer.size
-        needed_bytes = (
-            self._next_snapshot_bytes() - written_bytes - self._bounds.disk_free_bytes_min // 4
-        )
-        return disk_free_bytes - max(0, needed_bytes)
-
-    def _next_snapshot_bytes(self) -> int:
-        """Return the expected size of the next snapshot."""
-        return int(self._raw_estimate_bytes() * self._estimate_factor)
+        unwritten_bytes = int(self._raw_estimate_bytes() * self._estimate_factor) - written_bytes
+        # New tasks leave ``disk_free_bytes_min`` free. The snapshot may use a quarter of that; the rest is for the log.
+        granted_bytes = self._limits.disk_free_bytes_min // 4
+        return disk_free_bytes - max(0, unwritten_bytes - granted_bytes)
 
     def _raw_estimate_bytes(self) -> int:
         """Estimate the size of a snapshot from the state alone, without the correction by ``_estimate_factor``."""
@@ -248,7 +219,7 @@ class Compactor:
     # --- taking a snapshot ---------------------------------------------------------------------
 
     async def _guard(self, work: Callable[[], Awaitable[Any]]) -> None:
-        """Run background work. Retry later if the disk is full; stop the node on any other error."""
+        """Take a snapshot or delete log segments. Retry later if the disk is full; stop the node on any other error."""
         try:
             await work()
         except StorageFullError as error:
@@ -257,8 +228,8 @@ class Compactor:
         except StorageError as error:
             self._fail(str(error))
         except Exception as error:  # noqa: BLE001 - a state that cannot be written cannot be trusted either
-            _log.exception("taking a snapshot has failed")
-            self._fail(f"the state cannot be written to a snapshot: {error!r}")
+            _log.exception("taking a snapshot or deleting old log segments has failed")
+            self._fail(f"the log cannot be compacted: {error!r}")
         finally:
             self._task = None
 
@@ -271,7 +242,7 @@ class Compactor:
         meta = encode_snapshot_meta(applier.members, applier.machine.rules)
         encode_chunk = applier.formats[applier.machine.rules].encode_chunk
         self._writer = writer = self._store.snapshots.begin(index, term, meta)
-        with gc_paused():
+        with gc_paused():  # the garbage collector must not scan the long lists that this makes
             records = applier.machine.snapshot(self._records_per_slice())
             freeze_large_state(len(applier.machine.tasks))
         try:
@@ -284,7 +255,7 @@ class Compactor:
             records.close()
         if is_complete:
             self._record_snapshot(index, writer.size, value_bytes)
-            if estimated_bytes >= SLICE_BYTES:  # a small snapshot does not predict large ones
+            if estimated_bytes >= CALIBRATION_BYTES_MIN:
                 self._estimate_factor = writer.size / estimated_bytes
             seconds = _now_s() - started_s
             _log.info("snapshot of entry %d: %d bytes in %.1f s", index, writer.size, seconds)
@@ -321,12 +292,12 @@ class Compactor:
 
     def _trim_log(self, index: int) -> None:
         """Delete the log entries up to ``index``, except the newest ones and those that lagging followers need."""
-        journal, bounds = self._journal, self._bounds
+        journal, limits = self._journal, self._limits
         needed = self._needed_from()
         # How many of the entries up to ``index`` the slowest follower still needs.
         lagging = 0 if needed is None else max(0, index + 1 - needed)
         # The lowest log index that could be kept, if there were no limits on bytes.
-        lowest = max(journal.memory.first_index, index + 1 - max(bounds.entries_kept, lagging))
+        lowest = max(journal.memory.first_index, index + 1 - max(limits.entries_kept, lagging))
         # ``totals[n]`` is the size of the newest n + 1 entries. They are fetched in one call, because there may be
         # 200,000.
         sizes = [len(data) for _term, data in reversed(journal.memory.entries(lowest, index + 1))]
@@ -334,8 +305,8 @@ class Compactor:
         # ``bisect_right`` gives the number of newest entries that fit into a byte limit. Keep the usual number of
         # entries or those for the follower, whichever is more, each within its own byte limit.
         kept = max(
-            min(bounds.entries_kept, bisect_right(totals, bounds.bytes_kept)),
-            min(lagging, bisect_right(totals, bounds.bytes_lagging)),
+            min(limits.entries_kept, bisect_right(totals, limits.bytes_kept)),
+            min(lagging, bisect_right(totals, limits.bytes_lagging)),
         )
         journal.compact_before(index + 1 - kept)
         self._kept_bytes = totals[kept - 1] if kept else 0
