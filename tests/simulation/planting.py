@@ -105,7 +105,8 @@ def commit_what_was_not_verified(patch: Any) -> None:
     def trusting(self: Any, leader: str, append: Any) -> None:
         on_append(self, leader, append)
         if append.term == self.core.term:
-            self._commit = max(self._commit, min(append.commit, self._log.memory.last_index))
+            commit = min(append.commit, self._log.memory.last_index)
+            self._verified_commit = max(self._verified_commit, commit)
 
     patch(Consensus, "_on_append", trusting)
 

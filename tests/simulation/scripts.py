@@ -245,7 +245,7 @@ async def what_the_next_leader_has_is_done_once() -> str:
     told = group.submit("n2", take())
     group.submit("n1", put("a"), put("b"))
     await group.settle()
-    group["n2"].engine.core.postpone_election(1e6)
+    group["n2"].engine.core.set_election_timer(1e6)
     await group.kill("n1")
     group.submit("n2", put("c"))  # for the next leader
     await group.pass_s(2.0)

@@ -106,7 +106,7 @@ class GroupNode:
             monotonic=lambda: group.seconds,
             may_lead=lambda: self.may_lead,
             formats=formats,
-            fits=lambda voter: voter not in self.unfit,
+            is_fit_to_lead=lambda voter: voter not in self.unfit,
         )
         network: Any = GroupNetwork(group, node_id)  # what an engine does not ask for is left out
         self.engine = Engine(
@@ -309,7 +309,7 @@ class EngineGroup:
         """Let this node lead, with its no-op applied everywhere."""
         node = self[node_id]
         for other in self.nodes.values():
-            other.engine.core.postpone_election(1e6 if other is not node else 0.01)
+            other.engine.core.set_election_timer(1e6 if other is not node else 0.01)
         await self.until(lambda: node.role == LEADER and node.engine.is_serving)
         await self.pass_s(0.1)
         return node

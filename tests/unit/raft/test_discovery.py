@@ -52,7 +52,7 @@ async def test_a_committed_list_replaces_an_older_one() -> None:
     node = Asking()
     node.lists = {"n2:1": (members("n1", "n2", "n4"), 9, True), "n3:1": (members("n1"), 8, True)}
     await node.search()
-    assert (ids(node.searching.known.members), node.searching.known.entry) == (
+    assert (ids(node.searching.known.members), node.searching.known.log_index) == (
         ["n1", "n2", "n4"],
         9,
     )
@@ -67,8 +67,8 @@ async def test_lists_that_may_not_be_committed_are_rumours_and_all_count() -> No
     }
     await node.search()
     uncommitted = node.searching.uncommitted
-    assert (ids(uncommitted.members), uncommitted.entry) == (["n1", "n2", "n3", "n4", "n5"], 9)
-    assert node.searching.known.entry == 0
+    assert (ids(uncommitted.members), uncommitted.log_index) == (["n1", "n2", "n3", "n4", "n5"], 9)
+    assert node.searching.known.log_index == 0
 
 
 async def test_silence_ends_no_rumour_and_other_lists_do() -> None:

@@ -88,7 +88,7 @@ async def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_te
     three.isolate("n1")
     told = three.submit("n1", put("a"))
     for other in (follower, three["n3"]):
-        other.engine.core.postpone_election(1e6)
+        other.engine.core.set_election_timer(1e6)
         other.syncs_by_itself = False
     await three.pass_s(2.0)  # it steps down
     three.heal()
@@ -290,7 +290,7 @@ async def test_candidates_that_split_the_votes_try_again_at_once(three):
     await three.kill("n1")
     links = [three.hold("n2", "n3"), three.hold("n3", "n2")]
     for node in three.nodes.values():
-        node.engine.core.postpone_election(0.01)
+        node.engine.core.set_election_timer(0.01)
     await three.pass_s(0.015, step_s=0.015)
     for _question_then_answer in range(2):
         await three.deliver("n2", "n3", 1)
@@ -309,8 +309,8 @@ async def test_who_has_more_of_the_log_stands_when_another_asks_in_vain(three):
     await three.settle()
     three.cut("n2", "n3"), three.connect("n2", "n3")
     await three.kill("n1")
-    three["n2"].engine.core.postpone_election(0.01)
-    three["n3"].engine.core.postpone_election(0.06)
+    three["n2"].engine.core.set_election_timer(0.01)
+    three["n3"].engine.core.set_election_timer(0.06)
     three.hold("n2", "n3")  # what n2 asks comes to nothing: n3 is busy
     await three.pass_s(0.03, step_s=0.01)
     three.link("n2", "n3").frames.clear()
@@ -352,7 +352,7 @@ async def test_a_new_leader_leads_only_when_its_vote_is_on_disk(three):
     for node in three.nodes.values():
         node.syncs_by_itself = node.id == "n3"
     await three.kill("n1")
-    three["n3"].engine.core.postpone_election(1e6)
+    three["n3"].engine.core.set_election_timer(1e6)
     await three.pass_s(1.0)
     assert three["n2"].role != LEADER
     assert not [m for m in three.waiting("n2", "n3") if isinstance(m, VoteRequest)]

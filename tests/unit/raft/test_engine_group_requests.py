@@ -87,7 +87,7 @@ async def test_what_the_next_leader_has_already_is_not_sent_again(three):
     told = three.submit("n2", put("a"))
     await three.settle()  # committed by n1 and n3; n2 has not heard
     assert told.calls == []
-    three["n2"].engine.core.postpone_election(1e6)
+    three["n2"].engine.core.set_election_timer(1e6)
     await three.kill("n1")
     await three.pass_s(2.0)
     assert isinstance(told.outcomes[0], Modified)

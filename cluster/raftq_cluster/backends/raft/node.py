@@ -151,7 +151,7 @@ class RaftNode:
             monotonic=env.monotonic,
             timing=env.timing,
             may_lead=self._clocks.may_lead,
-            fits=self._is_fit_to_lead,
+            is_fit_to_lead=self._is_fit_to_lead,
             formats=env.formats,
             new_log_format=min(env.new_log_format, max(env.formats)),
         )
@@ -345,7 +345,7 @@ class RaftNode:
         return self.engine.send(peer, message)
 
     def _on_snapshot_delivered(self, peer: str, index: int) -> None:
-        self.engine.consensus.replication.advance_next(peer, index)
+        self.engine.consensus.replication.on_snapshot_delivered(peer, index)
 
     def _on_snapshot_ack(self, peer: str, ack: SnapshotAck) -> None:
         if self.engine.consensus.is_leader:

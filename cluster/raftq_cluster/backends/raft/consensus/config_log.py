@@ -21,9 +21,9 @@ from raftq_cluster.core.rules import FIRST
 
 
 class _FormatSwitch(NamedTuple):
-    """The entries after log index ``entry`` have the format ``number``."""
+    """The entries after ``log_index`` have the format ``number``."""
 
-    entry: int
+    log_index: int
     number: int
 
 
@@ -73,7 +73,7 @@ class ConfigLog:
     @property
     def config_index(self) -> int:
         """The log index of the current member list; at or below the log's base if the list is from the snapshot."""
-        return self._lists[-1].entry
+        return self._lists[-1].log_index
 
     @property
     def lists(self) -> tuple[Configuration, ...]:
@@ -113,31 +113,34 @@ class ConfigLog:
     def truncate_from(self, index: int) -> None:
         """Delete the entries from ``index`` on, and return to the member list and format that preceded them."""
         self._log.truncate_from(index)
-        while len(self._formats) > 1 and self._formats[-1].entry >= index:
+        while len(self._formats) > 1 and self._formats[-1].log_index >= index:
             self._formats.pop()
         self.log_format = self._formats[-1].number
         count_before = len(self._lists)
-        while len(self._lists) > 1 and self._lists[-1].entry >= index:
+        while len(self._lists) > 1 and self._lists[-1].log_index >= index:
             self._lists.pop()
         if len(self._lists) < count_before:
             self._on_change()
 
     def reset(self, index: int, members: tuple[Member, ...], log_format: int = FIRST) -> None:
-        """Adopt the member list and format of a snapshot installed at ``index``. Those of later entries are kept."""
+        """Adopt the member list and format of a snapshot at ``index``. Those of later entries in the log are kept.
+
+        This does not change the wrapped log. If the snapshot replaces that log, the caller must have emptied it.
+        """
         last = self.memory.last_index
-        later_formats = [item for item in self._formats if index < item.entry <= last]
+        later_formats = [item for item in self._formats if index < item.log_index <= last]
         self._formats = [_FormatSwitch(index, log_format), *later_formats]
         self.log_format = self._formats[-1].number
-        later_lists = [item for item in self._lists if index < item.entry <= last]
+        later_lists = [item for item in self._lists if index < item.log_index <= last]
         self._lists = [Configuration.of(members, index), *later_lists]
         self._on_change()
 
     def forget_before(self, index: int) -> None:
         """Forget the member lists and formats that were superseded at or before ``index``, which is committed."""
-        while len(self._formats) > 1 and self._formats[1].entry <= index:
+        while len(self._formats) > 1 and self._formats[1].log_index <= index:
             self._formats.pop(0)
         count_before = len(self._lists)
-        while len(self._lists) > 1 and self._lists[1].entry <= index:
+        while len(self._lists) > 1 and self._lists[1].log_index <= index:
             self._lists.pop(0)
         if len(self._lists) < count_before:
             self._on_change()

@@ -1,5 +1,8 @@
 """The rules for changing the members of a running cluster. Pure: no I/O and no clock.
 
+A member list in the log has a row for each member and for each banned node. ``Configuration`` separates the two kinds;
+``apply_change`` and ``check_change`` take the whole list.
+
 Two consecutive member lists differ in one member only. So any majority of the old list and any majority of the new
 list have a node in common. Call ``check_change`` immediately before you append a new list.
 
@@ -18,7 +21,7 @@ VOTERS_MAX: Final = 7
 class ChangeRefused(NamedTuple):
     """Why a change of the members is not allowed. ``code`` is one of ``raftq.wire.codes``.
 
-    ``is_retryable`` says that the same change may be allowed later, for example when more members are connected.
+    The code ``unavailable`` always means "try again". ``is_retryable`` says the same of a refusal with another code.
     """
 
     code: str
@@ -267,14 +270,14 @@ class Configuration(NamedTuple):
     """A member list and the index of its log entry. Banned nodes are kept separately, in ``banned``."""
 
     members: Members
-    entry: int
+    log_index: int
     banned: Members = ()
 
     @classmethod
-    def of(cls, listed: Members, entry: int) -> Self:
+    def of(cls, listed: Members, log_index: int) -> Self:
         """Split a list as stored in the log into members and banned nodes."""
         banned = tuple(member for member in listed if member.is_banned)
-        return cls(tuple(member for member in listed if not member.is_banned), entry, banned)
+        return cls(tuple(member for member in listed if not member.is_banned), log_index, banned)
 
     @property
     def listed(self) -> Members:

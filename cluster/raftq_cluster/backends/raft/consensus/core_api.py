@@ -13,11 +13,7 @@ LEADER: Final = "leader"
 
 
 class Log(Protocol):
-    """The log and the vote, as the Raft core reads and writes them. Writes are not durable when a method returns.
-
-    The *base* of the log is the entry before the first one. It is either the last entry of a snapshot, and so
-    committed, or index 0 of term 0 in a new log.
-    """
+    """The log and the vote, as the Raft core reads and writes them. Writes are not durable when a method returns."""
 
     @property
     def memory(self) -> MemoryLog:
@@ -86,7 +82,7 @@ class CoreCallbacks(Protocol):
 
 
 class Timing(NamedTuple):
-    """Timeouts in seconds. The library requires ``election_min_s`` to be more than three heartbeats."""
+    """Timeouts in seconds. PySyncObj requires ``election_min_s`` to be more than three heartbeats."""
 
     election_min_s: float = 0.5
     election_max_s: float = 1.0

@@ -43,7 +43,7 @@ PRE_VOTE_RETRY_MAX_S: Final = 0.25
 class Elections:
     """The elections of node ``me``. ``send`` takes ``(peer, message)``.
 
-    ``may_lead`` is called before this node stands for election. It returns false if the node's clock is off.
+    ``may_lead`` returns false if this node's clock is off. The node then stands only in a forced election.
     """
 
     def __init__(
@@ -83,16 +83,16 @@ class Elections:
     def may_elect(self, core: RaftCore) -> bool:
         """Return whether the core is to start an election now. If not, restart its timer and maybe seek pre-votes."""
         if self._me not in self._voters:
-            core.postpone_election()
+            core.set_election_timer()
             return False
         is_forced = self._transfer_term > 0 and self._transfer_term == core.term
         if not is_forced and not self._may_lead():
-            core.postpone_election()
+            core.set_election_timer()
             return False
         if is_forced or len(self._voters) == 1 or self._has_pre_votes(core.term + 1):
             self._begin_election(core.term + 1, is_forced=is_forced)
             return True
-        core.postpone_election(self._random_between(PRE_VOTE_RETRY_MIN_S, PRE_VOTE_RETRY_MAX_S))
+        core.set_election_timer(self._random_between(PRE_VOTE_RETRY_MIN_S, PRE_VOTE_RETRY_MAX_S))
         self._request_pre_votes(core)
         return False
 
@@ -121,7 +121,7 @@ class Elections:
     ) -> None:
         """Count a pre-vote. ``is_leader_alive`` is whether this node believes that a leader is alive."""
         if reply.term > core.term:
-            if not is_leader_alive:
+            if not is_leader_alive:  # a late reply must not turn this node away from a live leader
                 core.step_down(reply.term)
             return
         if not reply.is_granted or core.role == LEADER or is_leader_alive:
@@ -164,7 +164,7 @@ class Elections:
 
     def _schedule_early_election(self, core: RaftCore) -> None:
         if core.due_in_s() > SUSPICION_MAX_S:
-            core.postpone_election(self.leader_loss_delay_s())
+            core.set_election_timer(self.leader_loss_delay_s())
 
     def on_vote_request(
         self, candidate: str, request: VoteRequest, core: RaftCore, *, is_leader_alive: bool
@@ -173,7 +173,7 @@ class Elections:
         if is_leader_alive and not request.is_forced:
             return
         if core.role == CANDIDATE and request.term == core.term:
-            # The votes may be split, and no message would report that.
+            # The votes may be split. This node would not hear of it, because a refused vote gets no reply.
             self._schedule_early_election(core)
         core.receive_vote_request(candidate, request.term, request.last_index, request.last_term)
 

@@ -31,9 +31,9 @@ class Environment:
     random: Random
     monotonic: Callable[[], float] = time.monotonic  # seconds
     timing: Timing = field(default_factory=Timing)
-    # A node whose clock is off does not stand for election.
+    # Whether this node may stand for election. It may not if its clock is off.
     may_lead: Callable[[], bool] = _always_may_lead
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with
-    # Whether a voter is fit to lead. A leadership transfer prefers such voters.
-    fits: Callable[[str], bool] = always_fit
+    # Whether another voter's clock is not off and its disk is not full. A leadership transfer prefers such voters.
+    is_fit_to_lead: Callable[[str], bool] = always_fit

@@ -12,7 +12,7 @@ from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 
 # A transfer is aborted if it has not succeeded after this long.
 TRANSFER_S: Final = 1.0
-# The most entries that a voter may lack to be chosen for an automatic transfer: a few tenths of a second of a busy log.
+# The ``lag_max`` of automatic transfers: the most entries that the voter may lack, some tenths of a second of a busy log.
 # With a slower voter, the leader would stop appending again and again for transfers that time out.
 TRANSFEREE_LAG_MAX: Final = 256
 
@@ -38,12 +38,12 @@ class LeaderTransfer:
         self._is_timeout_now_sent = False
         self.transferee = ""  # the voter that is to lead next; "" if no transfer is in progress
 
-    def candidate(self, fits: Callable[[str], bool], lag_max: float) -> str:
-        """Return the best voter to transfer to; "" if none fits, this node does not lead, or a transfer is running."""
+    def candidate(self, is_fit_to_lead: Callable[[str], bool], lag_max: float) -> str:
+        """Return the best voter within ``lag_max`` entries; "" if it is not fit, or no transfer can begin now."""
         if self.transferee or not self._consensus.is_leader:
             return ""
         transferee = self._consensus.best_transferee(lag_max)
-        return transferee if transferee and fits(transferee) else ""
+        return transferee if transferee and is_fit_to_lead(transferee) else ""
 
     def begin(self, transferee: str) -> None:
         """Begin a transfer to this voter."""

@@ -45,6 +45,7 @@ def verify_library(
     """
     if library.version != VERSION:
         raise _refusal(f"its version is {library.version}")
+    # The digests fix the library's names. Checking the names too finds a mistake in raftq's own lists of them.
     for name in sorted(attributes):
         if name not in library.attributes:
             raise _refusal(f"it has no {name}")

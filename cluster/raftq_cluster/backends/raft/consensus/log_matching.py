@@ -14,12 +14,12 @@ from raftq_cluster.backends.raft.transport.api import PeerError
 
 
 class AppendCheck(NamedTuple):
-    """The result of comparing an AppendEntries message with the log."""
+    """The result of comparing an AppendEntries message with the log. Only ``next`` tells a mismatch."""
 
-    verified: int  # the log matches the leader's up to this index once ``rows`` are appended; or 0
+    verified: int  # the log matches the leader's up to this index once ``rows`` are appended
     next: int  # on a mismatch, the index from which the leader should retry; otherwise 0
     prev_index: int = 0  # the index of the entry before ``rows``
-    rows: tuple[LogRow, ...] = ()  # entries for the core; the first is new or in conflict
+    rows: tuple[LogRow, ...] = ()  # the entries to append; the first is new or in conflict
 
 
 def check_append(log: MemoryLog, commit: int, append: AppendEntries) -> AppendCheck:

@@ -1,14 +1,14 @@
 """Raft between this node and its peers: the library's core, and what raftq adds to make it safe.
 
-``Consensus`` checks each message of a peer before the core (PySyncObj) gets it, and sends the Raft messages of a round.
-``engine`` decides when a round runs. The last table of ``DESIGN.md`` lists the library's faults that are fixed here.
-The ``round`` in a message is something else: the number of a *read round*, which confirms reads (``read_index``).
+``Consensus`` checks each message of a peer before the core (PySyncObj) gets it. The last table of ``../DESIGN.md`` lists
+the library's faults that are fixed here. Each pass of the engine, a *round*, calls ``tick`` and then ``send_round``.
+Replies echo two numbers of the leader: ``epoch`` (see ``replication``) and ``round``, a *read round* (``read_index``).
 
     message --> check --> core --> to send --.--> entries, read rounds: at once
                                              '--> acknowledgements, votes: when they are on disk
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
@@ -19,7 +19,7 @@ from raftq_cluster.backends.raft.consensus.log_matching import check_append
 from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore
 from raftq_cluster.backends.raft.consensus.read_index import ReadIndex
 from raftq_cluster.backends.raft.consensus.replication import Replication, SnapshotTransfer
-from raftq_cluster.backends.raft.log_entries import Member, format_command
+from raftq_cluster.backends.raft.log_entries import format_command
 from raftq_cluster.backends.raft.messages import (
     AppendAck,
     AppendEntries,
@@ -58,7 +58,7 @@ class Consensus:
         self._send = send
         self._monotonic = environment.monotonic
         self._timing = environment.timing
-        self._fits = environment.fits
+        self._is_fit_to_lead = environment.is_fit_to_lead
         self._new_log_format = environment.new_log_format
         self.core = RaftCore(
             me,
@@ -72,12 +72,12 @@ class Consensus:
         self.elections = Elections(me, log, send, environment.random.random, environment.may_lead)
         self.replication = Replication(log, send, snapshots)
         self._connected: set[str] = set()  # the peers to which this node can send
-        self.voters = _voters(log.members)  # the ids of the current voters
+        self.voters = [member.id for member in log.members if member.voter]
         self.is_alone = self.voters == [me]  # whether this node is the only voter
         # As the leader.
         self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
         self._is_heartbeat_due = False
-        self.needs_round = False  # an acknowledgement requires a round; the engine resets this
+        self.needs_round = False  # whether received messages give the engine something to do
         # As a follower of the leader of ``_following_term``. An entry is first *verified* to match that leader's log,
         # then reaches the disk, and only then is *acked*. So ``_acked <= _verified``.
         self._leader_seen_s = -float("inf")  # when the leader's last AppendEntries arrived
@@ -85,9 +85,10 @@ class Consensus:
         self._verified = 0  # the log matches the leader's up to this index
         self._acked = 0  # the last match index that was sent to the leader
         self._last_append: AppendEntries | None = None  # the last accepted message of this term
-        self._is_ack_owed = False  # whether the leader is still waiting for an acknowledgement
-        self._acked_round = 0  # the read round of the last HeartbeatAck
-        self._commit = 0  # the highest index that is committed and verified to be in this log
+        self._is_ack_owed = False  # whether to acknowledge once all is on disk, even if not new
+        self._acked_read_round = 0  # the read round of the last HeartbeatAck
+        # The highest index that is committed and verified. ``core.commit_index`` follows it as the disk catches up.
+        self._verified_commit = 0
         self.handlers: Final = self._handler_table()
 
     def _handler_table(self) -> dict[type[Any], Callable[[str, Any], None]]:
@@ -158,9 +159,9 @@ class Consensus:
         progress = self.replication.of(peer)
         return 0 if progress is None else progress.match
 
-    def has_entry(self, index: int, term: int) -> bool:
-        """Return whether the entry that the leader of ``term`` appended at ``index`` is known to be in this log."""
-        # A leader never replaces its entries, but it may have compacted them.
+    def keeps_own_entry(self, index: int, term: int) -> bool:
+        """Return whether the entry that this node has appended at ``index``, as leader of ``term``, is still there."""
+        # Nothing replaces the entry while that term lasts. ``holds`` alone would miss it after a compaction.
         return term == self.core.term or self._log.memory.holds(index, term)
 
     def durable_position(self) -> tuple[int, int] | None:
@@ -187,14 +188,16 @@ class Consensus:
         min_match = self._log.memory.last_index - lag_max
         live = [voter for voter in self.voters if self.is_recently_active(voter)]
         near = [voter for voter in live if self.match_index(voter) >= min_match]
-        return max(near, key=lambda voter: (self._fits(voter), self.match_index(voter)), default="")
+        return max(
+            near, key=lambda id_: (self._is_fit_to_lead(id_), self.match_index(id_)), default=""
+        )
 
     # --- the round ----------------------------------------------------------------------------
 
     def tick(self) -> None:
         """Advance the commit index, and run the core's timers (election, heartbeat, step-down) if one is due."""
         core = self.core
-        core.raise_commit(self._commit)
+        core.raise_commit(self._verified_commit)  # more of it may be on disk by now
         if self.leading_term and core.is_leader:
             self._advance_commit()
         if core.due_in_s() <= 0:
@@ -235,7 +238,7 @@ class Consensus:
 
     def restore_to(self, index: int) -> None:
         """Record that a snapshot of entry ``index`` was installed, so the log matches the leader's up to there."""
-        self._commit = max(self._commit, index)
+        self._verified_commit = max(self._verified_commit, index)
         self._verified = max(self._verified, index)
         self._is_ack_owed = True
 
@@ -266,16 +269,17 @@ class Consensus:
         self.confirm_reads()
 
     def confirm_reads(self) -> None:
-        """Confirm the ReadIndex rounds that a majority of the voters has acknowledged."""
+        """Confirm the read rounds that a majority of the voters has acknowledged."""
         if not self.reads.is_waiting:
             return
         rounds = [
-            self.reads.round if peer == self.me else self._round_of(peer) for peer in self.voters
+            self.reads.round if peer == self.me else self._read_round_of(peer)
+            for peer in self.voters
         ]
         rounds.sort(reverse=True)
         self.reads.confirm(rounds[len(rounds) // 2])  # the highest round that a majority has
 
-    def _round_of(self, peer: str) -> int:
+    def _read_round_of(self, peer: str) -> int:
         progress = self.replication.of(peer)
         return 0 if progress is None else progress.round
 
@@ -287,7 +291,8 @@ class Consensus:
         match = min(self._verified, log.durable_index)
         is_all_on_disk = match == self._verified
         if match > self._acked or (self._is_ack_owed and is_all_on_disk):
-            self._acked, self._is_ack_owed = match, not is_all_on_disk
+            self._acked = match
+            self._is_ack_owed = not is_all_on_disk  # the rest is acknowledged after its sync
             self._send(self.core.leader, AppendAck(append.term, append.epoch, append.round, match))
 
     # --- connections and members --------------------------------------------------------------
@@ -305,12 +310,12 @@ class Consensus:
             return
         # The leader may be dead, so request pre-votes soon. If only this link is broken, the other voters refuse them.
         self._leader_seen_s = -float("inf")
-        self.core.postpone_election(self.elections.leader_loss_delay_s())
+        self.core.set_election_timer(self.elections.leader_loss_delay_s())
 
     def apply_configuration(self) -> None:
         """Pass the current member list on to the core, the elections and the replication."""
         members = self._log.members
-        self.voters = _voters(members)
+        self.voters = [member.id for member in members if member.voter]
         self.is_alone = self.voters == [self.me]
         others = [member for member in members if member.id != self.me]
         self.core.set_members(
@@ -351,19 +356,19 @@ class Consensus:
             self._log.memory, core.commit_index, append
         )
         if rows and not (self._may_truncate(append.term, prev_index) and self._try_reserve(rows)):
-            # Treat the message as a heartbeat. The leader's next heartbeat finds the gap, so it resends the entries.
+            # Without rows the core truncates nothing. The leader's next heartbeat finds the gap, and it sends again.
             rows, verified = (), 0
         core.receive_append(leader, append.term, prev_index, rows)
         self.update_leadership()
         self._leader_seen_s = self._monotonic()
         # The leader's commit index counts only for entries that are known to be the leader's (Raft, figure 2).
-        self._commit = max(self._commit, min(append.commit, verified))
-        core.raise_commit(self._commit)
+        self._verified_commit = max(self._verified_commit, min(append.commit, verified))
+        core.raise_commit(self._verified_commit)
         self._reply_to_append(leader, append, verified, retry_from)
 
     def _start_following(self, term: int) -> None:
         self._following_term = term
-        self._verified = self._acked = self._acked_round = 0
+        self._verified = self._acked = self._acked_read_round = 0
         self._last_append = None
 
     def _may_truncate(self, term: int, prev_index: int) -> bool:
@@ -383,19 +388,19 @@ class Consensus:
         return True
 
     def _reply_to_append(
-        self, leader: str, append: AppendEntries, verified: int, next_index: int
+        self, leader: str, append: AppendEntries, verified: int, retry_from: int
     ) -> None:
-        """Reject the append if ``next_index`` is set. Otherwise remember it, to be acknowledged once it is on disk."""
+        """Reject the append if ``retry_from`` is set. Otherwise remember it, to be acknowledged once it is on disk."""
         self._verified = max(self._verified, verified)
         # While entries wait for the disk, so does the AppendAck. The leader would then take this node for silent.
         awaits_disk = self._verified > self._log.durable_index
         is_heartbeat = append.wants_ack and not append.rows
-        if append.round > self._acked_round or (is_heartbeat and awaits_disk):
+        if append.round > self._acked_read_round or (is_heartbeat and awaits_disk):
             # Acknowledge read rounds and heartbeats at once, without waiting for the disk.
-            self._acked_round = append.round
+            self._acked_read_round = append.round
             self._send(leader, HeartbeatAck(append.term, append.round))
-        if next_index:
-            self._send(leader, AppendReject(append.term, append.epoch, append.round, next_index))
+        if retry_from:
+            self._send(leader, AppendReject(append.term, append.epoch, append.round, retry_from))
         else:
             self._last_append = append
             self._is_ack_owed = self._is_ack_owed or append.wants_ack
@@ -431,12 +436,12 @@ class Consensus:
         is_current_term = bool(self.leading_term) and term == self.leading_term == self.core.term
         return is_current_term and self.replication.of(peer) is not None
 
-    def _note_reply(self, peer: str, round_: int) -> None:
+    def _note_reply(self, peer: str, read_round: int) -> None:
         """Record that a follower is alive, and which read round it has seen."""
         progress = self.replication.of(peer)
         assert progress is not None
         progress.heard_s = self._monotonic()
-        progress.round = max(progress.round, round_)
+        progress.round = max(progress.round, read_round)
 
     def _on_higher_term(self, peer: str, message: HigherTerm) -> None:
         if message.term > self.core.term and find(self._log.members, peer) is not None:
@@ -490,7 +495,3 @@ class Consensus:
 
     def grant_vote(self, candidate: str, term: int) -> None:
         self.elections.grant(candidate, term)
-
-
-def _voters(members: Iterable[Member]) -> list[str]:
-    return [member.id for member in members if member.voter]

@@ -49,8 +49,8 @@ _set_state: Final = getattr(PatchedSyncObj, METHODS["set_state"])
 class RaftCore:
     """One node's Raft core. Single-threaded; time passes only in ``tick``.
 
-    ``monotonic`` returns seconds, ``random`` a float in [0, 1). The core uses no other clock or randomness. The state
-    machine must have applied exactly the entries up to the base of the log.
+    ``monotonic`` returns seconds, ``random`` a float in [0, 1). The core uses no other clock or randomness. If the
+    node starts from a snapshot, call ``restore_to`` before the first ``tick``.
     """
 
     def __init__(
@@ -70,9 +70,9 @@ class RaftCore:
         self._election_spread_s = timing.election_max_s - timing.election_min_s
         self._nodes: dict[str, Node] = {}  # the current members except this node
         self.commit_index = 0
-        """The highest index that is known to be committed and is on this node's disk."""
+        """The highest index that is known to be committed and is on this node's disk, in the log or in a snapshot."""
         self.last_applied = 0
-        """Index of the last applied entry."""
+        """The index of the last applied entry. The engine advances it; the core only stores it."""
         install_clock(self._monotonic)
         self._syncobj = PatchedSyncObj(node_id, callbacks, log, timing, self._election_timeout_s)
 
@@ -107,16 +107,17 @@ class RaftCore:
     def receive_append(
         self, leader: str, term: int, prev_index: int, rows: Sequence[LogRow]
     ) -> None:
-        """Append ``rows`` after the entry ``prev_index``. A message without rows is a heartbeat.
+        """Append ``rows`` after the entry ``prev_index``. Without rows, as in a heartbeat, the log does not change.
 
         The first row must be new or in conflict, because all entries after ``prev_index`` are replaced.
         """
-        # The library gets no entries: it only learns the term and the leader, and restarts its election timer. It also
-        # decides while this node takes over the leadership, because the old leader must not postpone that election.
-        if term != self.term or leader != self.leader or _is_transferee(self._syncobj):
-            self._receive(leader, {"type": "append_entries", "term": term, "commit_index": 0})
+        # Fast path: for a known leader the library would only restart the election timer, and take ten times as long.
+        # After ``receive_timeout_now`` it would not restart the timer, because that election must begin at once.
+        if term == self.term and leader == self.leader and not _is_transferee(self._syncobj):
+            self.set_election_timer()
         else:
-            self.postpone_election()  # the library would do no more, and take ten times as long
+            # The library learns only the term and the leader. It requires a commit index, which raftq does not use.
+            self._receive(leader, {"type": "append_entries", "term": term, "commit_index": 0})
         if rows and prev_index < self._log.memory.last_index:
             self._log.truncate_from(prev_index + 1)
         for row_term, command in rows:
@@ -158,15 +159,10 @@ class RaftCore:
         """Forget which node leads."""
         setattr(self._syncobj, FIELDS["leader"], None)
 
-    def postpone_election(self, delay_s: float | None = None) -> None:
+    def set_election_timer(self, delay_s: float | None = None) -> None:
         """Restart the election timer, with ``delay_s`` or else with a new random timeout."""
         delay_s = self._election_timeout_s() if delay_s is None else delay_s
         setattr(self._syncobj, FIELDS["election_deadline"], self._monotonic() + delay_s)
-
-    def append(self, command: bytes) -> int:
-        """Append a command to the leader's log and return its index. Errors of the log propagate."""
-        assert self.role == LEADER
-        return self._log.append(self.term, command)
 
     def finish_election(self) -> None:
         """Become the leader if this node has won an election and was waiting for its vote to reach the disk."""
@@ -176,6 +172,13 @@ class RaftCore:
     def elect_now(self) -> None:
         """Expire the election timer, so that the next tick can start an election."""
         setattr(self._syncobj, FIELDS["election_deadline"], 0)
+
+    # --- the log ------------------------------------------------------------------------------
+
+    def append(self, command: bytes) -> int:
+        """Append a command to the leader's log and return its index. Errors of the log propagate."""
+        assert self.role == LEADER
+        return self._log.append(self.term, command)
 
     def raise_commit(self, index: int) -> None:
         """Raise the commit index to ``index``, but not beyond the durable index.
@@ -188,7 +191,9 @@ class RaftCore:
     def restore_to(self, index: int) -> None:
         """Set the applied index and the commit index to ``index``, the last entry of a loaded snapshot."""
         self.last_applied = index
-        self.commit_index = index  # may exceed the durable index, because the snapshot is on disk
+        self.commit_index = index  # the snapshot is on disk, even if the log is not
+
+    # --- timers and state ---------------------------------------------------------------------
 
     def due_in_s(self) -> float:
         """Return the seconds until the next heartbeat on a leader, or until the election timeout on other nodes."""

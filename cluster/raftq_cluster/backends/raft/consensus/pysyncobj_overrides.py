@@ -3,6 +3,7 @@
 raftq uses the library's election trigger, vote rules and step-down timer. It replaces the log, the commit index,
 sending, applying, proposing and compaction by overriding the private methods in ``OVERRIDES``. ``library_check`` makes
 sure that the installed library is the one for which these overrides were written. ``pysyncobj_core`` drives the result.
+The library's requests, such as sending a vote, go to the ``CoreCallbacks``, which ``member.Consensus`` implements.
 """
 
 import hashlib
@@ -84,15 +85,15 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         self._log = log
         self._election_timeout_s = election_timeout_s
         self._elected_term = 0  # the term of a won election whose vote is not on disk yet
-        to_owner = _CallbackTransport(callbacks)
+        to_callbacks = _CallbackTransport(callbacks)
         with _PatchedGlobals(_JournalAdapter(log)):
-            super().__init__(Node(node_id), [], _conf(timing), transport=to_owner)
+            super().__init__(Node(node_id), [], _conf(timing), transport=to_callbacks)
         setattr(self, FIELDS["serializer"], _ForbiddenSerializer())
         setattr(self, FIELDS["need_load_dump"], False)
 
     @property
     def commit_index(self) -> int:
-        """Report the whole log as committed, so that the library counts no commits. The owner counts them."""
+        """Report the whole log as committed, so that the library counts no commits. ``Consensus`` counts them."""
         return self._log.memory.last_index
 
     @commit_index.setter
@@ -108,13 +109,15 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         return not self._is_elected() and self._callbacks.may_elect()
 
     def on_become_leader(self) -> None:
+        """Begin to lead after a won election. If the vote is not on disk yet, leave that to ``finish_election``."""
         if not self._log.vote_is_durable:
             # A leader whose vote is lost in a power cut could lead the same term a second time.
             self._elected_term = getattr(self, FIELDS["term"])
             return
         self._elected_term = 0
         try:
-            self._log.reserve(len(_NOOP), 1)
+            # Find a full disk now, because the library makes itself the leader before it appends its no-op.
+            self._log.reserve(len(_NOOP), entries=1)
         except StorageFullError:
             if not getattr(self, FIELDS["voters"]):
                 raise  # no other voter could lead
@@ -122,7 +125,7 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         _begin_leadership(self)
 
     def finish_election(self) -> None:
-        """Begin the deferred leadership, if this node is still a candidate in that term."""
+        """Begin the deferred leadership, if this node is still a candidate in that term. Called after each sync."""
         if self._is_elected():
             self.on_become_leader()
 
@@ -131,14 +134,14 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         return bool(self._elected_term == term and ROLES[state] == CANDIDATE)
 
     def apply_log_entries(self) -> bool:
-        """Apply nothing, because the owner applies entries itself, after it has sent its messages."""
+        """Apply nothing, because the engine applies entries itself, after it has sent its messages."""
         return False
 
     def take_proposals(self) -> None:
-        """Propose nothing, because the owner appends entries itself."""
+        """Propose nothing, because the engine appends entries itself."""
 
     def try_log_compaction(self) -> None:
-        """Compact nothing, because the owner takes snapshots itself."""
+        """Compact nothing, because raftq's ``Compactor`` takes the snapshots."""
 
     def generate_timeout(self) -> float:
         return self._election_timeout_s()
@@ -174,7 +177,7 @@ class _JournalAdapter(journal.Journal):  # type: ignore[misc] # the library has 
         self._log.append(term, command)
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802 - the library's name
-        return self._memory.base_index
+        return self._memory.base_index  # unused: ``PatchedSyncObj.commit_index`` discards it
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 - the library's name
         """Store nothing: Raft does not need it, and a stored commit index could exceed the log after a power cut."""
@@ -190,7 +193,7 @@ class _JournalAdapter(journal.Journal):  # type: ignore[misc] # the library has 
 
 
 class _CallbackTransport(Transport):  # type: ignore[misc] # the library has no types
-    """Passes the library's outgoing messages to the owner.
+    """Passes the library's outgoing messages to the callbacks.
 
     It replaces the library's TCP transport, which unpickles whatever it receives.
     """
@@ -218,7 +221,7 @@ class _IdlePoller:
 
 
 class _ForbiddenSerializer:
-    """Replaces the library's snapshot serializer, which loses data. Any use of it is a bug and raises."""
+    """Replaces the library's snapshot serializer (faults D5, D7 and S7 in ``../DESIGN.md``). Any use of it raises."""
 
     def __getattr__(self, name: str) -> Any:
         raise AssertionError(f"the library's serializer was asked for {name}")
@@ -242,7 +245,10 @@ class _PatchedGlobals:
 
 
 def install_clock(monotonic: Callable[[], float]) -> None:
-    """Set the library's clock, a module global. Call this before the library, because tests run several nodes."""
+    """Set the library's clock. Call this before each call into the library.
+
+    The clock is a module global, and tests run several nodes with different clocks in one process.
+    """
     syncobj.monotonicTime = monotonic
 
 

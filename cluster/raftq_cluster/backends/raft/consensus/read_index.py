@@ -49,7 +49,10 @@ class _ConfirmedReads(NamedTuple):
 
 
 class ReadIndex:
-    """The waiting reads of this node, and those that followers have asked about. ``send`` takes ``(peer, message)``."""
+    """The waiting reads of this node, and those that followers have asked about.
+
+    ``send`` takes ``(peer, message)`` and returns false if the message cannot be sent.
+    """
 
     def __init__(self, send: Callable[[str, Message], bool]) -> None:
         self._send = send
@@ -82,12 +85,12 @@ class ReadIndex:
         """Add a read. ``future`` completes when the read may go ahead."""
         self._new_reads.append(future)
 
+    # --- at the leader ------------------------------------------------------------------------
+
     def on_question(self, peer: str, request: ReadIndexRequest) -> None:
         """Queue a follower's question. If the queue is full, drop it; the follower will ask again."""
         if len(self._questions) < QUESTIONS_MAX:
             self._questions.append(_Question(peer, request.number))
-
-    # --- at the leader ------------------------------------------------------------------------
 
     def begin_round(self, commit: int) -> None:
         """Begin a round for all new reads and questions. ``commit`` must include this leader's no-op entry."""
@@ -150,14 +153,14 @@ class ReadIndex:
             self._asked_s = now_s
             self._new_reads = []
 
+    # --- at both ------------------------------------------------------------------------------
+
     def on_answer(self, number: int, index: int) -> None:
         """Let the reads of all questions up to ``number`` go ahead once ``index`` is applied."""
         if number > self._last_number:
-            return  # an earlier process asked that question
+            return  # an earlier process asked; if its numbers are lower, the loop below finds nothing
         while self._asked and self._asked[0].number <= number:
             self._applying.append(_ConfirmedReads(index, self._asked.pop(0).reads))
-
-    # --- at both ------------------------------------------------------------------------------
 
     def release(self, applied: int) -> None:
         """Complete the reads whose confirmed index is at most ``applied``."""

@@ -135,8 +135,8 @@ class Replication:
         """
         base = self._log.memory.base_index
         live = [progress for progress in self._peers.values() if progress.heard_s >= since_s]
-        served_from_log = [peer for peer in live if peer.match >= base and peer.next > base]
-        return min([peer.match + 1 for peer in served_from_log], default=None)
+        served_from_log = [one for one in live if one.match >= base and one.next > base]
+        return min([progress.match + 1 for progress in served_from_log], default=None)
 
     def on_up(self, peer: str) -> None:
         """Probe a reconnected peer again, because messages on the old connection may have been lost."""
@@ -170,7 +170,7 @@ class Replication:
         if epoch == progress.epoch:
             progress.rewind(min(next_index, self._log.memory.last_index + 1))
 
-    def advance_next(self, peer: str, index: int) -> None:
+    def on_snapshot_delivered(self, peer: str, index: int) -> None:
         """Probe from the entry after ``index``, because the peer has received the snapshot up to there."""
         progress = self._peers.get(peer)
         if progress is not None and progress.next <= index:
@@ -192,7 +192,7 @@ class Replication:
 
         - for a read round, at once;
         - for a commit index alone (a *notice*), at once if the peer's clients wait for an entry;
-        - for any other notice, at ``notice_due_s``. All peers share that time, and the engine runs a round then.
+        - for any other notice, at ``notice_due_s``. All peers share that time, and the engine calls this again then.
         """
         is_notice_due = now_s >= self.notice_due_s
         is_notice_delayed = False
@@ -252,7 +252,7 @@ class Replication:
     def _is_window_open(self, progress: Progress) -> bool:
         in_flight = progress.next - progress.match - 1
         if progress.state == PROBE:  # only one append with entries may be in flight
-            return progress.sent_bytes == 0
+            return progress.sent_bytes == 0  # ``rewind`` clears it, and no entry is empty
         return in_flight < WINDOW_ENTRIES and progress.sent_bytes < WINDOW_BYTES
 
     def _send_append(

@@ -1,4 +1,4 @@
-"""Decide which nodes may connect as members, and whether this node has been removed from its cluster. Pure."""
+"""Decide which nodes may connect as members and whether this node has been removed, and word the refusals. Pure."""
 
 from collections.abc import Iterable, Sequence
 
@@ -29,9 +29,9 @@ def known_peers(
         uncommitted: a list that other members reported and that may never be committed. If it is newer than the
             current list, it adds nodes, but never overrides the address or directory of a known one.
     """
-    entry = in_log[-1].entry
-    newer = (committed,) if committed.entry > entry else ()
-    unconfirmed = (uncommitted,) if uncommitted.entry > entry else ()
+    current_index = in_log[-1].log_index
+    newer = (committed,) if committed.log_index > current_index else ()
+    unconfirmed = (uncommitted,) if uncommitted.log_index > current_index else ()
     # If several lists have the same node, the last one wins.
     known = {
         member.id: member for listed in (*unconfirmed, *in_log, *newer) for member in listed.members

@@ -305,7 +305,7 @@ class MembershipChanges:
         """Wait until the entry of a change is committed here. Another leader's entry at ``index`` does not count."""
         engine = self._engine
         term = engine.core.term
-        while engine.core.commit_index < index or not engine.consensus.has_entry(index, term):
+        while engine.core.commit_index < index or not engine.consensus.keeps_own_entry(index, term):
             if engine.core.term != term or self._monotonic() >= deadline_s:
                 raise RpcError("outcome_unknown", "the change was logged and is not confirmed")
             await asyncio.sleep(_POLL_S)

@@ -135,18 +135,18 @@ class PeerDiscovery:
 
     def _record_newer_list(self, listed: Configuration, *, is_committed: bool) -> None:
         """Take hints from a member list that is newer than the one in the log, and keep it if it is committed."""
-        if is_committed and listed.entry > self.known.entry:
+        if is_committed and listed.log_index > self.known.log_index:
             self.known = listed
             self._on_peers_changed()
         self._hints |= {member.id: member.peer for member in listed.members if member.peer}
 
     def _merge_uncommitted(self, uncommitted_lists: list[Configuration]) -> None:
         """Merge the uncommitted lists of one search into ``uncommitted``. For each member, the newest list wins."""
-        uncommitted_lists = sorted(uncommitted_lists, key=attrgetter("entry"))
+        uncommitted_lists = sorted(uncommitted_lists, key=attrgetter("log_index"))
         if not uncommitted_lists:
             return
         by_id = {member.id: member for listed in uncommitted_lists for member in listed.members}
-        uncommitted = Configuration(tuple(by_id.values()), uncommitted_lists[-1].entry)
+        uncommitted = Configuration(tuple(by_id.values()), uncommitted_lists[-1].log_index)
         if uncommitted != self.uncommitted:
             self.uncommitted = uncommitted
             self._on_peers_changed()
