@@ -383,7 +383,7 @@ def serve_a_part_of_an_import(patch: Any) -> None:
 
 
 def allow_rules_that_a_member_does_not_know(patch: Any) -> None:
-    patch(FormatUpgrade, "target", lambda self: NEWEST)
+    patch(FormatUpgrade, "checked_target", lambda self: NEWEST)
 
 
 class Bug(NamedTuple):

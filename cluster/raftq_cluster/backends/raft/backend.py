@@ -55,8 +55,9 @@ DURABILITY: Final = "majority"  # done means: on disk (fdatasync) on a majority 
 _MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW, GUARD})
 _NOT_RUNNING: Final = "the node is not running"
 _NOT_STARTED: Final = Status(
-    "", "", "raft", DURABILITY, term=0, leader="", index=0, ready=False, members=()
-)
+    cluster_id="", node="", backend="raft", durability=DURABILITY,
+    term=0, leader="", index=0, ready=False, members=(),
+)  # fmt: skip
 
 
 class RaftBackend:
@@ -105,7 +106,7 @@ class RaftBackend:
         if self._node is not None and not self._is_stopped:
             self._is_stopped = True
             if self._node.engine.claims.have_waited:
-                # Apply one more entry first, because earlier entries may hand tasks to claims that waited here.
+                # Entries on their way may hand tasks to claims that waited here. A tick is applied after all of them.
                 with suppress(TimeoutError, StoppedError):
                     async with asyncio.timeout(LAST_ENTRY_S):
                         await self._tick()
@@ -160,10 +161,10 @@ class RaftBackend:
 
         def on_confirmed(_confirmed: asyncio.Future[None]) -> None:
             timer.cancel()
-            is_stopped = confirmed.cancelled() or confirmed.exception() is not None
+            has_failed = confirmed.cancelled() or confirmed.exception() is not None
             if number not in self._awaiting_confirmation:
                 return  # the operations have been logged in the meantime
-            outcomes = None if is_stopped else self._answer_without_entry(node, operations)
+            outcomes = None if has_failed else self._answer_without_entry(node, operations)
             if outcomes is None:
                 self._log_unconfirmed(node)
                 return
@@ -186,6 +187,7 @@ class RaftBackend:
 
         The result is also None while earlier operations are in progress, because those could change the outcomes.
         """
+        # The kind of the first operation rules out most calls cheaply. The machine checks all operations.
         if operations[0][0] not in _MAY_CHANGE_NOTHING or not node.engine.is_settled:
             return None
         return node.applier.machine.answer_without_entry(operations, node.engine.now_ms())
@@ -220,7 +222,7 @@ class RaftBackend:
             await self._tick()
 
     async def _tick(self) -> None:
-        """Log a ``Tick``, which advances the state machine's time, and wait until it is applied."""
+        """Log a ``Tick``, which advances the machine's time. Raise ``StoppedError`` unless it is applied in time."""
         _, (outcome,) = await submitted(self.submit, [Tick()])
         if not isinstance(outcome, Done):
             raise StoppedError(f"no entry could be logged: {outcome}")

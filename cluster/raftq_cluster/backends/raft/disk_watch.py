@@ -24,7 +24,10 @@ _log: Final = logging.getLogger(__name__)
 
 
 class DiskWatch:
-    """Watches the disk and records its state in ``statuses``. ``is_fit_to_lead`` takes the id of a voter."""
+    """Watches the disk and records its state in ``statuses``.
+
+    ``is_fit_to_lead(voter)`` is false if that voter's clock is off or its disk is full.
+    """
 
     def __init__(
         self,
@@ -38,8 +41,8 @@ class DiskWatch:
         self._statuses = statuses
         self._is_fit_to_lead = is_fit_to_lead
 
-    def tick(self, *, is_full: bool, has_clients: bool) -> None:
-        """Check the disk and act on its state. ``has_clients`` is false while the node is starting."""
+    def tick(self, *, is_full: bool, is_started: bool) -> None:
+        """Check the disk and act on its state. A node that has not started yet has no clients to send away."""
         hangs = self._disk.sync_s() > SYNC_HANG_S
         hung_before = self._statuses.disk_hangs  # as of the previous tick
         if hangs and not hung_before:
@@ -48,10 +51,10 @@ class DiskWatch:
             _log.warning("the disk of this node writes again")
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
         still_hangs = hung_before and self._disk.sync_s() > SEND_AWAY_S
-        if has_clients and still_hangs and self._is_follower():
+        if is_started and still_hangs and self._is_follower():
             self._engine.reject_clients("the disk of this node does not finish writing")
         self._statuses.is_full, self._statuses.disk_hangs = is_full, hangs
-        if is_full or hangs:
+        if is_full or hangs:  # at the first check, because a transfer only delays requests
             self._hand_over(hangs=hangs)
 
     def _is_follower(self) -> bool:

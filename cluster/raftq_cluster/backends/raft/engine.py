@@ -1,7 +1,8 @@
 """Run the rounds of one node: append operations to the log, sync the disk, send, apply and answer.
 
 A round runs when operations or messages arrive, when a sync is complete, and on a timer; no request ever waits for the
-timer. The engine knows nothing about files or the meaning of operations. ``DESIGN.md`` describes a round step by step.
+timer. The engine knows nothing about files or the meaning of operations. "A round" in ``DESIGN.md`` beside this file
+explains the steps. ``Engine.core`` is the Raft core (``RaftCore``); the state machine is ``applier.machine``.
 
     submit -> own proposals -> leader's queue -> log entry -> sync on a majority -> commit -> apply -> sinks
 """
@@ -47,7 +48,7 @@ APPLY_S: Final = 0.002  # time for applying entries in one round, before other c
 
 
 class Engine:
-    """Runs member ``node_id`` of a Raft group. ``applier`` must have applied all entries up to the log's base."""
+    """Runs member ``node_id`` of a Raft group. ``applier`` holds the state of the snapshot that the log continues."""
 
     def __init__(
         self,
@@ -67,10 +68,8 @@ class Engine:
         self._monotonic = monotonic = environment.monotonic
         self._network = network
         self._loop = asyncio.get_running_loop()
-
         self._round_timer = pacing.RoundTimer(self._loop, lambda: self._guard(self._round))
-        self._is_round_due = False  # a round is scheduled, or is running and has not flushed yet
-        self._needs_round = False  # received messages require a round
+        self._will_send_soon = False  # a round is scheduled, or is running and has yet to send
         self._needs_flush = False  # buffered messages must be flushed at the end of the round
         self._is_syncing = False
         self._is_disk_full = False
@@ -118,7 +117,7 @@ class Engine:
         self._refusal = reason
         self._forwarding.stop(reason)
         self.consensus.reads.fail(StoppedError(reason))
-        self.claims.fail(reason)
+        self.claims.fail(reason)  # the node stays up, so they would go on waiting here
 
     @property
     def is_serving(self) -> bool:
@@ -206,7 +205,10 @@ class Engine:
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads and, unlike ``consensus.is_leader``, has committed an entry of its own term."""
+        """Whether this node leads and has committed an entry of its own term, so that it may change the members.
+
+        ``consensus.is_leader`` is true from the election on, and ``consensus.leading_term`` is then the term, else 0.
+        """
         return self.consensus.is_leader and self.core.commit_index >= self.core.noop_index
 
     @property
@@ -304,14 +306,14 @@ class Engine:
         if handler is None:
             return
         self._guard(handler, peer, message)
-        # Every message needs a round, except an AppendAck that changes nothing.
-        if kind is not AppendAck or self.consensus.needs_round or self._transfer.transferee:
-            self._needs_round = True
+        # Every message needs a round, except an AppendAck: for that its handler has decided.
+        if kind is not AppendAck or self._transfer.transferee:
+            self.consensus.needs_round = True
 
     def on_received(self) -> None:
         """Schedule a round if the frames just received require one."""
-        if self._needs_round:
-            self._needs_round = self.consensus.needs_round = False
+        if self.consensus.needs_round:
+            self.consensus.needs_round = False
             self._wake()
 
     def on_up(self, peer: str) -> None:
@@ -328,8 +330,8 @@ class Engine:
     # --- the round ----------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        if not self._is_round_due and not self._stop_reason:
-            self._is_round_due = True
+        if not self._will_send_soon and not self._stop_reason:
+            self._will_send_soon = True
             self._loop.call_soon(self._guard, self._round)
 
     def _on_synced(self, error: Exception | None) -> None:
@@ -342,15 +344,15 @@ class Engine:
     def _after_sync(self) -> None:
         """Run a round, unless this leader has nothing left to sync and can only wait for acknowledgements of peers."""
         if not self.consensus.leading_term:
-            self.consensus.finish_election()
+            self.consensus.finish_election()  # a won election may have waited for this sync
         if not self.consensus.needs_peer_acks or self._disk.is_dirty or self._transfer.transferee:
             self._round(synced=True)
 
     def _round(self, *, synced: bool = False) -> None:
-        """Run the five steps of ``DESIGN.md``. ``synced`` says that a completed sync has started this round."""
-        self._is_round_due = True  # messages sent below need no extra round: this one flushes them
-        self.consensus.tick()
-        # A leader usually applies first, so that the clients that it answers can join the next entry (group commit).
+        """Count commits, append, send, begin a sync, and apply. ``synced`` says that a sync has just completed."""
+        self._will_send_soon = True
+        self.consensus.tick()  # step 1: count commits
+        # A leader usually does step 5 early, so that the clients that it answers can join the next entry.
         answers_first = bool(self.consensus.leading_term) and self._group_commit.answers_first
         has_applied = answers_first and self._apply()
         if self._stop_reason:
@@ -358,9 +360,10 @@ class Engine:
         self._forwarding.follow_leadership()
         if has_applied:
             self._group_commit.note_answered()
-        self._append_and_send()
-        self._begin_sync()  # before applying, so that the disk works meanwhile
-        self._is_round_due = False  # messages sent from here on need another round
+        self._append_and_send()  # steps 2 and 3
+        self._begin_sync()  # step 4, before applying, so that the disk works meanwhile
+        self._will_send_soon = False  # messages sent from here on need another round
+        # Step 5. A follower may delay it during a sync, but not right after one, because a busy follower always syncs.
         if not self._apply_delay.is_waiting(is_syncing=self._is_syncing and not synced):
             has_applied = has_applied or self._apply()
             if self.core.last_applied < self.core.commit_index:
@@ -443,6 +446,7 @@ class Engine:
             index = self._config_log.append(self.core.term, command)
         except StorageFullError as error:
             self._note_full(error)
+            # The claims are not told: they still wait at their nodes, which submit them when tasks are ready.
             self._forwarding.reject(proposals, "store_full", f"the disk is full: {error}")
         else:
             self._applier.note_appended(index, Appended(command, now_ms, seed, with_claims))

@@ -17,7 +17,7 @@ class Disk(Log, Protocol):
     def begin_sync(self, done: Callable[[Exception | None], None]) -> None:
         """Sync all writes so far in another thread, then call ``done`` on the event loop.
 
-        If ``done`` gets no error, ``durable_index`` has advanced. Only one sync may run at a time.
+        If ``done`` gets no error, ``Log.durable_index`` has advanced. Only one sync may run at a time.
 
         Raises:
             StorageFullError: the disk is full; try again later.
@@ -31,7 +31,7 @@ class Disk(Log, Protocol):
 
 
 class StoppedError(Exception):
-    """The engine does not run, or no longer. The message says why."""
+    """The engine has stopped, or cannot serve the request now. The message says why."""
 
 
 class ConfigChangeRefusedError(Exception):
@@ -42,7 +42,7 @@ class EngineCallbacks(Protocol):
     """What the engine reports to the node that started it."""
 
     def applied(self) -> None:
-        """Entries were applied in this round."""
+        """The engine has applied one or more entries and called their sinks."""
         ...
 
     def members_changed(self) -> None:

@@ -24,8 +24,8 @@ class FormatUpgrade:
         self._engine = engine
         self._statuses = statuses
 
-    def target(self) -> int:
-        """Return the newest format that any member reads.
+    def checked_target(self) -> int:
+        """Return the newest format that any member reads, after checking that the cluster may switch to it.
 
         Raises:
             RpcError: ``change_refused``: an upgrade is needed, but a member is unreachable, cannot read the newest
@@ -44,14 +44,14 @@ class FormatUpgrade:
                 raise RpcError("change_refused", detail)
             if max_format < newest:
                 raise RpcError("change_refused", too_old(id_, newest))
-        # From format 2 on, nodes refuse peers without a proof, so the upgrade would disconnect these nodes.
+        # From format 2 on, nodes refuse a peer that has not proved its membership (``transport/trust``).
         missing_proof = next(self._statuses.missing_proofs(), None)
         if missing_proof is not None:
             raise RpcError("change_refused", missing_proof)
         return newest
 
     def propose(self, log_format: int) -> None:
-        """Append a ``FORMAT`` entry, unless the log already has this format or a newer one. Raises ``RpcError``."""
+        """Append a ``FORMAT`` entry for the result of ``checked_target``, if it is new. Raises ``RpcError``."""
         if log_format <= self._engine.log_format:
             return
         try:

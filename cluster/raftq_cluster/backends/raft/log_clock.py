@@ -1,9 +1,10 @@
 """The clock that stamps log entries. Its time, the *log time*, runs evenly even if the wall clock jumps.
 
-Leases and delays are counted in log time, so it must run evenly. It starts at the wall clock or at the time of the last
-log entry, whichever is later, and then follows the monotonic clock. If the wall clock shows another time, log time
-approaches it by at most 1 % of the time that passes: a lease of 30 s ends at most 0.3 s early or late, whatever happens
-to the wall clock. A follower adopts the leader's log time, so a change of leader does not make time jump.
+Leases and delays are counted in log time, so it must run evenly. It starts at the wall clock, and then advances with the
+monotonic clock. If the wall clock shows another time, log time approaches it (*slews*) by at most 1 % of the time that
+passes: a lease of 30 s ends at most 0.3 s early or late, whatever happens to the wall clock. The engine keeps it from
+lying before the last applied entry (``advance_to``). A follower adopts the leader's log time, so a change of leader
+does not make time jump.
 """
 
 import time
@@ -46,7 +47,7 @@ class LogClock:
 
     def now_ns(self) -> int:
         """Return the log time in nanoseconds."""
-        self._follow_monotonic()
+        self._advance_and_slew()
         return self._log_ns
 
     def wall_ns(self) -> int:
@@ -61,7 +62,8 @@ class LogClock:
         if abs(self.now_ns() - log_ns) > uncertainty_ns:
             self._log_ns = log_ns
 
-    def _follow_monotonic(self) -> None:
+    def _advance_and_slew(self) -> None:
+        """Add the time since the last call, and a limited correction toward the wall clock."""
         now_ns = self._monotonic()
         elapsed_ns = now_ns - self._last_monotonic_ns
         self._last_monotonic_ns = now_ns
@@ -75,7 +77,7 @@ class LogClock:
         A new leader needs this, because the last entry of its log may be ahead of its own clock. The clock is updated
         first, because ``log_ms`` already includes the time since the last reading, which must not count twice.
         """
-        self._follow_monotonic()
+        self._advance_and_slew()
         self._log_ns = max(self._log_ns, log_ms * _NS_PER_MS)
         return self._log_ns // _NS_PER_MS
 

@@ -1,10 +1,10 @@
-"""The kinds of log entries, and the member list in a ``CONFIG`` entry.
+"""Encode and decode log entries, and the metadata of snapshots: the member list and the log format.
 
-The first byte of an entry is its kind. The Raft library uses numbers below 16. An entry's bytes are its *command*.
+The first byte of an entry is its kind. Numbers below 16 are reserved for PySyncObj. An entry's bytes are its *command*.
 
     0x01                                    NOOP: a new leader has started, or the leader could not write for a while
     0x10 | member list                      CONFIG
-    0x11 | [[origin, number, ...], entry]   PROPOSALS: operations, and which process received each part of them
+    0x11 | [[process, number, ...], body]   PROPOSALS: operations, and which process received each part of them
     0x12 | number                           FORMAT: later entries have this format (``codec.formats``)
 """
 
@@ -62,27 +62,27 @@ class Member(NamedTuple):
 Members: TypeAlias = tuple[Member, ...]
 
 
-def proposals_command(origins: Sequence[Origin], entry: bytes) -> bytes:
-    """Return a ``PROPOSALS`` command. ``origins`` has one item for each proposal in ``entry``."""
+def proposals_command(origins: Sequence[Origin], body: bytes) -> bytes:
+    """Return a ``PROPOSALS`` command. ``body`` is from ``codec.entries``, and has one proposal for each origin."""
     flat = [number for origin in origins for number in origin]
-    return _PROPOSALS_PREFIX + msgspec.msgpack.encode((flat, entry))
+    return _PROPOSALS_PREFIX + msgspec.msgpack.encode((flat, body))
 
 
 def decode_proposals(command: bytes) -> tuple[list[Origin], bytes]:
-    """Return the origins and the entry of a ``PROPOSALS`` command.
+    """Return the origins and the body of a ``PROPOSALS`` command.
 
     Raises:
         CodecError: the command is malformed.
     """
     try:
-        flat, entry = msgpack.unpackb(memoryview(command)[1:])
+        flat, body = msgpack.unpackb(memoryview(command)[1:])
         pairs = iter(flat)
         origins = list(zip(pairs, pairs, strict=True))
     except (ValueError, TypeError, msgpack.UnpackException) as error:
         raise CodecError(f"not an entry with origins: {error}") from None
-    if type(entry) is not bytes or any(type(number) is not int for number in flat):
+    if type(body) is not bytes or any(type(number) is not int for number in flat):
         raise CodecError("not an entry with origins: its fields have the wrong types")
-    return origins, entry
+    return origins, body
 
 
 def encode_members(members: Sequence[Member]) -> bytes:

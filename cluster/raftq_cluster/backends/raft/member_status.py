@@ -2,6 +2,7 @@
 
 The reports are the source of the members' status that operators see. A member that has sent no report for some seconds
 is shown as *lost*. A report also carries fields for two checks, ``ClockMonitor`` and ``RollbackDetector``.
+A *missing proof* names a peer that has connected without proving that it belongs to the cluster (``transport/trust``).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -122,8 +123,8 @@ class MemberStatuses:
                 "workers": [worker[:4] for worker in workers if not worker.ended_at],
                 "ended_workers": [worker for worker in workers if worker.ended_at],
                 "up_ms": self._up_ms(),
-                "gap": next(iter(self._missing_proofs()), ""),
-                "newest_kind": CHANGE_SETTINGS,  # nodes that know only log format 1 read this
+                "gap": next(iter(self._missing_proofs()), ""),  # read as ``missing_proof``
+                "newest_kind": CHANGE_SETTINGS,  # for nodes of log format 1; do not raise it
             }
         )
 
@@ -178,7 +179,7 @@ class MemberStatuses:
         )
 
     def members(self) -> tuple[MemberStatus, ...]:
-        """Return the status of each member, in the order of the current member list."""
+        """Return the status of each member, in the order of the member list, and note changes of their disks."""
         commit, clocks = self._engine.core.commit_index, self._clocks.latest
         return tuple(self._status(member, commit, clocks) for member in self._engine.members)
 
@@ -214,6 +215,7 @@ class MemberStatuses:
         )
 
     def _own_report(self) -> PeerStatus:
+        """Return this node's values, without its workers, which the service adds itself."""
         return PeerStatus(
             applied=self._engine.core.last_applied,
             http=self._http,

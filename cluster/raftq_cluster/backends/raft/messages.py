@@ -1,8 +1,8 @@
 """The messages that members send each other, and their encoding.
 
-A message is the MessagePack array ``[kind, field, ...]``. ``decode`` checks the kind and the number and type of the
-fields; the receiver must check the values. Nothing is ever pickled. ``tests/vectors/raft_messages.json`` has recorded
-bytes.
+A message is the MessagePack array ``[tag, field, ...]``; the tag is a number for its kind. ``decode`` checks the tag and
+the number and type of the fields; the receiver must check the values. Nothing is ever pickled.
+``tests/vectors/raft_messages.json`` has recorded bytes.
 
     leader                         follower
       AppendEntries ------------->           log entries, or none as a heartbeat
@@ -138,24 +138,24 @@ class ForwardProposals(NamedTuple):
     """
 
     term: int
-    origin: int  # the random id of the process whose clients made the proposals
+    process: int  # the random id of the process whose clients made the proposals
     rows: tuple[ProposalRow, ...]
 
 
 class ClaimWaits(NamedTuple):
-    """Claim ``number`` of process ``origin`` waits for a task. ``data`` is empty if it has stopped waiting."""
+    """Claim ``number`` of ``process`` waits for a task, or has stopped waiting."""
 
     term: int
-    origin: int
+    process: int
     number: int
-    data: bytes
+    data: bytes  # the encoded claim; empty if it has stopped waiting
 
 
 class ProposalsRejected(NamedTuple):
     """These proposals are not in the log and never will be. ``code`` is one of ``raftq.wire.codes``."""
 
     term: int
-    origin: int  # as in ``ForwardProposals``
+    process: int  # as in ``ForwardProposals``
     numbers: tuple[int, ...]
     code: str
     detail: str
@@ -281,7 +281,7 @@ def _has_type(kind: type) -> Callable[[object], bool]:
 
 _Check: TypeAlias = Callable[[object], bool]
 _N: Final = _is_number  # short, so that each kind fits on one line
-# Tag, the first element of an encoded message -> (message class, one check for each of its fields).
+# Tag -> (message class, one check for each of its fields). ``decode`` requires the numbers to be the first fields.
 _KINDS: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
     1: (AppendEntries, (_N, _N, _N, _N, _N, _N, _has_type(bool), _is_rows)),
     2: (AppendAck, (_N, _N, _N, _N)),
@@ -311,7 +311,7 @@ _KINDS: Final[dict[int, tuple[type[Any], tuple[_Check, ...]]]] = {
 
 
 def _shape_of(kind: type[Any], checks: tuple[_Check, ...]) -> tuple[type[Any], int, list[_Check]]:
-    """Prepare a row of ``_KINDS`` for ``decode``. In every message the numbers come before the other fields."""
+    """Prepare a row of ``_KINDS`` for ``decode``."""
     number_count = checks.count(_N)
     other_checks = list(checks[number_count:])
     return kind, number_count, other_checks

@@ -1,7 +1,7 @@
 """Open everything that a running node needs, starting with the disk, and close it in reverse order.
 
 ``RaftNode`` builds the engine and the parts around it: checks, membership and snapshots. It passes events between
-them, and calls their ``tick`` methods once a second. ``node_files`` does the first half of the start.
+them, and calls their ``tick`` methods once a second. ``node_files`` opens the data directory for it.
 """
 
 import asyncio
@@ -119,7 +119,7 @@ class RaftNode:
         # Disk space, updated once a second by ``_check_disk_space``.
         self._disk_free_bytes = sys.maxsize
         self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
-        # The disk counts as full below this: inserts are refused, or a new log segment does not fit.
+        # The disk counts as full when new tasks are refused, or else when a new log segment would not fit.
         self._full_bytes = max(env.compaction_limits.disk_free_bytes_min, env.segment_bytes)
 
         # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
@@ -248,7 +248,7 @@ class RaftNode:
         """Accept peers, start the engine, and wait until the node has caught up or ``LEADER_WAIT_S`` has passed."""
         peer_handler, me = self._peer_handler, self.identity
         peer_handler.me = api.PeerIdentity(me.cluster_id, me.node_id, me.data_dir_id)
-        peer_handler.check_admission = self._check_admission
+        peer_handler.admit = self._check_admission
         peer_handler.answer = self._join_handler.answer
         peer_handler.on_peer_connected = self.statuses.on_peer_connected
         peer_handler.check_version = self._check_version
@@ -292,13 +292,13 @@ class RaftNode:
         if self.applier.index >= self._compactor.next_index:  # every few entries
             self._young_collector.consider(self.applier.machine.seq)
             self._compactor.consider()
-        if len(self.engine.members) > 1:
+        if len(self.engine.members) > 1:  # ``_has_peers``, without the call
             self.hash_check.applied()
         if self.engine.is_leader and self.applier.machine.is_behind():
             self._continue_due_work()
 
     def _continue_due_work(self) -> None:
-        """Propose a ``Tick`` operation, because an entry does only limited due work and the last one has left some."""
+        """Propose a ``Tick``, because the last entry has left work undone, such as making many delayed tasks ready."""
         for proposal in pack_proposals([Tick()], self.applier.index, discard_outcomes):
             self.engine.submit(proposal)
 
@@ -354,7 +354,8 @@ class RaftNode:
     def _on_snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         consensus = self.engine.consensus
         is_from_leader = chunk.term == consensus.term and peer == consensus.core.leader
-        if is_from_leader and consensus.is_term_durable:  # installing may truncate the log
+        # Installing may shorten the log, which must wait until the term is on disk (``Consensus._may_truncate``).
+        if is_from_leader and consensus.is_term_durable:
             self._receiver.on_chunk(peer, chunk)
 
     def _needed_from(self) -> int | None:
@@ -381,7 +382,7 @@ class RaftNode:
         self._receiver.tick()
         self.membership.tick()
         is_full = self.disk_left_bytes < self._full_bytes
-        self._disk_watch.tick(is_full=is_full, has_clients=self._is_started)
+        self._disk_watch.tick(is_full=is_full, is_started=self._is_started)
         self.statuses.tick()
         self._clocks.tick()
         self.hash_check.tick()

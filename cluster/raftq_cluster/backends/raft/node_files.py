@@ -1,4 +1,4 @@
-"""The first half of a node's start: lock the data directory, determine the node's identity, and load its state."""
+"""Lock the data directory, determine the node's identity, and load its state, before ``RaftNode`` starts the engine."""
 
 import asyncio
 from contextlib import AsyncExitStack, ExitStack
@@ -31,7 +31,7 @@ class NodeFiles(NamedTuple):
 async def open_files(
     directory: Path, node_id: str, env: NodeEnvironment, peer_handler: PeerHandler
 ) -> NodeFiles:
-    """Listen for peers, determine the node's identity, and load its files. On an error, close everything again."""
+    """Start ``env.network``, determine the node's identity, and load its files. An error closes everything again."""
     async with AsyncExitStack() as opened:
         data_dir = await env.in_thread(lambda: DataDir.open(env.files, directory))
         opened.callback(data_dir.close)

@@ -1,8 +1,9 @@
 """Delay some of the engine's work for a moment, to increase its throughput.
 
 RoundTimer    schedules the next round, in case no message or operation starts one earlier
-GroupCommit   delays the next log entry, so that more operations share it
-ApplyDelay    delays applying entries on a follower, so that it acknowledges newer entries first
+GroupCommit   delays the next log entry, so that more operations share it; notices if commits have stalled
+ApplyDelay    delays applying entries on a follower, so that it acknowledges newer entries first; tells a
+              leader when it is too far behind with applying
 """
 
 import asyncio
@@ -18,10 +19,10 @@ STEP_S: Final = 0.005
 # The longest time that a proposal waits for others. The wait is also limited to the time that the last entry took, but
 # on a slow disk that is longer than clients need to send their next request.
 WAIT_MAX_S: Final = 0.002
-# The group commit timer fires this long after the end of the wait. With uvloop it can fire a millisecond early; it is
-# then set again, and rounds repeat until the wait is over. See findings/uvloop-timers-ring-early.sh.
+# The group commit timer is set this long after the end of the wait, so that its round finds the wait over. If it fires
+# too early all the same, as with uvloop (findings/uvloop-timers-ring-early.sh), that round sets it again.
 TIMER_SLACK_S: Final = 0.0001
-# The most entries that skip the wait after repeated useless waits, that is, when clients do not ask again at once.
+# If waiting has gained no proposals, ``GroupCommit`` appends some entries without waiting: at most this many.
 PAUSE_MAX: Final = 63
 # An entry that was blocked for longer than this counts as an outage, because lease renewals were held up.
 STALL_S: Final = 1.0
@@ -128,7 +129,7 @@ class GroupCommit:
         return is_after_stall
 
     def note_answered(self) -> None:
-        """Start the wait for the clients that were just answered. All earlier proposals must be in the queue by now."""
+        """Prepare the wait for the clients that were just answered. All earlier proposals must be queued by now."""
         self._answered, self._unanswered = self._unanswered, 0
         self._queued_before = len(self._queue)
         now_s = self._monotonic()

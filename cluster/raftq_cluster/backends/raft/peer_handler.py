@@ -18,21 +18,21 @@ RequestHandler = Callable[[PeerIdentity, bytes], Awaitable[bytes]]
 class PeerHandler:
     """Implements ``transport.api.PeerCallbacks``. Its attributes are filled in as the node starts.
 
-    1. At first it refuses all peers and all questions.
-    2. While a new node looks for its cluster, it answers questions. ``IdentitySetup`` sets ``me`` and ``answer``.
+    1. At first it refuses all peers and all requests.
+    2. While a new node looks for its cluster, it answers requests. ``IdentitySetup`` sets ``me`` and ``answer``.
     3. Once the state is loaded, it admits members. ``RaftNode`` sets ``me``, ``engine`` and all the callables.
     """
 
-    def __init__(self, reads: int) -> None:
-        self.reads = reads  # the highest log format that this node can read
+    def __init__(self, max_format: int) -> None:
+        self.max_format = max_format  # the highest log format that this node can read
         # Whether the node was already a member at its start. Only then can its cluster predate the proofs. Set by
         # ``IdentitySetup.settle``.
         self.was_member = False
         self.me = PeerIdentity(cluster_id="", node_id="", data_dir_id="")
-        self.answer: RequestHandler = _refuse_request  # answers the questions of ``join_messages``
+        self.answer: RequestHandler = _refuse_request  # answers the requests of ``join_messages``
         self.engine: Engine | None = None
         # Each check returns why the peer is refused, or "" if it is not.
-        self.check_admission: Callable[[PeerIdentity], str] = _refuse_peer
+        self.admit: Callable[[PeerIdentity], str] = _refuse_peer
         self.check_version: Callable[[PeerIdentity], str] = _accept_peer
         self.check_rollback: Callable[[PeerIdentity], str] = _accept_peer
         self.mark_unusable: Callable[[str], None] = _ignore  # takes the reason
@@ -41,14 +41,11 @@ class PeerHandler:
     def identity(self) -> PeerIdentity:
         engine = self.engine
         end = None if engine is None else engine.consensus.last_position()
-        return self.me._replace(end=end, reads=self.reads)
+        return self.me._replace(end=end, reads=self.max_format)
 
     def requires_proof(self) -> bool:
         engine = self.engine
         return engine is None or not self.was_member or engine.log_format >= PROOFS_FROM_FORMAT
-
-    def admit(self, peer: PeerIdentity) -> str:
-        return self.check_admission(peer)
 
     def on_rejected(self, reason: str, *, has_lost_past: bool) -> None:
         """Stop the node, because a member has rejected it. If its directory is an old copy, mark that as unusable."""

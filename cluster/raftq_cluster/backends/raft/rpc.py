@@ -16,7 +16,8 @@ CALLS_MAX: Final = 64  # requests from other members that this node handles at t
 class RpcError(Exception):
     """The other member refused a request or did not answer. ``code`` is one of ``raftq.wire.codes``.
 
-    ``is_retryable`` says that a later attempt may succeed. It is not sent to the calling member.
+    ``is_retryable`` tells ``join_handler`` that a later attempt may succeed although the code does not say so. It is
+    not sent to the calling member.
     """
 
     def __init__(self, code: str, detail: str, *, is_retryable: bool = False) -> None:
@@ -27,7 +28,10 @@ class RpcError(Exception):
 
 
 Handler = Callable[[str, bytes], Awaitable[bytes]]
-"""Takes the caller's node id and the request body, and returns the reply body. May raise ``RpcError``."""
+"""Takes the caller's node id and the request body, and returns the reply body. May raise ``RpcError``.
+
+Any other exception sends no reply, so the caller gets ``outcome_unknown``.
+"""
 
 
 class PeerRpc:

@@ -1,7 +1,7 @@
-"""Have the leader change the members or transfer its leadership, and promote new members that have caught up.
+"""Have the leader change the members, transfer its leadership, or upgrade the log format.
 
 Any node can ask. The leader appends the change if ``consensus.configuration`` allows it, and the change is done when
-its entry is committed. The leader promotes one member at a time.
+its entry is committed. The leader promotes new members by itself, one at a time, when they have caught up.
 """
 
 import asyncio
@@ -178,9 +178,9 @@ class MembershipChanges:
         await self._send_to_leader(ChangeRequest(what=what, id=node_id))
 
     async def raise_format(self) -> None:
-        """Switch the log to the newest format, and wait until this node has applied the switch. Raises ``RpcError``."""
+        """Upgrade the log to the newest format, and wait until this node has applied that. Raises ``RpcError``."""
         # Check on this node too, because a leader of an older version does not know this request.
-        target = self._upgrade.target()
+        target = self._upgrade.checked_target()
         await self._send_to_leader(ChangeRequest(what="upgrade"))
         await self._wait_for_format(target, self._monotonic() + _APPLY_FORMAT_S)
 
@@ -228,7 +228,7 @@ class MembershipChanges:
         if request.what == "transfer":
             await self._transfer(request.id, deadline_s)
         elif request.what == "upgrade":
-            target = self._upgrade.target()
+            target = self._upgrade.checked_target()
             self._upgrade.propose(target)
             await self._wait_for_format(target, deadline_s)
         elif request.what in {"remove", "ban"} and request.id == self._member.id:
@@ -266,7 +266,7 @@ class MembershipChanges:
         proposed = configuration.apply_change(current, change)
         if isinstance(proposed, ChangeRefused):
             return proposed
-        # A repeated change counts as done only if the first one is committed.
+        # A repeated change counts as done only if the first one is committed. Until then it is ``unavailable`` below.
         if proposed == current and not self._is_uncommitted(change):
             return _AlreadyDone()
         refusal = configuration.check_change(current, proposed, self._cluster_view())
