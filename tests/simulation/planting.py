@@ -340,13 +340,13 @@ def release_tasks_that_were_claimed_again(patch: Any) -> None:
 
 
 def tell_a_new_leader_of_no_waiting_claims(patch: Any) -> None:
-    follow = ClaimSharing.follow_leadership
+    follow = ClaimSharing.update_leadership
 
     def silently(self: Any) -> None:
         with mock.patch.object(self, "_local_claims", {}):
             follow(self)
 
-    patch(ClaimSharing, "follow_leadership", silently)
+    patch(ClaimSharing, "update_leadership", silently)
 
 
 def serve_the_last_waiting_claim_first(patch: Any) -> None:

@@ -76,7 +76,9 @@ def test_a_snapshot_of_another_version_stops_the_start_and_is_not_called_damaged
 )
 def test_a_snapshot_that_is_whole_but_makes_no_sense_stops_the_start(store, chunks, config):
     write_snapshot(store, 7, chunks, config)
-    with pytest.raises(StartError, match="the state up to entry 7 is not valid"):
+    with pytest.raises(
+        StartError, match="the state up to entry 7, or the log after it, is not valid"
+    ):
         recover(store, ME)
 
 

@@ -357,7 +357,7 @@ class Engine:
         has_applied = answers_first and self._apply()
         if self._stop_reason:
             return
-        self._forwarding.follow_leadership()
+        self._forwarding.update_leadership()
         if has_applied:
             self._group_commit.note_answered()
         self._append_and_send()  # steps 2 and 3

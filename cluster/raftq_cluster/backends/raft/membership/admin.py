@@ -119,6 +119,7 @@ class ClusterAdmin:
                     return
 
     async def _add(self, change: AddMember) -> None:
+        # Every node begins as a learner. The leader promotes one that ``is_joining`` when it has caught up.
         await self._admit(change.peer, is_joining=change.voter)
 
     async def _admit(self, peer: str, *, is_joining: bool) -> str:
@@ -132,7 +133,7 @@ class ClusterAdmin:
                     f"node {answer.node_id} is not in the member list: if it was removed, it needs a new data directory",
                 )
             return answer.node_id
-        if not isinstance(answer, UnformedNode) or answer.initial:
+        if not isinstance(answer, UnformedNode) or answer.initial:  # its ``--initial-cluster``
             raise RpcError("change_refused", f"the node at {peer} was not started with --join")
         learner = Member(
             answer.node_id, peer, voter=False, data_dir_id=answer.data_dir_id, is_joining=is_joining

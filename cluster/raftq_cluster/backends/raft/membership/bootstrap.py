@@ -68,17 +68,15 @@ class NewNode(NamedTuple):
     node_id: str
     data_dir_id: str
     peer: str  # HOST:PORT for the other nodes; "" if this node has no peer port
-    reads: int = (
-        FIRST  # the highest log format that the node can read; every version reads ``FIRST``
-    )
+    max_format: int = FIRST  # the highest log format that the node can read
 
 
 class BootstrapResult(NamedTuple):
-    """The cluster that the node found or formed, and the member list of log entry ``first_index``."""
+    """The cluster that the node found or formed, and the member list with which the node starts."""
 
     cluster_id: str
     members: Members
-    first_index: int
+    first_index: int  # the log index of that list; 0 for the list that formed the cluster
 
 
 class NodeClient(Protocol):
@@ -194,7 +192,7 @@ class Bootstrap:
         node_id, cluster = self._new_node.node_id, answer.cluster_id
         is_member = configuration.find(decode_member_list(answer.members), node_id) is not None
         if self._list_with_this_node(answer) is not None:
-            if not is_member:
+            if not is_member:  # it was in the first list, and has been removed since
                 raise StartError(removed_message(node_id, cluster))
         elif is_member:  # the member with this node's id had another data directory
             raise StartError(replaced_data_message(node_id, cluster))
@@ -291,7 +289,7 @@ class Bootstrap:
                     node_id=self._new_node.node_id,
                     data_dir_id=self._new_node.data_dir_id,
                     initial=initial,
-                    reads=self._new_node.reads,
+                    reads=self._new_node.max_format,
                 )
             )
         if isinstance(question, JoinRequest):

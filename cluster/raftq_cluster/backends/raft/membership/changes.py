@@ -153,8 +153,8 @@ class MembershipChanges:
 
     # --- requested changes --------------------------------------------------------------------
 
-    async def add(self, member: Member, reads: int) -> None:
-        """Add a node as a learner. ``reads`` is the highest log format that it can read. Raises ``RpcError``.
+    async def add(self, member: Member, max_format: int) -> None:
+        """Add a node as a learner. ``max_format`` is the highest log format that it reads. Raises ``RpcError``.
 
         If ``member.is_joining`` is set, the leader promotes the node once it has caught up.
         """
@@ -164,7 +164,7 @@ class MembershipChanges:
             peer=member.peer,
             data_dir_id=member.data_dir_id,
             is_joining=member.is_joining,
-            reads=reads,
+            reads=max_format,
         )
         await self._send_to_leader(request)
 

@@ -65,9 +65,10 @@ class PeerDiscovery:
         A member that joined while this node was offline may be the leader, so its connections must be accepted.
         """
         self.uncommitted = NO_CONFIGURATION
-        """The members of newer lists that are not known to be committed. Without a leader, no node may know that.
+        """The members of newer lists that are not known to be committed. Without a leader, perhaps no node knows.
 
         One of these members may be the only node that can win an election, so its vote requests must be accepted.
+        The list stays until a search finds another; ``known_peers`` ignores it once the log has one as new.
         """
 
     def addresses(self, members: Members) -> dict[str, str]:

@@ -48,6 +48,7 @@ class IdentitySetup:
         """Load or create the identity, and return it once it is on disk. Waits for other nodes without a timeout.
 
         While a new node looks for its cluster, this method makes ``peer_handler`` answer other nodes on its behalf.
+        For a node that has a cluster already, it sets ``peer_handler.was_member``.
 
         Raises:
             StartError: the node was refused, or its flags conflict with those of the other nodes.
@@ -58,7 +59,10 @@ class IdentitySetup:
             self._peer_handler.was_member = True
             return identity
         new_node = NewNode(
-            identity.node_id, identity.data_dir_id, self._network.address, self._peer_handler.reads
+            identity.node_id,
+            identity.data_dir_id,
+            self._network.address,
+            self._peer_handler.max_format,
         )
         self._peer_handler.me = PeerIdentity("", identity.node_id, identity.data_dir_id)
         forming = Bootstrap(
@@ -112,7 +116,7 @@ class IdentitySetup:
 
 
 def initial_members_of(identity: NodeIdentity) -> tuple[Member, ...]:
-    """Return the member list for a node that has no snapshot yet."""
+    """Return the member list with which the node started. An identity without a list stands for the node alone."""
     if identity.first_members:
         return decode_members(identity.first_members)
     return (Member(identity.node_id, "", voter=True, data_dir_id=identity.data_dir_id),)

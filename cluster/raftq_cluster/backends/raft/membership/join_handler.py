@@ -35,14 +35,14 @@ class JoinHandler:
         self._engine = engine
         self._membership = membership
 
-    async def answer(self, peer: PeerIdentity, data: bytes) -> bytes:
+    async def answer(self, asker: PeerIdentity, data: bytes) -> bytes:
         """Return the encoded reply to another node's request. Raises ``PeerError`` if the request is malformed."""
         question = decode_question(data)
         if isinstance(question, IdentifyRequest):
             return encode(self._describe_node())
         if isinstance(question, JoinRequest):
-            return encode(await self._join(peer, question))
-        assert isinstance(question, AdmitNotice)
+            return encode(await self._join(asker, question))
+        assert isinstance(question, AdmitNotice)  # only a node without a cluster accepts this
         return encode(
             JoinRefused(
                 why=f"node {self._identity.node_id} is a member of {self._identity.cluster_id}"
@@ -63,22 +63,22 @@ class JoinHandler:
             first_index=identity.first_index,
         )
 
-    async def _join(self, peer: PeerIdentity, request: JoinRequest) -> Answer:
+    async def _join(self, asker: PeerIdentity, request: JoinRequest) -> Answer:
         engine = self._engine
         if not engine.is_leader:
             leader = configuration.find(engine.members, engine.consensus.leader)
             if leader is None or leader.id == self._identity.node_id or not leader.peer:
                 return RetryLater(why="no leader is known")
             return RedirectToLeader(leader=leader.peer)
-        if peer.cluster_id and peer.cluster_id != self._identity.cluster_id:
+        if asker.cluster_id and asker.cluster_id != self._identity.cluster_id:
             return JoinRefused(
-                why=f"node {peer.node_id} belongs to cluster {peer.cluster_id} already"
+                why=f"node {asker.node_id} belongs to cluster {asker.cluster_id} already"
             )
         member = Member(
-            peer.node_id, request.peer, voter=False, data_dir_id=peer.data_dir_id, is_joining=True
+            asker.node_id, request.peer, voter=False, data_dir_id=asker.data_dir_id, is_joining=True
         )
         try:
-            await self._membership.add(member, peer.reads)
+            await self._membership.add(member, max_format=asker.reads)
         except RpcError as error:
             return self._answer_for_error(error)
         return JoinAccepted(

@@ -39,8 +39,8 @@ class AdmitNotice(_Message, frozen=True, tag="admit"):
     """You have been made a member. Sent to a waiting node by the member that got the operator's command to add it."""
 
     cluster_id: str
-    members: bytes
-    index: int
+    members: bytes  # the member list, encoded
+    index: int  # the log index of that list
 
 
 Question: TypeAlias = IdentifyRequest | JoinRequest | AdmitNotice
@@ -151,5 +151,5 @@ def _decode(decoder: msgspec.msgpack.Decoder[_M], data: bytes) -> _M:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise PeerError(f"a message of another node cannot be read: {error}") from None
     if message.v != VERSION:
-        raise PeerError(f"questions of version {message.v} are not known to this node")
+        raise PeerError(f"messages of version {message.v} are not known to this node")
     return message

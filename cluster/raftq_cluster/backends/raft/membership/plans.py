@@ -14,8 +14,8 @@ class Standalone(NamedTuple):
 class InitialCluster(NamedTuple):
     """Form a cluster of the nodes in ``addresses`` (id -> ``HOST:PORT``). All must be started with the same list.
 
-    If ``join`` has addresses, a node joins through them when it is not in the list, or when the cluster already exists
-    without it.
+    If ``join`` has addresses, a node joins through them when its configured id is not in the list, or when the cluster
+    already exists without it.
     """
 
     addresses: Mapping[str, str]
@@ -40,7 +40,9 @@ def may_join(plan: Plan) -> bool:
 
 
 def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str) -> str:
-    """Return a new node's id: ``configured_id``, else its address's name in an initial cluster, else ``generated_id``.
+    """Return the id of a new node whose address is ``peer``: ``configured_id`` if it is set.
+
+    Otherwise an initial cluster must list that address, and gives the id. With any other plan it is ``generated_id``.
 
     Raises:
         StartError: an initial cluster has no node of that name or address.
@@ -69,10 +71,9 @@ def check_plan(plan: Plan, node_id: str, members: Members) -> None:
     """
     stored_others = [member.id for member in members if member.id != node_id]
     planned_others: Iterable[str] = ()
-    if isinstance(plan, InitialCluster):
-        # With join addresses, being alone is valid: the others find this cluster and join it, as after losing their
-        # data.
-        planned_others = [name for name in plan.addresses if name != node_id and not plan.join]
+    # With join addresses, being alone is valid: the others find this cluster and join it, as after losing their data.
+    if isinstance(plan, InitialCluster) and not plan.join:
+        planned_others = [name for name in plan.addresses if name != node_id]
     elif isinstance(plan, JoinCluster):
         planned_others = plan.addresses
     if planned_others and not stored_others:

@@ -11,7 +11,6 @@ from random import Random
 from typing import Final, NamedTuple
 
 from raftq_cluster.backends.raft.consensus import configuration
-from raftq_cluster.backends.raft.consensus.configuration import Configuration
 from raftq_cluster.backends.raft.log_entries import (
     Member,
     Members,
@@ -35,7 +34,7 @@ class Survivor(NamedTuple):
     """The state of the last node. It includes every entry of its log, committed or not."""
 
     identity: NodeIdentity
-    members: Members  # the last member list in the log, including this node
+    members: Members  # the last member list in the log, with this node and without banned ones
     term: int  # the term of the last log entry
     state: Applier
 
@@ -79,7 +78,8 @@ def write_new_cluster(
 ) -> NodeIdentity:
     """Write the directory of a new cluster whose only member has this state and the same name. Blocks.
 
-    The identity is written last, so that a node cannot start on an unfinished directory.
+    The identity is written last, so that a node cannot start on an unfinished directory. ``DataDir.open`` refuses
+    such a directory, so delete it before you try again.
 
     Raises:
         StartError: the directory is not empty, or the disk is full or has failed.
@@ -88,7 +88,7 @@ def write_new_cluster(
     data_dir_id = f"{random.getrandbits(_ID_BITS):016x}"
     peer = "" if old_member is None else old_member.peer
     member = Member(survivor.identity.node_id, peer, voter=True, data_dir_id=data_dir_id)
-    banned = Configuration.of(survivor.state.members, 0).banned
+    banned = [row for row in survivor.state.members if row.is_banned]  # bans carry over
     identity = NodeIdentity(
         cluster_id=f"{random.getrandbits(_ID_BITS):016x}",
         node_id=member.id,

@@ -1,8 +1,8 @@
 """Apply committed log entries to this node's state machine, and call the sinks of the callers with the outcomes.
 
 A *sink* is the callback that gets the outcomes of a proposal. Only the node that received the operations from a client
-calls it. If a sink or a listener raises, the exception is logged and the applier continues. :class:`ApplyError` means
-that a committed entry cannot be applied, so the node must stop.
+calls it. If a sink, or the listener for events or for claimable tasks, raises, the exception is logged and the applier
+continues. After any exception that leaves ``apply``, such as :class:`ApplyError`, the node must stop.
 
 The applier also remembers the applied hash of recent entries. The code calls that hash the *chain*, as ``core`` does.
 """
@@ -149,7 +149,10 @@ class Applier:
         self._chains[self.index % CHAINS_KEPT] = self.machine.chain
 
     def _apply_noop(self, index: int, command: bytes) -> None:
-        """Record a possible outage, because clients may have been unable to renew their leases before this entry."""
+        """Record a possible outage: a no-op follows an election or a stall, in which clients could not renew leases.
+
+        A no-op is not part of the applied hash.
+        """
         del index, command
         if self.machine.rules >= _GRACE_FROM_FORMAT:
             self.machine.grace.interrupt()
@@ -216,6 +219,7 @@ class Applier:
 def _call_sinks(
     local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
 ) -> None:
+    """Call the sinks with their outcomes, beginning with the proposals that are marked ``is_answered_first``."""
     for is_first in (True, False):
         for position, proposal in local.items():
             if proposal.is_answered_first == is_first:

@@ -54,7 +54,7 @@ class ClaimSharing:
         # The claims that wait at this node.
         self._local_claims: dict[int, Claim] = {}  # by number
         self._announced_term = 0  # the term whose leader has this node's claims; 0 if none
-        self.have_waited = False  # whether any claim has ever waited at this node
+        self.have_waited = False  # if so, entries may still hand out tasks when the node stops
         self.on_handed: HandedListener = _ignore_outcome  # gets each claim's outcome
         # The claims of all nodes, while this node leads.
         self._all_claims = WaitingClaims()
@@ -83,7 +83,7 @@ class ClaimSharing:
         """Return the proposal for a waiting claim that is being applied; None if the claim waited at another node."""
         process, negated_number = origin
         number = -negated_number
-        # The claim may have been registered again since it was appended, if its node retried it and found no task.
+        # The leader took the claim out when it appended it, but the claim's node may have announced it again since.
         self._all_claims.remove((process, number))
         if process != self._process:
             return None
@@ -99,8 +99,8 @@ class ClaimSharing:
     ) -> None:
         self.on_handed(index, number, claim, outcomes[0])
 
-    def follow_leadership(self) -> None:
-        """Send all waiting claims to the leader, unless it has already been sent them in this term."""
+    def update_leadership(self) -> None:
+        """Once in each term, forget the claims of all nodes, and send this node's waiting claims to the leader."""
         term = self._consensus.term
         if self._announced_term == term:
             return
@@ -123,7 +123,7 @@ class ClaimSharing:
         """Tell the leader that a claim is waiting, or with None that it has stopped waiting."""
         term, leader = self._consensus.term, self._consensus.leader
         if self._announced_term != term:
-            return  # ``follow_leadership`` will send all claims
+            return  # ``update_leadership`` will send all claims
         if leader == self._consensus.me:
             self._update_claim(self._process, number, claim)
         else:
@@ -135,7 +135,7 @@ class ClaimSharing:
 
     def on_claim_waits(self, peer: str, message: ClaimWaits) -> None:
         """Record that a claim has started or stopped waiting at another node."""
-        self.follow_leadership()
+        self.update_leadership()
         if not self._consensus.is_leader or message.term != self._consensus.term:
             return
         claim = None
@@ -150,8 +150,8 @@ class ClaimSharing:
             if kinds != [CLAIM]:  # anything but a single claim is ignored
                 return
             claim = Claim._make(operations[0])
-        self._node_of[message.origin] = peer
-        self._update_claim(message.origin, message.number, claim)
+        self._node_of[message.process] = peer
+        self._update_claim(message.process, message.number, claim)
 
     def _update_claim(self, process: int, number: int, claim: Claim | None) -> None:
         self._all_claims.remove((process, number))
@@ -173,7 +173,7 @@ class ClaimSharing:
         taken = []
         for (process, number), claim in self._all_claims.take_for(operations, queues):
             node = self._node_of[process]
-            # Skip a silent peer's claims, because the task would be leased to a worker that may never get it.
+            # Drop a silent peer's claims, because the task would be leased to a worker that may never get it.
             if not node or self._consensus.is_recently_active(node):
                 data = encode_segment((claim,))
                 taken.append(forwarded_proposal(node, (process, -number), (claim,), data))

@@ -5,7 +5,7 @@ outcomes back: each node applies the log itself and answers its own clients. ``p
 logged twice, and what happens to proposals when the leader changes.
 
     submit               puts a client's proposal among the waiting ones
-    follow_leadership    on the leader, moves the waiting ones into ``queue``, from which the engine makes log entries
+    update_leadership    on the leader, moves the waiting ones into ``queue``, from which the engine makes log entries
     send_round           on a follower, sends them to the leader, where ``_on_forward`` puts them into ``queue``
     _pop_proposal        gives a proposal to the applier when its entry is applied
 """
@@ -70,7 +70,7 @@ class ProposalForwarding:
         # The proposals of this node's clients.
         self._local_proposals = LocalProposals(process)
         self._reconnected: set[str] = set()  # peers that may have missed forwarded proposals
-        # Used only while this node leads. ``follow_leadership`` empties both when the leadership changes.
+        # Used only while this node leads. ``update_leadership`` empties both when the leadership changes.
         self.queue = ProposalQueue()
         self._forwarded_proposals = ForwardedProposals()
         self._leading_term = 0  # the term to which they belong; 0 while this node does not lead
@@ -106,9 +106,9 @@ class ProposalForwarding:
 
     # --- called by the engine -----------------------------------------------------------------
 
-    def follow_leadership(self) -> None:
+    def update_leadership(self) -> None:
         """Empty the leader's queue if the leadership has changed. On the leader, queue its own waiting proposals."""
-        self.claims.follow_leadership()
+        self.claims.update_leadership()
         consensus = self._consensus
         term = consensus.leading_term
         if term != self._leading_term:
@@ -152,6 +152,8 @@ class ProposalForwarding:
 
     def _forward(self, leader: str, term: int, proposals: Sequence[Proposal]) -> bool:
         """Send proposals in messages of at most ``FORWARD_BYTES_MAX``. Return False if one cannot be sent."""
+        if not proposals:
+            return True
         # The next message begins with ``proposals[start]``, and has ``size`` bytes so far.
         start, size = 0, 0
         for position, proposal in enumerate(proposals):
@@ -160,8 +162,6 @@ class ProposalForwarding:
                 if not self._send_rows(leader, term, proposals[start:position]):
                     return False
                 start, size = position, len(proposal.data)
-        if not proposals:
-            return True
         return self._send_rows(leader, term, proposals[start:])  # the last message
 
     def _send_rows(self, leader: str, term: int, proposals: Sequence[Proposal]) -> bool:
@@ -216,7 +216,10 @@ class ProposalForwarding:
         return self._forwarded_proposals.take(origin)
 
     def reject(self, proposals: Iterable[Proposal], code: str, detail: str) -> None:
-        """Reject proposals that will never be logged: call their sinks, or notify the nodes that forwarded them."""
+        """Reject proposals that will never be logged: call their sinks, or notify the nodes that forwarded them.
+
+        The outcome is ``NotDone`` for the code ``unavailable``, and a refusal for any other code.
+        """
         rejected: dict[tuple[str, int], list[int]] = {}  # (node, process) -> proposal numbers
         for proposal in proposals:
             process, number = proposal.origin
@@ -253,10 +256,10 @@ class ProposalForwarding:
     def _on_forward(self, peer: str, forward: ForwardProposals) -> None:
         """Queue a follower's proposals. Those for another term are ignored, because the follower will resend them."""
         consensus = self._consensus
-        self.follow_leadership()
+        self.update_leadership()
         if not consensus.is_leader or forward.term != consensus.term:
             return
-        process = forward.origin  # a message carries only the process id of its proposals' origins
+        process = forward.process
         for number, data in self._forwarded_proposals.accept_new(process, forward.rows):
             origin = (process, number)
             try:
@@ -274,6 +277,5 @@ class ProposalForwarding:
             self.queue.add(proposal)
 
     def _on_rejected(self, _peer: str, rejection: ProposalsRejected) -> None:
-        process = rejection.origin
-        if process == self._local_proposals.process:
+        if rejection.process == self._local_proposals.process:
             self._fail_rejected(rejection.numbers, rejection.code, rejection.detail)

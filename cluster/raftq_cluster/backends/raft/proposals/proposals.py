@@ -13,6 +13,8 @@ contains the origin, so each node finds its own proposals when it applies the en
 Terms never decrease within a log. So once this node has applied an entry of term T, a pending proposal that was sent in
 an earlier term can never be applied. It becomes waiting again and is sent to the new leader. A proposal is never sent
 to a new leader while it could still be applied.
+
+``LocalProposals`` tracks these states. The leader also has a ``ProposalQueue`` and the ``ForwardedProposals``.
 """
 
 from collections import deque
@@ -73,7 +75,7 @@ class Proposal:
         self.forwarded_by = ""  # a node id; "" if the proposal's client is connected to this node
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
-        self.is_answered_first = False  # before the other proposals of its entry
+        self.is_answered_first = False  # set for a waiting claim, so that its worker starts sooner
 
     @property
     def number(self) -> int:
@@ -100,7 +102,7 @@ def pack_proposals(operations: Sequence[Operation], index: int, sink: Sink) -> l
 
     If none of the operations can be logged, ``sink`` is called at once with their refusals and the log index ``index``.
     """
-    if len(operations) <= ENTRY_OPERATIONS_MAX:
+    if len(operations) <= ENTRY_OPERATIONS_MAX:  # the usual case, without a ``JoiningSink``
         data = _try_encode(operations)
         if data is not None and len(data) <= ENTRY_BYTES_MAX:
             return [Proposal(operations, data, sink)]
@@ -162,7 +164,7 @@ class JoiningSink:
             self._sink(self._index, [outcome for part in self._parts for outcome in part])
 
 
-# --- from proposals to entries ------------------------------------------------------------------
+# --- proposals on their way: in the leader's queue, at their own node, and forwarded -----------
 
 
 class ProposalQueue:

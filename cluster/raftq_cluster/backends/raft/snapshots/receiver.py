@@ -111,7 +111,7 @@ class SnapshotReceiver:
         installing    set         ``_install``    dropped
         deleting      None        ``_abort``      dropped
 
-    A chunk of another snapshot or leader is dropped too. In the state "receiving" it also has the file deleted.
+    A chunk of another snapshot or leader is dropped too. In the state "receiving" it also deletes the file.
     """
 
     def __init__(
@@ -293,7 +293,7 @@ class SnapshotReceiver:
         try:
             formats = self._applier.formats
             machine, members = await self._in_thread(lambda: _load(partial, formats))
-            self._partial = self._source = None
+            self._partial = self._source = None  # the file is published, and must not be aborted
             unused_machine = machine
             if self._node.install(info.index, info.term, machine, members):
                 self._taker.note_installed(info.index, source.size)
@@ -316,6 +316,7 @@ def _load(partial: ReceivedSnapshot, formats: Formats) -> tuple[Machine, tuple[M
             records = (_check_records(decode_chunk(chunk)) for chunk in reader.chunks())
             machine = restore(records, log_format)
             freeze_large_state(len(machine.tasks))
+        # The state may be older, because entries without operations do not advance ``machine.index``.
         if machine.index > partial.info.index:
             raise MachineError("the state is newer than the snapshot says")
     finally:

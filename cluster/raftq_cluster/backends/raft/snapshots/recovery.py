@@ -65,7 +65,7 @@ def recover(
         ) from error
     except (CodecError, MachineError) as error:
         raise StartError(
-            f"the state up to entry {reader.info.index} is not valid: {error}"
+            f"the state up to entry {reader.info.index}, or the log after it, is not valid: {error}"
         ) from error
     finally:
         reader.close()
@@ -102,6 +102,7 @@ def read_snapshot_meta(config: bytes, formats: Formats) -> tuple[tuple[Member, .
 
 
 def _check_formats(store: Store, applier: Applier) -> None:
+    """Refuse a log that switches to an unknown format, so that the start fails before the engine is built."""
     max_format = max(applier.formats)
     for index in range(applier.index + 1, store.journal.memory.last_index + 1):
         _, command = store.journal.memory.entry(index)
@@ -110,6 +111,7 @@ def _check_formats(store: Store, applier: Applier) -> None:
 
 
 def _current_members(store: Store, applier: Applier) -> tuple[Member, ...]:
+    """Return the last member list, from the log or else from the snapshot, without the banned nodes."""
     journal = store.journal
     for index in range(journal.memory.last_index, applier.index, -1):
         _, command = journal.memory.entry(index)

@@ -80,7 +80,7 @@ class SnapshotSender:
             return
         try:
             self._begin_or_continue(peer, term)
-        except StorageFullError as error:  # no file can be opened just now
+        except StorageFullError as error:  # the process has no file descriptor left
             self._not_before_s = self._monotonic() + RESEND_S
             _log.warning("the snapshot for %s is delayed: %s", peer, error)
 
@@ -133,7 +133,7 @@ class SnapshotSender:
         if ack.offset == stream.acked_offset:
             return  # no progress; the next probe recovers from a lost chunk
         has_started_over = ack.offset < stream.acked_offset  # the peer has deleted its partial file
-        # If the peer needed the byte of a probe, the chunk with that byte was lost, and the later ones were dropped.
+        # If the peer needed the byte of a probe, a chunk was lost. The peer drops all chunks that come after a gap.
         has_taken_probe = ack.offset == stream.probe_end
         if has_started_over or has_taken_probe:  # send everything after the offset again
             stream.sent_offset = ack.offset
