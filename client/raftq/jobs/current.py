@@ -223,7 +223,8 @@ class CurrentJob(HintsForeignNames):
     def then(self, function: "JobFunction[P, R]", /, *args: P.args, **kwargs: P.kwargs) -> "Job[R]":
         """Enqueue a follow-up job when this job finishes. If this job fails, the follow-up is not enqueued.
 
-        If the follow-up has the key of this job, this job runs again instead of being kept as finished.
+        If the follow-up has the key of this job, this job runs again instead of being kept as finished. It keeps its
+        ``group``.
 
         Raises:
             TypeError: the arguments do not fit the function, or cannot be expressed in JSON.

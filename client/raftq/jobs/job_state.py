@@ -255,7 +255,7 @@ def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | No
 
 
 def reuse_for_new_job(task: Task, job: Insert) -> Change:
-    """Return the change that reuses a task for a new job with the same key."""
+    """Return the change that reuses a task for a new job with the same key. Its group and expiry cannot change."""
     return task.change(
         queue=job.queue,
         delay=None if job.at is not None else job.delay or 0,
@@ -265,6 +265,7 @@ def reuse_for_new_job(task: Task, job: Insert) -> Change:
         priority=job.priority,
         err="",
         reset_claims=True,
+        after=job.after,
     )
 
 

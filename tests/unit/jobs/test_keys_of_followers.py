@@ -115,3 +115,23 @@ def test_a_job_hears_at_once_that_it_wants_to_enqueue_more_than_a_node_takes() -
             newsletter.enqueue(1_001, text)
             jobs.advance()
     assert enqueued == [999, 6]
+
+
+def test_a_follower_with_the_own_key_waits_for_the_jobs_that_it_names() -> None:
+    app, ran = App("/rounds"), list[str]()
+
+    @app.job
+    def fetch() -> None:
+        ran.append("fetch")
+
+    @app.job
+    def poll(is_first: bool) -> None:
+        ran.append("poll")
+        if is_first:
+            other = current_job().then(fetch.options(delay="1h"))
+            current_job().then(poll.options(key="a", after=[other]), False)
+
+    with AppInMemory(app) as jobs:
+        poll.options(key="a").enqueue(True)
+        jobs.advance("2h")
+    assert ran == ["poll", "fetch", "poll"]
