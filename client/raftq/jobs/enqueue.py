@@ -24,6 +24,7 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
     Raises:
         DependencyError: the id belongs to a task that is not a job of this function, or that the token may not read.
+            Or the job has ``after=``, and the job that it replaces is still running.
     """
     for _ in range(TRIES_MAX):
         try:
@@ -59,6 +60,8 @@ async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) 
     if not is_replaceable and not job.is_rerun:
         job.is_new = False
         return True
+    if is_held:
+        _check_can_run_afterwards(job, insert)
     try:
         if is_held:
             await _rerun_afterwards(client, task, insert, now_ms)
@@ -68,8 +71,18 @@ async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) 
         return False
 
 
+def _check_can_run_afterwards(job: Job[Any], insert: Insert) -> None:
+    """Refuse ``after=``, which a rerun would ignore. Jobs among the arguments are fine: the worker checks those."""
+    if set(insert.after).difference(
+        job_state.header_of_value(insert.value).get(job_state.JOBS, ())
+    ):
+        raise DependencyError(
+            f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
+        )
+
+
 async def _rerun_afterwards(client: AsyncClient, task: Task, insert: Insert, now_ms: int) -> None:
-    """Ask the worker that runs ``task`` to enqueue the new job when the current run has ended."""
+    """Ask the worker of ``task`` to run the new job next. The task keeps its priority, group and expiry."""
     at = insert.at or (now_ms + insert.delay_ms if insert.delay_ms else None)
     change = job_state.request_rerun(task, job_state.value_for_reuse(task, insert.value), at)
     if change is not None:

@@ -288,3 +288,16 @@ def test_rerun_needs_a_key_and_a_job_that_can_begin_at_once(app):
     first = reindex.enqueue("b")
     with pytest.raises(ValueError, match="cannot wait for others"):
         reindex.options(key="a", rerun=True, after=[first]).enqueue("a")
+
+
+@pytest.mark.asyncio
+async def test_a_job_that_would_not_wait_for_others_cannot_replace_a_running_one(app, client):
+    @app.job
+    def charge(order: int) -> None: ...
+
+    job = await charge.options(key="a").aenqueue(1)
+    await client.claim("/shop/charge")
+    await job.acancel()
+    other = await charge.aenqueue(2)
+    with pytest.raises(raftq.DependencyError, match="still running"):
+        await charge.options(key="a", after=[other]).aenqueue(3)
