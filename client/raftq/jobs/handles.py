@@ -343,9 +343,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         is_external = self.function.rules.is_external
 
         def decide(task: Task) -> Decision:
-            if task.queue == job_state.done_queue(queue):
-                return None
-            if is_cancelling and job_state.is_over(task, queue):
+            if job_state.is_over(task, queue):
                 return None
             if is_cancelling and not is_external and job_state.is_held(task, queue, now_ms):
                 return job_state.cancel_running(task)

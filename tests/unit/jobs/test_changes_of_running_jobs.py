@@ -301,3 +301,15 @@ async def test_a_job_that_would_not_wait_for_others_cannot_replace_a_running_one
     other = await charge.aenqueue(2)
     with pytest.raises(raftq.DependencyError, match="still running"):
         await charge.options(key="a", after=[other]).aenqueue(3)
+
+
+@pytest.mark.asyncio
+async def test_a_cancelled_job_that_still_runs_cannot_be_finished(app, client):
+    @app.job(keep="1h")
+    def charge(order: int) -> None: ...
+
+    job = await charge.aenqueue(1)
+    await client.claim("/shop/charge")
+    await job.acancel()
+    assert not await job.afinish()
+    assert (await client.task(job.id)).queue == "/shop/charge"
