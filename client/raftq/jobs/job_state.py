@@ -229,8 +229,11 @@ def request_rerun(task: Task, value: object, at: int | None = None) -> Change | 
         header[STOP] = task.claims
     if at is not None:
         header[RUN_AT] = at
-    value = _with_header(value, header)
-    return None if value == task.value else task.change(value=value, attempt=0, err="")
+    # Compare without LIFE, because each enqueue increments it.
+    requested = _with_header(task.value, _without(before, LIFE))
+    if _with_header(value, _without(header, LIFE)) == requested:
+        return None
+    return task.change(value=_with_header(value, header), attempt=0, err="")
 
 
 def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | None:
@@ -271,10 +274,7 @@ def reuse_for_new_job(task: Task, job: Insert) -> Change:
 
 def value_for_reuse(task: Task, value: object) -> dict[str, Any]:
     """Return the value for a new job that reuses ``task``. ``LIFE`` is incremented to tell the two jobs apart."""
-    before = header_of(task)
-    # A pending rerun has incremented LIFE already.
-    increment = 0 if before.get(AGAIN) == task.claims else 1
-    return _with_header(value, header_of_value(value) | {LIFE: before.get(LIFE, 0) + increment})
+    return _with_header(value, header_of_value(value) | {LIFE: header_of(task).get(LIFE, 0) + 1})
 
 
 def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Change | None:

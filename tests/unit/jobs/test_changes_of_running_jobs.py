@@ -8,6 +8,7 @@ from tests.support.working import PATIENCE_S, serving, until
 
 import raftq
 from raftq import JobFailed, NotKept
+from raftq.jobs.job_state import unique_id
 
 pytestmark = pytest.mark.usefixtures("waiting_threads")
 
@@ -313,3 +314,20 @@ async def test_a_cancelled_job_that_still_runs_cannot_be_finished(app, client):
     await job.acancel()
     assert not await job.afinish()
     assert (await client.task(job.id)).queue == "/shop/charge"
+
+
+@pytest.mark.asyncio
+async def test_a_job_that_replaces_a_requeued_running_one_has_a_unique_id_of_its_own(app, client):
+    @app.job
+    def charge(order: int) -> None: ...
+
+    enqueue = charge.options(key="a", rerun=True).aenqueue
+    job = await enqueue(1)
+    await client.claim("/shop/charge")
+    first = await client.task(job.id)
+    await job.arequeue(step=1)
+    await enqueue(2)
+    second = await client.task(job.id)
+    assert unique_id(second) != unique_id(first)
+    await enqueue(2)
+    assert await client.task(job.id) == second
