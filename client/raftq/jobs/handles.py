@@ -5,6 +5,7 @@ Each operation is written once, as a private coroutine that takes a client, such
 """
 
 import asyncio
+import inspect
 import re
 from collections.abc import Callable, Container, Coroutine, Mapping
 from contextlib import suppress
@@ -68,6 +69,13 @@ class Status:
     """The progress that the function has set with ``current_job().note``, or None."""
 
 
+def _hide_client(method: Any) -> None:
+    """Remove the parameter ``client`` from the signature that ``help`` and ``mock.create_autospec`` read."""
+    signature = inspect.signature(method)
+    self, _client, *others = signature.parameters.values()
+    method.__signature__ = signature.replace(parameters=[self, *others])
+
+
 def _blocking(
     method: Callable[Concatenate[S, AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[S, P], T]:
@@ -83,6 +91,7 @@ def _blocking(
         )
         return run(lambda client: method(self, client, *args, **kwargs))
 
+    _hide_client(call)
     return call
 
 
@@ -101,6 +110,7 @@ def _awaitable(
         )
         return await run(lambda client: method(self, client, *args, **kwargs))
 
+    _hide_client(call)
     return call
 
 

@@ -1,5 +1,6 @@
 """What a handle of a job answers when something is wrong: no node, no such job, nobody to run it."""
 
+import inspect
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -138,3 +139,9 @@ def test_a_job_that_is_gone_when_the_wait_ends_is_not_called_unfinished(
         monkeypatch.setattr(AsyncClient, "task", task)
         with pytest.raises(NotKept):
             job.result()
+
+
+def test_the_signature_of_a_method_has_only_what_callers_pass() -> None:
+    job = App("/shop").job(name="a")(lambda: None).job("key")
+    assert list(inspect.signature(job.result).parameters) == ["timeout"]
+    assert list(inspect.signature(job.asend).parameters) == ["name", "value"]
