@@ -134,13 +134,15 @@ def _compare_mappings(
     if not isinstance(decoded, Mapping):
         _compare_mapping_with_record(original, decoded, path, zones)
         return
+    # JSON or the type hint may change the type of a key, such as 1 to "1" or back. Such keys are matched by their text.
+    keys_by_text = {} if original.keys() == decoded.keys() else {str(key): key for key in decoded}
     for key, value in original.items():
-        # JSON turns keys into strings. A key that is not a string and is found in neither form is only counted below.
-        decoded_key = key if key in decoded else str(key)
-        decoded_item = decoded.get(decoded_key, _ABSENT)
-        if decoded_item is not _ABSENT:
-            compare(value, decoded_item, [*path, decoded_key], zones)
-        elif isinstance(key, str):
+        decoded_key = key if key in decoded else keys_by_text.get(str(key), _ABSENT)
+        if decoded_key is not _ABSENT:
+            compare(value, decoded[decoded_key], [*path, decoded_key], zones)
+        elif isinstance(
+            key, str
+        ):  # other keys can have another text in JSON; the lengths show a loss
             raise TypeError(
                 f"{_format_path(path)}: its type hint has no {key}, which would be lost"
             )

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, time, timedelta
 from itertools import count
 from typing import Any
+from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import attrs
@@ -246,3 +247,10 @@ def test_time_zones_that_other_programs_write_do_no_harm() -> None:
     for zones in ("odd", {"Moon/Base": [["when"]]}, {"UTC": [["when", "year", 3]]}, {"UTC": 7}):
         value = {"when": "2030-01-01T00:00:00Z", "#": {"zones": zones}}
         assert take.arguments.decode(value, lambda _type, given: given)[0][0].year == 2030
+
+
+def test_a_type_hint_may_convert_the_keys_of_a_dict() -> None:
+    assert sent(dict[int, str], {"1": "a"}) == {1: "a"}
+    assert sent(dict[UUID, int], {str(UUID(int=7)): 1}) == {UUID(int=7): 1}
+    with pytest.raises(TypeError, match="this Box would arrive as Shape"):
+        sent(dict[int, Shape], {"1": Box(1)})
