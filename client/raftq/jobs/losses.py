@@ -239,7 +239,8 @@ def _names_of(decoded: Any) -> Iterator[str]:
     # msgspec: renamed fields, and the field that names the class in a tagged union.
     yield from getattr(cls, "__struct_encode_fields__", ())
     struct_config = getattr(cls, "__struct_config__", None)
-    yield str(getattr(struct_config, "tag_field", None))
+    if tag_field := getattr(struct_config, "tag_field", None):
+        yield tag_field
     # pydantic: computed fields and aliases.
     yield from getattr(cls, "model_computed_fields", ())
     for field in getattr(cls, "model_fields", {}).values():

@@ -254,3 +254,8 @@ def test_a_type_hint_may_convert_the_keys_of_a_dict() -> None:
     assert sent(dict[UUID, int], {str(UUID(int=7)): 1}) == {UUID(int=7): 1}
     with pytest.raises(TypeError, match="this Box would arrive as Shape"):
         sent(dict[int, Shape], {"1": Box(1)})
+
+
+def test_the_key_none_is_no_field_of_a_record() -> None:
+    with pytest.raises(TypeError, match="Shape has no field None"):
+        sent(Shape, {"width": 1, "None": 2})
