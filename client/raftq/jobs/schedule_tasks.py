@@ -258,7 +258,9 @@ async def _store_schedule(
         wanted = _merge_with_code(function, stored, now_ms)
         if wanted is None or wanted == stored:
             return
-        updated = wanted.with_next_due(now_ms)
+        # If a run was missed, search from just before it, so that the changed schedule still makes up for it.
+        due_ms = stored.due if stored is not None and stored.is_active() else None
+        updated = wanted.with_next_due(now_ms if due_ms is None else min(now_ms, due_ms - 1))
         try:
             if task is not None:
                 change = task.change(value=updated.value(), at=updated.due, reset_claims=True)

@@ -315,3 +315,12 @@ def test_a_run_that_waits_after_a_failure_neither_holds_up_nor_accompanies_the_n
         jobs.advance("7h")
     assert succeeded[0] - back < timedelta(minutes=10)
     assert len(succeeded) == 13  # one each ten minutes
+
+
+@pytest.mark.asyncio
+async def test_a_missed_run_is_made_up_for_by_code_with_other_options() -> None:
+    hourly = Hourly()
+    await hourly.work(0, hourly.app())
+    hourly.clock.jump(HOUR_MS)
+    await hourly.work(0, hourly.app(expires="1d"))
+    assert len(hourly.runs) == 1
