@@ -183,8 +183,8 @@ def hint_for_call(unknown: str) -> str:
     equivalent = (
         f"{unknown}=" if unknown in CALL_OPTION_NAMES else CALL_OPTION_EQUIVALENTS.get(unknown)
     )
-    return (
-        f"; options go before the call, as options(…).enqueue(…): this one is {equivalent}"
-        if equivalent
-        else ""
-    )
+    if equivalent is None:
+        return ""
+    if equivalent.partition("=")[0] not in CALL_OPTION_NAMES:
+        return f"; in raftq it is {equivalent}"
+    return f"; options go before the call, as options(…).enqueue(…): this one is {equivalent}"

@@ -92,3 +92,8 @@ def test_hints_that_say_little_take_what_json_says() -> None:
 def test_an_argument_may_have_a_name_that_others_use_for_an_option() -> None:
     with app.inline():
         send_mail.options(priority=1).enqueue("ada", retries=2)
+
+
+def test_an_option_of_the_decorator_among_the_arguments_is_not_sent_to_options() -> None:
+    with pytest.raises(TypeError, match=r"'timeout'.*; in raftq it is @app\.job\(timeout="):
+        send_mail.enqueue("ada", timeout=3)  # type: ignore[call-arg]
