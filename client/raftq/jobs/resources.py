@@ -19,18 +19,24 @@ class Resource(Generic[T]):
     def __init__(self, function: Callable[[], Iterator[T]]) -> None:
         self._open = contextmanager(function)
         self._lock = threading.Lock()
-        self._opened: tuple[int, T] | None = None  # the process id and the resource
+        # By process id, because a forked child must neither use nor close the connection of its parent.
+        self._opened: dict[int, tuple[T, ExitStack]] = {}
 
     def __call__(self) -> T:
         """Return the resource, and open it on the first call."""
+        pid = os.getpid()
         with self._lock:
-            # A forked process opens its own, because it cannot share a connection with its parent.
-            if self._opened is None or self._opened[0] != os.getpid():
+            if pid not in self._opened:
                 stack = ExitStack()
-                self._opened = (os.getpid(), stack.enter_context(self._open()))
-                atexit.register(stack.close)
-            _, resource = self._opened
+                self._opened[pid] = (stack.enter_context(self._open()), stack)
+                atexit.register(self._close)
+            resource, _ = self._opened[pid]
             return resource
+
+    def _close(self) -> None:
+        if opened := self._opened.get(os.getpid()):
+            _, stack = opened
+            stack.close()
 
 
 class AsyncResource(Generic[T]):

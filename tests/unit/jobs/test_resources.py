@@ -1,7 +1,7 @@
 """What is opened for jobs that are ``async def``: a pool of connections, an HTTP session."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
 
 import pytest
 
@@ -52,3 +52,25 @@ def test_a_job_without_an_event_loop_hears_that_it_cannot_use_the_resource() -> 
         pytest.raises(raftq.MisuseError, match="only async def jobs can use"),
     ):
         fetch_in_thread.enqueue()
+
+
+def test_a_forked_child_does_not_close_the_resource_of_its_parent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    exit_hooks, closed = list[Callable[[], object]](), list[str]()
+    monkeypatch.setattr("atexit.register", exit_hooks.append)
+
+    @app.resource
+    def connection() -> Iterator[None]:
+        try:
+            yield
+        finally:
+            closed.append("connection")
+
+    connection()
+    with monkeypatch.context() as child:
+        child.setattr("os.getpid", lambda: 0)
+        exit_hooks[0]()
+    assert closed == []
+    exit_hooks[0]()
+    assert closed == ["connection"]
