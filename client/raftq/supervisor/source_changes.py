@@ -14,7 +14,9 @@ class Sources:
         self._began_ns = time.time_ns()
         self._mtimes_ns: dict[str, int] = {}
         self._traceback_files: set[str] = set()
-        self._library_folders = tuple(set(sysconfig.get_paths().values()))
+        # "data" is the whole prefix, such as the virtualenv's folder, which may also contain the user's sources.
+        paths = sysconfig.get_paths()
+        self._library_folders = tuple(f"{paths[name]}/" for name in paths.keys() - {"data"})
 
     def add_traceback_files(self, error: BaseException) -> None:
         """Also watch the files in an error's traceback, because a module that failed to import is not loaded."""

@@ -174,3 +174,18 @@ def test_a_worker_has_a_session_and_hears_signals_also_where_posix_spawn_cannot_
     process.signal(signal.SIGUSR1)
     os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
     assert (session, process.poll()) == (process.pid, -signal.SIGUSR1)
+
+
+@pytest.mark.parametrize("name", ["src/shop.py", "lib-shop/shop.py"])
+def test_a_source_in_or_beside_the_folders_of_python_is_watched(tmp_path, monkeypatch, name):
+    paths = {"data": str(tmp_path), "purelib": str(tmp_path / "lib")}
+    monkeypatch.setattr("sysconfig.get_paths", lambda: paths)
+    source = tmp_path / name
+    source.parent.mkdir()
+    source.touch()
+    os.utime(source, (1, 1))
+    sources = Sources()
+    sources.add_traceback_files(SyntaxError("", (str(source), 1, 1, "")))
+    assert not sources.have_changed()
+    os.utime(source, (2, 2))
+    assert sources.have_changed()
