@@ -187,3 +187,10 @@ print({"asyncpg", "msgpack", "prometheus_client", "pysyncobj", "structlog", "uvl
 """
     command, env = [sys.executable, "-c", program], child_environment()
     assert subprocess.check_output(command, env=env, text=True) == "set()\n"
+
+
+@pytest.mark.asyncio
+async def test_the_clock_does_not_run_backwards_if_two_tasks_advance_it():
+    clock = ManualClock(0)
+    await asyncio.gather(clock.advance(1_000), clock.advance(10))
+    assert clock.time_ms() == 1_000
