@@ -97,7 +97,6 @@ class AppInMemory:
 
     async def aadvance(self, duration: Duration = 0) -> None:
         """Like :meth:`advance`, for tests that run in an event loop."""
-        self._set_result_timeout(inf)
         clock = self.queue.clock
         until_ms = clock.time_ms() + duration_ms(duration)
         async with self.queue.async_client() as client:
@@ -106,6 +105,7 @@ class AppInMemory:
                 *self._apps[1:], client=client, clock=SYSTEM_CLOCK, concurrency=100
             )
             running = asyncio.create_task(worker.serve())
+            self._set_result_timeout(inf)
             try:
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)

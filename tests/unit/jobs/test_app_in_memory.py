@@ -270,3 +270,10 @@ def test_middlewares_hear_of_a_result_that_no_node_takes(result, why):
         with other.inline(), pytest.raises(raftq.Reject):
             give.enqueue()
     assert heard == [("def", True, True), ("async", True, True), ("async", True, True)]
+
+
+def test_a_wrong_duration_leaves_the_wait_for_results_limited():
+    with AppInMemory(app) as in_memory:
+        with pytest.raises(ValueError, match="nonsense"):
+            in_memory.advance("nonsense")
+        assert app.patience_s == jobs.RESULT_TIMEOUT_S
