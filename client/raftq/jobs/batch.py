@@ -3,6 +3,9 @@
 ``Batch`` collects the jobs of a ``with`` block, and ``_Unsent`` sends them at its end. Each request is atomic, but the
 batch is not. If a request fails when some jobs may be enqueued already, repeating the block would run those twice. So
 the caller gets ``PartlyEnqueued``, which holds the ``_Unsent`` and continues where it has stopped.
+
+The id of a job is made from its ``key=``. A job *conflicts* if a task with its id exists already. The node then refuses
+the whole request, so that job is sent alone by :func:`raftq.jobs.enqueue.send`, which keeps or replaces the existing one.
 """
 
 import threading
@@ -13,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftq.client import AsyncClient
 from raftq.errors import DependencyError, OutcomeUnknown, RaftqError, TooBusy, TooLarge
-from raftq.jobs.enqueue import send
+from raftq.jobs import enqueue
 from raftq.jobs.handles import Job
 from raftq.sync_client import Client
 from raftq.tasks import Insert
@@ -51,6 +54,7 @@ class Batch:
         That happens if the job is for another cluster, or comes from a task or thread that has outlived the block.
         """
         app = job.function.app
+        # Within ``app.inline()``, an app's cluster is the one in the memory of its runner.
         is_same_cluster = app.inline_runner is self._app.inline_runner and (
             app is self._app or app.client.destination == self._app.client.destination
         )
@@ -87,7 +91,7 @@ class Batch:
         with self._lock:
             prepared, self._prepared = self._prepared, None
         if not prepared or error is not None:
-            return []
+            return []  # ``is_in_batch`` stays set, so that the handles can say why their jobs are missing
         for job, _ in prepared:
             job.is_in_batch = False
         return prepared
@@ -121,10 +125,11 @@ class PartlyEnqueued(RaftqError):  # noqa: N818 - the name describes a state
         self._unsent = unsent
 
     def enqueue_rest(self) -> None:
-        """Enqueue the other jobs. If this fails, you can call it again: no job is enqueued twice.
+        """Enqueue the other jobs. If this fails, you can call it again.
 
-        If the outcome of the failed request is unknown, call this within five minutes. After that, its idempotency key
-        has expired, and jobs that were enqueued and have finished meanwhile would run again.
+        If the outcome of the failed request is unknown, call this within five minutes. Then no job is enqueued twice,
+        except one whose ``key`` was in use: for that job, this is like calling ``enqueue`` again. After five minutes,
+        jobs that were enqueued and have finished meanwhile would run again.
 
         Raises:
             PartlyEnqueued: a request has failed again.
@@ -144,9 +149,8 @@ class _Unsent:
         self._client = client
         self._requests = _split_into_requests(prepared)
         self._idempotency_key = ""  # for the next request; set after an unknown outcome
-        self._is_partly_sent = False  # some jobs are enqueued, or may be; never reset
-        # The jobs whose keys are taken. Each of them is sent separately.
-        self._conflicting: list[PreparedJob] = []
+        self._was_partly_enqueued = False  # whether an earlier ``send`` has raised PartlyEnqueued
+        self._conflicting: list[PreparedJob] = []  # sent one by one, before the next request
 
     @property
     def jobs(self) -> list[Job[Any]]:
@@ -170,22 +174,27 @@ class _Unsent:
         try:
             while self._conflicting or self._requests:
                 if self._conflicting:
-                    await send(client, *self._conflicting[0])
+                    await enqueue.send(client, *self._conflicting[0])
                     del self._conflicting[0]
                 else:
-                    await self._send_request(client, self._requests[0])
+                    await self._send_first_request(client)
         except RaftqError as error:
-            has_sent_some = len(self.jobs) < self.total
-            # If one request had all jobs, its unknown outcome is that of the batch, and is raised as it is.
-            is_only_request = len(self._conflicting) + len(self._requests) <= 1
-            if has_sent_some or (isinstance(error, OutcomeUnknown) and not is_only_request):
-                self._is_partly_sent = True
-            if not self._is_partly_sent:
+            if not self._is_partly_enqueued(error):
                 raise
+            self._was_partly_enqueued = True
             raise PartlyEnqueued(self, error) from error
 
-    async def _send_request(self, client: AsyncClient, prepared: list[PreparedJob]) -> None:
-        """Send the next request. If it is too large or has taken keys, replace it with smaller requests."""
+    def _is_partly_enqueued(self, error: RaftqError) -> bool:
+        """Return whether ``error`` may have left some jobs of the batch enqueued and others not."""
+        if self._was_partly_enqueued or len(self.jobs) < self.total:
+            return True
+        # A single request enqueues all jobs or none, even if its outcome is unknown.
+        has_several_requests = len(self._conflicting) + len(self._requests) > 1
+        return isinstance(error, OutcomeUnknown) and has_several_requests
+
+    async def _send_first_request(self, client: AsyncClient) -> None:
+        """Send the first request and remove it. If it is too large or has conflicts, smaller ones take its place."""
+        prepared = self._requests[0]
         replacements: list[list[PreparedJob]] = []
         try:
             await client.modify(
@@ -210,7 +219,7 @@ class _Unsent:
             _check_fits_in_queue(prepared, error)
             raise
         self._idempotency_key = ""
-        self._requests[:1] = replacements
+        self._requests = [*replacements, *self._requests[1:]]
 
 
 def _split_into_requests(prepared: Sequence[PreparedJob]) -> list[list[PreparedJob]]:
