@@ -1,7 +1,7 @@
-"""Handle a job whose arguments or stored steps do not match this worker's code.
+"""Handle a job that is *unfit*: its arguments or stored steps do not match this worker's code.
 
 During a deploy, another worker may have the right code. So the job is released without counting a failure, and moves to
-the error queue only after an hour.
+the error queue only after an hour. A job with ``attempts=0`` never moves there, and waits for the right code forever.
 """
 
 from typing import TYPE_CHECKING, Any, Final
@@ -23,11 +23,14 @@ def unfit_error(
     job: "CurrentJob", function: "JobFunction[..., Any]", error: TypeError
 ) -> Exception:
     """Return the exception that releases an unfit job or moves it to the error queue. ``error`` is the mismatch."""
-    if not isinstance(job.task.value, dict):
+    if not isinstance(
+        job.task.value, dict
+    ):  # no code takes such a value, so waiting would not help
         return MoveError(str(error))
     unfit_ms = job_state.unfit_ms(job.task)
-    if unfit_ms >= UNFIT_MS_MAX and function.rules.attempts:
+    if unfit_ms >= UNFIT_MS_MAX and function.rules.attempts != 0:
         return MoveError(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = min(max(unfit_ms, UNFIT_PAUSE_MS), UNFIT_PAUSE_MS_MAX)
     value = job_state.unfit_value(job.task, job.new_fields)
+    # OTHER_CODE is "waits for a worker whose code it fits". By this ending, nodes and clients tell it from a failure.
     return OtherCodeNeeded(f"{error}; the job {OTHER_CODE}", pause_ms, value)

@@ -12,15 +12,16 @@ from raftq.jobs.handles import Job
 from raftq.jobs.listing import queues_for_state
 from raftq.tasks import Insert, Task
 
-# How often to try. A conflict repeats if other clients keep changing the task, or if the token cannot see the task.
+# How often to try while other clients keep changing the task with the job's id. A task that the token may not read looks
+# like one that was just deleted, so it uses up all tries too.
 TRIES_MAX: Final = 50
 
 
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-    """Insert the task of a job. If an existing job has the same key, keep that job and do not enqueue the new one.
+    """Insert the task of a job. If a job with the same key exists, keep or replace that job.
 
-    There are two exceptions: the existing job has failed, waits for a retry or was cancelled; or ``job.is_rerun`` is
-    true. Then the new job replaces it, or runs after it if it is still running.
+    It is replaced if it has failed, waits for a retry or was cancelled, or if ``job.is_rerun`` is true. If it is still
+    running then, the new job runs after it. In all other cases it is kept, and the new job is not enqueued.
 
     Raises:
         DependencyError: the id belongs to a task that is not a job of this function, or that the token may not read.
@@ -34,7 +35,9 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
                 return
         else:
             return
-    raise DependencyError(f"{job} is not enqueued: a task that this token may not read has its id")
+    raise DependencyError(
+        f"{job} is not enqueued: a task that this token may not read has its id, or that task keeps changing"
+    )
 
 
 async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) -> bool:
@@ -90,8 +93,8 @@ async def _rerun_afterwards(client: AsyncClient, task: Task, insert: Insert, now
 
 
 async def _replace(client: AsyncClient, task: Task, insert: Insert) -> bool:
-    """Turn ``task`` into the new job. If a change cannot do that, delete the task and return False."""
-    # Only an insert can set these fields.
+    """Turn ``task`` into the new job. If a change cannot do that, delete it and return False: the caller inserts."""
+    # Only an insert can set these fields. If the insert after the delete fails, neither job exists.
     insert_only_fields = (insert.group, insert.expires_ms or 0, insert.keep_ms or 0)
     if insert.after or insert_only_fields != (task.group, task.expires_ms, task.keep_ms):
         await client.delete(task)

@@ -54,9 +54,12 @@ RESULT: Final = "result"
 RESULT_ZONES: Final = "result_zones"  # zone names, because JSON stores only UTC offsets
 CANCELLED: Final = "cancelled"
 
-# Header fields about a single run. A run that writes the value removes those of earlier runs.
-SILENT_ENDS: Final = "silent_ends"  # earlier ones in a row, because a write resets expired_leases
-UNFIT_SINCE: Final = "unfit_since"  # since when the job has been unfit, in ms since the epoch
+# Header fields about a single run. A run that writes the value does not copy them from earlier runs.
+# The number of silent ends in a row before this run. It is stored because each write resets ``task.expired_leases``.
+SILENT_ENDS: Final = "silent_ends"
+# Since when the job has been unfit, in ms since the epoch. While this field exists, the job counts as not begun, so
+# that BEGIN_BY still applies to it. ``cancel_running`` sets it only for that effect.
+UNFIT_SINCE: Final = "unfit_since"
 AGAIN: Final = "again"  # the number of the run after which the job runs again
 STOP: Final = "stop"  # the number of a run that is cancelled, although the job runs again
 RUN_AT: Final = "run_at"  # when the run that AGAIN requests is due, in ms since the epoch
@@ -140,14 +143,11 @@ def without_steps(value: object) -> object:
 def _with_header(value: object, header: dict[str, Any]) -> dict[str, Any]:
     """Return the value of a job with another header."""
     arguments = value if isinstance(value, dict) else {}
-    without_header = {
-        name: field_value for name, field_value in arguments.items() if name != HEADER
-    }
-    return without_header | ({HEADER: header} if header else {})
+    return _without(arguments, HEADER) | ({HEADER: header} if header else {})
 
 
-def _without(header: dict[str, Any], *names: str) -> dict[str, Any]:
-    return {name: field_value for name, field_value in header.items() if name not in names}
+def _without(fields: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: field_value for name, field_value in fields.items() if name not in names}
 
 
 # --- what a run writes --------------------------------------------------------------------------
@@ -182,8 +182,8 @@ def move_to_done(task: Task, queue: str, keep_ms: int, **header: object) -> Chan
     return task.change(queue=done_queue(queue), delay=keep_ms / 1_000, value=value, err="")
 
 
-def after_failure(task: Task) -> object:
-    """Return the value for a failed job, without its start deadline and per-run fields; UNSET if it has none."""
+def failed_value(task: Task) -> object:
+    """Return the value for a failed job, without start deadline and per-run fields; UNSET if it can stay as it is."""
     header = header_of(task)
     if header.keys().isdisjoint({BEGIN_BY, *_PER_RUN_FIELDS}):
         return UNSET
@@ -199,9 +199,10 @@ def unfit_ms(task: Task) -> int:
 def unfit_value(task: Task, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the value for a job that is unfit for this worker. ``fields`` has the header fields that this run set."""
     header = header_of(task)
-    if has_begun(task):
+    if has_begun(task):  # it has met its start deadline, which UNFIT_SINCE would apply again
         header = _without(header, BEGIN_BY)
-    return {**task.value, HEADER: {UNFIT_SINCE: task.modified, **header, **fields}}
+    since_ms = header.get(UNFIT_SINCE, task.modified)
+    return {**task.value, HEADER: {**header, UNFIT_SINCE: since_ms, **fields}}
 
 
 # --- cancel a job, or run it again --------------------------------------------------------------
@@ -237,7 +238,10 @@ def request_rerun(task: Task, value: object, at: int | None = None) -> Change | 
 
 
 def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | None:
-    """Return what to commit if another client has cancelled a running job or requested a rerun; otherwise None."""
+    """Return what to commit if another client has cancelled a running job or requested a rerun; otherwise None.
+
+    ``keep_ms`` is the ``keep`` of the function. If neither it nor the job has one, a cancelled job is deleted.
+    """
     header = header_of(task)
     if header.get(CANCELLED):
         keep_ms = header.get(KEEP_MS, keep_ms)
@@ -278,10 +282,10 @@ def value_for_reuse(task: Task, value: object) -> dict[str, Any]:
 
 
 def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Change | None:
-    """Return the change that runs a job again with ``attempt`` reset, or None if it is already running or waiting.
+    """Return the change that runs a job again with ``attempt`` reset, or None if there is nothing to change.
 
-    If ``step`` is given, the job resumes at that step, counted from 1. Otherwise a failed job resumes after its last
-    stored step, and a finished or cancelled job starts from the beginning.
+    With ``step``, any job resumes at that step, counted from 1. Without it, a job that has failed or waits for a retry
+    resumes after its last stored step, a finished or cancelled job starts from the beginning, and others are left alone.
     """
     has_ended = is_over(task, queue)
     waits_for_retry = task.err and not task.claimant

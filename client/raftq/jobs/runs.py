@@ -38,11 +38,12 @@ class Run:
         self._task = task
         self._context = context
         self._header = job_state.header_of(task)
+        # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
         # ``Any``, because other programs can write a header, and the compiled build would check a type.
         self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.rules.keep_ms)
         self._caller: object = None  # the asyncio task or thread that is in the function now
-        # What ``job`` has made. If two threads make one at the same time, both use the first.
-        self._jobs: list[CurrentJob] = []
+        # Empty until ``job`` is called. A list, so that two threads that both make a job agree on the first one.
+        self._job_if_made: list[CurrentJob] = []
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self.parent_ids: Any = self._header.get(job_state.JOBS)
         """The ids of the jobs among the arguments."""
@@ -51,25 +52,27 @@ class Run:
 
     def job(self) -> CurrentJob:
         """Return what ``current_job`` gives. It is made at the first call, because most functions never ask for it."""
-        if not self._jobs:
+        if not self._job_if_made:
             job = CurrentJob(self._function, self._task, self._context, self._header)
             job.steps = Steps(job, self._function, self._context)
             if self._caller is not None:
                 job.steps.open(job, self._caller)
-            self._jobs.append(job)
-        return self._jobs[0]
+            self._job_if_made.append(job)
+        return self._job_if_made[0]
 
     def commit_instead(self) -> Modification | None:
         """Return what to commit instead of running the job, or None if it should run now."""
         run_at = self._header.get(job_state.RUN_AT, 0)
-        if run_at > self._task.modified:  # a rerun is due later; its worker died before delaying it
+        # The worker of the last run should have delayed this rerun (``job_state.replacement``), but it has died.
+        if run_at > self._task.modified:
             return Modification(changes=[self._task.change(at=run_at)])
         return self._commit_if_expired()
 
     def _commit_if_expired(self) -> Modification | None:
         """Return the commit that ends a job which missed its start deadline, or was cancelled and lost its worker."""
         function, task = self._function, self._task
-        # task.modified is the time of this claim. job_state.cancel_running sets a deadline that has passed.
+        # task.modified is the time of this claim. A job that was cancelled while it ran is ended here too, because
+        # job_state.cancel_running gives it a deadline that has passed and marks it as not begun.
         begin_by_ms = self._header.get(job_state.BEGIN_BY)
         if begin_by_ms is None or job_state.has_begun(task) or task.modified <= begin_by_ms:
             return None
@@ -105,19 +108,20 @@ class Run:
     def __enter__(self) -> None:
         """Allow steps."""
         self._caller = current_caller(self._function)
-        if self._jobs:
+        if self._job_if_made:
             self.job().steps.open(self.job(), self._caller)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         """Allow no more steps. If a step has ended the run, suppress the error: ``set_result`` raises the reason."""
-        has_job = bool(self._jobs)  # first, because another thread may be making one
-        # This also avoids a reference cycle: an asyncio task has the error, whose traceback has this object.
+        # Look before clearing ``_caller``: a job that another thread makes after that has no open steps to close.
+        has_job = bool(self._job_if_made)
+        # Keeping an asyncio task here would be a reference cycle: it has the error, whose traceback has this object.
         self._caller = None
         return has_job and self.job().steps.close(error)
 
     def set_result(self, result: object) -> None:
         """Check and encode the function's result. This runs inside the middlewares, so that they see an error."""
-        if self._jobs:
+        if self._job_if_made:
             self.job().steps.raise_end_reason()
         if result is not None and isinstance(result, _LAZY_TYPES):
             raise TypeError(
@@ -139,7 +143,7 @@ class Run:
 
     async def check_result_size(self, client: AsyncClient) -> None:
         """Check with a dry run that the node accepts a large result, while the middlewares can still see an error."""
-        change = self._move_to_done(self._keep_ms or 0)
+        change = self._move_to_done(self._keep_ms)
         try:
             await client.modify(changes=[change], dry_run=True)
         except TooLarge as error:
@@ -148,9 +152,9 @@ class Run:
             _log.debug("%s: cannot check whether the result is too large: %s", self._task.id, error)
 
     def final_commit(self) -> Modification | None:
-        """Return the commit of a successful run, which deletes the job or keeps it with its result."""
+        """Return the commit of a successful run. None tells the worker just to delete the task."""
         kept = None if self._keep_ms is None else self._move_to_done(self._keep_ms)
-        if kept is None and not self._jobs:
+        if kept is None and not self._job_if_made:
             return None
         return self.job().final_commit(kept)
 

@@ -5,9 +5,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftq.client import AsyncClient
+from raftq.errors import InvalidRequest
+from raftq.jobs import job_state
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import handler_of
-from raftq.jobs.job_state import after_failure, replacement, silent_ends
 from raftq.jobs.schedule_tasks import ScheduleRunner, schedules_queue
 from raftq.jobs.stored_code import StoredCode
 from raftq.sync_client import Client
@@ -24,7 +25,8 @@ def worker_of(
 
     Args:
         apps: the apps; at least one of their functions must not be ``external``.
-        client: the cluster to claim from. Default: the client of the first app.
+        client: the cluster to claim from. Default: the client of the first app. A ``Client`` also becomes the client of
+            those apps that name no nodes themselves.
         options: passed to :class:`~raftq.Worker`.
 
     Raises:
@@ -43,7 +45,9 @@ def worker_of(
         if not function.rules.is_external
     ]
     queues = [function.queue for _, function in runnable]
-    schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps) if queues else ()
+    if not queues:
+        raise InvalidRequest("a worker needs at least one queue")
+    schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps)
     worker = Worker(client or apps[0].client, *queues, *schedule_queues, **options)
     for queue in schedule_queues:
         worker.handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
@@ -56,9 +60,11 @@ def worker_of(
             attempts=function.rules.attempts,
             backoff=function.rules.backoff_s,
             retry_on=function.rules.retry_on,
-            failed_value=after_failure,
-            expired_leases=silent_ends,
-            replacement=partial(replacement, queue=function.queue, keep_ms=function.rules.keep_ms),
+            failed_value=job_state.failed_value,
+            expired_leases=job_state.silent_ends,
+            replacement=partial(
+                job_state.replacement, queue=function.queue, keep_ms=function.rules.keep_ms
+            ),
             timeout=function.rules.timeout_s,
         )
     return worker
