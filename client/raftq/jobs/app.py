@@ -20,15 +20,12 @@ from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.arguments import decode_custom, encode_custom
 from raftq.jobs.batch import Batch, current_batch
 from raftq.jobs.current import check_may_wait, defer_if_same_key
-from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction
+from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
 from raftq.jobs.handler import Middleware, is_async_middleware
-from raftq.jobs.handles import Job, not_kept
+from raftq.jobs.handles import Job, not_kept_error
 from raftq.jobs.inline import InlineRunner, inlined
-from raftq.jobs.job_state import (
-    QUEUE_OF_JOBS_BYTES_MAX,
-    State,
-)
-from raftq.jobs.listing import JobPage, id_from_url, page_of_jobs, queues_for_state
+from raftq.jobs.job_state import QUEUE_OF_JOBS_BYTES_MAX, State
+from raftq.jobs.listing import page_of_jobs, queues_for_state
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
     JOB_OPTION_EQUIVALENTS,
@@ -192,7 +189,7 @@ class App(HintsForeignNames):
             rate: how many of these jobs can start in a second, minute or hour: ``"100/s"``,
                 ``"20/m"``, ``"5000/h"``. Stored like ``running_max``.
             running_max_per_group: how many of these jobs can run at the same time for each group; see
-                ``options``. Stored like ``running_max``.
+                :meth:`JobFunction.options`. Stored like ``running_max``.
             rate_per_group: like ``rate``, but for each group.
             order: ``"priority"`` or ``"fifo"``; by default, jobs run in random order. Stored like ``running_max``.
             schedule: run the job regularly, without arguments: a cron line with five fields, or an
@@ -268,7 +265,11 @@ class App(HintsForeignNames):
             raise ValueError(f"{function!r} has no name: give it one with @app.job(name=…)")
         queue = f"{self.path}/{name}"
         is_at_prompt = hasattr(sys, "ps1")  # redefining is normal in a REPL
-        if (queue in self.functions and not is_at_prompt) or queue == schedules_queue(self.path):
+        if queue == schedules_queue(self.path):
+            raise ValueError(
+                f"{queue} is reserved for the app's schedules: give the job another name="
+            )
+        if queue in self.functions and not is_at_prompt:
             raise ValueError(f"there are two jobs {queue}: give one of them another name=")
         if len(queue.encode()) > QUEUE_OF_JOBS_BYTES_MAX:
             raise ValueError(f"{queue} is longer than {QUEUE_OF_JOBS_BYTES_MAX} bytes")
@@ -333,7 +334,9 @@ class App(HintsForeignNames):
         for function, queue in self._job_queues(state):
             cursor = FIRST
             while cursor:
-                tasks, cursor = self.ask(partial(_fetch_page, queue, state, cursor))
+                tasks, cursor = self.ask(
+                    partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
+                )
                 yield from [Job(function, task.id) for task in tasks]
 
     async def ajobs(self, state: State | None = None) -> AsyncIterator[Job[Any]]:
@@ -341,7 +344,9 @@ class App(HintsForeignNames):
         for function, queue in self._job_queues(state):
             cursor = FIRST
             while cursor:
-                tasks, cursor = await self.aask(partial(_fetch_page, queue, state, cursor))
+                tasks, cursor = await self.aask(
+                    partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
+                )
                 for task in tasks:
                     yield Job(function, task.id)
 
@@ -365,7 +370,7 @@ class App(HintsForeignNames):
                 if queue == task_queue:
                     return Job(function, id_)
         message = f"{self.path} has no job {id_!r}: it is over and not kept, or was never enqueued"
-        raise await not_kept(client, id_, self.functions, message)
+        raise await not_kept_error(client, id_, self.functions, message)
 
     def _job_queues(self, state: State | None) -> list[tuple[JobFunction[..., Any], str]]:
         """Return each queue that can hold jobs in ``state``, together with its function."""
@@ -388,7 +393,7 @@ class App(HintsForeignNames):
         return os.urandom(_ID_BYTES).hex()
 
     def try_defer(self, job: Job[Any], insert: Insert) -> bool:
-        """Return True if the job will be enqueued later: when the running job with its key ends, or the open batch."""
+        """Hand the job to the current job if it has the same key, or else to the open batch. Return whether one took it."""
         if self.inline_runner is None and defer_if_same_key(job, insert):
             return True
         batch = current_batch.get()
@@ -417,9 +422,3 @@ def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:
 def _check_generator(function: Callable[..., Any], kind: str) -> None:
     if not isgeneratorfunction(unwrap(function)):
         raise TypeError(f"a {kind} is a def or async def with one yield")
-
-
-def _fetch_page(
-    queue: str, state: State | None, cursor: str, client: AsyncClient
-) -> Coroutine[Any, Any, JobPage]:
-    return page_of_jobs(client, queue, state, cursor)

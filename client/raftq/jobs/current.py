@@ -56,7 +56,7 @@ class CurrentJob(HintsForeignNames):
     _kind: ClassVar[str] = "the current job"
     _foreign_names: ClassVar[Equivalents] = CURRENT_JOB_EQUIVALENTS
     steps: "Steps"
-    """Implements :meth:`step`, :meth:`sleep`, :meth:`map` and :meth:`wait_for`."""
+    """Implements :meth:`step`, :meth:`sleep`, :meth:`map` and :meth:`wait_for`. ``Run.job`` sets it."""
 
     def __init__(
         self,
@@ -81,7 +81,7 @@ class CurrentJob(HintsForeignNames):
         self._context = context
         self.enqueued: set[str] = set()
         """The ids of the jobs that this run has enqueued, up to ``ENQUEUED_IDS_MAX``."""
-        self._base_value: dict[str, Any] | None = None  # the cache of value_with
+        self._base_value: dict[str, Any] | None = None  # the cache of set_field
         # For the final commit: what ``then`` and ``also`` have collected, and its size.
         self._follow_ups: list[tuple[Job[Any], Insert]] = []
         self._modifications: list[Modification] = []
@@ -135,7 +135,8 @@ class CurrentJob(HintsForeignNames):
     def is_cancelled(self) -> bool:
         """Whether the function should stop: the job was cancelled, it has timed out, or its lease is lost.
 
-        An ``async def`` function is cancelled instead, and in a ``def`` function an exception is raised.
+        Most functions need not check this, because the worker also interrupts them: it cancels an ``async def``
+        function, and raises an exception in a ``def`` function. Check it in threads that the function starts itself.
         """
         return self._context.lost.is_set()
 
@@ -248,20 +249,20 @@ class CurrentJob(HintsForeignNames):
 
         Together with the note, the field must fit into 400 bytes, because a full node refuses a larger change.
         """
-        self._context.change_value(self.value_with(name, value))
+        self._context.change_value(self.set_field(name, value))
 
-    def value_with(self, name: str, value: object) -> dict[str, Any]:
-        """Set a header field, and return the task's value with all fields that this run has set."""
+    def set_field(self, name: str, value: object) -> dict[str, Any]:
+        """Set a header field in memory. Return the value to write: that of the task, with all fields set by this run."""
         self.header[name] = self.new_fields[name] = value
         if self._base_value is None:  # cached, because decoding all stored steps is slow
             self._base_value = job_state.base_value(self.task)
         return {**self._base_value, HEADER: {**self._base_value[HEADER], **self.new_fields}}
 
     def reset_failures(self) -> None:
-        """Reset the counts of failures and expired leases, because the job has made progress."""
+        """Reset this object's counts of failures and expired leases, as storing a step has done in the cluster."""
         if self.attempt or self.task.expired_leases:
             self.attempt = 0
-            self._base_value = None  # the cached value may count the expired leases
+            self._base_value = None  # its field SILENT_ENDS has the old count
             self.task = msgspec.structs.replace(self.task, attempt=0, expired_leases=0)
 
     def add(self, job: "Job[Any]", insert: Insert) -> None:
@@ -279,8 +280,7 @@ class CurrentJob(HintsForeignNames):
     def final_commit(self, kept: Change | None) -> Modification | None:
         """Return the modification that finishes the job, or None if the task only has to be deleted.
 
-        ``kept`` is the change that moves the task to the done queue, if the job is kept. If the commit has follow-ups,
-        this also tells the worker what to do when their keys are taken.
+        ``kept`` is the change that moves the task to the done queue, if the job is kept.
         """
         if kept is None and not self._follow_ups and not self._modifications:
             return None
@@ -300,6 +300,7 @@ class CurrentJob(HintsForeignNames):
         }
         commit = Modification(**merged_fields)
         if inserts:
+            # If ids of the inserts exist already, the worker calls ``on_taken(task, error)`` and commits its result.
             on_conflict = partial(self._enqueue_conflicting, commit)
             self._context.on_id_conflict = HandlerFunction(on_conflict, is_async=True, arguments=2)
         return commit
@@ -319,9 +320,10 @@ class CurrentJob(HintsForeignNames):
         )
 
 
+# Holds a function that returns the job, because a run makes its ``CurrentJob`` only if someone asks for it.
 _current: ContextVar[Callable[[], CurrentJob]] = ContextVar("raftq_current_job")
-enter_job = _current.set
-leave_job = _current.reset
+set_job_getter = _current.set
+reset_job_getter = _current.reset
 
 
 def current_job() -> CurrentJob:
@@ -361,8 +363,8 @@ def defer_if_same_key(job: "Job[Any]", insert: Insert) -> bool:
 def check_may_wait(job: "Job[Any]", *, is_over: bool = False) -> None:
     """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
 
-    If the current job has enqueued ``job``, it is refused even when it is over. Otherwise the error would depend on
-    timing.
+    A job may only read the result of a job that has ended (``is_over``) and that someone else has enqueued. If it could
+    read that of a job which it has just enqueued, the error would depend on which of the two is faster.
 
     Raises:
         Reject: the caller is a job that may not wait for ``job``.
@@ -370,6 +372,7 @@ def check_may_wait(job: "Job[Any]", *, is_over: bool = False) -> None:
     current = current_job_or_none()
     if current is None:
         return
+    # If ``is_new`` is false, the enqueue has only found someone else's job with the same key.
     is_own_job = job.is_new and job.id in current.enqueued
     if is_own_job or not is_over:
         raise Reject(

@@ -30,7 +30,6 @@ from raftq.jobs.arguments import HEADER, Arguments, decode_custom, encode_custom
 from raftq.jobs.dependencies import JOB, is_job, reference
 from raftq.jobs.enqueue import send
 from raftq.jobs.handles import Job
-from raftq.jobs.listing import id_from_url
 from raftq.jobs.migration_hints import (
     CALL_OPTION_EQUIVALENTS,
     FUNCTION_EQUIVALENTS,
@@ -122,6 +121,8 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         connection: Any = None,
     ) -> Self:
         """Return a copy of the function that enqueues its jobs with these options, added to any earlier ones.
+
+        A default value, such as ``priority=0``, counts as not given, so it does not undo an earlier option.
 
         Args:
             key: allow only one job of this function with this key at a time. If the existing job has failed or was
@@ -271,7 +272,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         """Return the arguments as the value of a task, and the ids of the *parents*: the jobs among the arguments.
 
         A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
-        decodes each argument again as a check, so the first hook sees all parents, and the second those with that hint.
+        decodes each argument again as a check. So ``encode_hook`` sees all parents, and ``decode_hook`` those with that hint.
         """
         parents: dict[str, Job[Any]] = {}  # by id
         hinted: set[str] = set()
@@ -323,15 +324,15 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         return {"expires": expires_ms / 1_000, "keep": (self.keep_ms() or 0) / 1_000}
 
     def _header(self, parents: list[str], *, is_blocked: bool) -> dict[str, Any]:
-        """Return the header of a new job. ``parents`` are the ids of the jobs among its arguments."""
+        """Return raftq's own fields for the value of a new job. ``parents`` are the ids of the jobs among its arguments."""
         options = self._options
         header: dict[str, Any] = {}
         if parents:
             header[job_state.JOBS] = parents
         if "keep_ms" in options:
             header[job_state.KEEP_MS] = options["keep_ms"]
-        # The cluster cannot expire a job below log format 3, or one inserted in the caller's transaction. For these
-        # cases, the worker checks this deadline.
+        # The cluster does not expire the job if its log format is below 3, or if the job is inserted in the caller's
+        # transaction. For these cases, the worker checks this deadline.
         expires_ms = self._expires_ms()
         if expires_ms and not is_blocked:  # the due time of a blocked job is not known yet
             delay_s = options.get("delay_s", 0)
@@ -371,6 +372,14 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
             return id_
         name = self.name[:_NAME_CHARS].encode()[:_NAME_BYTES].decode(errors="ignore")
         return f"{name}:{hashlib.sha256(id_.encode()).hexdigest()[:_DIGEST_CHARS]}"
+
+
+def id_from_url(app_path: str, id_: str) -> str:
+    """Restore the leading slash of an id that was part of a URL, where a proxy may have merged two slashes.
+
+    The id of a job with a key begins with the app's path. So in the app ``/shop``, ``shop/mail:7`` means ``/shop/mail:7``.
+    """
+    return f"/{id_}" if f"/{id_}".startswith(f"{app_path}/") else id_
 
 
 def _check_dependency_count(after: list[str]) -> None:

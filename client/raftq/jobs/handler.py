@@ -1,6 +1,7 @@
-"""The handler with which a worker runs the jobs of a function: middlewares, the function, and the stages of ``Run``.
+"""The handler with which a worker runs the jobs of a function: it calls the middlewares and the function.
 
-Everything here exists twice, for ``def`` and for ``async def``. The rules that both share are in :mod:`raftq.jobs.runs`.
+Everything here exists twice, for ``def`` and for ``async def``. What both share is in :mod:`raftq.jobs.runs`,
+which describes each call of a ``Run``. Without middlewares, ``run.job()`` is not called, because making the job takes time.
 """
 
 import asyncio
@@ -9,7 +10,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from inspect import isasyncgenfunction, unwrap
 from typing import Any
 
-from raftq.jobs.current import CurrentJob, enter_job, leave_job
+from raftq.jobs.current import CurrentJob, reset_job_getter, set_job_getter
 from raftq.jobs.dependencies import aended_jobs, ended_jobs
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.runs import Run
@@ -27,7 +28,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
         run = Run(function, task, context)
         if commit := run.commit_instead():
             return commit
-        token = enter_job(run.job)
+        token = set_job_getter(run.job)
         try:
             if middlewares:
                 async with _around_async(run.job(), middlewares):
@@ -35,7 +36,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
             else:
                 await _call_async(function, run)
         finally:
-            leave_job(token)
+            reset_job_getter(token)
         return run.final_commit()
 
     @uses_context_call
@@ -43,7 +44,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
         run = Run(function, task, context)
         if commit := run.commit_instead():
             return commit
-        token = enter_job(run.job)
+        token = set_job_getter(run.job)
         try:
             if middlewares:
                 with _around(run.job(), middlewares):
@@ -51,7 +52,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
             else:
                 _call(function, run, context)
         finally:
-            leave_job(token)
+            reset_job_getter(token)
         return run.final_commit()
 
     return run_async if isinstance(function, AsyncFunction) else run_sync

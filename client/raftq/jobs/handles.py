@@ -2,6 +2,9 @@
 
 Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``_blocking`` and
 ``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users.
+
+The *header* of a job is the part of its task's value that holds raftq's own fields, such as the result and the mark that
+the job was cancelled (:mod:`raftq.jobs.job_state`).
 """
 
 import asyncio
@@ -114,8 +117,10 @@ def _awaitable(
     return call
 
 
-async def not_kept(client: AsyncClient, id_: str, queues: Container[str], default: str) -> NotKept:
-    """Return the error for a job that is gone. It says when a worker ended the job if known, otherwise ``default``."""
+async def not_kept_error(
+    client: AsyncClient, id_: str, queues: Container[str], default: str
+) -> NotKept:
+    """Return the error for a job that is gone: with the time of its end if the events show it, else with ``default``."""
     with suppress(RaftqError):  # the events are only a courtesy
         events = (await client.history(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
@@ -143,7 +148,10 @@ class Job(HintsForeignNames, Generic[R_co]):
         self.function = function
         self.id = id_
         self.is_new = is_new
-        """False if the key was taken and this is the existing job. Always true for a job in your own transaction."""
+        """False if the key was taken and this is the existing job.
+
+        Always true with ``options(connection=…)``, because the cluster sees such a job only after you commit.
+        """
         self.is_in_batch = False  # true while its batch is open, or if the block raised
         self.is_rerun = is_rerun
         """Whether the job was enqueued with ``rerun=True``: it replaces the job with its key, or runs after it."""
@@ -163,7 +171,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         app, queue = self.function.app, self.function.queue
         task = None
         if app.inline_runner is not None:
-            app.inline_runner.check_may_wait(self)
+            app.inline_runner.refuse_own_job(self)
             task = await self._fetch_task(client)
             self._check_result_possible(task)
             if not job_state.is_over(task, queue):  # inline, waiting would change nothing
@@ -172,7 +180,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         try:
             async with asyncio.timeout(min(duration_s(timeout), app.patience_s)):
                 while True:
-                    task = await self._wait_for_change(client, task)
+                    task = await self._wait_for_change(client, task)  # the first call does not wait
                     self._check_result_possible(task)
                     is_over = job_state.is_over(task, queue)
                     app.check_may_wait(self, is_over=is_over)
@@ -190,7 +198,9 @@ class Job(HintsForeignNames, Generic[R_co]):
         try:
             task = await self._fetch_task(client)
         except NotKept as error:
-            raise await not_kept(client, self.id, [self.function.queue], error.detail) from None
+            raise await not_kept_error(
+                client, self.id, [self.function.queue], error.detail
+            ) from None
         now_ms = await client.time()
         state = job_state.state_of(task, self.function.queue, now_ms)
         why = ""
@@ -322,7 +332,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         try:
             task = await client.task(self.id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge) as error:  # the id is untrusted input
-            # ``while_in`` is given only for a job that was found before, so the id is not what the node refuses.
+            # Old nodes do not know ``while_in``. It is given only for a job that was found before, so the id is valid.
             if isinstance(error, InvalidRequest) and wait_options.get("while_in"):
                 raise InvalidRequest(
                     f"the node is too old to wait for {self}, which has steps; upgrade the nodes"
@@ -349,13 +359,14 @@ class Job(HintsForeignNames, Generic[R_co]):
         is_cancelling = job_state.CANCELLED in header
         queue = self.function.queue
         now_ms = await client.time() if is_cancelling else 0
-        # An external job is ended at once even if it is claimed, because other programs do not read the header.
-        is_external = self.function.rules.is_external
+        # To cancel a running job, set a mark in its header: the worker sees it, stops the function and ends the job.
+        # The program that holds an external job would not see the mark, so such a job is ended here, as by ``finish``.
+        leaves_end_to_worker = is_cancelling and not self.function.rules.is_external
 
         def decide(task: Task) -> Decision:
             if job_state.is_over(task, queue):
                 return None
-            if is_cancelling and not is_external and job_state.is_held(task, queue, now_ms):
+            if leaves_end_to_worker and job_state.is_held(task, queue, now_ms):
                 return job_state.cancel_running(task)
             keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.rules.keep_ms)
             if keep_ms is None:

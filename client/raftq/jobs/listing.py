@@ -41,11 +41,6 @@ def queues_for_state(queue: str, state: State | None) -> list[str]:
     return [done_queue(queue) if state in {"finished", "cancelled"} else queue]
 
 
-def id_from_url(path: str, id_: str) -> str:
-    """Restore the leading slash of a job id from a URL, which a proxy may have merged with the preceding slash."""
-    return f"/{id_}" if f"/{id_}".startswith(f"{path}/") else id_
-
-
 async def page_of_jobs(
     client: AsyncClient,
     queue: str,

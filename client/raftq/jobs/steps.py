@@ -139,7 +139,7 @@ class Steps:
         if is_pause(reason) and self._rows.all:
             if self._pause_row is not None:
                 self._pause_row.is_alone = len(self._end_reasons) == 1
-            reason.value = self.job.value_with(job_state.STEPS, self._rows.all)
+            reason.value = self.job.set_field(job_state.STEPS, self._rows.all)
         return reason
 
     # --- the kinds of steps -------------------------------------------------------------------
@@ -394,7 +394,7 @@ class Steps:
 
     def _value_with(self, step: Step) -> dict[str, Any]:
         self._add(step)
-        return self.job.value_with(job_state.STEPS, self._rows.all)
+        return self.job.set_field(job_state.STEPS, self._rows.all)
 
     def _add(self, step: Step) -> None:
         """Append the row of a step. It *overtakes* if another step has no result yet: it runs, or has ended the run."""
