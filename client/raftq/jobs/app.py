@@ -402,12 +402,12 @@ class App(HintsForeignNames):
     def ask(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """Run ``start(client)`` and return its result. Within :meth:`inline`, it uses the in-memory cluster."""
         runner = self.inline_runner
-        return self.client.run(start) if runner is None else runner.run_sync(start)
+        return self.client.run(start) if runner is None else runner.request(start)
 
     async def aask(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """The same as :meth:`ask`, for ``async`` programs."""
         runner = self.inline_runner
-        return await self.client.arun(start) if runner is None else runner.run_sync(start)
+        return await self.client.arun(start) if runner is None else runner.request(start)
 
 
 def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:

@@ -70,7 +70,7 @@ class Batch:
     def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
         prepared = self._close(exc)
         if self._app.inline_runner is not None:
-            self._app.inline_runner.run(prepared)
+            self._app.inline_runner.enqueue(prepared)
         elif prepared:
             _Unsent(prepared, lambda: self._app.client).send()
 
@@ -80,7 +80,7 @@ class Batch:
     async def __aexit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
         prepared = self._close(exc)
         if self._app.inline_runner is not None:
-            await self._app.inline_runner.arun(prepared)
+            await self._app.inline_runner.aenqueue(prepared)
         elif prepared:
             await _Unsent(prepared, lambda: self._app.client).asend()
 

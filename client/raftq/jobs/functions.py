@@ -210,7 +210,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         if not in_transaction and app.try_defer(job, insert):
             return None
         if (runner := app.inline_runner) is not None:
-            return (runner.arun if is_async else runner.run)([(job, insert)])
+            return (runner.aenqueue if is_async else runner.enqueue)([(job, insert)])
         if in_transaction:
             return self._insert_in_transaction(insert)
         return (app.client.arun if is_async else app.client.call)(

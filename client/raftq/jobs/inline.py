@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from threading import Timer
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ from raftq.worker.contexts import with_own_sentry_scopes
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import InterruptibleCall
-from raftq.worker.retry_policy import Later, Waits, format_error, only_error
+from raftq.worker.retry_policy import Later, Replacement, Waits, format_error, only_error
 
 if TYPE_CHECKING:
     from raftq.jobs.app import App
@@ -61,8 +61,11 @@ class InlineRunner:
         self._enqueued_in: dict[str, CurrentJob | None] = {}
         """For the id of each job, the run that has enqueued it; None if the test itself has."""
 
-    def run_sync(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
-        """Run ``operation(client)`` on the in-memory cluster. It never suspends, so no event loop is needed."""
+    def request(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+        """Run ``operation(client)`` on the in-memory cluster, without an event loop.
+
+        The cluster answers at once, except to a request that waits for a change. Inline, nothing could make that change.
+        """
         coroutine = operation(self._queue.async_client(CLAIMANT))
         try:
             coroutine.send(None)
@@ -72,32 +75,29 @@ class InlineRunner:
         coroutine.close()
         raise RuntimeError("a job that runs inline cannot be waited for")
 
-    def check_may_wait(self, job: Job[Any]) -> None:
-        """Refuse to wait for a job if a real worker would refuse it.
-
-        Raises:
-            Reject: the running job has enqueued this one, and would have to wait for it.
-        """
-        if self._enqueued_in.get(job.id) is current_job_or_none():
+    def refuse_own_job(self, job: Job[Any]) -> None:
+        """Raise ``Reject`` if the running job has enqueued ``job``, because in a worker it may not wait for that job."""
+        current = current_job_or_none()
+        if current is not None and self._enqueued_in.get(job.id) is current:
             check_may_wait(job)
 
-    def run(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> None:
-        """Run some jobs in a program without an event loop, unless their keys are taken."""
-        self.run_ready(self._enqueue(jobs))
+    def enqueue(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> None:
+        """Insert jobs and run them, except those whose keys are taken."""
+        self._run_ready(self._insert(jobs))
 
-    async def arun(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> None:
-        """Run some jobs in the running event loop, unless their keys are taken."""
-        await self.arun_ready(self._enqueue(jobs))
+    async def aenqueue(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> None:
+        """The same as :meth:`enqueue`, in the running event loop."""
+        await self._arun_ready(self._insert(jobs))
 
-    def run_ready(self, ids: Sequence[str]) -> None:
+    def _run_ready(self, ids: Sequence[str]) -> None:
         """Run those of the given jobs that are ready, and then the jobs that they enqueue or unblock."""
         waiting = list(ids)
         while waiting:
             if execution := self._claim(waiting.pop(0)):
                 waiting += execution.run()
 
-    async def arun_ready(self, ids: Sequence[str]) -> None:
-        """The same as :meth:`run_ready`, in the running event loop."""
+    async def _arun_ready(self, ids: Sequence[str]) -> None:
+        """The same as :meth:`_run_ready`, in the running event loop."""
         waiting = list(ids)
         while waiting:
             if execution := self._claim(waiting.pop(0)):
@@ -106,12 +106,12 @@ class InlineRunner:
     def run_coroutine(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the client's event loop, or in a new one if the calling job is blocking that loop."""
 
-        async def run(_client: AsyncClient) -> T:
+        async def marked(_client: AsyncClient) -> T:
             _is_in_client_loop.set(True)
             return await coroutine
 
         if not _is_in_client_loop.get():
-            return self.apps[0].client.run(run)
+            return self.apps[0].client.run(marked)
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(copy_context().run, asyncio.run, coroutine).result()
 
@@ -120,7 +120,7 @@ class InlineRunner:
     ) -> T:
         """Run a method of a job's handle, such as ``requeue``, and then the jobs that became ready through it."""
         result, ids = self._call_and_collect_ready(job, operation)
-        self.run_ready(ids)
+        self._run_ready(ids)
         return result
 
     async def acall_method(
@@ -128,7 +128,7 @@ class InlineRunner:
     ) -> T:
         """The same as :meth:`call_method`, in the running event loop."""
         result, ids = self._call_and_collect_ready(job, operation)
-        await self.arun_ready(ids)
+        await self._arun_ready(ids)
         return result
 
     def _call_and_collect_ready(
@@ -137,37 +137,37 @@ class InlineRunner:
         """Return the result of ``operation`` and, if the job has changed, its id and those of the jobs that wait for it."""
         ids = [job.id, *self.dependents(job.id)]
         before = self.find_task(job.id)
-        result = self.run_sync(operation)
+        result = self.request(operation)
         has_changed = self.find_task(job.id) != before
         return result, ids if has_changed else []
 
     def find_task(self, id_: str) -> Task | None:
         """Return the task of a job, or None if it was deleted."""
-        tasks = self.run_sync(lambda client: client.tasks(id=id_))
+        tasks = self.request(lambda client: client.tasks(id=id_))
         return tasks[0] if tasks else None
 
     def dependents(self, id_: str) -> list[str]:
         """Return the ids of the jobs that wait for this job to end."""
-        return [task.id for task in self.run_sync(lambda client: client.page(after=id_)).tasks]
+        return [task.id for task in self.request(lambda client: client.page(after=id_)).tasks]
 
     def change(self, change: Change) -> Task:
         """Change the task of a job."""
-        return self.run_sync(lambda client: client.modify(changes=[change])).changed[0]
+        return self.request(lambda client: client.modify(changes=[change])).changed[0]
 
-    def _enqueue(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> list[str]:
-        """Insert jobs without their delays. Return the ids of those whose keys were not taken."""
+    def _insert(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> list[str]:
+        """Insert jobs without delay, expiry, priority and group. Return the ids of those whose keys were not taken."""
         new_ids = []
         for job, insert in jobs:
             self._enqueued_in[job.id] = current_job_or_none()
             undelayed = Insert(insert.queue, insert.value, id=job.id, after=insert.after)
-            self.run_sync(partial(send, job=job, insert=undelayed))
+            self.request(partial(send, job=job, insert=undelayed))
             if job.is_new:
                 new_ids.append(job.id)
         return new_ids
 
     def enqueue_follow_ups(self, inserts: Sequence[Insert]) -> list[str]:
         """Enqueue those inserts that are jobs of the runner's apps, and return the ids of the new jobs."""
-        return self._enqueue(
+        return self._insert(
             (Job(function, str(insert.id)), insert)
             for insert in inserts
             if (function := self._function_of(insert.queue))
@@ -179,7 +179,7 @@ class InlineRunner:
     def _claim(self, id_: str) -> "_Execution | None":
         """Claim a job and return its run, or return None if a worker could not run it now."""
         task = self.find_task(id_)
-        if task is None or task.at > self.run_sync(lambda client: client.time()):
+        if task is None or task.at > self.request(lambda client: client.time()):
             return None
         function = self._function_of(task.queue)
         if function is None or function.rules.is_external:
@@ -204,7 +204,11 @@ def inlined(app: "App") -> Iterator[None]:
 
 
 class _Execution:
-    """One run of a claimed job. This class does what a worker would do, but makes no second attempt."""
+    """One run of a claimed job, in place of a worker.
+
+    It makes no second attempt. Of the job's commit, it applies only the change of the job itself and the inserts of jobs,
+    because the in-memory cluster holds nothing but jobs.
+    """
 
     def __init__(self, runner: InlineRunner, function: JobFunction[..., Any], task: Task) -> None:
         self._runner = runner
@@ -213,29 +217,38 @@ class _Execution:
         self._handler_context = Context(self._task, wake_writer=self._write)
         self._contextvars = with_own_sentry_scopes(copy_context())
         self._timeout_s = function.rules.timeout_s
-        self._commit: Modification | None = None  # what the handler has returned
         self._next_ids: list[str] = []  # the jobs that may have become ready through this run
 
     def run(self) -> list[str]:
         """Run the job, and store its outcome. Return the ids of the jobs that may have become ready."""
-        with self:
-            outcome = self._contextvars.run(self._call)
-            if isinstance(outcome, Coroutine):
-                outcome = self._contextvars.run(
-                    self._runner.run_coroutine, self._await_with_timeout(outcome)
+        try:
+            commit = self._contextvars.run(self._call)
+            if isinstance(commit, Coroutine):
+                commit = self._contextvars.run(
+                    self._runner.run_coroutine, self._await_with_timeout(commit)
                 )
-            self._commit = outcome
+        except BaseException as error:
+            if not self._store_wait(error):
+                self._store_failure(error)
+                raise
+        else:
+            self._store_success(commit or Modification())
         return self._next_ids
 
     async def arun(self) -> list[str]:
         """The same as :meth:`run`, in the running event loop."""
-        with self:
-            outcome = self._contextvars.run(self._call)
-            if isinstance(outcome, Coroutine):
-                outcome = await asyncio.create_task(
-                    self._await_with_timeout(outcome), context=self._contextvars
+        try:
+            commit = self._contextvars.run(self._call)
+            if isinstance(commit, Coroutine):
+                commit = await asyncio.create_task(
+                    self._await_with_timeout(commit), context=self._contextvars
                 )
-            self._commit = outcome
+        except BaseException as error:
+            if not self._store_wait(error):
+                self._store_failure(error)
+                raise
+        else:
+            self._store_success(commit or Modification())
         return self._next_ids
 
     def _call(self) -> Any:
@@ -244,7 +257,9 @@ class _Execution:
         if self._timeout_s is None:
             return call(self._task, self._handler_context)
         interruptible = InterruptibleCall()
-        self._handler_context.call = interruptible.run
+        self._handler_context.call = (
+            interruptible.run
+        )  # the handler calls a def function through it
         timer = Timer(self._timeout_s, interruptible.interrupt, [WorkTimeoutError(self._timeout_s)])
         timer.start()
         try:
@@ -258,6 +273,7 @@ class _Execution:
             return await coroutine
         work = asyncio.ensure_future(coroutine)
         error = WorkTimeoutError(self._timeout_s)
+        # The error is the message of the cancellation. The handler raises it in place of the CancelledError.
         timer = asyncio.get_running_loop().call_later(self._timeout_s, work.cancel, error)
         try:
             return await work
@@ -271,66 +287,57 @@ class _Execution:
             self._task = _never_expiring(task)
             self._handler_context.resolve_stores(pending_stores)
 
-    def __enter__(self) -> Self:
-        return self
+    def _store_failure(self, error: BaseException) -> None:
+        task, value = self._task, self._handler_context.latest_value
+        queue, err = self._function.error_queue, format_error(only_error(error) or error)
+        self._store(
+            task.change(queue=queue, delay=0, attempt=task.attempt + 1, err=err, value=value)
+        )
 
-    def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> bool:
-        """Store the outcome: the job has finished, has to wait, or has failed. Only a failure is raised to the caller."""
-        task, value, error = self._task, self._handler_context.latest_value, only_error(exc)
-        if error is None:
-            self._store_success(self._commit or Modification())
-        elif isinstance(error, Later):
-            value = value if error.value is UNSET else error.value
-            self._store(task.change(delay=error.delay_ms / 1_000, value=value))
-            if isinstance(error, Waits):
-                self._block(error)
-        else:
-            error_queue, err = self._function.error_queue, format_error(error)
-            attempt = task.attempt + 1
-            self._store(
-                task.change(queue=error_queue, delay=0, attempt=attempt, err=err, value=value)
-            )
-        return isinstance(error, Later)
-
-    def _block(self, waits: Waits) -> None:
-        """Make the job wait for the tasks that its steps have created, and run those next.
-
-        ``job.map`` creates a *part* for each item, and ``job.wait_for`` a *question* that ends when it is answered.
-        """
-        (task,) = self._runner.run_sync(lambda client: client.tasks(id=self._task.id))
-        changes = [task.change(after=waits.after)]
-        self._runner.run_sync(lambda client: client.modify(changes=changes, inserts=waits.inserts))
-        self._next_ids += waits.after
+    def _store_wait(self, error: BaseException) -> bool:
+        """Delay the job if ``error`` is a ``Later``, and return whether it is one."""
+        later = only_error(error)
+        if not isinstance(later, Later):
+            return False
+        value = self._handler_context.latest_value if later.value is UNSET else later.value
+        self._store(self._task.change(delay=later.delay_ms / 1_000, value=value))
+        if isinstance(later, Waits):  # for the parts of a ``map``, which run next, or a question
+            changes, inserts = [self._newest_task().change(after=later.after)], later.inserts
+            self._runner.request(lambda client: client.modify(changes=changes, inserts=inserts))
+            self._next_ids += later.after
+        return True
 
     def _store_success(self, commit: Modification) -> None:
-        """Store a successful run, and queue its follow-ups and the jobs that waited for it."""
+        """Store a successful run. Run its follow-ups next, unless it was cancelled, and the jobs that waited for it."""
         dependents = self._runner.dependents(self._task.id)
-        own_change = next((change for change in commit.changes if change.id == self._task.id), None)
-        if self._store(own_change):
+        is_cancelled = (requested := self._replacement()) is not None and requested.is_cancelled
+        self._store(next((change for change in commit.changes if change.id == self._task.id), None))
+        if not is_cancelled:
             self._next_ids += self._runner.enqueue_follow_ups(commit.inserts)
         self._next_ids += dependents
 
-    def _store(self, change: Change | None) -> bool:
-        """Apply ``change`` to the job's task, or delete the task if it is None. Return False if the job was cancelled.
+    def _store(self, change: Change | None) -> None:
+        """Apply ``change`` to the job's task, or delete the task if it is None. A replacement wins over both."""
+        if requested := self._replacement():
+            self._change_or_delete(self._newest_task(), requested.change)
+            self._next_ids.append(self._task.id)  # a rerun is ready now; a cancelled job is skipped
+            return
+        if change is not None:  # its version may be from before a step wrote the task
+            change = dataclasses.replace(change, version=self._task.version)
+        self._change_or_delete(self._task, change)
 
-        If the job was cancelled while it ran, or enqueued again with the same key, that wins over ``change``.
-        """
-        newest = self._runner.find_task(self._task.id) or self._task
-        override = replacement(newest, self._function.queue, self._function.rules.keep_ms)
-        if override is None:
-            if change is not None:  # it may be from before a step wrote the task
-                change = dataclasses.replace(change, version=self._task.version)
-            self._change_or_delete(self._task, change)
-            return True
-        self._next_ids.append(newest.id)
-        self._change_or_delete(newest, override.change)
-        return not override.is_cancelled
+    def _replacement(self) -> Replacement | None:
+        """Return what to commit if the job was cancelled while it ran, or enqueued again with the same key."""
+        return replacement(self._newest_task(), self._function.queue, self._function.rules.keep_ms)
+
+    def _newest_task(self) -> Task:
+        return self._runner.find_task(self._task.id) or self._task
 
     def _change_or_delete(self, task: Task, change: Change | None) -> None:
         # If the task was deleted or changed in another way, the outcome is dropped, as a worker would drop it.
         with suppress(DependencyError):
             if change is None:
-                self._runner.run_sync(lambda client: client.delete(task))
+                self._runner.request(lambda client: client.delete(task))
             else:
                 self._runner.change(change)
 
