@@ -2,7 +2,8 @@
 
 Values are decoded by their type hints, so a ``Dog`` passed as ``animal: Animal`` would lose the fields that only dogs
 have. A model can also omit fields, or format them for display. Such values are refused. JSON stores only the UTC offset
-of a time, so the names of time zones are recorded separately and restored after decoding.
+of a time, so the names of time zones are recorded separately and restored after decoding. Only the offset is
+kept for a time in a set, in a dict's key, or in a dict that the type hint turns into a record.
 
 A type hint may also convert a value on purpose, such as a string to a ``UUID``. So if the copy is of another kind than
 the original, and the two cannot be compared part by part, the value is accepted.
@@ -50,7 +51,7 @@ def _comparison_of(cls: Any) -> Callable[[Any, Any, list[str | int], Zones], Non
     """Choose how values of a class are compared."""
     if issubclass(cls, datetime | time):
         return _compare_times
-    if _field_names(cls) is not None:
+    if _compared_field_names(cls) is not None:
         return _compare_records
     if issubclass(cls, Mapping):
         return _compare_mappings
@@ -88,10 +89,11 @@ def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zo
         return
     if len(original) != len(decoded):
         raise _changed_error(original, decoded, path)
-    # An item without fields may change its class on purpose, such as a string that the type hint turns into a UUID.
-    classes = set(map(type, decoded))
+    decoded_classes = set(map(type, decoded))
     for item in original:
-        if (type(item) in classes or _fields_of(item)) and item not in decoded:
+        # The type hint may convert items on purpose, such as strings to UUIDs. A record has to keep its class.
+        is_converted = type(item) not in decoded_classes and not _has_fields(item)
+        if not is_converted and item not in decoded:
             raise TypeError(f"{_format_path(path)}: {item!r} would arrive as something else")
 
 
@@ -99,13 +101,17 @@ def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: 
     """Compare a record with its copy: a record of the same class, or a dict if there is no type hint."""
     fields = _fields_of(original) or {}
     if isinstance(decoded, dict):
-        if not hasattr(original, "model_validate"):  # not a pydantic model
+        # A pydantic model can omit or reformat any field, so it is compared with the model that the function could make
+        # of the dict. For other records, only check the private fields, which the encoder may leave out.
+        if not hasattr(original, "model_validate"):
             _check_private_fields(original, decoded, path)
             return
-        with suppress(ValueError):  # compare with the model that the function could make of it
+        with suppress(ValueError):
             decoded = type(original).model_validate(decoded)
     decoded_fields = _fields_of(decoded)
-    if decoded_fields is None:
+    if (
+        decoded_fields is None
+    ):  # no record, such as a dict that the model refuses: nothing to compare
         return
     if _class_of(original) is not _class_of(decoded):
         lost = [name for name in fields if name not in decoded_fields]
@@ -158,11 +164,12 @@ def _compare_mapping_with_record(
     if decoded_fields is None:
         return
     for key in map(str, original):
-        if key not in _names_of(decoded):
+        if key not in _accepted_keys(decoded):
             class_name = _class_of(decoded).__name__
             raise TypeError(f"{_format_path(path)}: {class_name} has no field {key}")
+    # Compare only nested records, because the record's validators may change plain values on purpose.
     for key, value in original.items():
-        if _fields_of(decoded_fields.get(key)):  # validators may change other values on purpose
+        if _has_fields(decoded_fields.get(key)):
             compare(value, decoded_fields[key], [*path, key], zones)
 
 
@@ -200,10 +207,14 @@ def _format_path(path: list[str | int]) -> str:
 # --- the fields of records ----------------------------------------------------------------------
 
 
+def _has_fields(value: Any) -> bool:
+    return bool(_fields_of(value))
+
+
 def _fields_of(value: Any) -> dict[str, Any] | None:
     """Return the fields of a record by name, or None for any other value."""
     cls: Any = type(value)
-    names = _field_names(cls)
+    names = _compared_field_names(cls)
     if names is None:
         return None
     fields = {name: getattr(value, name, None) for name in names}
@@ -213,7 +224,7 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
 
 
 @lru_cache(CLASSES_CACHED_MAX)
-def _field_names(cls: Any) -> tuple[str, ...] | None:
+def _compared_field_names(cls: Any) -> tuple[str, ...] | None:
     """Return the names of the fields to compare, or None if ``cls`` is not a class of records."""
     if hasattr(cls, "model_fields") and hasattr(cls, "model_validate"):  # pydantic
         return tuple(cls.model_fields)
@@ -231,7 +242,7 @@ def _is_compared(field: Any) -> bool:
     return bool(getattr(field, "compare", getattr(field, "eq", True)))
 
 
-def _names_of(decoded: Any) -> Iterator[str]:
+def _accepted_keys(decoded: Any) -> Iterator[str]:
     """Yield each key that may stand for a field of a record: the Python names and the JSON aliases."""
     cls = type(decoded)
     yield from _fields_of(decoded) or ()
