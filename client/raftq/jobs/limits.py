@@ -19,9 +19,12 @@ _log: Final = logging.getLogger("raftq.worker")
 
 
 async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[..., Any]"]) -> None:
-    """Set the limits of functions that have one. Other settings of their queues stay as they are.
+    """Store the limits and the order that the code sets for functions. Other settings of their queues stay as they are.
 
     A limit that only the queue has is kept, because an operator may have set it. The log says how to remove it.
+
+    Raises:
+        Denied: there is something to store, and the token may not read or change the settings.
     """
     wanted = {function.queue: limits_of(function) for function in functions}
     try:
@@ -29,7 +32,7 @@ async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[...
     except Denied:
         if any(wanted.values()):
             raise
-        return  # with nothing to set, the settings were read only for a warning, so the worker needs no right
+        return  # nothing is to be stored, so only the warning about extra limits is lost
     for queue, limits in wanted.items():
         row = rows.get(queue, Settings(pattern=queue))
         current = {name: value for name, value in asdict(row).items() if value is not UNSET}

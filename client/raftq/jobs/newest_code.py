@@ -48,6 +48,7 @@ class SeenCode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unanswered: int = 0
     """How often workers with older code have asked since a worker with the current code last answered."""
     asked_at: int = 0
+    """When the last of these questions was asked, in ms since the epoch."""
 
     def after_check(self, digest: str, now_ms: int) -> "SeenCode":
         """Return the new value of the doc after a worker with the digest ``digest`` has checked it."""
@@ -84,7 +85,8 @@ async def update_current_versions(
         except DependencyError:  # another worker was faster
             await asyncio.sleep(RETRY_PAUSE_S)
         except Denied:
-            # Without rights on the schedules, the worker cannot find out which code is the newest.
+            # Without rights on the schedules, the worker cannot find out which code is the newest. It acts as current,
+            # because otherwise its limits might never be stored.
             return functions
         else:
             return current_functions
@@ -101,7 +103,7 @@ async def _plan_updates(
     for function in functions:
         digest, id_ = digest_of(function), function.schedule_id()
         doc = docs.get(id_)
-        if doc is None and not digest:
+        if doc is None and digest == _EMPTY_DIGEST:
             current_functions.append(function)
             continue
         before = _decode_doc(doc)

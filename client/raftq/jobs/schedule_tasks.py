@@ -16,7 +16,7 @@ import secrets
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -39,9 +39,6 @@ SCHEDULES: Final = "/schedules"
 # only some workers have the schedule.
 UNUSED_LIFETIME_MS: Final = 7 * DAY_MS
 _JOB_ID_BYTES: Final = 10
-
-_Run: TypeAlias = Literal["new job", "skip"] | Task
-"""What to do for a run that is due. A task is the last job, which is to be retried now instead of a new one."""
 
 
 class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -125,7 +122,8 @@ class ScheduleRunner:
 
     def __init__(self, functions: Mapping[str, "JobFunction[..., Any]"]) -> None:
         self._functions = functions  # by queue
-        # Handlers get no client. So ``write``, which a worker calls before its first claim, leaves its own here.
+        # For ``run_due``, because handlers get no client. ``write`` sets it: it is the worker's ``at_start`` hook, by way
+        # of ``StoredCode``, and so runs before the first claim.
         self._client: AsyncClient | None = None
 
     async def write(
@@ -150,7 +148,7 @@ class ScheduleRunner:
     async def run_due(self, task: Task) -> Modification:
         """Handle a due schedule: return the modification that inserts its job and sets the time of the next run.
 
-        If the job of the last run is not over yet, this run may get no job of its own.
+        The worker deletes the schedule's task unless the modification changes it.
 
         Raises:
             MoveError: the schedule is invalid, so its task belongs in the error queue.
@@ -167,17 +165,21 @@ class ScheduleRunner:
             )
         last = await self._last_job(schedule)
         if last is None:
-            return _advance(task, schedule, "new job")
-        has_function = schedule.queue in self._functions
-        if not has_function and not last.claims:  # no other worker seems to have it either
+            return _advance(task, schedule, enqueue=True)
+        return self._run_beside(task, schedule, last)
+
+    def _run_beside(self, task: Task, schedule: ScheduleTask, last: Task) -> Modification:
+        """Return the modification for a due schedule whose last job, ``last``, is not over yet."""
+        if schedule.queue in self._functions:
+            waits_for_retry = has_failed(last) and not is_held(last, last.queue, task.modified)
+            if waits_for_retry:  # retry it now instead of adding a job that would run beside it
+                return _advance(task, schedule, enqueue=False, retry=last)
+        elif not last.claims:
+            # This worker does not have the function, and no other one seems to have it. So do not pile up jobs.
             if schedule.in_code and task.modified - last.created > UNUSED_LIFETIME_MS:
-                return Modification(deletes=[last])  # deletes the schedule's task, too
-            return _advance(task, schedule, "skip")
-        waits_for_retry = has_failed(last) and not is_held(last, last.queue, task.modified)
-        if has_function and waits_for_retry:
-            # The last job will run again anyway, and a new one would run beside it.
-            return _advance(task, schedule, last)
-        return _advance(task, schedule, "new job" if schedule.overlap else "skip")
+                return Modification(deletes=[last])  # the worker adds the delete of ``task``
+            return _advance(task, schedule, enqueue=False)
+        return _advance(task, schedule, enqueue=schedule.overlap)
 
     async def _last_job(self, schedule: ScheduleTask) -> Task | None:
         """Return the job of the last run, if it is not over."""
@@ -188,27 +190,29 @@ class ScheduleRunner:
         return next((job for job in jobs if job.queue == schedule.queue), None)
 
 
-def _advance(task: Task, schedule: ScheduleTask, run: _Run) -> Modification:
-    """Return the modification that does ``run`` and sets the next run, or deletes a schedule that has ended.
+def _advance(
+    task: Task, schedule: ScheduleTask, *, enqueue: bool, retry: Task | None = None
+) -> Modification:
+    """Return the modification that sets the next run of a schedule that was just claimed, unless it has ended.
 
-    ``task`` was claimed just now. The worker deletes it unless the modification changes it.
+    If the schedule is active, the modification also inserts a job if ``enqueue``, and makes the job ``retry`` ready.
     """
     now_ms = task.modified  # by the cluster's clock
     if schedule.unused_since is not None and now_ms - schedule.unused_since > UNUSED_LIFETIME_MS:
-        return Modification()
+        return Modification()  # the worker deletes ``task``
     updated = schedule.with_next_due(now_ms)
     inserts = []
     changes = []
     if schedule.is_active():
-        if isinstance(run, Task):
-            changes.append(run.change(delay=0))
-        elif run == "new job":
+        if retry is not None:
+            changes.append(retry.change(delay=0))
+        if enqueue:
             updated = replace(updated, last_job=secrets.token_hex(_JOB_ID_BYTES))
             inserts.append(schedule.job(updated.last_job))
     at = updated.due
     if at is None and schedule.in_code and schedule.paused:
         at = now_ms + UNUSED_LIFETIME_MS  # keep the pause, in case new code extends the schedule
-    if at is not None:  # otherwise the schedule has no further run
+    if at is not None:  # otherwise there is no further run, and the worker deletes ``task``
         changes.append(task.change(at=at, value=updated.value(), attempt=0, err=""))
     return Modification(inserts=inserts, changes=changes)
 
@@ -250,7 +254,11 @@ async def _store_schedule(
     task: Task | None,
     now_ms: int,
 ) -> None:
-    """Store a function's schedule as the code defines it. Retry if another worker is changing the same task."""
+    """Store a function's schedule as the code defines it.
+
+    While other workers change the same task, retry, and in the end give up silently: if the function has a schedule,
+    ``StoredCode`` writes it again a minute later.
+    """
     for _ in range(TRIES_MAX):
         stored = None
         with suppress(InvalidRequest):  # the stored value is not a valid schedule
@@ -264,7 +272,7 @@ async def _store_schedule(
         try:
             if task is not None:
                 change = task.change(value=updated.value(), at=updated.due, reset_claims=True)
-                await client.modify(changes=[change])  # claims reset: the new rule has not run
+                await client.modify(changes=[change])
             elif updated.due is not None:
                 queue = schedules_queue(function.app.path)
                 await client.put(queue, updated.value(), id=id_, at=updated.due)

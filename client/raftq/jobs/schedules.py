@@ -26,7 +26,7 @@ _NEVER_MS: Final = 221_845_392_000_000  # the year 9000: Python's dates end soon
 
 
 class Schedule:
-    """A cron line with five fields in a named time zone, or an interval such as ``15m``, counted from midnight UTC.
+    """A cron line with five fields in a named time zone, or an interval such as ``15m``, counted from 1970-01-01 UTC.
 
     A job at a fixed time of day runs once a day. If the clocks skip that time in spring, it runs at the end of the gap;
     if the time comes twice in autumn, it runs the first time. A cron line whose minute or hour begins with ``*`` keeps
@@ -36,8 +36,9 @@ class Schedule:
         text: the cron line, or the interval as a text, a timedelta or seconds.
         timezone: the time zone of the cron line.
         jitter: delay each run by a different time of up to this length, so that not all schedules run at once.
+            If it is longer than the time between two runs, some runs are skipped.
         start: no run before this time; a datetime without a time zone is local time.
-        end: no run after this time.
+        end: no run after this time, except one that ``jitter`` has delayed.
         overlap: if false, skip a run while the job of the last one still waits or runs.
 
     Raises:
@@ -68,7 +69,9 @@ class Schedule:
             self._line = _ALIASES.get(self.text, self.text)
             is_cron = " " in self._line
             self._interval_ms = 0 if is_cron else duration_ms(self._line)
-            if not self._interval_ms:  # refuse a line that is invalid or never comes, and "0s"
+            if (
+                not self._interval_ms
+            ):  # refuse a line that is invalid or never comes; "0s" is no valid line
                 next(CronSim(self._line, datetime.now(self._zone)))
         except (ValueError, CronSimError, StopIteration) as error:
             raise ValueError(

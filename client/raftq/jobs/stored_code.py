@@ -1,4 +1,7 @@
-"""Store the schedules and the queue limits that a worker's code defines, unless a worker runs newer code."""
+"""Store the schedules and the queue limits that a worker's code defines, unless a worker runs newer code.
+
+:mod:`raftq.jobs.newest_code` decides for each function whether this worker's code is *current*, and so may store them.
+"""
 
 import logging
 from collections.abc import Mapping
@@ -58,7 +61,8 @@ class StoredCode:
         # Write limits only when this code becomes current, because an operator may have changed them since.
         await write_limits(client, [function for function in new if not function.rules.is_external])
         await self._schedules.write(client, new, may_create=True)
-        # Rewrite existing schedules, because workers of raftq 0.1 from before December 2026 overwrite newer ones.
+        # Write existing schedules again, in case a write has failed or was overwritten: workers of raftq 0.1 from before
+        # December 2026 store their schedules even if their code is not current.
         await self._schedules.write(
             client, [function for function in old if function.rules.schedule], may_create=False
         )
