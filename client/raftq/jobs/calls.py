@@ -32,11 +32,12 @@ def _as_text(value: object) -> str:
     """Format an argument as JSON. A value that cannot be encoded, such as a connection, is shown as its class."""
     try:
         return _encode(value).decode()
-    except (TypeError, ValueError):
+    except (TypeError, ValueError):  # the encoder refuses some values without calling the hook
         return f"<{type(value).__name__}>"
 
 
 def _encode_or_class_name(value: object) -> object:
+    """The encoder's hook for unknown types, also those inside of a list or dict."""
     try:
         return encode_custom(value)
     except TypeError:
@@ -44,10 +45,3 @@ def _encode_or_class_name(value: object) -> object:
 
 
 _encode = msgspec.json.Encoder(enc_hook=_encode_or_class_name, order="deterministic").encode
-
-
-def unwrapped(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function that a ``partial`` wraps."""
-    while isinstance(function, partial):
-        function = function.func
-    return function

@@ -300,7 +300,7 @@ class CurrentJob(HintsForeignNames):
         }
         commit = Modification(**merged_fields)
         if inserts:
-            # If ids of the inserts exist already, the worker calls ``on_taken(task, error)`` and commits its result.
+            # If ids of the inserts exist already, the worker calls ``on_id_conflict(task, error)`` and commits its result.
             on_conflict = partial(self._enqueue_conflicting, commit)
             self._context.on_id_conflict = HandlerFunction(on_conflict, is_async=True, arguments=2)
         return commit

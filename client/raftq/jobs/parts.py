@@ -1,7 +1,7 @@
-"""Implement ``current_job().map``: a parent job enqueues one job (a *part*) for each item, and waits for all of them.
+"""Enqueue, read and cancel the parts of ``current_job().map``, for :mod:`raftq.jobs.step_waits` and ``Job``.
 
-The ids of the parts are derived from a random text that the parent stores first, so a retry never enqueues a part
-twice.
+A parent job enqueues one job (a *part*) for each item, and waits for all of them. The ids of the parts are derived from
+a random text that the parent stores first, so a retry never enqueues a part twice.
 """
 
 import dataclasses
@@ -90,14 +90,14 @@ async def read_parts(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]
 async def cancel_parts(client: AsyncClient, job: Task, first_step: int = 1) -> None:
     """Cancel the parts of a job, and their own parts. Only steps from ``first_step`` on count; the first one is 1."""
     for number, step in enumerate(job_state.header_of(job).get(job_state.STEPS, ()), 1):
-        # These are fields of ``step_rows.Step``. A map has an origin, and no end time once it has its results.
+        # These are fields of ``step_rows.Step``. Only a map has "parts", and it has "until" only while it waits.
         origin, is_waiting = step.get("parts"), step.get("until")
         if number >= first_step and origin and is_waiting:
             await _cancel_each(client, part_ids(origin, step["count"]))
 
 
 async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
-    """Delete most parts in a few requests. Then cancel the rest one by one: those that a worker has claimed by then."""
+    """Delete the parts that no worker has claimed, in a few requests. Then cancel the others one by one."""
     parts = await read_parts(client, ids)
     deletes = [part for part in parts.values() if _cancellation(part) == DELETE]
     await modify_skipping_conflicts(client, deletes=deletes)
@@ -111,7 +111,7 @@ async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
 
 def _cancellation(part: Task) -> Decision:
     """Return how to cancel a part. A claimed one is told to stop even if its lease has expired: it may still run."""
-    is_claimed = job_state.is_held(part, part.queue, now_ms=0)  # at time 0 no lease has expired
+    is_claimed = job_state.is_held(part, part.queue, now_ms=0)  # in any queue, with any lease
     return job_state.cancel_running(part) if is_claimed else DELETE
 
 

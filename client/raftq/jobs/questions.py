@@ -6,7 +6,8 @@ wait for an approval. The job is blocked until that task ends. An answer moves t
 an unanswered question at its timeout, or when no job waits for it any more.
 
 ``gc=`` is not a flag but a time, in seconds since 1970, from which the node deletes the queue's tasks when they become
-ready. Both times have passed, so both queues are emptied. They differ because only ``gc=0`` marks a task as ended.
+ready. Both times have passed, so in both queues a task's arrival time is the time of its deletion. The two differ because
+only ``gc=0`` marks a task as ended.
 
 An answer that arrives before its question is inserted with the question's id. Task ids are unique, so whichever comes
 second finds the other, and each question has only one answer.
@@ -97,6 +98,7 @@ async def send(
                 await client.modify(changes=[change])
             else:
                 early_answer = Insert(answered, answer, id=id_, delay=KEPT_MS / 1_000)
+                # Depend on the job, because it may have ended, or read another answer, since it was checked above.
                 await client.modify(inserts=[early_answer], depends=[job])
         except DependencyError:
             await asyncio.sleep(RETRY_PAUSE_S)
@@ -108,7 +110,8 @@ async def send(
 async def close(client: AsyncClient, question: Task | None, id_: str, answered: str) -> Task:
     """Store None as the answer to a timed-out question, so that a late answer is refused. Return the stored task.
 
-    ``question`` is the open question, or None if it has no task. ``answered`` is its :func:`answered_queue`.
+    ``question`` is the open question, or None if it was never inserted or the node has deleted it at the timeout.
+    ``answered`` is its :func:`answered_queue`.
 
     Raises:
         DependencyError: an answer has just arrived.

@@ -30,7 +30,7 @@ def why_cannot_continue(function: "JobFunction[..., Any]", task: Task) -> str:
             function.arguments.decode(task.value, _decode_hook)
     except OtherCodeNeeded as error:
         return str(error)
-    except Later:
+    except Later:  # the job has reached a new step or a wait; OtherCodeNeeded is a Later, too
         return ""
     except Exception as error:  # noqa: BLE001 - the user's function may raise anything
         return headline(error)
@@ -38,7 +38,7 @@ def why_cannot_continue(function: "JobFunction[..., Any]", task: Task) -> str:
 
 
 def _replay(function: "JobFunction[..., Any]", task: Task) -> None:
-    context = Context(replace(task, claims=task.claims + 1))
+    context = Context(replace(task, claims=task.claims + 1))  # as the next worker would claim it
     context.is_worker_stopping = True
     run: Any = handler_of(function, ())
     outcome = run(context.task, context)
@@ -47,4 +47,5 @@ def _replay(function: "JobFunction[..., Any]", task: Task) -> None:
 
 
 def _decode_hook(type_: Any, value: Any) -> Any:
+    """Decode an argument, except a job: that would need its result from the cluster."""
     return value if is_job(type_) else decode_custom(type_, value)

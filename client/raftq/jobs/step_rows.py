@@ -5,6 +5,7 @@ asyncio task or thread than the job's function, and *sequential* otherwise.
 
 A row is *unreached* until a call of this run has matched it. Sequential rows must be reached in their stored order, so
 a call can match only the first of them. Concurrent rows match in any order, by the text and the number of the call.
+If no row of its own kind matches, a call takes one of the other kind, so that new code may move a step into a task.
 """
 
 from collections.abc import Sequence
@@ -41,16 +42,18 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     count: int = 0
     """For ``map``: the number of parts."""
     beside: bool = False
-    """Whether the step is concurrent."""
+    """Whether the step is concurrent. The name is part of the stored format."""
     number: int = 0
     """How many equal concurrent calls started before this one. Needed because they can finish in any order."""
     overtakes: bool = False
-    """Whether the function reached this sequential step while a concurrent step had no result yet.
+    """Whether the function reached this sequential step while another step had no result yet.
 
-    A later run may then make that concurrent call without finding a row, although the code has not changed.
+    That other step may have no row. So if a later run finds no row for a concurrent call before it reaches this row,
+    ``Steps`` does not conclude that the code has changed.
     """
     is_alone: bool = False
-    """Whether the job waits only for this pause. If it then runs early, that is deliberate, and ends the pause."""
+    """For ``sleep``: whether the job waits for nothing else. If it runs early all the same, someone has made its task
+    ready to skip the pause."""
 
     def copy_result(self) -> Any:
         """Return a copy of the result, because the caller may mutate it and each later step stores this row again."""
@@ -58,13 +61,12 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
 
 
 class StepRows:
-    """The steps of one job. A ``def`` function can call steps in several threads, so there is a lock."""
+    """The steps of one job. A ``def`` function can call steps in several threads, so changes take ``lock``."""
 
     def __init__(self, stored: Sequence[object]) -> None:
         self.lock = Lock()
-        # All rows, as the next write stores them, and their size as JSON. ``Steps`` adds to the size as it stores rows.
+        # All rows, as the next write stores them.
         self.all = msgspec.convert(stored, list[Step]) if stored else []  # most jobs have none
-        self.size_bytes = len(msgspec.json.encode(self.all))
         self._unreached_sequential: list[Step] = []
         self._unreached_concurrent: list[Step] = []
         for step in self.all:
@@ -95,8 +97,7 @@ class StepRows:
     def pop_match(self, call: str, number: int | None, *, is_concurrent: bool) -> Step | None:
         """Return the unreached row for a call, and mark it as reached; or return None.
 
-        A row of the call's own kind, sequential or concurrent, is preferred, but one of the other kind matches too.
-        ``number=None`` matches any number.
+        Only concurrent calls of functions have a ``number``. For other steps it is None, which matches any number.
         """
         if not (self._unreached_sequential or self._unreached_concurrent):
             return None
@@ -109,7 +110,7 @@ class StepRows:
                 for step in self._unreached_concurrent
                 if step.call == call and number in {None, step.number}
             ]
-            # Prefer a row that was not cancelled.
+            # A call that was cancelled and then repeated has two rows. Prefer the one with the result.
             concurrent = min(
                 candidates, key=lambda step: step.error == CANCELLED_ERROR, default=None
             )
@@ -123,8 +124,9 @@ class StepRows:
             return row
 
     def add(self, step: Step, *, is_concurrent: bool, overtakes: bool) -> None:
-        """Append the steps that were cancelled since the last call, and then ``step``. The caller holds the lock.
+        """Append the steps that were cancelled since the last call, and then ``step``.
 
+        The caller holds the lock, so that it can pass the rows to the worker before another thread adds one.
         A step that is a row already keeps its place: a ``map`` or ``wait_for`` that now has its result, or a step that
         an earlier run has cancelled too. ``overtakes`` says whether another step has no result yet.
         """
@@ -136,18 +138,21 @@ class StepRows:
             step.overtakes = overtakes and not is_concurrent
             self.all.append(step)
 
-    def record_cancellation(self, step: Step, row: Step | None, *, is_concurrent: bool) -> None:
-        """Record that the function has cancelled a step, for example by a timeout.
+    def record_cancellation(
+        self, step: Step, earlier_row: Step | None, *, is_concurrent: bool
+    ) -> None:
+        """Record that the function has cancelled ``step``. ``earlier_row`` exists if an earlier run did so, too.
 
-        ``row`` is the step's row if an earlier run has cancelled it, too. The cancellation is stored with the next
-        step, because later runs must then take the same path: a sequential step raises ``TimeoutError`` at once. A
-        concurrent step runs again instead, because the function may have cancelled it for another reason.
+        For example, ``pay()`` times out, and the function calls the step ``refund()`` instead. Later runs must take the
+        same path. So the cancellation becomes a row, which is stored together with that of ``refund()``.
         """
         with self.lock:
             with suppress(ValueError):
-                self.all.remove(step)  # it was about to be stored
-            self._numbers.discard((step.call, step.number))
+                self.all.remove(
+                    step
+                )  # cancelled during its write: the function never got the result
+            self._numbers.discard((step.call, step.number))  # a repeated call gets the same number
             cancelled = Step(
                 call=step.call, number=step.number, error=CANCELLED_ERROR, beside=is_concurrent
             )
-            self._cancelled.append(row or cancelled)
+            self._cancelled.append(earlier_row or cancelled)

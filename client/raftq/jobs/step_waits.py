@@ -1,8 +1,9 @@
 """Check what a job waits for: the parts of a ``map``, or the answer to a question.
 
 A waiting job is not running. Its task is blocked until other tasks have ended, and then the function runs again from
-the top. :func:`collect_results` and :func:`collect_answer` are actions of :mod:`raftq.jobs.steps`. They return the
-stored row if the wait is over, and otherwise the exception that ends this run: ``Waits`` or ``Reject``.
+the top. In each run, :mod:`raftq.jobs.steps` calls :func:`collect_results` or :func:`collect_answer`. If the wait is
+over, they store the result in the ``Step``, set its ``until`` to 0 to mark it as finished, and return it. Otherwise they
+return the exception that ends this run: ``Waits`` or ``Reject``.
 """
 
 from contextlib import suppress
@@ -37,7 +38,7 @@ async def collect_results(
             return Reject(f"{step.call}: {error}")
         try:
             await steps.request(partial(parts.enqueue_parts, job_id=steps.job.id, inserts=inserts))
-        except DependencyError:
+        except DependencyError:  # enqueue_parts resolves all other conflicts itself
             return Reject(
                 f"{step.call}: {function.queue} is in another shard. Move the function into this app"
             )
@@ -69,8 +70,10 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
     elif task_queue != open_queue:
         return Reject(f"{step.call} cannot ask: a task in {task_queue} has the id of the question")
     elif step.until > steps.now_ms:  # open, and there is time left
+        # The worker calls ``on_id_conflict`` if it cannot insert the question, because an answer has just taken its id.
         steps.context.on_id_conflict = HandlerFunction(_retry_soon, is_async=True, arguments=2)
         value = {"job": steps.job.id, "question": name}
+        # The node deletes a task in ``open_queue`` at its arrival time. So the timeout unblocks the job, too.
         question = Insert(open_queue, value, id=id_, at=step.until)
         return Waits(after=[id_], inserts=[] if tasks else [question])
     else:  # timed out
@@ -84,25 +87,27 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
     return stored
 
 
-def is_pause(reason: Exception) -> TypeGuard[Later]:
-    """Return whether a run ends only because the job has to wait."""
+def is_wait(reason: Exception) -> TypeGuard[Later]:
+    """Return whether a run ends only because the job has to wait: for some time, or for other tasks (``Waits``)."""
     return isinstance(reason, Later) and not isinstance(reason, OtherCodeNeeded)
 
 
 def combine_reasons(reasons: list[Exception]) -> Exception:
-    """Combine several reasons to end a run: the first failure, else the shortest pause, else one wait for all."""
-    pauses = [reason for reason in reasons if is_pause(reason)]
-    if len(pauses) < len(reasons):
-        return next(reason for reason in reasons if reason not in pauses)
-    waits = [reason for reason in pauses if isinstance(reason, Waits)]
-    inserts = [insert for wait in waits for insert in wait.inserts]
-    if len(waits) == len(pauses):
-        after = [id_ for wait in waits for id_ in wait.after]
+    """Combine several reasons to end a run: the first failure, else the shortest delay, else a wait for all tasks."""
+    waits = [reason for reason in reasons if is_wait(reason)]
+    if len(waits) < len(reasons):
+        return next(reason for reason in reasons if reason not in waits)
+    for_tasks = [wait for wait in waits if isinstance(wait, Waits)]
+    delays_ms = [wait.delay_ms for wait in waits if not isinstance(wait, Waits)]
+    inserts = [insert for wait in for_tasks for insert in wait.inserts]
+    if not delays_ms:
+        after = [id_ for wait in for_tasks for id_ in wait.after]
         return Waits(after=after[: parts.IDS_PER_REQUEST_MAX], inserts=inserts)
-    delay_ms = min(reason.delay_ms for reason in pauses if not isinstance(reason, Waits))
+    # The run after the delay checks the tasks again. Questions are inserted now, so that people can answer meanwhile.
+    delay_ms = min(delays_ms)
     return Waits(inserts=inserts, delay_ms=delay_ms) if inserts else Later(delay_ms / 1_000)
 
 
 async def _retry_soon(_task: Task, _error: DependencyError) -> None:
-    """Run the job again, because an answer arrived just before its question could be inserted."""
+    """Run the job again, so that it reads the answer."""
     raise Later(1)

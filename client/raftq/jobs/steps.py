@@ -35,14 +35,14 @@ from raftq.client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
 from raftq.jobs import job_state, parts, questions
 from raftq.jobs.arguments import Result
-from raftq.jobs.calls import format_call, unwrapped
+from raftq.jobs.calls import format_call
 from raftq.jobs.changed_code import unfit_error
 from raftq.jobs.current import Reject
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.losses import with_zones
 from raftq.jobs.questions import KEPT_MS
 from raftq.jobs.step_rows import CANCELLED_ERROR, Step, StepRows
-from raftq.jobs.step_waits import collect_answer, collect_results, combine_reasons, is_pause
+from raftq.jobs.step_waits import collect_answer, collect_results, combine_reasons, is_wait
 from raftq.wire.durations import Duration, duration_ms
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped
@@ -55,7 +55,8 @@ T = TypeVar("T")
 
 STEPS_MAX: Final = 1_000  # steps per job; limited because each step rewrites all rows
 BYTES_MAX: Final = 256 * 1024  # the size of all rows of a job together, as JSON
-# How many iterations of the event loop the function gets to start its next step after a concurrent step has ended.
+# How many iterations of the event loop the function gets to reach its next step. This is an estimate: each level of
+# ``gather`` or ``TaskGroup`` needs a few.
 LOOP_ITERATIONS: Final = 10
 _ORIGIN_BYTES: Final = 6  # of the random text from which map derives the ids of its parts
 
@@ -77,6 +78,8 @@ class StepFailed(Reject):
 class Steps:
     """The steps of one run of a job."""
 
+    job: "CurrentJob"  # set only from ``open`` to ``close``, because the job refers to this object too
+
     def __init__(
         self, job: "CurrentJob", function: JobFunction[..., Any], context: Context
     ) -> None:
@@ -84,6 +87,7 @@ class Steps:
         self.context = context
         self._is_async = isinstance(function, AsyncFunction)
         self._rows = StepRows(job.header.get(job_state.STEPS, ()))
+        self._rows_bytes = len(msgspec.json.encode(self._rows.all))  # grows with each ``store``
         self.now_ms = job.task.modified
         """The cluster's time, as of the claim or the last pause."""
         self._main_caller: object = None
@@ -97,7 +101,7 @@ class Steps:
         self._is_open = False  # while it is false, a step raises FunctionStopped
 
     def open(self, job: "CurrentJob", main_caller: object) -> None:
-        """Allow steps, because the function runs. The job and this object refer to each other only until ``close``."""
+        """Allow steps, because the function runs."""
         self.job = job
         self._main_caller = main_caller
         self._is_open = True
@@ -134,9 +138,9 @@ class Steps:
         self.job.store(job_state.STEPS, rows)
 
     def _final_reason(self) -> Exception:
-        """Combine the reasons to end the run. If the job only pauses, attach the value with all rows."""
+        """Combine the reasons to end the run. If the job only waits, attach the value with all rows."""
         reason = combine_reasons(self._end_reasons)
-        if is_pause(reason) and self._rows.all:
+        if is_wait(reason) and self._rows.all:
             if self._pause_row is not None:
                 self._pause_row.is_alone = len(self._end_reasons) == 1
             reason.value = self.job.set_field(job_state.STEPS, self._rows.all)
@@ -163,12 +167,13 @@ class Steps:
         """Call a function unless an earlier run has done so. Either way, return the result as decoded from JSON.
 
         The function of the job can cancel a step, usually by a timeout. In later runs, a sequential step then times
-        out at once, and a concurrent one runs again. :meth:`StepRows.record_cancellation` says why.
+        out at once, so that the function takes the same path. A concurrent one runs again, because the cause may not
+        have been a timeout: a ``TaskGroup`` also cancels its tasks if one of them fails.
         """
         call = format_call(function, args, kwargs)
         number = self._rows.assign_number(call) if self._is_concurrent() else None
         earlier_row = await self._match_row(call, number)
-        codec = self._result_codec(unwrapped(function))
+        codec = self._result_codec(function)
         if earlier_row is None or (earlier_row.error == CANCELLED_ERROR and earlier_row.beside):
             step = Step(call=call, number=number or 0)
             try:
@@ -200,7 +205,8 @@ class Steps:
                 partial(self._add_pause, Step(call=call), duration_ms(duration))
             )
         elif step.is_alone and not self.context.is_worker_stopping:
-            # The job waited only for this pause and runs again, so the pause is over or was cut short on purpose.
+            # The job waited only for this pause and runs again, so the pause is over or was cut short on purpose. That
+            # is not so in :mod:`raftq.jobs.replay`, which runs jobs at any time, as a stopping worker.
             step.until = 0
         if step.until > self.now_ms and self.function.app.inline_runner is None:
             self._pause_row = step
@@ -243,10 +249,10 @@ class Steps:
             await self._run_step(partial(collect_answer, self, step, name))
         return step.copy_result()
 
-    async def _add_pause(self, step: Step, duration_ms: int) -> Step:
+    async def _add_pause(self, step: Step, pause_ms: int) -> Step:
         """Add the row of a pause, with its end time. It is stored when the job is released, or with the next step."""
         self.now_ms = await self.request(lambda client: client.time())
-        step.until = self.now_ms + duration_ms
+        step.until = self.now_ms + pause_ms
         with self._rows.lock:
             self._add(step)
         return step
@@ -275,14 +281,21 @@ class Steps:
 
     def _result_codec(self, function: Callable[..., Any]) -> Result:
         """Return the codec for a function's results. The last one is cached, because reading type hints is slow."""
+        while isinstance(function, partial):
+            function = function.func
         cached = self._cached_codec
         if cached is None or cached[0] is not function:
             cached = self._cached_codec = function, Result(function)
         return cached[1]
 
     async def _is_new_in_code(self) -> bool:
-        """Return whether a concurrent step without a row is new code: an earlier run got further without it."""
-        if self._is_async:  # the function may reach its next row first
+        """Return whether a concurrent call that has no row was added to the code since an earlier run.
+
+        It was, if that run stored the next sequential row while no step was unfinished: the call would have a row then.
+        """
+        # The event loop may start this call before the function has reached rows that preceded the call in the earlier
+        # run. So let the function pass those rows first.
+        if self._is_async:
             for _ in range(LOOP_ITERATIONS):
                 await asyncio.sleep(0)
         following = self._rows.next_sequential()
@@ -313,7 +326,8 @@ class Steps:
         try:
             outcome = await action()
         except RaftqError as error:  # the function must not mistake this for a failed step
-            is_race = isinstance(error, DependencyError)  # an answer has just arrived
+            # ``questions.close`` conflicts with an answer that arrives at the timeout. The next run reads that answer.
+            is_race = isinstance(error, DependencyError)
             outcome = Later(1) if is_race or error.retryable else error
         finally:
             self._running.discard(running)
@@ -361,12 +375,12 @@ class Steps:
     async def store(self, step: Step) -> Step | Exception:
         """Store a step, and wait until a majority of the nodes has it. Return ``Reject`` if it cannot be stored."""
         size_bytes = len(msgspec.json.encode(step))
-        if self._rows.size_bytes + size_bytes > BYTES_MAX:
+        if self._rows_bytes + size_bytes > BYTES_MAX:
             return Reject(
                 f"{step.call} has run, but the results of all steps are larger than {BYTES_MAX // 1024} KiB together:"
                 " store large ones elsewhere, and return where they are"
             )
-        self._rows.size_bytes += size_bytes
+        self._rows_bytes += size_bytes
         error = await self._write(step)
         if isinstance(error, RaftqError):
             self._rows.all.remove(step)
@@ -386,7 +400,7 @@ class Steps:
         written: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
 
         def on_stored(error: BaseException | None) -> None:
-            if not written.done():  # the function was cancelled meanwhile
+            if not written.cancelled():
                 written.set_result(error)
 
         self.context.store_value(self._value_with(step), on_stored)
@@ -407,14 +421,18 @@ class Steps:
         return await app.aask(start) if self._is_async else app.ask(start)
 
     async def _end_run(self, reason: Exception) -> NoReturn:
-        """End the run after the concurrent steps have finished. If ``reason`` is only a pause, more may start first."""
+        """Record a reason to end the run, and stop the caller with ``FunctionStopped``.
+
+        After a failure, no further step starts. After a pause, the other asyncio tasks or threads get as far as they
+        can: steps may start until no task has one running, or until the function's own thread pauses.
+        """
         self._end_reasons.append(reason)
         if not isinstance(reason, Later):
             self._is_open = False
-        if self._is_async:
+        if self._is_async:  # wait, because the exception could cancel the running steps
             await self._wait_for_concurrent_steps()
-            self._is_open = False
-        elif not self._is_concurrent():  # after a pause in a side thread, the others may continue
+        is_side_thread = not self._is_async and self._is_concurrent()
+        if not is_side_thread:
             self._is_open = False
         raise FunctionStopped("this run of the job is over")
 
