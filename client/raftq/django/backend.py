@@ -44,7 +44,7 @@ except ImportError:
     from django_tasks.signals import task_enqueued, task_finished, task_started
     from django_tasks.utils import normalize_json
 
-__all__ = ["RaftqBackend", "task_backends"]  # the latter, so that others need not choose an import
+__all__ = ["RaftqBackend", "task_backends"]  # task_backends is that of django.tasks or django_tasks
 
 RUNS: Final = "runs"  # the header field with the start time and the worker of each run
 # Only this many runs are recorded, because a task that keeps raising Later can run any number of times.
@@ -124,6 +124,7 @@ class RaftqBackend(BaseTaskBackend):
                 f"TASKS[{alias!r}]: list the queues in QUEUES, because workers claim only from those"
             )
         key = repr((alias, params))
+        # With setdefault, two threads get the same app. Its jobs run in the backend that has made it.
         self.app = _apps.get(key) or _apps.setdefault(key, self._new_app())
 
     def _new_app(self) -> App:
@@ -151,7 +152,7 @@ class RaftqBackend(BaseTaskBackend):
     async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> TaskResult:
         """The same as :meth:`enqueue`, for ``async`` programs."""
         if not self._is_async_inline(task):
-            return await super().aenqueue(task, args, kwargs)
+            return await super().aenqueue(task, args, kwargs)  # runs ``enqueue`` in a thread
         function, job_args = self._prepare(task, args, kwargs)
         return await sync_to_async(self._signal_enqueued)(
             await function.aenqueue(*job_args), job_args

@@ -1,4 +1,4 @@
-"""Encode a function's arguments as a JSON object by name, and decode them by its type hints.
+"""Encode a function's arguments as a JSON object by name, and its result as JSON. Decode both by its type hints.
 
 Any program can write and read such an object: ``{"to": "ada@example.org"}``. The field ``#`` is reserved for the
 *header*, which holds raftq's own data about the job.
@@ -107,7 +107,7 @@ class Arguments(Result):
         is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
         # For the fast path of _bind. None if a parameter is positional-only, keyword-only, *args or **kwargs.
         self._plain_names = set(parameters) if is_plain else None
-        super().__init__(function)
+        super().__init__(function)  # last, because it calls _read_hints
 
     def _read_hints(self) -> dict[str, Any]:
         hints = super()._read_hints()
@@ -134,7 +134,7 @@ class Arguments(Result):
         try:
             bound = self._bind(args, kwargs)
         except TypeError as error:
-            raise TypeError(f"{error}{self._hint_for_mismatch(kwargs)}") from None
+            raise TypeError(f"{error}{self._advice_for_mismatch(kwargs)}") from None
         document = {name: encode(value, name, encode_hook) for name, value in bound.items()}
         for name in self._unresolved & document.keys():
             _check_needs_no_hint(name, bound[name], document[name])
@@ -160,12 +160,12 @@ class Arguments(Result):
                 compare(original, decoded, [name], zones)
         return zones
 
-    def _hint_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
+    def _advice_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
         """Return the likely reason why a call does not match the signature, to append to the error; or ""."""
-        hints = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
+        advice = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
         if next(iter(self._types), "") == "self":
-            hints.append("; a method cannot be a job, because workers have no object for it")
-        return max(hints, default="")  # any hint that is not empty, and always the same one
+            advice.append("; a method cannot be a job, because workers have no object for it")
+        return max(advice, default="")  # any text that is not empty, and always the same one
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""
@@ -231,7 +231,7 @@ def encode_custom(value: Any) -> Any:
         raise TypeError(f"{error}; use its id, a string or a dataclass instead") from None
     # These options make the output readable by model_validate.
     dumped = value.model_dump(mode="json", by_alias=True, round_trip=True)
-    # A secret is written as stars. So may be an ordinary string, but only a secret has the repr of one.
+    # A secret is written as stars. An ordinary string may have stars too, so look for the repr of a secret.
     if "*****" in str(dumped) and _SECRET_REPR.search(str(value.model_dump())):
         raise TypeError(
             "pydantic writes only stars for a secret; pass what its get_secret_value() returns"

@@ -23,8 +23,9 @@ class JobCounts:
     scheduled: int = 0
     """Jobs that are due later. ``count_jobs`` includes retrying and blocked jobs, which it cannot tell apart."""
     retrying: int = 0
-    """Jobs that have failed and will be retried."""
+    """Jobs that have failed and will be retried. ``raftq jobs`` splits these and ``blocked`` off ``scheduled``."""
     blocked: int = 0
+    """Jobs that wait for other tasks."""
     running: int = 0
     failed: int = 0
     finished: int = 0

@@ -16,7 +16,7 @@ import msgspec
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.arguments import HEADER, encode
-from raftq.jobs.end_size import EndSize
+from raftq.jobs.end_size import FinalCommitSize
 from raftq.jobs.enqueue import send
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, HintsForeignNames
 from raftq.tasks import Change, Insert, Modification, Task
@@ -85,7 +85,7 @@ class CurrentJob(HintsForeignNames):
         # For the final commit: what ``then`` and ``also`` have collected, and its size.
         self._follow_ups: list[tuple[Job[Any], Insert]] = []
         self._modifications: list[Modification] = []
-        self._size = EndSize()
+        self._size = FinalCommitSize()
 
     # --- the state of the job -------------------------------------------------------------------
 

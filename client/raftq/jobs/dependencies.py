@@ -24,7 +24,7 @@ QUEUE: Final = "queue"  # and the field with the queue of its function
 RECHECK_DELAY: Final = "10s"  # the delay if a job is claimed before its argument jobs have ended
 
 Headers: TypeAlias = Mapping[str, Mapping[str, Any]]
-"""The headers of ended jobs, by job id."""
+"""The headers of ended jobs, by job id. A header is the part of a task's value that holds the result."""
 
 
 class EndedJob(Job[R_co]):
@@ -63,7 +63,8 @@ def referred_job(
         raise TypeError("this is not a job that was waited for")
     queue = document.get(QUEUE, function.queue)
     owner = function.app.functions.get(queue)
-    if owner is None:  # the job belongs to another app, so make a stand-in function
+    if owner is None:  # the job belongs to another app
+        # A handle needs a function with the job's queue. This stand-in is never registered or run.
         rules = replace(function.rules, keep_ms=None, schedule=None, is_external=True)
         owner = type(function)(function.app, function.function, queue, rules)
     (result_type,) = get_args(type_) or (Any,)
@@ -84,7 +85,7 @@ def ended_jobs(app: "App", ids: Sequence[str]) -> Headers:
 
     Raises:
         Reject: one of them was cancelled, or is gone.
-        Later: one of them has not ended.
+        Later: one of them has not ended, or is in its error queue and may yet be requeued.
     """
     return _headers_of(ids, app.ask(lambda client: client.tasks(id=ids, limit=len(ids))))
 

@@ -9,14 +9,14 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 Equivalents: TypeAlias = Mapping[str, str]
-"""Maps names from other libraries to raftq's equivalent. A key can list several names, separated by spaces."""
+"""Maps names from other libraries to raftq's equivalent."""
 
 
-def _split_keys(equivalents: Equivalents) -> dict[str, str]:
+def _split_keys(equivalents: Mapping[str, str]) -> Equivalents:
+    """Expand a table in which a key can list several names, separated by spaces."""
     return {name: equivalent for names, equivalent in equivalents.items() for name in names.split()}
 
 
-_DELAY_OPTIONS: Final = "delay= or at="
 JOB_OPTION_EQUIVALENTS: Final = _split_keys(
     {
         "retries max_retries max_attempts max_tries retry": "attempts=, which counts the first run too",
@@ -74,9 +74,9 @@ FUNCTION_EQUIVALENTS: Final = _split_keys(
     {
         "delay send kiq perform_async perform_later defer defer_async": "enqueue(…), or await aenqueue(…)",
         "apply_async send_with_options kicker perform_in perform_at enqueue_in enqueue_at configure": (
-            f"options({_DELAY_OPTIONS}, key=…).enqueue(…)"
+            "options(delay= or at=, key=…).enqueue(…)"
         ),
-        "schedule": f"options({_DELAY_OPTIONS}).enqueue(…), or @app.job(schedule=…)",
+        "schedule": "options(delay= or at=).enqueue(…), or @app.job(schedule=…)",
         "s si signature subtask message": "enqueue(…), and give the job as an argument to the one that needs it",
         "map starmap chunks": "enqueue(…) in a block with app.batch():",
         "request": "raftq.current_job() in the function",

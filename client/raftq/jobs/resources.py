@@ -45,7 +45,7 @@ class AsyncResource(Generic[T]):
     def __init__(self, function: Callable[[], AsyncIterator[T]]) -> None:
         self._open = asynccontextmanager(function)
         self._opened: dict[asyncio.AbstractEventLoop, asyncio.Future[T]] = {}
-        self._holders: set[asyncio.Task[None]] = set()
+        self._holders: set[asyncio.Task[None]] = set()  # keeps them from being garbage collected
         self._name = getattr(function, "__name__", "")
 
     def __call__(self) -> Coroutine[Any, Any, T]:

@@ -30,10 +30,10 @@ class JobRules:
     rate_per_group: str | None
     order: Order | None
     schedule: Schedule | None
-    is_external: bool
+    is_external: bool  # workers do not run the job; a person or another program finishes it
 
     def __post_init__(self) -> None:
-        """Check the type now, because a string, say from the environment, would crash the worker at a failure."""
+        """Check ``attempts`` now, because a string, say from the environment, would crash the worker at a failure."""
         if not isinstance(self.attempts, int):
             raise TypeError(f"attempts= is a whole number, 0 for no limit, not {self.attempts!r}")
 
@@ -48,7 +48,10 @@ class JobRules:
 def check_limits(
     queue: str, running: Sequence[int | None], rates: Sequence[str | None], order: Order | None
 ) -> None:
-    """Raise ValueError if an option that is stored in the settings of ``queue`` is invalid."""
+    """Raise ValueError if an option that is stored in the settings of ``queue`` is invalid.
+
+    ``running`` and ``rates`` each have the limit for the queue and that for a group.
+    """
     if order is not None and order not in get_args(Order):
         raise ValueError(f"{queue}: order= is one of {', '.join(get_args(Order))}")
     for limit in running:
