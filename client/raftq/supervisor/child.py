@@ -37,7 +37,7 @@ class SupervisedWorker:
         reload: exit when a source file changes.
     """
 
-    has_supervisor: Final = True
+    has_supervisor: Final = True  # ``raftq work`` uses this class or ``SignalledWorker``
 
     def __init__(self, pipe: int, *, memory_bytes_max: int = 0, reload: bool = False) -> None:
         self._pipe = pipe
@@ -101,14 +101,14 @@ class SupervisedWorker:
             os.write(self._pipe, HEARTBEATS.get(worker.state, WORKING))
         if self._sources is not None and self._sources.have_changed():
             _log.info("a source file has changed: restarting")
-            self._sources = None
+            self._sources = None  # report the change only once
             worker.stop()
         if self._memory_bytes_max and resident_bytes() > self._memory_bytes_max:
             self._retire(worker, "this process has reached its --max-memory")
         self._retire_if_stuck(worker)
 
     def _retire_if_stuck(self, worker: Worker) -> None:
-        # A run that is still active but that no shutdown would wait for has a handler that does not stop.
+        # The worker clears ``delays_shutdown`` when it gives up waiting for a handler that it has told to stop.
         is_stuck = any(not run.delays_shutdown for run in worker.active_runs)
         self._stuck_checks = self._stuck_checks + 1 if is_stuck else 0
         if self._stuck_checks >= STUCK_CHECKS_MAX:

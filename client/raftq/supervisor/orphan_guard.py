@@ -2,6 +2,7 @@
 
 A process cannot react to ``kill -9``. So a second process, the guard, holds the other end of a pipe and knows the
 process groups to end. The kernel closes the pipe when the first process dies. This module contains both sides.
+The guard runs this file with ``python -I -S``, so import only the standard library here, or the guard fails silently.
 
 Each line in the pipe names a group: ``+ID`` guards it, ``=ID`` guards it without SIGTERM, and ``-ID`` releases it.
 
@@ -35,7 +36,8 @@ class Guard(NamedTuple):
 def start_session(command: list[str], **options: Any) -> int:
     """Start a process in a new session, and return its pid. ``options`` go to ``Popen``. The caller must reap it.
 
-    ``os.posix_spawn`` cannot create a session if Python was built for an old C library, as conda-forge's is.
+    ``os.posix_spawn`` cannot create a session if Python was built for an old C library, as conda-forge's is. Like
+    that call, this one passes on the ignored signals and the inheritable descriptors, such as a worker's heartbeat pipe.
     """
     process = Popen(  # noqa: S603 - raftq's own commands
         command, start_new_session=True, close_fds=False, restore_signals=False, **options
@@ -72,7 +74,7 @@ def guard(group: int, *, send_sigterm: bool = True) -> None:
 
 
 def announcer() -> Callable[[], None]:
-    """Return a ``preexec_fn`` with which the leader of a new process group has itself guarded before it runs.
+    """Return a ``preexec_fn`` that sends the new process's id, which is that of its group, to the guard.
 
     Call ``guard`` afterwards all the same, so that the group is known to a guard that replaces this one.
     """
@@ -80,7 +82,7 @@ def announcer() -> Callable[[], None]:
     write_end = open_guard(os.getpid()).write_end
 
     def announce() -> None:  # runs between fork and exec, so it must take no lock
-        signal.signal(signal.SIGPIPE, signal.SIG_IGN)
+        signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # a dead guard must not kill the command
         with suppress(BrokenPipeError):
             os.write(write_end, _line(_GUARD, os.getpid()))
         signal.signal(signal.SIGPIPE, signal.SIG_DFL)

@@ -8,12 +8,10 @@ from typing import Final
 
 from raftq.backoff import Backoff
 
-# Stop signals within this time count as one request, as they do in a worker.
-SAME_REQUEST_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
 # The longest wait for a worker's first heartbeat; enough for Python to start on a very busy machine.
 START_S: Final = 120.0
-SILENCE_S_MIN: Final = 5.0
+SILENCE_S_MIN: Final = 5.0  # the limit of a ``SilenceTimer`` is the lease, but at least this
 HAND_BACK_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
 ABORT_S: Final = 2.0  # between SIGABRT and SIGKILL, to let the worker dump its stacks
 HEALTHY_S: Final = 10.0  # a worker that ran for longer than this resets the restart backoff
@@ -30,7 +28,10 @@ class Ending(IntEnum):
 
 
 class SignalEscalation:
-    """The escalating signals that stop one worker: a request to stop, then SIGABRT, then SIGKILL."""
+    """The escalating signals that stop one worker: a request to stop, then SIGABRT, then SIGKILL.
+
+    The request is SIGUSR1 or SIGQUIT, for which ``SupervisedWorker.run`` installs the handlers.
+    """
 
     def __init__(self, drain_s: float) -> None:
         self.ending = Ending.NONE

@@ -13,6 +13,7 @@ from raftq.supervisor import orphan_guard
 
 PIPE_VARIABLE: Final = "RAFTQ_SUPERVISOR_PIPE"
 # A stand-in heartbeat for a worker that has exited, while the processes that it left behind are being ended.
+# Without it, the supervisor would take the worker for frozen.
 ENDING: Final = b"e"
 _READ_BYTES: Final = 4096
 
@@ -114,7 +115,7 @@ def signal_all(number: int, pids: set[int]) -> None:
 
 
 def session_pids(session: int) -> set[int]:
-    """Return the pids of the live processes in a session, including those whose parent has died."""
+    """Return the pids of the live processes in a session, including those whose parent has died. Linux only."""
     pids = set()
     for path in Path("/proc").glob("[0-9]*/stat"):
         with suppress(OSError):

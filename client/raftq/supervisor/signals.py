@@ -2,7 +2,7 @@
 
 Each signal maps to an *action* and an :class:`Ending`. The action ``stop`` exits, ``restart`` restarts the workers, and
 ``replace`` also restarts the ``raftq work`` process itself. The ending says whether running tasks are finished or
-released. ``docs/worker.md`` has the table for users.
+released. SIGUSR2 has no action, and only reopens the log files. ``docs/worker.md`` has the table for users.
 
 With ``--processes``, :func:`supervise` is the main loop, and passes signals to a :class:`SignalledSupervisor`. Without
 it, a :class:`SignalledWorker` runs the only worker, and both ``restart`` and ``replace`` execute the command again.
@@ -22,11 +22,11 @@ from typing import Final, Literal, NoReturn
 
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.own_command import change_folder, process_command, working_folder
-from raftq.supervisor.policy import CHECK_INTERVAL_S, SAME_REQUEST_S, SILENCE_S_MIN, Ending
+from raftq.supervisor.policy import CHECK_INTERVAL_S, SILENCE_S_MIN, Ending
 from raftq.supervisor.processes import WorkerProcess, reap_orphans
 from raftq.supervisor.supervisor import Supervisor
 from raftq.worker import Worker
-from raftq.worker.signals import install_signal_handlers
+from raftq.worker.signals import SAME_REQUEST_S, install_signal_handlers
 
 Action = Literal["stop", "restart", "replace"]
 Actions = dict[Signals, tuple[Action, Ending]]
@@ -69,10 +69,10 @@ class SignalledSupervisor:
     """A supervisor that reacts to signals."""
 
     def __init__(self, supervisor: Supervisor, actions: Actions) -> None:
-        self.is_replaced = False  # whether to execute the command again when all workers have ended
+        self.should_reexec = False  # execute the command again when all workers have ended
         self.actions = actions
         self._supervisor = supervisor
-        self._is_stopped = False
+        self._is_stop_requested = False
         self._ignore_stop_until = 0.0
 
     def on_signal(self, number: int, now: float) -> None:
@@ -88,11 +88,11 @@ class SignalledSupervisor:
             if now < self._ignore_stop_until:  # the same request has arrived twice
                 return
             self._ignore_stop_until = now + SAME_REQUEST_S
-            if self._is_stopped:  # a second request to stop ends the drain
+            if self._is_stop_requested:  # a second request to stop ends the drain
                 ending = Ending.HAND_BACK
-        self._is_stopped = self._is_stopped or action == "stop"
+        self._is_stop_requested = self._is_stop_requested or action == "stop"
         # The action is "stop" or "replace". If both were requested, in either order, "stop" wins.
-        self.is_replaced = not self._is_stopped
+        self.should_reexec = not self._is_stop_requested
         self._supervisor.stop(ending, now)
 
 
@@ -106,7 +106,7 @@ class SignalledWorker:
         self._requested: set[Action] = set()
 
     @property
-    def is_restarted(self) -> bool:
+    def should_restart(self) -> bool:
         """Whether a signal has asked for a restart, and none has asked to stop."""
         return bool(self._requested) and "stop" not in self._requested
 
@@ -126,8 +126,9 @@ class SignalledWorker:
 
     def restart(self) -> NoReturn:
         """Execute this process's command line again, in its original working directory."""
+        # Reap ended children, such as the process that ``orphan_guard`` started before the last exec.
         with suppress(ChildProcessError):
-            while os.waitpid(-1, os.WNOHANG)[0]:  # reap the orphan guard from before the last exec
+            while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
         reexec(self._folder)
 
@@ -155,7 +156,8 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
         silence_s=max(SILENCE_S_MIN, lease_s),
     )
     signalled = SignalledSupervisor(supervisor, process_actions())
-    # Block the signals and fetch them with sigtimedwait, so that no handler can interrupt the supervisor.
+    # Block the signals and fetch them with sigtimedwait, so that no handler can interrupt the supervisor. macOS has
+    # no sigtimedwait, so there ``raftq work`` refuses the options that need a supervisor.
     handled = {Signals.SIGUSR2, *signalled.actions}
     signal.pthread_sigmask(signal.SIG_BLOCK, {*handled, Signals.SIGCHLD})
     while True:
@@ -166,7 +168,7 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
         received = signal.sigtimedwait({*handled, Signals.SIGCHLD}, CHECK_INTERVAL_S)
         if received is not None and received.si_signo in handled:
             signalled.on_signal(received.si_signo, time.monotonic())
-    if signalled.is_replaced:
+    if signalled.should_reexec:
         reexec(folder)
     return supervisor.exit_code
 

@@ -34,6 +34,7 @@ class Sources:
         return any(self._has_changed(path) for path in self._files())
 
     def _files(self) -> set[str]:
+        # Look into ``__dict__``, because reading an attribute can make a lazy module import something.
         loaded = {
             getattr(module, "__dict__", {}).get("__file__") for module in [*sys.modules.values()]
         }
@@ -48,6 +49,8 @@ class Sources:
             changed_ns = Path(path).stat().st_mtime_ns
         except OSError:  # some editors remove a file briefly while they save it
             return False
+        # A file that was modified since the start may be newer than the loaded code. One that is dated in the future does
+        # not count, because each new process would then restart at once.
         if path not in self._mtimes_ns and self._began_ns < changed_ns < time.time_ns():
-            return True  # modified since the start, so possibly after it was loaded
+            return True
         return self._mtimes_ns.setdefault(path, changed_ns) != changed_ns

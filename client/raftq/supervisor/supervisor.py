@@ -20,7 +20,7 @@ LEAVING: Final = WORKING + b"l"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
 FATAL_EXIT_CODES: Final = frozenset({2, 6})
 # The most workers in one slot. Otherwise tasks that never end would fill the memory with draining processes.
-WORKERS_MAX: Final = 2
+SLOT_WORKERS_MAX: Final = 2
 # Once the first worker has been up for this time, the command line is known to be right. A fatal exit code then no longer
 # stops the supervisor.
 PROVEN_S: Final = 10.0
@@ -85,7 +85,7 @@ class WatchedWorker:
         self._send_due_signals(now)
 
     def has_failed(self, code: int) -> bool:
-        """Return whether the exit code is a failure: not 0, and the worker was not being stopped gracefully."""
+        """Return whether the exit code is a failure: not 0, unless the worker was asked to stop and did not freeze."""
         return code != 0 and self._escalation.ending not in {Ending.FINISH, Ending.HAND_BACK}
 
     def _send_due_signals(self, now: float) -> None:
@@ -107,7 +107,7 @@ class Slot:
     def needs_worker(self, now: float) -> bool:
         """Return whether a new worker should be started in this slot now."""
         is_free = all(worker.is_leaving or worker is self.outdated for worker in self.workers)
-        return is_free and len(self.workers) < WORKERS_MAX and now >= self.restarts.next_at
+        return is_free and len(self.workers) < SLOT_WORKERS_MAX and now >= self.restarts.next_at
 
     def stop_outdated(self, now: float) -> None:
         """Stop the outdated worker if its successor has begun to claim tasks."""
@@ -125,9 +125,12 @@ class Slot:
         pause_s = self.restarts.record_exit(lived_s, now, has_failed=has_failed)
         if has_failed:
             cause = f"exit code {code}" if code > 0 else signal.strsignal(-code)
-            consequence = "" if self.workers else f", and another process starts in {pause_s:.1f} s"
             if self.outdated is not None:
                 consequence = ", and the process with the old code keeps running"
+            elif self.workers:
+                consequence = ""
+            else:
+                consequence = f", and another process starts in {pause_s:.1f} s"
             if code in FATAL_EXIT_CODES and not worker.has_started:
                 event = f"did not start ({cause})"
             else:

@@ -50,18 +50,18 @@ def work_under(*sent: Signals) -> tuple[Worker, SignalledWorker]:
 
 
 @pytest.mark.parametrize(
-    ("sent", "done", "is_restarted"),
+    ("sent", "done", "should_restart"),
     [("USR1", 1, True), ("WINCH", 1, True), ("HUP", 0, True), ("PWR", 0, True), ("QUIT", 0, False)],
 )
-def test_signals_restart_the_worker_or_end_it(sent: str, done: int, is_restarted: bool) -> None:
+def test_signals_restart_the_worker_or_end_it(sent: str, done: int, should_restart: bool) -> None:
     worker, signalled = work_under(Signals[f"SIG{sent}"])
     assert (worker.counts.done, worker.counts.released) == (done, 1 - done)
-    assert signalled.is_restarted == is_restarted
+    assert signalled.should_restart == should_restart
 
 
 def test_a_stop_beats_a_restart() -> None:
     _, signalled = work_under(Signals.SIGUSR1, Signals.SIGTERM)
-    assert not signalled.is_restarted
+    assert not signalled.should_restart
 
 
 def test_a_worker_that_ends_without_a_signal_is_not_restarted() -> None:
@@ -69,7 +69,7 @@ def test_a_worker_that_ends_without_a_signal_is_not_restarted() -> None:
         worker, signalled = Worker(client, "q", handler=print), SignalledWorker()
         worker.stop()
         signalled.run(worker)
-    assert not signalled.is_restarted
+    assert not signalled.should_restart
 
 
 def test_signals_that_the_system_does_not_have_are_left_out(

@@ -5,9 +5,10 @@ from signal import Signals
 
 import pytest
 
-from raftq.supervisor.policy import ABORT_S, HAND_BACK_S, SAME_REQUEST_S, START_S, Ending
+from raftq.supervisor.policy import ABORT_S, HAND_BACK_S, START_S, Ending
 from raftq.supervisor.signals import SignalledSupervisor, actions
 from raftq.supervisor.supervisor import LEAVING, PROVEN_S, Supervisor
+from raftq.worker.signals import SAME_REQUEST_S
 
 DRAIN_S = 20.0
 SILENCE_S = 30.0
@@ -140,13 +141,13 @@ def test_a_later_refusal_is_tried_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sent", "received", "is_replaced"),
+    ("sent", "received", "should_reexec"),
     [
         ("TERM", "USR1", False), ("INT", "USR1", False), ("QUIT", "QUIT", False),
         ("WINCH", "USR1", True), ("PWR", "QUIT", True),
     ],
 )  # fmt: skip
-def test_signals_that_end_the_supervisor(sent: str, received: str, is_replaced: bool) -> None:
+def test_signals_that_end_the_supervisor(sent: str, received: str, should_reexec: bool) -> None:
     machine = Machine()
     machine.send(Signals[f"SIG{sent}"])
     for process in machine.started:
@@ -155,7 +156,7 @@ def test_signals_that_end_the_supervisor(sent: str, received: str, is_replaced: 
     assert not machine.supervisor.is_over
     machine.pass_s(1)
     assert machine.supervisor.is_over
-    assert machine.signalled.is_replaced == is_replaced
+    assert machine.signalled.should_reexec == should_reexec
 
 
 def test_workers_that_have_to_hand_back_their_tasks_are_replaced_when_they_have_ended() -> None:
@@ -243,7 +244,7 @@ def test_a_second_request_to_stop_hands_the_work_back_and_a_stop_beats_a_replace
     machine.send(Signals.SIGTERM)
     assert machine.started[0].signals == [Signals.SIGUSR1, Signals.SIGQUIT]
     machine.send(Signals.SIGWINCH)
-    assert not machine.signalled.is_replaced
+    assert not machine.signalled.should_reexec
 
 
 def test_a_worker_that_does_not_end_is_killed_after_the_drain() -> None:

@@ -183,7 +183,7 @@ def command(
             return OK
         _collect_garbage_less_often(options["concurrency"])
         code = _run(invocation, worker, runner, loop_factory)
-    if isinstance(runner, SignalledWorker) and runner.is_restarted and code == OK:
+    if isinstance(runner, SignalledWorker) and runner.should_restart and code == OK:
         runner.restart()
     return code
 
