@@ -81,6 +81,7 @@ class ManualClock:
     def _move_to(self, now_ms: int) -> None:
         with self._lock:
             self._now_ms = max(self._now_ms, now_ms)  # another caller may have moved it further
+            # Iterate over a copy, because a finalized coroutine removes its sleeper.
             due = [
                 sleeper_id
                 for sleeper_id, (due_ms, _) in list(self._sleepers.items())

@@ -20,18 +20,18 @@ from raftq.worker.worker import Worker
 from raftq_cluster.core.tables.rate_tokens import WAKE_MS
 
 JOBS_TIMEOUT_S: Final = 10.0  # how long advance() waits for running jobs, in real time
-PAUSE_S: Final = 0.001
+PAUSE_S: Final = 0.001  # between checks of the queues, from the second on: most jobs need none
 # Event loop iterations between two checks of the queues. Most jobs have ended by then.
 TURNS: Final = 40
 # Limits the wait for a job's result outside of advance(), in real time, because no job runs then.
-RESULT_TIMEOUT_S: Final = 1.0
+PATIENCE_S: Final = 1.0
 
 
 class AnyApp(Protocol):
     """What this module needs from a :class:`raftq.App`."""
 
     client: Client
-    patience_s: float
+    patience_s: float  # limits the wait for a job's result
 
     def worker(self, *others: Any, **options: Any) -> Worker:
         """Return a worker for the jobs of this app and of the apps ``others``."""
@@ -50,7 +50,7 @@ class AppInMemory:
 
     Args:
         app: the app whose jobs are kept in memory. ``others`` are further apps.
-        now: the start time of the clock; a naive datetime is local time. Default: the real time.
+        now: the start time of the clock, rounded down to 10 ms; a naive datetime is local time. Default: the real time.
     """
 
     def __init__(self, app: AnyApp, *others: AnyApp, now: datetime | None = None) -> None:
@@ -68,7 +68,7 @@ class AppInMemory:
         client = self.queue.client()
         for app in self._apps:
             app.client = client
-        self._set_result_timeout(RESULT_TIMEOUT_S)
+        self._set_patience(PATIENCE_S)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -76,11 +76,11 @@ class AppInMemory:
         for app, original in zip(self._apps, self._original_clients, strict=True):
             app.client.close()
             app.client = original
-        self._set_result_timeout(inf)
+        self._set_patience(inf)
 
-    def _set_result_timeout(self, timeout_s: float) -> None:
+    def _set_patience(self, patience_s: float) -> None:
         for app in self._apps:
-            app.patience_s = timeout_s
+            app.patience_s = patience_s
 
     def advance(self, duration: Duration = 0) -> None:
         """Move the clock forward, and run all jobs that become due, including those that they enqueue.
@@ -105,7 +105,7 @@ class AppInMemory:
                 *self._apps[1:], client=client, clock=SYSTEM_CLOCK, concurrency=100
             )
             running = asyncio.create_task(worker.serve())
-            self._set_result_timeout(inf)
+            self._set_patience(inf)
             try:
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)
@@ -117,7 +117,7 @@ class AppInMemory:
             finally:
                 worker.stop_now()
                 await running
-                self._set_result_timeout(RESULT_TIMEOUT_S)
+                self._set_patience(PATIENCE_S)
 
     async def _wait_until_idle(self, client: AsyncClient, worker: Worker) -> None:
         """Wait until no job is running, and none can start at the current time."""

@@ -20,8 +20,8 @@ from raftq.testing.node_loop import NodeLoop, NodeTask
 from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
 from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.service import queue_gc
 from raftq_cluster.service.facade import Service
-from raftq_cluster.service.queue_gc import PAUSE_S
 from raftq_cluster.service.refusals import Refusal, refusal_of_document
 from raftq_cluster.service.verbs import VERBS, Result, call
 
@@ -56,6 +56,7 @@ class Node:
             RaftqError: the node refused the request.
         """
         try:
+            # Validate and copy the document, as a server does when it parses a request.
             checked = decode(encode(document, "json"), type(document), "json")
             return await self._run(call(self._service, VERBS[verb], checked, "json"))
         except MalformedError as error:
@@ -88,14 +89,14 @@ class Node:
         """Run the node's loop until it is idle. Wake the callers that are done, or would sleep past the next timer."""
         self._loop.run(self._clock.monotonic())
         next_s = self._loop.next_timer_s()
-        for waiter, (task, until_s) in list(self._waiting.items()):
+        for wakeup, (task, until_s) in list(self._waiting.items()):
             if task.is_done or next_s < until_s:
-                waiter.get_loop().call_soon_threadsafe(_wake, waiter)
+                wakeup.get_loop().call_soon_threadsafe(_wake, wakeup)
 
     def _sweep_if_due(self) -> None:
-        """Delete expired tasks if a sweep is due. Real nodes do this in the background every few seconds."""
+        """Sweep the queues with ``gc=`` in their names if that is due. Real nodes do this in the background."""
         now_s = self._clock.monotonic()
-        if now_s - self._swept_s >= PAUSE_S:
+        if now_s - self._swept_s >= queue_gc.PAUSE_S:
             self._swept_s = now_s
             NodeTask(self._loop, self._service.collector.sweep())
             self._run_until_idle()
@@ -106,18 +107,18 @@ class Node:
             if task.is_done:
                 return
             until_s = self._loop.next_timer_s()
-            waiter = asyncio.get_running_loop().create_future()
-            self._waiting[waiter] = _SleepingCall(task, until_s)
+            wakeup = asyncio.get_running_loop().create_future()
+            self._waiting[wakeup] = _SleepingCall(task, until_s)
         sleeping = asyncio.ensure_future(self._clock.sleep_until(until_s))
         try:
-            await asyncio.wait({waiter, sleeping}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({wakeup, sleeping}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             sleeping.cancel()
             with self._lock:
-                del self._waiting[waiter]
+                del self._waiting[wakeup]
                 self._run_until_idle()
 
 
-def _wake(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_result(None)
+def _wake(wakeup: asyncio.Future[None]) -> None:
+    if not wakeup.done():
+        wakeup.set_result(None)

@@ -9,7 +9,7 @@ because asyncio allows only one running task in a thread, and that is the caller
 """
 
 import asyncio
-from asyncio import _get_running_loop, _set_running_loop
+from asyncio import _get_running_loop, _set_running_loop  # exported for other event loops
 from collections import deque
 from collections.abc import Callable, Coroutine
 from heapq import heappop, heappush
@@ -35,13 +35,13 @@ class NodeTask(Generic[T]):
         loop.call_soon(self._step)
 
     def result(self) -> T:
-        """Return the coroutine's result, or raise its exception."""
+        """Return the coroutine's result, or raise its exception. Call this only when ``is_done``."""
         if self._error is not None:
             raise self._error
         return self._result
 
     def cancel(self) -> None:
-        """Cancel the future that the coroutine is waiting for."""
+        """Cancel the future that the coroutine is waiting for. If it waits for none, nothing happens."""
         if self._awaited is not None:
             self._awaited.cancel()
 
@@ -81,13 +81,16 @@ class NodeLoop:
         _set_running_loop(self)  # type: ignore[arg-type] # has all loop methods that are used
         try:
             # Run timers first, so that a new call sees the effects of everything that was due before it.
-            while (is_due := self.next_timer_s() < self._now_s + TICK_S) or self._ready:
-                handle = heappop(self._timers) if is_due else self._ready.popleft()
+            while self._has_due_timer() or self._ready:
+                handle = heappop(self._timers) if self._has_due_timer() else self._ready.popleft()
                 if not handle.cancelled():
                     handle._run()  # noqa: SLF001 - as event loops do
         finally:
             _set_running_loop(outer)
             self._is_running = False
+
+    def _has_due_timer(self) -> bool:
+        return self.next_timer_s() < self._now_s + TICK_S
 
     def next_timer_s(self) -> float:
         """Return when the next timer is due, or infinity if there is none."""

@@ -24,8 +24,8 @@ def raftq_jobs() -> Iterator[Callable[..., AppInMemory]]:
     Call it with the arguments of ``AppInMemory``: ``jobs = raftq_jobs(app)``, and then ``jobs.advance("3d")``.
     """
 
-    def enter(*app: Any, **options: Any) -> AppInMemory:
-        return apps.enter_context(AppInMemory(*app, **options))
+    def enter(*apps: Any, **options: Any) -> AppInMemory:
+        return stack.enter_context(AppInMemory(*apps, **options))
 
-    with ExitStack() as apps:
+    with ExitStack() as stack:
         yield enter

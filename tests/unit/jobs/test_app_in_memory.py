@@ -54,7 +54,7 @@ def test_retries_and_schedules_run_on_the_way(raftq_jobs):
 
 
 def test_a_result_that_cannot_come_while_the_clock_stands_is_not_waited_for(monkeypatch):
-    monkeypatch.setattr(jobs, "RESULT_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(jobs, "PATIENCE_S", 0.01)
     with AppInMemory(app), pytest.raises(TimeoutError, match="is not over yet"):
         fail.enqueue(7).result()
 
@@ -276,4 +276,4 @@ def test_a_wrong_duration_leaves_the_wait_for_results_limited():
     with AppInMemory(app) as in_memory:
         with pytest.raises(ValueError, match="nonsense"):
             in_memory.advance("nonsense")
-        assert app.patience_s == jobs.RESULT_TIMEOUT_S
+        assert app.patience_s == jobs.PATIENCE_S
