@@ -272,7 +272,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         """Return the arguments as the value of a task, and the ids of the *parents*: the jobs among the arguments.
 
         A parent needs the type hint ``Job``, because a worker could not decode it otherwise. ``Arguments.encode``
-        decodes each argument again as a check. So ``encode_hook`` sees all parents, and ``decode_hook`` those with that hint.
+        decodes each argument again as a check: ``encode_hook`` sees all parents, ``decode_hook`` the hinted ones.
         """
         parents: dict[str, Job[Any]] = {}  # by id
         hinted: set[str] = set()

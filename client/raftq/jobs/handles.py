@@ -73,7 +73,7 @@ class Status:
 
 
 def _hide_client(method: Any) -> None:
-    """Remove the parameter ``client`` from the signature that ``help`` and ``mock.create_autospec`` read."""
+    """Remove the parameter ``client`` from the signature that ``help`` and mocks read."""
     signature = inspect.signature(method)
     self, _client, *others = signature.parameters.values()
     method.__signature__ = signature.replace(parameters=[self, *others])
@@ -148,10 +148,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         self.function = function
         self.id = id_
         self.is_new = is_new
-        """False if the key was taken and this is the existing job.
-
-        Always true with ``options(connection=…)``, because the cluster sees such a job only after you commit.
-        """
+        """False if the key was taken and this is the existing job. Always true with ``connection=``, which cannot tell."""
         self.is_in_batch = False  # true while its batch is open, or if the block raised
         self.is_rerun = is_rerun
         """Whether the job was enqueued with ``rerun=True``: it replaces the job with its key, or runs after it."""

@@ -92,7 +92,7 @@ def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zo
     decoded_classes = set(map(type, decoded))
     for item in original:
         # The type hint may convert items on purpose, such as strings to UUIDs. A record has to keep its class.
-        is_converted = type(item) not in decoded_classes and not _has_fields(item)
+        is_converted = type(item) not in decoded_classes and not _fields_of(item)
         if not is_converted and item not in decoded:
             raise TypeError(f"{_format_path(path)}: {item!r} would arrive as something else")
 
@@ -167,9 +167,9 @@ def _compare_mapping_with_record(
         if key not in _accepted_keys(decoded):
             class_name = _class_of(decoded).__name__
             raise TypeError(f"{_format_path(path)}: {class_name} has no field {key}")
-    # Compare only nested records, because the record's validators may change plain values on purpose.
+    # Compare only values that have fields, because the record's validators may change plain values on purpose.
     for key, value in original.items():
-        if _has_fields(decoded_fields.get(key)):
+        if _fields_of(decoded_fields.get(key)):
             compare(value, decoded_fields[key], [*path, key], zones)
 
 
@@ -205,10 +205,6 @@ def _format_path(path: list[str | int]) -> str:
 
 
 # --- the fields of records ----------------------------------------------------------------------
-
-
-def _has_fields(value: Any) -> bool:
-    return bool(_fields_of(value))
 
 
 def _fields_of(value: Any) -> dict[str, Any] | None:

@@ -48,10 +48,7 @@ class JobRules:
 def check_limits(
     queue: str, running: Sequence[int | None], rates: Sequence[str | None], order: Order | None
 ) -> None:
-    """Raise ValueError if an option that is stored in the settings of ``queue`` is invalid.
-
-    ``running`` and ``rates`` each have the limit for the queue and that for a group.
-    """
+    """Raise ValueError if a setting of ``queue`` is invalid. ``running`` and ``rates`` are pairs: in all, per group."""
     if order is not None and order not in get_args(Order):
         raise ValueError(f"{queue}: order= is one of {', '.join(get_args(Order))}")
     for limit in running:

@@ -271,6 +271,7 @@ async def _store_schedule(
         updated = wanted.with_next_due(now_ms if due_ms is None else min(now_ms, due_ms - 1))
         try:
             if task is not None:
+                # Let ``claims`` count only the runs of the changed schedule.
                 change = task.change(value=updated.value(), at=updated.due, reset_claims=True)
                 await client.modify(changes=[change])
             elif updated.due is not None:

@@ -28,10 +28,7 @@ class Ending(IntEnum):
 
 
 class SignalEscalation:
-    """The escalating signals that stop one worker: a request to stop, then SIGABRT, then SIGKILL.
-
-    The request is SIGUSR1 or SIGQUIT, for which ``SupervisedWorker.run`` installs the handlers.
-    """
+    """The signals that stop one worker: a request that ``SupervisedWorker.run`` handles, then SIGABRT, then SIGKILL."""
 
     def __init__(self, drain_s: float) -> None:
         self.ending = Ending.NONE

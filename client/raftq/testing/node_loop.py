@@ -81,16 +81,15 @@ class NodeLoop:
         _set_running_loop(self)  # type: ignore[arg-type] # has all loop methods that are used
         try:
             # Run timers first, so that a new call sees the effects of everything that was due before it.
-            while self._has_due_timer() or self._ready:
-                handle = heappop(self._timers) if self._has_due_timer() else self._ready.popleft()
+            due_before_s = self._now_s + TICK_S
+            while self.next_timer_s() < due_before_s or self._ready:
+                is_due = self.next_timer_s() < due_before_s
+                handle = heappop(self._timers) if is_due else self._ready.popleft()
                 if not handle.cancelled():
                     handle._run()  # noqa: SLF001 - as event loops do
         finally:
             _set_running_loop(outer)
             self._is_running = False
-
-    def _has_due_timer(self) -> bool:
-        return self.next_timer_s() < self._now_s + TICK_S
 
     def next_timer_s(self) -> float:
         """Return when the next timer is due, or infinity if there is none."""
