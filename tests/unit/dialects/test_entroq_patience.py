@@ -213,3 +213,14 @@ async def test_keys_are_forgotten_with_the_token_that_has_used_them() -> None:
     for service in services * (retries.SPENT_KEYS_BATCH + 1):
         await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
     assert [service.load().keys for service in services] == [1, 1]
+
+
+async def test_the_keys_of_a_token_that_only_claims_do_not_pile_up() -> None:
+    service, caller, count = Troubled(), RetryingCaller(), 300
+    await do(service, caller, "Modify", inserts=[{"queue": "/q"}] * count)
+    for _ in range(count):
+        await do(service, caller, "Claim", queues=["/q"])
+    await do(service, caller, "Modify", inserts=[{"queue": "/q"}])
+    forget, _ = service.asked[-1]
+    assert isinstance(forget, op.Forget)
+    assert len(forget.keys) < count

@@ -3,10 +3,14 @@
 EntroQ's clients do not retry a modification whose outcome is unknown, and their workers exit after an unexpected error.
 So the node retries for them while there is no leader, with the same idempotency key, for up to ``RETRY_TIMEOUT_S``. If
 an attempt may have succeeded and the last one fails with a temporary error, the outcome is reported as unknown.
+
+The key of an answered request is *spent*. A later request of the same token deletes spent keys, to free the cluster's
+memory early. That may fail or never happen, which does no harm, because all keys expire.
 """
 
 import asyncio
 import secrets
+from collections import deque
 from typing import Any, Final, TypeGuard
 
 from raftq.wire.codes import CODES
@@ -25,8 +29,10 @@ WAIT_MS: Final = 86_400_000
 # The wait of a retried claim, which only has to learn the outcome of the previous attempt.
 RETRY_WAIT_MS: Final = 1
 _UNKNOWN: Final = "outcome_unknown"
-SPENT_KEYS_BATCH: Final = 64  # idempotency keys are deleted once this many are no longer needed
-SPENT_OWNERS_MAX: Final = 1_000  # the keys of further tokens are left to expire
+SPENT_KEYS_BATCH: Final = 64  # a token's spent keys are deleted once it has this many
+# How many spent keys are remembered for each token, and for how many tokens. Beyond that, the oldest are dropped.
+SPENT_KEYS_MAX: Final = 256
+SPENT_OWNERS_MAX: Final = 1_000
 
 
 class _Attempts:
@@ -45,9 +51,9 @@ class _Attempts:
 
     def final_outcome(self, last: Outcome) -> Outcome:
         """Return the overall outcome: ``last``, or unknown if it is temporary and an earlier attempt may be done."""
-        if not (self._may_be_done and _is_retryable(last)) or last.code == _UNKNOWN:
-            return last
-        return NotDone(_UNKNOWN, f"an earlier try may have been done; the last: {last.detail}")
+        if self._may_be_done and _is_retryable(last) and last.code != _UNKNOWN:
+            return NotDone(_UNKNOWN, f"an earlier try may have been done; the last: {last.detail}")
+        return last
 
 
 def _is_retryable(outcome: Outcome) -> TypeGuard[Refused | NotDone]:
@@ -58,9 +64,8 @@ class RetryingCaller:
     """Retries operations and queries while there is no leader. Many requests share one instance."""
 
     def __init__(self) -> None:
-        # The idempotency keys of finished requests, by owner (the name of the client's token), because a key can be
-        # deleted only with the token that has used it.
-        self._spent: dict[str, list[str]] = {}
+        # The spent keys by owner (the name of a token), because only the token that has used a key can delete it.
+        self._spent: dict[str, deque[str]] = {}
 
     def new_key(self) -> str:
         """Return an unguessable idempotency key, so that no other client can use it first or delete it."""
@@ -125,7 +130,7 @@ class RetryingCaller:
 
     def _mark_spent(self, service: ServiceApi, key: str) -> None:
         """Mark an idempotency key as no longer needed, so that a later request deletes it."""
-        self._spent.setdefault(service.owner, []).append(key)
+        self._spent.setdefault(service.owner, deque(maxlen=SPENT_KEYS_MAX)).append(key)
         if len(self._spent) > SPENT_OWNERS_MAX:
             del self._spent[next(iter(self._spent))]
 
