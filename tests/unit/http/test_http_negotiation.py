@@ -38,6 +38,7 @@ def test_a_content_type_names_a_format_or_none(content_type: str, expected: Form
         ("application/json, application/msgpack;q=0.9", "json"),
         ("application/json;q=0.1, */*;q=0.5", "msgpack"),
         ("application/msgpack;q=0, */*", "json"),
+        ("application/msgpack;q=2, */*", "msgpack"),
         ("text/html, */*;q=0.01", "msgpack"),
         ("text/html", None),
         ("application/json;q=0", None),

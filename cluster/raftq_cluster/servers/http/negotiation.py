@@ -15,6 +15,7 @@ PROBLEM_TYPES: Final[dict[Format, str]] = {
 HEADERS_REMEMBERED: Final = 256  # cached header values; clients send only a few distinct ones
 RANGES_MAX: Final = 32  # media ranges read from one Accept header; further ones are ignored
 _FORMATS: Final[tuple[Format, ...]] = ("json", "msgpack")
+_MALFORMED: Final = ("", 0.0)  # a media range that matches nothing
 
 
 @lru_cache(maxsize=HEADERS_REMEMBERED)
@@ -45,7 +46,10 @@ def answer_format(accept: str, preferred: Format) -> Format | None:
 
 
 def _quality(fmt: Format, ranges: list[tuple[str, float]]) -> float:
-    """Return the quality of the most specific media range that matches a format, or 0 if none matches."""
+    """Return the quality of the most specific media range that matches a format, or 0 if none matches.
+
+    A client that accepts a format's errors, such as ``application/problem+json``, can read that format too.
+    """
     for pattern in (MEDIA_TYPES[fmt], PROBLEM_TYPES[fmt], "application/*", "*/*"):
         qualities = [quality for media_range, quality in ranges if media_range == pattern]
         if qualities:
@@ -58,8 +62,8 @@ def _parse_range(text: str) -> tuple[str, float]:
     try:
         quality = float(_parameter(parameters, "q") or 1)
     except ValueError:
-        return "", 0.0
-    return media_range.strip().lower(), quality if 0 <= quality <= 1 else 0.0
+        return _MALFORMED
+    return (media_range.strip().lower(), quality) if 0 <= quality <= 1 else _MALFORMED
 
 
 def _parameter(parameters: str, name: str) -> str:
