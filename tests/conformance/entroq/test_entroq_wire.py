@@ -191,6 +191,15 @@ async def test_a_stream_that_cannot_be_ends_with_its_error(body: bytes) -> None:
         assert (flags, end["error"]["code"]) == (2, "invalid_argument")
 
 
+async def test_a_stream_of_an_unknown_protocol_ends_with_its_error() -> None:
+    async with serving() as node, node.peer() as peer:
+        headers = STREAM, ("entroq-protocol", "3")
+        answer = await peer.ask("POST", "/api.EntroQ/StreamTasks", *headers, body=b"\0\0\0\0\2{}")
+        assert answer.status == 200
+        ((flags, end),) = frames(answer.body)
+        assert (flags, end["error"]["code"]) == (2, "unimplemented")
+
+
 async def test_bytes_of_other_dialects_are_shown_as_base64() -> None:
     async with serving() as node, node.peer() as peer:
         await peer.ask("POST", "/apps/taskq/q/tasks", body=b"\xff\x00")

@@ -87,13 +87,17 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
         ("POST", f"{CONNECT}/{name}", as_connect(server.connect(method)))
         for name, method in METHODS.items()
     ]
-    return [
+    routes = [
         *rest_routes,
         ("GET", f"{REST}/tasks/stream", as_rest(server.stream_lines)),
         *connect_routes,
         ("POST", f"{CONNECT}/StreamTasks", as_connect(server.stream_envelopes)),
-        ("*", REST + _ANY_SUFFIX, as_rest(_handle_unknown_route)),
-        ("*", CONNECT + _ANY_SUFFIX, as_connect(_handle_unknown_route)),
+    ]
+    refuse = partial(_refuse_route, {path for _, path, _ in routes})
+    return [
+        *routes,
+        ("*", REST + _ANY_SUFFIX, as_rest(refuse)),
+        ("*", CONNECT + _ANY_SUFFIX, as_connect(refuse)),
     ]
 
 
@@ -143,9 +147,10 @@ class _Server:
             body = await self._context.bodies.read(request)
             message = protojson.TASKS.read(_unframe(body))
             documents = await self._list_tasks(call, message)
-        except Refusal as refusal:  # Connect reports it in the end-of-stream message
-            error = errors.connect_json(errors.code_of(refusal), refusal.detail, [])
-            return self._response(_frame_json(END_OF_STREAM, {"error": error}), STREAM_TYPE)
+        except (Refusal, UnsupportedError) as error:
+            # Connect reports the error of a stream in its last envelope, and not in the HTTP status.
+            end = {"error": errors.connect_json(*_describe(error))}
+            return self._response(_frame_json(END_OF_STREAM, end), STREAM_TYPE)
         frames = [_frame(0, bytes(document)) for document in documents]
         return self._response(b"".join((*frames, _frame_json(END_OF_STREAM, {}))), STREAM_TYPE)
 
@@ -159,29 +164,22 @@ class _Server:
         async def handle(request: web.BaseRequest) -> web.StreamResponse:
             try:
                 return await handler(request)
-            except DependencyRefused as refused:
-                code, message = errors.code_of(refused.refusal), str(refused)
-                document = error_format(code, message, refused.details)
-            except Refusal as refusal:
-                code = errors.code_of(refusal)
-                document = error_format(code, refusal.detail, [])
-            except UnsupportedError as error:
-                code = errors.UNIMPLEMENTED
-                document = error_format(code, str(error), [])
+            except (Refusal, DependencyRefused, UnsupportedError) as error:
+                code, message, details = _describe(error)
+                return self._json_response(error_format(code, message, details), code.status)
             except web.RequestPayloadError:
                 code = errors.code_of(Refusal("bad_request", ""))
                 document = error_format(code, "the body is not framed as its headers say", [])
                 response = self._json_response(document, code.status)
                 response.force_close()
                 return response
-            return self._json_response(document, code.status)
 
         return handle
 
     def _start_call(self, request: web.BaseRequest) -> Call:
         service = authenticate(self._context, request)
-        unread = connection_of(request).sending
-        return Call(self._caller, service, _protocol_version(request), unread)
+        response_bytes = connection_of(request).sending
+        return Call(self._caller, service, _protocol_version(request), response_bytes)
 
     async def _read_message(self, request: web.BaseRequest, method: Method) -> Message:
         body = await self._context.bodies.read(request)
@@ -203,11 +201,20 @@ class _Server:
         )
 
 
-async def _handle_unknown_route(request: web.BaseRequest) -> web.StreamResponse:
+def _describe(
+    error: Refusal | DependencyRefused | UnsupportedError,
+) -> tuple[errors.Code, str, list[Json]]:
+    """Return the code, the message and the details of an error."""
+    if isinstance(error, DependencyRefused):
+        return errors.code_of(error.refusal), str(error), error.details
+    if isinstance(error, UnsupportedError):
+        return errors.UNIMPLEMENTED, str(error), []
+    return errors.code_of(error), error.detail, []
+
+
+async def _refuse_route(known_paths: set[str], request: web.BaseRequest) -> web.StreamResponse:
     """Refuse a request that matches no route: 501 if only its HTTP method is wrong, otherwise 404."""
-    known = {REST + route.path for route in ROUTES} | {f"{REST}/tasks/stream"}
-    known |= {f"{CONNECT}/{name}" for name in (*METHODS, "StreamTasks")}
-    if request.path in known:
+    if request.path in known_paths:
         raise UnsupportedError(f"{request.path} does not take {request.method}")
     raise Refusal("not_found", f"there is nothing at {request.path[:100]!r}")
 
@@ -236,7 +243,7 @@ def _parse_query(raw_query: str) -> dict[str, Any]:
                 raise Refusal("invalid", f"{name[:80]}: there is no such field")
         # A list field collects all of its values. Any other field may be given only once.
         items = inner.setdefault(field, []) if protojson.snake_case(field) in _LIST_FIELDS else None
-        if isinstance(items, list):
+        if isinstance(items, list):  # it is a dict if an earlier parameter was, say, ``ids.x``
             items.append(value)
         elif field in inner:
             raise Refusal("invalid", f"{name[:80]}: given twice")
