@@ -37,7 +37,7 @@ TaskqHandler: TypeAlias = Callable[[Context, web.BaseRequest], Awaitable[web.Str
 async def enqueue(context: Context, request: web.BaseRequest) -> web.StreamResponse:
     """``POST /apps/taskq/{queue}/tasks``: insert a task whose value is the raw request body."""
     service = authenticate(context, request)
-    _, _, queue, *_ = path_segments(request)
+    queue, *_ = _segments_after_prefix(request)
     body = await context.bodies.read(request)
     index, outcome = await _run(service, numbered_tasks.enq(service, queue, body))
     (row,) = checked(outcome, index, Modified).inserted
@@ -47,7 +47,7 @@ async def enqueue(context: Context, request: web.BaseRequest) -> web.StreamRespo
 async def dequeue(context: Context, request: web.BaseRequest) -> web.StreamResponse:
     """``POST /apps/taskq/{queue}/tasks/deque`` (TaskQ's spelling): claim a task."""
     service = authenticate(context, request)
-    _, _, queue, *_ = path_segments(request)
+    queue, *_ = _segments_after_prefix(request)
     index, outcome = await _run(service, numbered_tasks.deq(queue))
     rows = checked(outcome, index, Claimed).tasks
     if not rows:
@@ -60,7 +60,7 @@ async def dequeue(context: Context, request: web.BaseRequest) -> web.StreamRespo
 async def acknowledge(context: Context, request: web.BaseRequest) -> web.StreamResponse:
     """``DELETE /apps/taskq/{queue}/tasks/{id}``: delete a dequeued task."""
     service = authenticate(context, request)
-    _, _, queue, _, digits = path_segments(request)
+    queue, _, digits = _segments_after_prefix(request)
     serial = int(digits)
     if serial > SERIAL_MAX:
         return _error_response(context, 400, f"invalid task id: {digits}: value out of range")
@@ -113,6 +113,10 @@ def _fallback_handler(context: Context) -> Handler:
         return _error_response(context, 404, "404 page not found")
 
     return handle
+
+
+def _segments_after_prefix(request: web.BaseRequest) -> list[str]:
+    return path_segments(request)[PREFIX.count("/") :]
 
 
 def _canonical_path(path: str) -> str:

@@ -86,7 +86,7 @@ class ConnectionLimits(Generic[T]):
 
     @property
     def can_send_refusal(self) -> bool:
-        """Whether a refused connection may stay open long enough to receive an error."""
+        """Whether the connection that :meth:`admit` has just refused may stay open to receive its error."""
         return len(self._refused) <= REFUSED_MAX
 
     def admit(
@@ -113,13 +113,13 @@ class ConnectionLimits(Generic[T]):
         if connection.owner == owner or connection not in self._served:
             return None
         refused = None if owner is None else self._slots.take(owner)
-        if refused is not None:
-            owner = None
-        if connection.owner != owner:
+        if owner is not None and refused is None:
             self._release_slot(connection)
             connection.owner = owner
-            if owner is None:
-                self._add_unauthenticated(connection)
+        elif connection.owner is not None:  # it loses the token that it had
+            self._release_slot(connection)
+            connection.owner = None
+            self._add_unauthenticated(connection)
         return refused
 
     def unregister(self, connection: LimitedConnection) -> None:

@@ -23,7 +23,7 @@ class Server:
         connect: creates the asyncio protocol for a new connection.
         address: host and port to listen on; with port 0 the system chooses one, see ``address``.
         tls: returns the TLS context for a new connection; None: connections are not encrypted.
-        needs_tls: returns the error response for a client that connects to a TLS port without TLS.
+        tls_required_error: returns the error response for a client that connects to a TLS port without TLS.
     """
 
     def __init__(
@@ -33,13 +33,13 @@ class Server:
         connect: Callable[[], asyncio.BaseProtocol],
         address: tuple[str, int],
         tls: Callable[[], SSLContext] | None,
-        needs_tls: Callable[[], bytes],
+        tls_required_error: Callable[[], bytes],
     ) -> None:
         self._service = service
         self._limits = limits
         self._connect = connect
         self._address = address
-        self._tls = tls and TlsOptions(tls, needs_tls)
+        self._tls = TlsOptions(tls, tls_required_error) if tls else None
         self._listener: Listener | None = None
 
     @property
@@ -73,9 +73,12 @@ class Server:
         listener.close()
         self._service.drain()
         self._limits.drain()
-        for wait_s in (drain_s, ABORT_WAIT_S):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await self._limits.all_closed.wait()
-            self._limits.abort()
+        await self._wait_until_closed(drain_s)
+        self._limits.abort()
+        await self._wait_until_closed(ABORT_WAIT_S)
         self._limits.stop_sweeps()
+
+    async def _wait_until_closed(self, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._limits.all_closed.wait()

@@ -40,7 +40,7 @@ def id_of(outcome: Any) -> str:
 async def test_operations_that_come_together_share_batches_of_limited_size() -> None:
     service, gathered = CountingService(), GatheredOperations()
     ids = [f"t{number}" for number in range(BATCH_OPERATIONS_MAX + 2)]
-    results = await asyncio.gather(*[gathered.run(service, insert(id_)) for id_ in ids])
+    results = await asyncio.gather(*[gathered.add(service, insert(id_)) for id_ in ids])
     assert [id_of(outcome) for _, outcome in results] == ids
     assert service.batches == [BATCH_OPERATIONS_MAX, 2]
 
@@ -48,8 +48,8 @@ async def test_operations_that_come_together_share_batches_of_limited_size() -> 
 @pytest.mark.asyncio
 async def test_an_operation_that_comes_later_has_a_batch_of_its_own() -> None:
     service, gathered = CountingService(), GatheredOperations()
-    await gathered.run(service, insert("a"))
-    await gathered.run(service, insert("b"))
+    await gathered.add(service, insert("a"))
+    await gathered.add(service, insert("b"))
     assert service.batches == [1, 1]
 
 
@@ -57,14 +57,14 @@ async def test_an_operation_that_comes_later_has_a_batch_of_its_own() -> None:
 async def test_clients_with_different_rights_share_no_batch() -> None:
     gathered = GatheredOperations()
     one, other = CountingService(), CountingService()
-    await asyncio.gather(gathered.run(one, insert("a")), gathered.run(other, insert("a")))
+    await asyncio.gather(gathered.add(one, insert("a")), gathered.add(other, insert("a")))
     assert (one.batches, other.batches) == ([1], [1])
 
 
 @pytest.mark.asyncio
 async def test_a_caller_that_is_gone_disturbs_no_other() -> None:
     service, gathered = CountingService(), GatheredOperations()
-    gone, stays = gathered.run(service, insert("a")), gathered.run(service, insert("b"))
+    gone, stays = gathered.add(service, insert("a")), gathered.add(service, insert("b"))
     gone.cancel()
     _, outcome = await stays
     assert id_of(outcome) == "b"
@@ -77,8 +77,8 @@ async def test_a_fault_of_one_batch_reaches_its_callers_alone() -> None:
             raise ValueError("no")
 
     gathered = GatheredOperations()
-    failing = gathered.run(FaultyService(), insert("a"))
-    _, outcome = await gathered.run(CountingService(), insert("b"))
+    failing = gathered.add(FaultyService(), insert("a"))
+    _, outcome = await gathered.add(CountingService(), insert("b"))
     assert id_of(outcome) == "b"
     with pytest.raises(ValueError, match="no"):
         await failing

@@ -5,7 +5,7 @@ from tests.support.shard_pair import joined_shards
 
 from raftq_cluster.servers.text.batch import Batch
 from raftq_cluster.servers.text.parser import RequestParser
-from raftq_cluster.servers.text.replies import AckFormat
+from raftq_cluster.servers.text.replies import AckEnding
 
 INSERT = b'1 call modify 0 {"inserts": [{"queue": "%b"}]}\n'
 
@@ -22,6 +22,6 @@ INSERT = b'1 call modify 0 {"inserts": [{"queue": "%b"}]}\n'
 async def test_each_shard_gets_a_batch_of_its_own(text, sizes):
     async with joined_shards(mail="mail") as shards:
         service, requests = shards["main"], RequestParser(1_000).feed(text)
-        batch = Batch(service, AckFormat())
+        batch = Batch(service, AckEnding())
         batch.add(requests)
         assert [len(part.operations) for part in batch.split_by_shard(service, requests)] == sizes

@@ -66,7 +66,7 @@ _PART_TYPES: Final = {
     CHANGE: "CHANGE",
     DELETE: "DELETE",
     DEPEND: "DEPEND",
-    TASK: "DEPEND",
+    TASK: "DEPEND",  # the task whose lease a claim of docs shares
     DOC_INSERT: "INSERT",
     DOC_CHANGE: "CHANGE",
     DOC_DELETE: "DELETE",
@@ -113,7 +113,7 @@ def details_of(
     reported_sets: set[tuple[str, str]] = set()
     for part in refusal.failed:
         if isinstance(part, FailedDoc):
-            details += _doc_details(part, _requested_version(part, operation), reported_sets)
+            details += _doc_details(part, _version_to_report(part, operation), reported_sets)
         else:
             details.append(_task_detail(part, operation))
     if protocol == 1:
@@ -147,8 +147,8 @@ def _requested_version_and_queue(
     return version, dict(operation.queues).get(part.id, "")
 
 
-def _requested_version(part: FailedDoc, operation: op.Transact | op.ClaimDocs) -> int:
-    """Return the version that the request gave. A claim or an insert gives none, so return that of the doc's set."""
+def _version_to_report(part: FailedDoc, operation: op.Transact | op.ClaimDocs) -> int:
+    """Return the version to report for a doc: that of the request, or for a claim or an insert that of its set."""
     if isinstance(operation, op.ClaimDocs) or part.part == DOC_INSERT:
         return max(part.version, 0)  # it is -1 if the refusal has no version
     docs = operation.docs
@@ -162,21 +162,21 @@ def _requested_version(part: FailedDoc, operation: op.Transact | op.ClaimDocs) -
 
 
 def _doc_details(
-    part: FailedDoc, requested_version: int, reported_sets: set[tuple[str, str]]
+    part: FailedDoc, version: int, reported_sets: set[tuple[str, str]]
 ) -> Iterator[Json]:
     """Yield the details for a failed doc.
 
-    If another client holds the doc's set, name the set (once) and then the doc, because not all clients know sets.
+    If another client holds the doc's set, name the set (once) and then the doc, because not all clients know sets. These
+    details have the set's current version instead of ``version``.
     """
-    name = (part.namespace, part.key)
-    version = max(part.version, 0)
     if part.reason != CLAIMED:
         identifier: Json = {"id": part.id} if part.id else {"key": part.key}
         yield {
             "type": _PART_TYPES[part.part],
-            "docId": {"namespace": part.namespace, **identifier, "version": requested_version},
+            "docId": {"namespace": part.namespace, **identifier, "version": version},
         }
         return
+    name, version = (part.namespace, part.key), max(part.version, 0)
     if name not in reported_sets:
         reported_sets.add(name)
         yield {

@@ -80,8 +80,8 @@ class _Stream:
         self.service = service
         self.body = bytearray()
         # This call's part of the node's limits: request bytes in memory, and response bytes that are not sent yet.
-        self.received = Holding(shares.received, service.owner)
-        self.unread = Holding(shares.unread, service.owner)
+        self.body_memory = Holding(shares.received, service.owner)
+        self.response_memory = Holding(shares.unread, service.owner)
         self.is_complete = False  # the whole request has arrived
         self.refusal: Refusal | None = None
         self.request_done = asyncio.Event()  # set when the request is complete or refused
@@ -102,7 +102,7 @@ class GrpcConnection(asyncio.Protocol):
         self._limits = context.limits
         self._loop = asyncio.get_running_loop()
         # The bytes in the transport's write buffer while writing is paused.
-        self._unread = Holding(context.service.shares.unread, NO_TOKEN)
+        self._buffer_memory = Holding(context.service.shares.unread, NO_TOKEN)
         self._h2 = H2Connection(_CONFIG)
         self._h2.local_settings = Settings(
             client=False,
@@ -142,7 +142,7 @@ class GrpcConnection(asyncio.Protocol):
         del exc
         for stream in self._streams.values():
             stream.task.cancel()
-        self._unread.release()
+        self._buffer_memory.release()
         self._limits.unregister(self)
 
     def data_received(self, data: bytes) -> None:
@@ -174,18 +174,23 @@ class GrpcConnection(asyncio.Protocol):
         """Stop reading from a client that is not reading, because each of its frames can cause more output."""
         self._can_write = False
         self._transport.pause_reading()
-        self._unread.set(self._transport.get_write_buffer_size())
+        self._buffer_memory.set(self._transport.get_write_buffer_size())
         self._read_deadline_s = self._loop.time() + self._limits.timeouts.idle_s
 
     def resume_writing(self) -> None:
         self._can_write = True
         self._transport.resume_reading()
-        self._unread.release()
+        self._buffer_memory.release()
         self._read_deadline_s = _NEVER
         self._wake_senders()
 
+    # --- LimitedConnection --------------------------------------------------------------------
+
     def sweep(self, now_s: float) -> None:
-        """Abort if the client is not reading or has sent no token in time. Otherwise ping to keep open calls alive."""
+        """Abort if the client is not reading or has sent no token in time.
+
+        Otherwise keep waiting calls alive: send their response headers and a ping, so that proxies see an answer.
+        """
         if min(self._token_deadline_s, self._read_deadline_s) < now_s:
             self.abort()
         elif self._streams and self._ping_at_s < now_s and not self._transport.is_closing():
@@ -209,6 +214,8 @@ class GrpcConnection(asyncio.Protocol):
 
     def abort(self) -> None:
         self._transport.abort()
+
+    # --- writing to the transport -------------------------------------------------------------
 
     def _flush_soon(self) -> None:
         """Write at the end of this turn of the event loop, together with the answers to other calls."""
@@ -256,7 +263,7 @@ class GrpcConnection(asyncio.Protocol):
         refused = self._limits.assign_owner(self, service.owner)
         if refused is not None:
             raise refusal_of(refused)
-        self._unread.transfer_to(service.owner)
+        self._buffer_memory.transfer_to(service.owner)
         self._token_deadline_s = _NEVER
         return service
 
@@ -271,7 +278,7 @@ class GrpcConnection(asyncio.Protocol):
         try:
             if len(stream.body) > maximum:
                 raise over_limit("too_large", "the message is too long", "body_bytes_max", maximum)
-            stream.received.grow(len(event.data))
+            stream.body_memory.grow(len(event.data))
         except Refusal as refusal:
             stream.refusal = refusal
             stream.request_done.set()
@@ -300,8 +307,8 @@ class GrpcConnection(asyncio.Protocol):
     def _on_call_done(self, id_: int, stream: _Stream) -> None:
         """Release the resources of a call whose task has ended, even if it was cancelled before it started."""
         del self._streams[id_]
-        stream.received.release()
-        stream.unread.release()
+        stream.body_memory.release()
+        stream.response_memory.release()
         if self._is_closing:
             self.end()
 
@@ -324,7 +331,9 @@ class GrpcConnection(asyncio.Protocol):
             raise UnsupportedError(
                 f"over gRPC, this server serves protocol 1, not {version[:20]!r}"
             )
-        call = Call(self._caller, stream.service, protocol=1, unread=stream.unread)
+        call = Call(
+            self._caller, stream.service, protocol=1, response_memory=stream.response_memory
+        )
         async for chunk in run_method(call, path.removeprefix(SERVICE), body):
             # Write the previous chunk now, so that a full write buffer pauses this stream.
             if stream.headers_sent:
@@ -339,7 +348,8 @@ class GrpcConnection(asyncio.Protocol):
             window = self._h2.local_flow_control_window(id_) if self._can_write else 0
             if window <= 0:
                 self._flush()
-                stream.unread.set(max(stream.unread.amount, len(remaining)))
+                # A listing has counted its whole size already, and stays in memory until the call ends.
+                stream.response_memory.set(max(stream.response_memory.amount, len(remaining)))
                 async with asyncio.timeout(self._limits.timeouts.idle_s):
                     await self._writable.wait()
                 continue

@@ -85,7 +85,7 @@ async def run_method(call: Call, name: str, body: bytes) -> AsyncIterator[bytes]
 
 def health_response(body: bytes, *, is_ready: bool) -> bytes:
     """Answer a health check of the whole server, or of its one service."""
-    names_this_service = protobuf.write_sized(1, SERVICE.strip("/").encode())
+    names_this_service = protobuf.write_sized(1, SERVICE.strip("/").encode())  # field 1: service
     if _unframe(body) not in (b"", names_this_service):
         raise Refusal("not_found", "this server has one service, api.EntroQ")
     return _frame(_SERVING if is_ready else _NOT_SERVING)
@@ -127,7 +127,7 @@ def _status_with_details(
     return Status(code, message, details=status)
 
 
-async def _encode_response(message: str, document: Json) -> bytes:
+async def _encode_response(type_name: str, document: Json) -> bytes:
     """Encode a response a few rows at a time, so that other requests can run in between.
 
     The parts can be concatenated, because protobuf merges the repeated fields of concatenated messages.
@@ -136,27 +136,27 @@ async def _encode_response(message: str, document: Json) -> bytes:
     for name, item in document.items():
         if not isinstance(item, list):
             packed.append(
-                await _offload_if_large(_json_to_protobuf, message, encode({name: item}, "json"))
+                await _offload_if_large(_json_to_protobuf, type_name, encode({name: item}, "json"))
             )
             continue
         for start in range(0, len(item), ROWS_PER_CHUNK):
             if start:
                 await asyncio.sleep(0)
             text = encode({name: item[start : start + ROWS_PER_CHUNK]}, "json")
-            packed.append(await _offload_if_large(_json_to_protobuf, message, text))
+            packed.append(await _offload_if_large(_json_to_protobuf, type_name, text))
     return b"".join(packed)
 
 
-def _json_to_protobuf(message: str, text: bytes) -> bytes:
+def _json_to_protobuf(type_name: str, text: bytes) -> bytes:
     # Parse integers as floats, because a huge integer then becomes infinity instead of raising an error.
-    return protobuf.write(message, json.loads(text, parse_int=float))
+    return protobuf.write(type_name, json.loads(text, parse_int=float))
 
 
-async def _offload_if_large(function: Callable[[str, bytes], T], message: str, data: bytes) -> T:
+async def _offload_if_large(function: Callable[[str, bytes], T], type_name: str, data: bytes) -> T:
     """Call ``function``, in a thread if ``data`` is large, so that it does not block the event loop."""
     if len(data) > THREAD_THRESHOLD_BYTES:
-        return await asyncio.to_thread(function, message, data)
-    return function(message, data)
+        return await asyncio.to_thread(function, type_name, data)
+    return function(type_name, data)
 
 
 def _frame(message: bytes) -> bytes:

@@ -44,7 +44,7 @@ from raftq_cluster.service.shares import Holding
 from raftq_cluster.service.verbs import check_listing
 
 LISTED_MAX: Final = 100_000  # the most rows in a listing, whatever limit the client asks for
-MEMBERS_NAMED_MAX: Final = 1_000  # the most docs of claimed sets that the details of an error name
+HELD_DOCS_NAMED_MAX: Final = 1_000  # the most docs that an error names as held by other clients
 
 
 class DependencyRefused(Exception):  # noqa: N818 - a refusal is an answer
@@ -61,8 +61,8 @@ class Call(NamedTuple):
 
     caller: RetryingCaller
     service: ServiceApi
-    protocol: int
-    unread: Holding  # counts the size of the response against the shared limit
+    protocol: int  # the version of EntroQ's protocol, 1 or 2
+    response_memory: Holding  # counts the response's bytes against the node's limit
 
 
 async def time(call: Call, _: Message) -> Json:
@@ -91,7 +91,7 @@ async def modify(call: Call, message: Message) -> Json:
     index, outcome = await call.caller.run(service, operation)
     result = _check_outcome(outcome, index, Transacted, operation, call.protocol)
     inserted = _with_sent_values(result.inserted, operation.inserts)
-    changed = await _with_values(call, result.changed, operation.changes)
+    changed = await _with_stored_values(call, result.changed, operation.changes)
     inserted_docs = _with_sent_values(result.docs_inserted, operation.docs.inserts)
     changed_docs = _with_sent_values(result.docs_changed, operation.docs.changes)
     return {
@@ -107,7 +107,7 @@ def _with_sent_values(rows: Sequence[Any], parts: Sequence[Any]) -> list[Any]:
     return [row._replace(value=part.value) for row, part in zip(rows, parts, strict=True)]
 
 
-async def _with_values(
+async def _with_stored_values(
     call: Call, rows: Sequence[TaskRow], changes: Sequence[op.Change]
 ) -> list[TaskRow]:
     """Fill in the values of changed tasks, because a replayed outcome has none and workers still need them.
@@ -162,7 +162,7 @@ async def list_task_rows(call: Call, message: Message) -> list[TaskRow]:
     if claimant:
         now_ms = await call.caller.read(call.service, queries.Time())
         rows = [row for row in rows if row.claimant in ("", claimant) or row.at <= now_ms][:limit]
-    call.unread.grow(check_listing(rows, call.service.limits))
+    call.response_memory.grow(check_listing(rows, call.service.limits))
     return rows
 
 
@@ -187,11 +187,11 @@ async def docs(call: Call, message: Message) -> Json:
         key=query["key_exact"] or None,
         key_start=query["key_start"],
         key_end=query["key_end"],
-        limit=len(ids) or limit,
+        limit=len(ids) or limit,  # a request by ids gets all of them
         omit_values=query["omit_values"],
     )
     rows = await call.caller.read(call.service, docs_query)
-    call.unread.grow(check_listing(rows, call.service.limits))
+    call.response_memory.grow(check_listing(rows, call.service.limits))
     return {"docs": await encode_rows(rows, doc_json)}
 
 
@@ -205,7 +205,7 @@ async def claim_docs(call: Call, message: Message) -> Json:
     try:
         claimed = _check_outcome(outcome, index, DocsClaimed, operation, call.protocol)
     except DependencyRefused as refused:
-        refused.details += await _member_details(call, refused.refusal)
+        refused.details += await _held_docs_details(call, refused.refusal)
         raise
     reply: Json = {"docs": docs_json(claimed.docs)}
     if call.protocol > 1:
@@ -246,13 +246,13 @@ def _check_outcome(outcome: Outcome, index: int, type_: Any, operation: Any, pro
         raise
 
 
-async def _member_details(call: Call, refusal: Refusal) -> list[Json]:
-    """Return error details for the readable docs in claimed sets, because clients of protocol 1 know no sets."""
+async def _held_docs_details(call: Call, refusal: Refusal) -> list[Json]:
+    """Return an error detail for each doc of the sets that other clients hold, because not all clients know sets."""
     details: list[Json] = []
     for part in refusal.failed:
         if not isinstance(part, FailedDoc):
             continue
-        remaining = MEMBERS_NAMED_MAX - len(details)
+        remaining = HELD_DOCS_NAMED_MAX - len(details)
         docs_query = queries.Docs(
             part.namespace,
             ids=(),
@@ -262,7 +262,7 @@ async def _member_details(call: Call, refusal: Refusal) -> list[Json]:
             limit=remaining,
             omit_values=True,
         )
-        try:
+        try:  # without the retries of ``call.caller``, which would delay the error
             rows = (await call.service.read(docs_query)).value if remaining else ()
         except Refusal:  # forbidden, or no leader; report the error without these docs
             continue

@@ -25,9 +25,8 @@ _VARINT: Final = 0
 _FIXED64: Final = 1
 _SIZED: Final = 2  # length-delimited: strings and nested messages
 _FIXED32: Final = 5
-_WIRE_TYPE_BITS: Final = (
-    3  # a field begins with a key: its number, then these bits for the wire type
-)
+# A field begins with a key: its number, then these bits for the wire type.
+_WIRE_TYPE_BITS: Final = 3
 _WIDTHS: Final = {_FIXED64: 8, _FIXED32: 4}
 _VARINT_BITS_MAX: Final = 64
 # The field numbers of google.protobuf.Value, which holds any JSON value in one of these fields.
@@ -94,7 +93,9 @@ def _camel_case(name: str) -> str:
 
 
 def read(message: str, data: bytes) -> Json:
-    """Decode a message into an object for :meth:`MessageType.read`. Integers and booleans become strings.
+    """Decode a request into an object for ``protojson.MessageType.read``. Requests have no enums.
+
+    Integers and booleans become strings, as in a query string, because that method takes only strings and raw JSON.
 
     Raises:
         Refusal: ``bad_request``.
@@ -114,7 +115,7 @@ def _read_message(message: str, data: memoryview) -> Json:
         field = fields.get(number)
         if field is None:  # ignoring a field of a later protocol could change the meaning
             raise ValueError(f"{message} has no field {number} in protocol 1")
-        if wire_type != (_VARINT if field.type in _FROM_VARINT else _SIZED):
+        if wire_type != (_VARINT if field.type in _VARINT_TYPES else _SIZED):
             raise ValueError(f"{message}.{field.name} has another type")
         item = (
             _READERS[field.type](content)
@@ -140,8 +141,10 @@ def _read_fields(data: memoryview) -> Iterator[tuple[int, int, Any]]:
             continue
         if wire_type == _SIZED:
             size, offset = _read_varint(data, offset)
-        else:
+        elif wire_type in _WIDTHS:
             size = _WIDTHS[wire_type]
+        else:
+            raise ValueError(f"there is no wire type {wire_type}")
         if size > len(data) - offset:
             raise ValueError("it is cut short")
         yield number, wire_type, data[offset : offset + size]
@@ -206,7 +209,7 @@ def _read_list(content: memoryview) -> list[Any]:
 
 
 _EMPTY: Final = memoryview(b"")
-_FROM_VARINT: Final = frozenset(("int32", "int64", "bool"))
+_VARINT_TYPES: Final = frozenset(("int32", "int64", "bool"))
 _READERS: Final[dict[str, Callable[[Any], Any]]] = {
     "string": _read_string,
     "int32": _read_integer,
@@ -251,7 +254,7 @@ def _write_field(field: Field, item: Any) -> bytes:
         return write_sized(field.number, item.encode(errors="replace"))
     if field.type == VALUE:
         return write_sized(field.number, _write_value(item))
-    if field.type in _FROM_VARINT:
+    if field.type in _VARINT_TYPES:
         return _write_key(field.number, _VARINT) + _write_varint(int(item))
     fields = _messages()[field.type]
     if isinstance(item, str):  # a name in an enum

@@ -1,8 +1,11 @@
 """Read protobuf-JSON messages strictly, and keep the bytes of task values.
 
-The tables at the end give a *reader* and a default for each field of each message. A reader takes the field's raw JSON
-and its path for error messages, and returns its value. Names may be camelCase or snake_case, an integer may be text,
-and null means the default. Source: protobuf's JSON mapping.
+The tables at the end give a *reader* and a default for each field of each message. A reader takes an item and its path
+for error messages, and returns the field's value. The item is raw JSON, or it comes from a query string or from
+protobuf as a string, a list or a dict.
+
+Names may be camelCase or snake_case, an integer may be text, and null means the default. Source: protobuf's JSON
+mapping.
 """
 
 import re
@@ -176,6 +179,7 @@ TASK_DATA: Final = MessageType(
 TASK_CHANGE: Final = MessageType(
     old_id=_optional(TASK_ID), new_data=_optional(TASK_DATA), mode=_TEXT
 )
+# ``key`` is None if it is missing, because the empty string is a valid key.
 DOC_ID: Final = MessageType(
     namespace=_TEXT, id=_TEXT, key=(text, None), secondary_key=_TEXT, version=_INT32
 )

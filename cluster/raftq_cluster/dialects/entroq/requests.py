@@ -1,7 +1,10 @@
 """Turn EntroQ's messages into operations.
 
-Protocol 1 gives arrival times as instants (``atMs``), protocol 2 as durations from now (``byMs``). An invalid message
-raises a ``Refusal``, a feature that raftq does not have raises ``UnsupportedError`` (status 501).
+EntroQ has two protocol versions. Protocol 1 gives arrival times as instants (``atMs``), protocol 2 as durations from
+now (``byMs``). In both, a client that writes a future arrival time holds the task until then. A *set* is all docs with
+the same namespace and key; clients hold whole sets, not single docs.
+
+An invalid message raises a ``Refusal``. A feature that raftq does not have raises ``UnsupportedError`` (status 501).
 """
 
 from typing import Final
@@ -11,7 +14,13 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.tables.settings import LEASE_MS_MAX
 from raftq_cluster.dialects.entroq.protojson import Message
 from raftq_cluster.service.doc_requests import check_set
-from raftq_cluster.service.names import check_claimant, check_doc_key, check_id, check_queue
+from raftq_cluster.service.names import (
+    check_claimant,
+    check_doc_key,
+    check_id,
+    check_namespace,
+    check_queue,
+)
 from raftq_cluster.service.refusals import Refusal, over_limit
 from raftq_cluster.service.requests import Builder, with_ids
 from raftq_cluster.service.values import check_err, check_value
@@ -68,11 +77,13 @@ def lease_ms_of(duration_ms: int) -> int:
 
 
 class ModifyBuilder:
-    """Builds one modification from a message of one protocol version."""
+    """Builds one modification from a message of one protocol version. ``service`` supplies limits and new ids."""
 
     def __init__(self, service: Builder, protocol: int) -> None:
         self._service = service
         self._protocol = protocol
+        # The kind of arrival with which the client holds a task or a set: for a duration, or until an instant.
+        self._hold = op.LEASE if protocol > 1 else dialect.HOLD_UNTIL
         # Filled while the parts are built: ``(id, queue)`` for each task that must be in a given queue, and the ids of
         # the tasks whose claim count is reset.
         self._queues: list[tuple[str, str]] = []
@@ -120,12 +131,10 @@ class ModifyBuilder:
         if data["id"]:
             check_id(data["id"])
         ms = self._arrival_ms(data)
-        # For an insert, these work like DELAY and AT, but also record the client as the task's claimant.
-        arrival = op.LEASE if self._protocol > 1 else dialect.HOLD_UNTIL
         return op.Insert(
             data["queue"],
             data["id"],
-            arrival,
+            self._hold,  # also without a delay, because EntroQ records the inserting client as the claimant
             ms=max(0, ms),
             value=self._value(data["value"]),
             attempt=self._attempt(data),
@@ -195,7 +204,7 @@ class ModifyBuilder:
     def _doc_target(self, item: Message) -> op.DocTarget:
         if not item["id"] and item["key"] is not None:
             raise UnsupportedError("docs are changed and deleted by id, not by key")
-        check_set(item["namespace"], "", "docs")
+        check_namespace(item["namespace"], "docs.namespace")
         check_id(item["id"])
         return op.DocTarget(item["namespace"], item["id"], item["version"])
 
@@ -240,7 +249,7 @@ class ModifyBuilder:
 
     def _require_unset(self, new: Message, fields: tuple[str, ...]) -> None:
         for field in fields:
-            if new[field] not in (None, "", 0, b"null"):
+            if new[field] not in (None, "", 0, b"null"):  # a task's value is raw JSON
                 raise Refusal(
                     "invalid", "a lease may carry its arrival and nothing else", field=field
                 )
@@ -260,14 +269,15 @@ class ModifyBuilder:
     def _task_arrival(self, data: Message) -> tuple[int, int]:
         """Return ``(arrival, ms)`` for a task change: a future time holds the task, any other releases it."""
         ms = self._arrival_ms(data)
-        if ms <= 0:
-            return op.DELAY, 0
-        return (op.LEASE, ms) if self._protocol > 1 else (dialect.HOLD_UNTIL, ms)
+        return (self._hold, ms) if ms > 0 else (op.DELAY, 0)
 
     def _doc_arrival(self, data: Message) -> tuple[int, int]:
-        """Return ``(arrival, ms)`` as :meth:`_task_arrival` does, but for a set of docs."""
-        arrival, ms = self._task_arrival(data)
-        return (op.KEEP, 0) if arrival == op.DELAY else (arrival, ms)
+        """Return ``(arrival, ms)`` for a write of a doc: a future time holds its set.
+
+        For docs, ``KEEP`` means that the write asks for no lease. The set is released unless another write asks for one.
+        """
+        ms = self._arrival_ms(data)
+        return (self._hold, ms) if ms > 0 else (op.KEEP, 0)
 
     def _value(self, value: bytes | None) -> bytes:
         check_value(value or b"", self._service.limits)
@@ -306,7 +316,15 @@ def claim_docs_of(query: Message, protocol: int, idempotency_key: str) -> op.Cla
     matched = _task_to_match(task)
     claimant = claimant_of(query["claimant"])
     lease_ms = lease_ms_of(query["duration_ms"])
-    return op.ClaimDocs(op.CLAIM_DOCS, idempotency_key, b"", claimant, sets, lease_ms, matched)
+    return op.ClaimDocs(
+        op.CLAIM_DOCS,
+        idempotency_key,
+        mark=b"",
+        claimant=claimant,
+        sets=sets,
+        lease_ms=lease_ms,
+        task=matched,
+    )
 
 
 def _listed_sets(query: Message) -> list[op.SetClaim]:

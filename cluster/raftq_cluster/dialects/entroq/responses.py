@@ -90,6 +90,7 @@ def namespace_json(stats: NamespaceStats) -> Json:
 
 
 def _value(value: bytes, kind: int) -> Raw | str | None:
+    """Return a stored value for a response. Unless it is bytes, it is JSON text, and empty text means null."""
     if kind == BYTES:  # inserted by another protocol; protobuf-JSON writes bytes as base64
         return b64encode(value).decode()
     return Raw(value) if value else None

@@ -178,8 +178,8 @@ class _Server:
 
     def _start_call(self, request: web.BaseRequest) -> Call:
         service = authenticate(self._context, request)
-        response_bytes = connection_of(request).sending
-        return Call(self._caller, service, _protocol_version(request), response_bytes)
+        response_memory = connection_of(request).response_memory
+        return Call(self._caller, service, _protocol_version(request), response_memory)
 
     async def _read_message(self, request: web.BaseRequest, method: Method) -> Message:
         body = await self._context.bodies.read(request)

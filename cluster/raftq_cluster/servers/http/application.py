@@ -1,26 +1,24 @@
 """Bind the table of routes to handlers, and answer each request with the handler for its path.
 
 A handler parses the request, calls the service and writes the response. ``Application.answer`` turns all errors into
-responses and counts requests. Unknown paths and methods have handlers too, so that aiohttp never writes a response of its own.
+responses and counts requests. Unknown paths and methods have handlers too, so that aiohttp never writes a response of
+its own.
 """
 
 import asyncio
 import logging
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final, NamedTuple, cast
 
 from aiohttp import web
 
 from raftq.wire.events import EventsRequest
 from raftq_cluster.servers.http import web_page
-from raftq_cluster.servers.http.authentication import (
-    authenticate,
-    is_authenticated,
-    refuse_other_sites,
-)
+from raftq_cluster.servers.http.authentication import authenticate, check_fetch_site
 from raftq_cluster.servers.http.connection import connection_of
-from raftq_cluster.servers.http.context import Context, Endpoints, Handler
+from raftq_cluster.servers.http.context import Context, Handler, RoutesFactory
 from raftq_cluster.servers.http.events import stream_events, wants_stream
 from raftq_cluster.servers.http.gathered_operations import BATCHED_BODY_BYTES_MAX
 from raftq_cluster.servers.http.listings import send_listing
@@ -67,7 +65,7 @@ class Application:
     aiohttp's own ``web.Application`` would take another 10 µs for each request.
     """
 
-    def __init__(self, context: Context, dialects: Iterable[Endpoints] = ()) -> None:
+    def __init__(self, context: Context, dialects: Iterable[RoutesFactory] = ()) -> None:
         self._context = context
         self._router = web.UrlDispatcher()
         self._by_route: dict[web.AbstractRoute, _Endpoint] = {}
@@ -123,8 +121,9 @@ class Application:
             match = await self._router.resolve(cast("web.Request", request))
             endpoint = self._by_route.get(match.route, _NO_ROUTE)
         try:
+            # Without tokens, nothing else keeps out the pages of other sites; see ``authentication``.
             if context.authenticator.is_open and not endpoint.is_web_page:
-                refuse_other_sites(request)
+                check_fetch_site(request)
             if "Expect" in request.headers:
                 await self._send_continue(request, endpoint)
             response = await endpoint.handler(request)
@@ -144,8 +143,10 @@ class Application:
         """Send ``100 Continue``, unless the request will be refused because it is too large or not authenticated."""
         wanted = request.headers["Expect"].lower() == "100-continue"
         fits = endpoint.has_unlimited_body or self._context.bodies.length_is_allowed(request)
-        if wanted and fits and is_authenticated(self._context, request):
-            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        if wanted and fits:
+            with suppress(Refusal):  # the handler reports it
+                authenticate(self._context, request)
+                await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 def _methods(route: VerbRoute | PageRoute) -> tuple[str, ...]:
@@ -170,6 +171,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
     - All other requests, and any request that may wait, call the service directly.
     """
     verb = VERBS[route.verb]
+    shares = context.service.shares
     has_key = KEY_FIELD in document_fields(verb.request)
     # Claims are not batched, because outside a batch a claim that finds nothing needs no log entry.
     batched_verb = verb if isinstance(verb, OperationVerb) and verb.name != "claim" else None
@@ -195,14 +197,14 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
             and not verb.wait_ms(document)
         ):
             operation = batched_verb.build(service, document, values_fmt)
-            index, outcome = await context.operations.run(service, operation)
+            index, outcome = await context.operations.add(service, operation)
             reply = batched_verb.render(index, outcome, values_fmt)
         elif len(body) > LARGE_BODY_BYTES and not verb.wait_ms(document):
-            async with context.service.shares.change_turns.hold_turn(service.owner):
+            async with shares.change_turns.hold_turn(service.owner):
                 index, reply = await call(service, verb, document, values_fmt)
         else:
             index, reply = await call(service, verb, document, values_fmt)
-        if not context.service.shares.unread.has_room(service.owner):
+        if not shares.unread.has_room(service.owner):
             await _wait_for_room(context, service.owner)
         return context.responses.document(index, reply, answer_fmt)
 
@@ -212,7 +214,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
 async def _wait_for_room(context: Context, owner: str) -> None:
     """Wait until the owner's unread responses are below its share of the limit.
 
-    The request has already been done, so its response can only be delayed, not refused.
+    A write has already been done, so its response can only be delayed. A listing is refused instead (``listings``).
     """
     while not context.service.shares.unread.has_room(owner):  # noqa: ASYNC110 - this wait is rare
         await asyncio.sleep(UNREAD_POLL_S)
@@ -243,7 +245,7 @@ def _query_handler(context: Context, route: VerbRoute) -> Handler:
 
 
 def _page_handler(context: Context, route: PageRoute) -> Handler:
-    """Make the handler of an endpoint for operators, such as ``/metrics``."""
+    """Make the handler of an endpoint that is no verb, such as ``/metrics``. The web page has its own handlers."""
     page = PAGES[route.page]
     known = {name for name, _ in route.parameters}
 

@@ -3,13 +3,14 @@
 This happens before the body is read, so that a client without a valid token cannot send one.
 
 A browser on the node's machine can reach the node, and it runs the scripts of every site that you visit. So a node
-without tokens checks three headers that a script cannot set:
+without tokens checks three headers that a script cannot set. :func:`authenticate` checks the first two:
 
-- ``Sec-Fetch-Site`` tells whether another site has caused a request. Browsers send it also with requests that have no
-  ``Origin``, such as those for images. That site could not read the answer, but it learns whether there was one.
-- ``Origin`` names the site of the page. It must be the address under which the node was called.
-- ``Host`` must be an IP address or a name without a dot. A public site can point its own domain name at this machine
-  (DNS rebinding), and its page would then have the right ``Origin``. But a public domain name always has a dot.
+- ``Origin`` names the site of the page. If it is sent, it must be the address under which the node was called.
+- ``Host`` must not be a public domain name. A site can point its own name at this machine (DNS rebinding), and its page
+  would then have the right ``Origin``. This check refuses all clients, also those that are no browsers.
+- ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
+  The other site could not read the answer, but would learn that there is one. So ``application`` checks this header
+  for endpoints that need no token too. It exempts the web page, to which other sites may link.
 
 Source: RFC 6750; the Fetch standard; Fetch Metadata Request Headers; RFC 9110, section 7.2.
 """
@@ -33,15 +34,15 @@ _OTHER_SITES: Final = ("cross-site", "same-site")
 
 
 def authenticate(context: Context, request: web.BaseRequest) -> ServiceApi:
-    """Return the service with the rights of the request's token.
+    """Return the service with the rights of the request's token, and count the connection as one of that token.
 
     Raises:
-        Refusal: ``unauthenticated``; ``too_busy`` if the token has too many connections; ``forbidden`` if clients need no
-            token, but a web page of another site has sent the request.
+        Refusal: ``unauthenticated``; ``too_busy`` if the token has too many connections; ``forbidden`` if the node has
+            no tokens, and ``Host`` or ``Origin`` is wrong.
     """
     authenticator = context.authenticator
-    if authenticator.is_open:
-        require_same_origin(request, any_host=authenticator.any_host)
+    if authenticator.is_open:  # the node has no tokens
+        _check_host_and_origin(request, any_host=authenticator.any_host)
         return authenticator.without_token
     service = service_of_token(authenticator, request.headers.get(HEADER, ""))
     connection_of(request).assign_owner(service.owner)
@@ -60,17 +61,8 @@ def service_of_token(authenticator: Authenticator, authorization: str) -> Servic
     return authenticator.admit(secret.strip()).service
 
 
-def is_authenticated(context: Context, request: web.BaseRequest) -> bool:
-    """Return whether :func:`authenticate` accepts the request."""
-    try:
-        authenticate(context, request)
-    except Refusal:
-        return False
-    return True
-
-
-def refuse_other_sites(request: web.BaseRequest) -> None:
-    """Refuse a request that another site has caused.
+def check_fetch_site(request: web.BaseRequest) -> None:
+    """Refuse a request whose ``Sec-Fetch-Site`` header says that another site has caused it.
 
     Raises:
         Refusal: ``forbidden``.
@@ -79,19 +71,11 @@ def refuse_other_sites(request: web.BaseRequest) -> None:
         raise Refusal("forbidden", "another site may not use this node, which has no tokens")
 
 
-def require_same_origin(request: web.BaseRequest, *, any_host: bool) -> None:
-    """Refuse a request that a page of another site has sent.
-
-    Args:
-        request: from any program. Programs other than browsers send no ``Origin`` and pass.
-        any_host: accept any ``Host``, because the node was started with ``--insecure``.
-
-    Raises:
-        Refusal: ``forbidden``.
-    """
+def _check_host_and_origin(request: web.BaseRequest, *, any_host: bool) -> None:
+    """Raise ``forbidden`` if one of the two headers is wrong. ``any_host`` is true with the flag ``--insecure``."""
     headers = request.headers
     host = headers.get("Host", "")
-    if not (any_host or _is_local(host)):
+    if not any_host and _may_be_public_domain(host):
         raise Refusal(
             "forbidden",
             f"this node has no tokens, and answers to IP addresses and localhost, not to {host[:100]!r};"
@@ -107,8 +91,9 @@ def require_same_origin(request: web.BaseRequest, *, any_host: bool) -> None:
 
 
 @lru_cache(maxsize=_HOSTS_REMEMBERED)
-def _is_local(host: str) -> bool:
-    if host.startswith("["):  # an IPv6 address
-        return True
+def _may_be_public_domain(host: str) -> bool:
+    """Return whether ``host`` is a name with a dot, other than an IP address or a name below ``localhost``."""
     name = host.partition(":")[0].lower()
-    return "." not in name or name.endswith(".localhost") or not name.strip("0123456789.")
+    is_ipv6 = host.startswith("[")
+    is_ipv4 = not name.strip("0123456789.")
+    return "." in name and not (is_ipv4 or is_ipv6 or name.endswith(".localhost"))

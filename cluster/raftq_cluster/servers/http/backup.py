@@ -7,8 +7,8 @@ missing.
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final, TypeAlias
+from collections.abc import AsyncIterator
+from typing import Final
 
 from aiohttp import web
 
@@ -21,10 +21,6 @@ from raftq_cluster.service.refusals import Refusal
 
 _LOG: Final = logging.getLogger(__name__)
 PIECE_BYTES: Final = 256 * 1024  # how much of an imported file is read at a time
-
-Page: TypeAlias = Callable[
-    [Context, web.BaseRequest, frozenset[str]], Awaitable[web.StreamResponse]
-]
 
 
 async def backup(

@@ -1,7 +1,8 @@
 """Add deadlines and limits to aiohttp's connections.
 
 aiohttp parses requests and sends responses. This module adds a deadline for the headers, one for clients that do not
-read their response, and refusals as problem documents. It knows nothing about routes.
+read their response, and refusals as problem documents. It counts the connection's buffers against the node's limits on
+memory, and hands a connection that begins with HTTP/2 over to gRPC. It knows nothing about routes.
 """
 
 import asyncio
@@ -43,7 +44,10 @@ REFUSED: Final = 3  # the error is sent; waiting for the client to close
 
 
 class Connection(web.RequestHandler):
-    """One connection: aiohttp's protocol class with deadlines and limits."""
+    """One connection: aiohttp's protocol class with deadlines and limits.
+
+    ``http2`` creates the protocol that takes over if the client speaks HTTP/2.
+    """
 
     # Set by ``ConnectionLimits``. The owner is the name of the client's token; None until the client has sent one.
     address: str
@@ -51,16 +55,16 @@ class Connection(web.RequestHandler):
 
     __slots__ = (
         "_body",
+        "_buffer_memory",
         "_http2",
         "_limits",
         "_responses",
-        "_unread",
         "_unsent_bytes",
         "address",
+        "body_memory",
         "deadline",
         "owner",
-        "received",
-        "sending",
+        "response_memory",
         "state",
     )
 
@@ -90,10 +94,10 @@ class Connection(web.RequestHandler):
         self._http2 = http2
         self._responses = responses
         # The bytes in the transport's write buffer while writing is paused.
-        self._unread = Holding(shares.unread, NO_TOKEN)
-        self.sending = Holding(shares.unread, NO_TOKEN)
+        self._buffer_memory = Holding(shares.unread, NO_TOKEN)
+        self.response_memory = Holding(shares.unread, NO_TOKEN)
         """The bytes of the response, which count against a shared limit until they are written."""
-        self.received = Holding(shares.received, NO_TOKEN)
+        self.body_memory = Holding(shares.received, NO_TOKEN)
         """The bytes of the request body, which count against a shared limit until the request is answered."""
         self._body: StreamReader | None = None
         # The size of the write buffer when ``sweep`` last extended the deadline; 0 if not since the last response.
@@ -127,9 +131,9 @@ class Connection(web.RequestHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         """Release the connection's share of all limits. aiohttp cancels a request that is in progress."""
         self.deadline = _NEVER
-        self.received.release()
-        self.sending.release()
-        self._unread.release()
+        self.body_memory.release()
+        self.response_memory.release()
+        self._buffer_memory.release()
         self._limits.unregister(self)
         super().connection_lost(exc)
 
@@ -172,11 +176,11 @@ class Connection(web.RequestHandler):
         """Count the bytes that the client has not read against the shared limit."""
         super().pause_writing()
         if self.transport is not None:
-            self._unread.set(self.transport.get_write_buffer_size())
+            self._buffer_memory.set(self.transport.get_write_buffer_size())
 
     def resume_writing(self) -> None:
         """Stop counting unread bytes, because the peer reads again."""
-        self._unread.release()
+        self._buffer_memory.release()
         super().resume_writing()
 
     def assign_owner(self, owner: str) -> None:
@@ -190,7 +194,7 @@ class Connection(web.RequestHandler):
         refused = self._limits.assign_owner(self, owner)
         if refused is not None:
             raise refusal_of(refused)
-        for holding in (self.received, self.sending, self._unread):
+        for holding in (self.body_memory, self.response_memory, self._buffer_memory):
             holding.transfer_to(owner)
 
     def request_began(self, body: StreamReader) -> None:
@@ -204,12 +208,12 @@ class Connection(web.RequestHandler):
         self.state = IDLE
         self._body = None
         self._unsent_bytes = 0
-        self.received.release()
-        self.sending.release()
+        self.body_memory.release()
+        self.response_memory.release()
         self.deadline = self._loop.time() + self._limits.timeouts.idle_s
 
     def end(self) -> None:
-        """Close the connection now if it is idle. A busy connection is closed after its response."""
+        """Close the connection because the node is stopping: now if it is idle, otherwise after its response."""
         if self.state in (IDLE, REFUSED):
             self.force_close()
         elif self.state == RECEIVING:
@@ -253,7 +257,7 @@ class Connection(web.RequestHandler):
         self.request_ended()
         if isinstance(exc, ConnectionError):
             raise exc  # aiohttp then only closes the connection
-        response = self._responses.problem(_refusal_of(exc), "json")
+        response = self._responses.problem(_refusal_for_error(exc), "json")
         response.force_close()
         return response
 
@@ -285,7 +289,7 @@ def abort_response(request: web.BaseRequest) -> ConnectionResetError:
     return ConnectionResetError("the response was aborted")
 
 
-def _refusal_of(error: BaseException | None) -> Refusal:
+def _refusal_for_error(error: BaseException | None) -> Refusal:
     """Return the refusal for an error of the HTTP parser. Log any other exception as an internal error."""
     if isinstance(error, http_exceptions.LineTooLong):
         what = "the request line or a header field is too long"

@@ -1,4 +1,4 @@
-"""The objects that every handler needs: the service and parts of the server."""
+"""The objects that every handler needs, and the types with which a dialect adds its own handlers to the server."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
@@ -31,9 +31,9 @@ class Context:
 
 
 Handler: TypeAlias = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
-Endpoints: TypeAlias = Callable[[Context], Iterable[tuple[str, str, Handler]]]
+RoutesFactory: TypeAlias = Callable[[Context], Iterable[tuple[str, str, Handler]]]
 """A function that returns the routes of a dialect, as ``(method, path, handler)``."""
-Http2: TypeAlias = Callable[[Context], Callable[[], asyncio.Protocol]]
+Http2Factory: TypeAlias = Callable[[Context], Callable[[], asyncio.Protocol]]
 """A function that returns the protocol factory for HTTP/2 connections.
 
 The factory raises ImportError if an optional dependency is missing.
@@ -43,5 +43,5 @@ The factory raises ImportError if an optional dependency is missing.
 class Dialects(NamedTuple):
     """The protocols of other queues that a server speaks beside raftq's own."""
 
-    over_http: tuple[Endpoints, ...] = ()
-    over_http2: Http2 | None = None
+    over_http: tuple[RoutesFactory, ...] = ()
+    over_http2: Http2Factory | None = None

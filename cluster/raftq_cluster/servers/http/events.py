@@ -31,7 +31,9 @@ PINGS_TO_POSITION: Final = 4
 WRITE_TIMEOUT_S: Final = 10.0  # the timeout for one write; a slower client is disconnected
 _CURSOR: Final = re.compile("[0-9]{1,18}-[0-9]{1,18}")
 _HEADERS: Final = {"X-Accel-Buffering": "no"}  # otherwise nginx buffers the stream
-_NAMED_KINDS: Final = frozenset({"counts"})  # kinds that are sent with an ``event:`` field
+# These kinds are about no task. They get an ``event:`` field, so that a browser does not pass them to ``onmessage``.
+_NAMED_KINDS: Final = frozenset({"counts"})
+_BEFORE_OLDEST: Final = "0"  # the cursor before the oldest event that the node still has
 
 
 def wants_stream(request: web.BaseRequest) -> bool:
@@ -62,7 +64,8 @@ async def stream_events(
         await stream.begin()
         while not context.limits.is_draining:
             text = await stream.next_text(view, document)
-            view = authenticate(context, request).events()  # rights may have changed
+            # Check the token again before writing, because it may have been revoked during the wait.
+            view = authenticate(context, request).events()
             await stream.write(text)
     except Refusal:
         pass  # the client reconnects, and gets the error then
@@ -98,7 +101,7 @@ class _Stream:
         except Refusal as refusal:
             if refusal.code != EVENTS_GONE:
                 raise
-            self._cursor = cursor_text(view.start_cursor("0"))
+            self._cursor = cursor_text(view.start_cursor(_BEFORE_OLDEST))
             return self._cursor_event("missed")
         self._cursor = reply.cursor
         if reply.events:

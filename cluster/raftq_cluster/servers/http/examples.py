@@ -85,7 +85,7 @@ _CLUSTER: Final[Json] = {
     ],
 }
 
-# Two events in the history of that task.
+# Two events in the history of the task ``_ID``.
 _INSERTED: Final[Json] = {
     "cursor": "41-1",
     "at": _NOW_MS,

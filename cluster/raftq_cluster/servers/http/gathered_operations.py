@@ -1,7 +1,7 @@
 """Submit the operations of requests that arrive together as one batch, as the text protocol does for each connection.
 
-The service checks its limits, and the backend packs and finds its operations, once for each batch. That saves a tenth
-of the node's CPU time when 32 connections insert tasks (``scripts/bench http-cpu``).
+Much of the work of service and backend is done once for each batch, whatever its size. So batching saves a tenth of
+the node's CPU time when 32 connections insert tasks (``scripts/bench http-cpu``).
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.service.api import ServiceApi
 
-# Only requests with a body up to this size share a batch, because the backend would split a large batch again.
+# These limits keep a batch small, because the backend would split a large one again. The caller checks the first.
 BATCHED_BODY_BYTES_MAX: Final = 8 * 1024
 BATCH_OPERATIONS_MAX: Final = 64
 
@@ -27,7 +27,7 @@ class GatheredOperations:
         # By service, because each token has its own, which checks the token's rights.
         self._waiting: dict[ServiceApi, list[tuple[Operation, asyncio.Future[Result]]]] = {}
 
-    def run(self, service: ServiceApi, operation: Operation) -> asyncio.Future[Result]:
+    def add(self, service: ServiceApi, operation: Operation) -> asyncio.Future[Result]:
         """Add a small operation to the next batch. Return a future for the log index and the outcome."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Result] = loop.create_future()

@@ -28,9 +28,10 @@ async def send_listing(
         ConnectionResetError: the client read nothing within the idle timeout.
     """
     headers = STALE if is_stale else {}
-    unread = connection_of(request).sending
+    # The encoded pieces count against the node's limit until they are written, or until the request ends.
+    memory = connection_of(request).response_memory
     try:
-        pieces = await encoded(reply, fmt, unread)
+        pieces = await encoded(reply, fmt, memory)
         if len(pieces) == 1:
             return context.responses.raw(pieces[0], MEDIA_TYPES[fmt], index=index, headers=headers)
         size = sum(map(len, pieces))
@@ -39,7 +40,7 @@ async def send_listing(
         await response.prepare(request)
         if request.method == "HEAD":
             return response
-        for piece in drain_pieces(pieces, unread):
+        for piece in drain_pieces(pieces, memory):
             async with asyncio.timeout(context.limits.timeouts.idle_s):
                 await response.write(piece)
     except TimeoutError:

@@ -292,8 +292,8 @@ def _schemas() -> Json:
     omitting_defaults = {*_types_omitting_defaults(Document), *_types_omitting_defaults(Reply)}
     for name in omitting_defaults & schemas.keys():
         for field in schemas[name]["properties"].values():
-            # Move the default into the description, because code generators assume that a field with a default is
-            # always present.
+            # Remove the default, because code generators assume that a field with a default is always present.
+            # Describe it instead, unless it is the obvious one: 0, false or empty.
             if default := field.pop("default", None):
                 field["description"] = f"Default: {msgspec.json.encode(default).decode()}"
     return {name: schemas[name] for name in sorted(schemas)}
@@ -311,10 +311,12 @@ def _schemas_of(*types: type) -> Json:
     """Return the schemas of ``types`` and of their nested types, with the rules that the types cannot express."""
     _, schemas = msgspec.json.schema_components(types, ref_template=_REF)
     for name, schema in schemas.items():
+        # In a listing of tasks, an invalid name is no error and just matches nothing.
+        validates_names = name != "TasksRequest"
         if "description" in schema:
             schema["description"] = _markdown(schema["description"])
         for field, field_schema in schema.get("properties", {}).items():
-            _add_patterns(field, field_schema, is_checked=name != "TasksRequest")
+            _add_patterns(field, field_schema, validates_names=validates_names)
         # List invalid combinations under "not", because code generators would turn alternatives into union types.
         if invalid := _invalid_combinations(name):
             schema["not"] = {"anyOf": invalid}
@@ -338,16 +340,14 @@ def _markdown(docstring: str) -> str:
     return cleandoc(docstring).replace("``", "`")
 
 
-def _add_patterns(field: str, schema: Json, *, is_checked: bool) -> None:
-    """Add the patterns for base64 and for names, which msgspec's schema lacks.
-
-    ``is_checked`` is false for a listing, in which an invalid name is no error and just matches nothing.
-    """
+def _add_patterns(field: str, schema: Json, *, validates_names: bool) -> None:
+    """Add the patterns for base64 and for names, which msgspec's schema lacks."""
     if schema.get("contentEncoding") == "base64":
         schema["pattern"] = _BASE64_PATTERN
     # The schema of one name: that of the items if the field is a list.
     name_schema = schema.get("items", schema)
-    if is_checked and field in _NAME_FIELDS and "maxLength" in name_schema:
+    is_validated = "maxLength" in name_schema  # the names in responses have no limits
+    if validates_names and field in _NAME_FIELDS and is_validated:
         name_schema.setdefault("pattern", _NAME_PATTERN)
 
 

@@ -1,4 +1,4 @@
-"""Endpoints for operators and tools: health checks, metrics, the OpenAPI document.
+"""Endpoints for operators and tools: health checks, metrics, the client's rights, the OpenAPI document, backups.
 
 ``/livez`` answers 200 as long as the process runs. ``/readyz`` does so if there is a leader and this node has caught
 up. While the node stops, ``/readyz`` fails, so that a load balancer sends no more requests. Source: the probes of
@@ -6,6 +6,7 @@ Kubernetes and rqlite.
 """
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from aiohttp import web
@@ -16,7 +17,7 @@ from raftq_cluster.backends.api import Answer
 from raftq_cluster.core.queries import LargestQueues, Query, Time
 from raftq_cluster.observability.metrics import Reading, Sweeps
 from raftq_cluster.servers.http.authentication import authenticate
-from raftq_cluster.servers.http.backup import Page, abandon_import, backup, import_state
+from raftq_cluster.servers.http.backup import abandon_import, backup, import_state
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.openapi import openapi_document
 from raftq_cluster.servers.http.requests import require_answer_format
@@ -42,7 +43,10 @@ async def livez(
 async def readyz(
     context: Context, request: web.BaseRequest, flags: frozenset[str]
 ) -> web.StreamResponse:
-    """Answer the readiness probe: 200 if this node can serve requests, otherwise 503."""
+    """Answer the readiness probe: 200 if this node can serve requests, otherwise 503.
+
+    With ``?noleader``, the answer is 200 unless the node is stopping.
+    """
     del request
     status = context.service.status()
     if context.limits.is_draining:
@@ -126,14 +130,16 @@ async def openapi(
     return context.responses.raw(json.encode(openapi_document()), "application/json")
 
 
-_ALL: Final[tuple[Page, ...]] = (
-    livez,
-    readyz,
-    metrics,
-    token,
-    openapi,
-    backup,
-    import_state,
-    abandon_import,
-)
-PAGES: Final[dict[str, Page]] = {page.__name__: page for page in _ALL}
+# The handler for each ``PageRoute.page``. Its last argument is the set of query parameters that are true.
+PAGES: Final[
+    dict[str, Callable[[Context, web.BaseRequest, frozenset[str]], Awaitable[web.StreamResponse]]]
+] = {
+    "livez": livez,
+    "readyz": readyz,
+    "metrics": metrics,
+    "token": token,
+    "openapi": openapi,
+    "backup": backup,
+    "import_state": import_state,
+    "abandon_import": abandon_import,
+}

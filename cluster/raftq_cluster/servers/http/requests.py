@@ -23,14 +23,14 @@ T = TypeVar("T")
 NAME_CHARS_SHOWN_MAX: Final = 100  # an error quotes at most this much of a parameter's name
 KEY_HEADER: Final = "Idempotency-Key"
 KEY_FIELD: Final = "idempotency_key"
-# The values of a boolean parameter. A parameter without a value, such as ``?paused``, is true.
+# The values that ``read_flags`` accepts. A flag without a value, such as ``?paused``, is true.
 BOOLEAN_VALUES: Final = {"true": True, "false": False, "": True}
 # The most parameters in a query string: twice the number of ids that a listing may name.
 PARAMETERS_MAX: Final = 2_000
 
 
 class BodyReader:
-    """Reads request bodies. One limit applies to each body, another to the bodies of all unanswered requests."""
+    """Reads request bodies, each of at most ``body_bytes_max`` bytes and within ``timeout_s`` seconds."""
 
     def __init__(self, body_bytes_max: int, timeout_s: float) -> None:
         self._body_bytes_max = body_bytes_max
@@ -58,14 +58,15 @@ class BodyReader:
         return length is None or length <= self._body_bytes_max
 
     async def _receive(self, request: web.BaseRequest) -> bytes:
-        """Read a body that is still arriving, and count it against the limit on all unanswered requests.
+        """Read a body that is still arriving. Raise ``too_busy`` if the node's memory for such bodies is used up.
 
-        A body with a ``Content-Length`` is counted in advance; any other body is counted as its chunks arrive.
+        A body with a ``Content-Length`` is counted in advance, any other as its chunks arrive. The connection gives the
+        memory back when the request ends.
         """
         if not self.length_is_allowed(request):
             raise self._too_large()
-        received = connection_of(request).received
-        received.grow(request.content_length or 0)
+        memory = connection_of(request).body_memory
+        memory.grow(request.content_length or 0)
         body = bytearray()
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -74,7 +75,7 @@ class BodyReader:
                     if len(body) > self._body_bytes_max:
                         raise self._too_large()
                     if request.content_length is None:
-                        received.grow(len(chunk))
+                        memory.grow(len(chunk))
         except TimeoutError:
             raise Refusal(
                 "request_timeout", f"the body did not arrive within {self._timeout_s:g} s"

@@ -40,9 +40,9 @@ class WholeResponse(web.StreamResponse):
     status: int = 0
     keep_alive: bool | None = None
 
-    def __init__(self, status: int, fields: str, body: bytes) -> None:
+    def __init__(self, status: int, header_lines: str, body: bytes) -> None:
         self.status = status
-        self._fields = fields
+        self._header_lines = header_lines
         self._whole_body = body
 
     def force_close(self) -> None:
@@ -53,11 +53,13 @@ class WholeResponse(web.StreamResponse):
         if self.keep_alive is None:
             self.keep_alive = request.keep_alive
         version, body, connection = request.version, self._whole_body, ""
+        # The header ``Connection`` is needed only to depart from the default of the client's HTTP version.
         keeps_alive_by_default = version == HttpVersion11
         if self.keep_alive != keeps_alive_by_default:
             connection = f"Connection: {'keep-alive' if self.keep_alive else 'close'}\r\n"
         head = (
-            f"HTTP/{version[0]}.{version[1]} {self.status} {_REASONS[self.status]}\r\n{self._fields}{connection}"
+            f"HTTP/{version[0]}.{version[1]} {self.status} {_REASONS[self.status]}\r\n"
+            f"{self._header_lines}{connection}"
             f"Content-Length: {len(body)}\r\nDate: {_date(int(time.time()))}\r\n\r\n"
         ).encode()
         if request.method == "HEAD":
@@ -77,14 +79,14 @@ class Responses:
 
     def __init__(self, node_id: str, index: Callable[[], int]) -> None:
         self._index = index
-        self._fields = {
+        self._headers = {
             "X-Raftq-Node": node_id,
             "Cache-Control": "no-store",
             "Server": SERVER,
             "Cross-Origin-Resource-Policy": "same-origin",  # pages of other sites cannot embed answers
             "X-Content-Type-Options": "nosniff",
         }
-        self._header_lines = _header_lines(self._fields)
+        self._header_lines = _header_lines(self._headers)
 
     def document(self, index: int, document: object, fmt: Format) -> WholeResponse:
         """Return a response with a document that reflects the state at the log index ``index``."""
@@ -100,7 +102,7 @@ class Responses:
         headers: Mapping[str, str] | None = None,
     ) -> WholeResponse:
         """Return a response with this body. ``index`` defaults to the log index that this node has applied."""
-        lines = _header_lines({**self._fields, **headers}) if headers else self._header_lines
+        lines = _header_lines({**self._headers, **headers}) if headers else self._header_lines
         applied = self._index() if index is None else index
         first = f"X-Raftq-Index: {applied}\r\nContent-Type: {content_type}\r\n"
         return WholeResponse(status, first + lines, body)
@@ -109,12 +111,12 @@ class Responses:
         self, content_type: str, headers: Mapping[str, str] = MappingProxyType({})
     ) -> web.StreamResponse:
         """Return a streaming response, which the caller must prepare and write."""
-        fields = self._all_fields({"Content-Type": content_type, **headers})
-        return web.StreamResponse(headers=fields)
+        all_headers = self._all_headers({"Content-Type": content_type, **headers})
+        return web.StreamResponse(headers=all_headers)
 
     def empty(self, status: int, headers: Mapping[str, str]) -> web.Response:
         """Return a response without a body."""
-        return web.Response(status=status, headers=self._all_fields(headers))
+        return web.Response(status=status, headers=self._all_headers(headers))
 
     def problem(
         self, refusal: Refusal, fmt: Format, headers: Mapping[str, str] | None = None
@@ -134,21 +136,21 @@ class Responses:
         """Return the raw bytes of an error response with ``Connection: close``, to write directly to a transport."""
         problem = refusal.problem()
         body = encode(problem, "json")
-        fields = {
+        headers = {
             "Content-Type": PROBLEM_TYPES["json"],
             "Content-Length": str(len(body)),
             "Connection": "close",
             **retry_headers(problem),
         }
-        lines = _header_lines(self._all_fields(fields))
+        lines = _header_lines(self._all_headers(headers))
         return f"HTTP/1.1 {problem.status} {problem.title}\r\n{lines}\r\n".encode() + body
 
-    def _all_fields(self, headers: Mapping[str, str]) -> dict[str, str]:
-        return {"X-Raftq-Index": str(self._index()), **self._fields, **headers}
+    def _all_headers(self, headers: Mapping[str, str]) -> dict[str, str]:
+        return {"X-Raftq-Index": str(self._index()), **self._headers, **headers}
 
 
-def _header_lines(fields: Mapping[str, str]) -> str:
-    return "".join(f"{name}: {value}\r\n" for name, value in fields.items())
+def _header_lines(headers: Mapping[str, str]) -> str:
+    return "".join(f"{name}: {value}\r\n" for name, value in headers.items())
 
 
 @lru_cache(maxsize=1)

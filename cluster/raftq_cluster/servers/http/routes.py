@@ -4,7 +4,7 @@ The document of a POST or PUT request comes from its body, unless the path has f
 any other request comes from its query string and its path.
 
 A *verb* route leads to a request that the text protocol also has. A *page* is an endpoint that only HTTP has, such as
-``/metrics``.
+``/metrics``. The routes of the web page are not in this table.
 """
 
 import re
@@ -15,7 +15,7 @@ from raftq.wire.export_file import MEDIA_TYPE, AbandonReply, ImportReply
 from raftq.wire.tokens import TokenReply
 
 # Groups of error codes that routes can return. ``unauthenticated`` occurs only on a node with a tokens file.
-_READ_ERRORS: Final = (
+_REQUEST_ERRORS: Final = (
     "unauthenticated",
     "forbidden",
     "bad_request",
@@ -24,13 +24,19 @@ _READ_ERRORS: Final = (
     "too_large",
     "too_busy",
 )
-_BODY_ERRORS: Final = (*_READ_ERRORS, "unsupported_media_type", "request_timeout")
+_BODY_ERRORS: Final = (*_REQUEST_ERRORS, "unsupported_media_type", "request_timeout")
 _WRITE_ERRORS: Final = (*_BODY_ERRORS, "idempotency_key_reused", "unavailable", "outcome_unknown")
 
 _MEMBER_ERRORS: Final = ("member_not_found", "change_refused", "unavailable", "outcome_unknown")
 
-_TOKEN_ERRORS: Final = ("unauthenticated", "forbidden", "bad_request", "invalid", "too_busy")
-_BACKUP_ERRORS: Final = (*_TOKEN_ERRORS, "unavailable")
+_AUTHENTICATED_PAGE_ERRORS: Final = (
+    "unauthenticated",
+    "forbidden",
+    "bad_request",
+    "invalid",
+    "too_busy",
+)
+_EXPORT_AND_IMPORT_ERRORS: Final = (*_AUTHENTICATED_PAGE_ERRORS, "unavailable")
 _IMPORT_ERRORS: Final = ("not_acceptable", "import_refused", "outcome_unknown")
 
 
@@ -42,7 +48,7 @@ class VerbRoute:
     path: str
     verb: str
     # The error codes that the route can return, besides ``internal``.
-    refuses: tuple[str, ...] = (*_READ_ERRORS, "unavailable")
+    refuses: tuple[str, ...] = (*_REQUEST_ERRORS, "unavailable")
     summary: str
     streams: bool = False  # whether it streams to clients that accept ``text/event-stream``
 
@@ -107,20 +113,20 @@ VERB_ROUTES: Final = (
     VerbRoute(
         path="/v1/tasks/{id}",
         verb="task",
-        refuses=(*_READ_ERRORS, "task_not_found", "unavailable"),
+        refuses=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
         summary="Get one task, or wait until it changes",
     ),
     VerbRoute(path="/v1/tasks/{id}/history", verb="history", summary="List the events of one task"),
     VerbRoute(
         path="/v1/tasks/{id}/reason",
         verb="reason",
-        refuses=(*_READ_ERRORS, "task_not_found", "unavailable"),
+        refuses=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
         summary="Say why no worker works on a task",
     ),
     VerbRoute(
         path="/v1/events",
         verb="events",
-        refuses=(*_READ_ERRORS, "events_gone", "unavailable"),
+        refuses=(*_REQUEST_ERRORS, "events_gone", "unavailable"),
         summary="Follow the events of tasks and settings",
         streams=True,
     ),
@@ -128,14 +134,14 @@ VERB_ROUTES: Final = (
     VerbRoute(
         path="/v1/failure",
         verb="failure",
-        refuses=(*_READ_ERRORS, "task_not_found", "unavailable"),
+        refuses=(*_REQUEST_ERRORS, "task_not_found", "unavailable"),
         summary="Explain an error: what its tasks share, and what changed before",
     ),
     VerbRoute(path="/v1/needs", verb="needs", summary="List the problems that need an operator"),
     VerbRoute(
         path="/v1/workers",
         verb="workers",
-        refuses=_READ_ERRORS,
+        refuses=_REQUEST_ERRORS,
         summary="List the workers that ask for tasks",
     ),
     VerbRoute(path="/v1/series", verb="series", summary="Count the work of the last hour"),
@@ -157,7 +163,7 @@ VERB_ROUTES: Final = (
     VerbRoute(
         path="/v1/cluster",
         verb="cluster",
-        refuses=_READ_ERRORS,
+        refuses=_REQUEST_ERRORS,
         summary="List the members of the cluster, as this node sees them",
     ),
     VerbRoute(
@@ -171,7 +177,7 @@ VERB_ROUTES: Final = (
         method="DELETE",
         path="/v1/cluster/members/{id}",
         verb="remove_member",
-        refuses=(*_READ_ERRORS, *_MEMBER_ERRORS),
+        refuses=(*_REQUEST_ERRORS, *_MEMBER_ERRORS),
         summary="Remove a member from the cluster",
     ),
     VerbRoute(
@@ -185,7 +191,7 @@ VERB_ROUTES: Final = (
         method="POST",
         path="/v1/cluster/members/{id}/promote",
         verb="promote_member",
-        refuses=(*_READ_ERRORS, *_MEMBER_ERRORS),
+        refuses=(*_REQUEST_ERRORS, *_MEMBER_ERRORS),
         summary="Make a learner a voter",
     ),
     VerbRoute(
@@ -233,7 +239,7 @@ PAGE_ROUTES: Final = (
         needs_token=True,
         parameters=(("stale", "Export what this node has applied, without asking the others."),),
         media_types=(MEDIA_TYPE,),
-        refuses=_BACKUP_ERRORS,
+        refuses=_EXPORT_AND_IMPORT_ERRORS,
         summary="Export the whole state as one file",
     ),
     PageRoute(
@@ -248,7 +254,7 @@ PAGE_ROUTES: Final = (
         body_type=MEDIA_TYPE,
         reply=ImportReply,
         refuses=(
-            *_BACKUP_ERRORS,
+            *_EXPORT_AND_IMPORT_ERRORS,
             *_IMPORT_ERRORS,
             "unsupported_media_type",
             "request_timeout",
@@ -262,7 +268,7 @@ PAGE_ROUTES: Final = (
         page="abandon_import",
         needs_token=True,
         reply=AbandonReply,
-        refuses=(*_BACKUP_ERRORS, *_IMPORT_ERRORS),
+        refuses=(*_EXPORT_AND_IMPORT_ERRORS, *_IMPORT_ERRORS),
         summary="Delete the data of an unfinished import",
     ),
     PageRoute(
@@ -270,7 +276,7 @@ PAGE_ROUTES: Final = (
         page="token",
         needs_token=True,
         reply=TokenReply,
-        refuses=(*_TOKEN_ERRORS, "not_acceptable"),
+        refuses=(*_AUTHENTICATED_PAGE_ERRORS, "not_acceptable"),
         summary="Get the name and the rights of the token in this request",
     ),
     PageRoute(
@@ -297,7 +303,7 @@ PAGE_ROUTES: Final = (
         page="metrics",
         needs_token=True,
         media_types=("text/plain", "application/openmetrics-text"),
-        refuses=_TOKEN_ERRORS,
+        refuses=_AUTHENTICATED_PAGE_ERRORS,
         summary="Metrics for Prometheus",
     ),
     PageRoute(

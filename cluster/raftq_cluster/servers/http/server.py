@@ -57,7 +57,7 @@ class HttpServer(Server):
             limits=limits,
             metrics=metrics,
         )
-        http2 = dialects.over_http2 and dialects.over_http2(context)
+        http2 = dialects.over_http2(context) if dialects.over_http2 else None
         application = Application(context, dialects.over_http)
         # Cancel a handler when its client disconnects. Otherwise a waiting claim could take a task for that client.
         server = web.Server(application.answer, handler_cancellation=True)
@@ -65,9 +65,9 @@ class HttpServer(Server):
         def connect() -> Connection:
             return Connection(limits, service.shares, responses, server, http2=http2, loop=loop)
 
-        def needs_tls() -> bytes:
+        def tls_required_error() -> bytes:
             return responses.final_response(
                 Refusal("bad_request", "this port speaks TLS: https://")
             )
 
-        super().__init__(service, limits, connect, (host, port), tls, needs_tls)
+        super().__init__(service, limits, connect, (host, port), tls, tls_required_error)

@@ -113,13 +113,13 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
         document = read_document(await context.bodies.read(request), SignInRequest, "json")
         return responses.raw(encode(await context.authenticator.sign_in(document)), _JSON)
 
-    addresses = (
-        (PREFIX + "{name:(?s:.*)}", send_file),
+    get_routes = (
+        (PREFIX + "{name:(?s:.*)}", send_file),  # any path below the prefix, even with line feeds
         (PREFIX[:-1], redirect_to_page),
         ("/", redirect_to_page),
     )
-    return [
+    return [  # the first route that matches wins
         ("GET", PREFIX + "providers", providers),
         ("POST", PREFIX + "sign-in", sign_in),
-        *((method, path, handler) for path, handler in addresses for method in ("GET", "HEAD")),
+        *((method, path, handler) for path, handler in get_routes for method in ("GET", "HEAD")),
     ]

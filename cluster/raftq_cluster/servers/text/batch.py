@@ -19,7 +19,7 @@ from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.limits import REPLIES_AT_ONCE
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE, Request
-from raftq_cluster.servers.text.replies import AckFormat, Renderer
+from raftq_cluster.servers.text.replies import AckEnding, Renderer
 from raftq_cluster.service import numbered_tasks, verbs
 from raftq_cluster.service.api import ServiceApi, Shards
 from raftq_cluster.service.names import check_queue
@@ -88,7 +88,7 @@ class Batch:
 
     Args:
         service: the service with the client's rights.
-        ending: the last byte of ``acked`` replies, which is looked up when a reply is rendered.
+        ending: the last byte of this connection's ``acked`` replies, which differs for TaskQ's Go client.
     """
 
     __slots__ = (
@@ -103,7 +103,7 @@ class Batch:
         "waits",
     )
 
-    def __init__(self, service: ServiceApi, ending: AckFormat) -> None:
+    def __init__(self, service: ServiceApi, ending: AckEnding) -> None:
         self.service = service
         self.ending = ending
         self.operations: list[Operation] = []
@@ -116,8 +116,8 @@ class Batch:
         # If the stream is broken: the error to send after all other replies, before the connection is closed.
         self.final_response = b""
 
-    def add(self, requests: Iterable[Request]) -> None:
-        """Add requests up to the first ``auth``. Later requests need a new batch, because they have other rights.
+    def add(self, requests: Iterator[Request]) -> None:
+        """Add requests up to the first ``auth``. Later requests stay in the iterator, because they have other rights.
 
         An invalid request gets an error reply and does not raise.
         """
@@ -135,8 +135,11 @@ class Batch:
                 return
 
     def split_by_shard(self, shards: Shards, requests: Sequence[Request]) -> Iterable["Batch"]:
-        """Split the operations into one batch for each shard, so that a slow shard does not delay the other replies."""
-        # Except in a ``call``, the name in a request for an operation is that of its queue.
+        """Split the operations into one batch for each shard, so that a slow shard does not delay the other replies.
+
+        Waits, queries and immediate replies stay in this batch.
+        """
+        # A shortcut for speed: if all requests name one queue, they have one shard. A ``call`` names a verb instead.
         names = set(map(_name_of, requests))
         is_one_queue = len(names) == 1 and _CALL not in map(_verb_of, requests)
         groups = shards.split(self.operations, self.reply_specs, is_one_queue=is_one_queue)
@@ -259,6 +262,7 @@ def _too_large(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
 
 
 def _broken(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
+    """Set the error with which the connection ends. ``rest`` is the parser's message."""
     del name
     batch.final_response = replies.error_line(rid, rest)
 

@@ -1,13 +1,12 @@
 """Slow down a connection whose requests take much CPU time, so that it does not delay other clients.
 
-A batch is *long* if starting it takes more than ``LONG_BATCH_S`` of CPU time. That has two effects, which end at
-different times:
+A connection *starts* a batch of requests by decoding them and passing them to the service. The batch is *long* if that
+takes more than ``LONG_BATCH_S`` of CPU time. The connection times only batches of large requests and the batch after a
+long one, because reading the CPU clock is costly. A long batch has two effects:
 
-- Until a batch is not long, the connection makes smaller batches, and starts pending ones in turns with other clients.
-- Until all its requests are answered, the connection is *throttled*: it keeps fewer requests in flight, and counts as
-  one of its owner's slow requests in progress (``service.turns``).
-
-For small requests, the connection only reads the pacer's attributes, because calls would slow down every request.
+- The next batch is smaller, and waits for its turn among the slow requests of all clients (``service.turns``).
+- The connection is *throttled* until all its requests are answered. It keeps fewer requests in flight, and counts as a
+  slow request of its *owner*, the name of its client's token.
 """
 
 from raftq_cluster.servers.text.limits import (
@@ -31,12 +30,13 @@ class BatchPacer:
 
         # ``record_batch`` sets these.
         self.was_long = False  # whether the last batch was long
-        self.batch_max = BATCH_REQUESTS_MAX  # 0 if even a single request would be long
+        # How many requests may start at once. With 0, they start one by one, and each must wait for its turn.
+        self.batch_max = BATCH_REQUESTS_MAX
 
         # ``throttle`` and ``end_throttle`` set these.
         self.is_throttled = False
         self.in_flight_max = IN_FLIGHT_MAX
-        self._throttled_owner = ""  # stored because the connection's owner can change meanwhile
+        self._throttled_owner = ""  # stored because the client may send another token meanwhile
 
     def record_batch(self, request_count: int, took_s: float) -> None:
         """Set the size of the next batch from the CPU time that starting this batch took."""

@@ -1,7 +1,9 @@
 """The deadlines of one client: to send a token, to complete a large request, to read its replies, and to close.
 
-Requests and replies do not move the deadlines, because that would slow down every request. Instead, each sweep reports
-the sizes of the connection's buffers, and a change since the last sweep counts as progress. Pure.
+Requests and replies do not move the deadlines, because that would slow down every request. Instead, a periodic check,
+the *sweep*, reports the sizes of the connection's buffers. The client has made progress if more of a request has
+arrived since the last sweep, or if fewer replies are unread. A connection *lingers* when it has written its last reply
+and waits for the client to close. Pure.
 """
 
 from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts
@@ -36,6 +38,7 @@ class ClientDeadlines:
 
     def record_incomplete(self, now_s: float, incomplete_bytes: int, *, is_reading: bool) -> None:
         """Record how much of an incomplete request has arrived, and extend its deadline unless it has stalled."""
+        # A smaller request has no deadline, because it takes none of the node's shared memory.
         is_large = incomplete_bytes >= COUNTED_BYTES
         # While the node does not read, the client is not to blame for the lack of progress.
         has_stalled = is_large and is_reading and incomplete_bytes == self._incomplete_bytes

@@ -94,7 +94,7 @@ class Connection(asyncio.Protocol):
         self._has_received_eof = False
         self._detects_go_client = acked_ends == "auto"
         if acked_ends == "space":
-            self._session.ack_ending.text = replies.SPACE
+            self._session.ack_ending.byte = replies.SPACE
 
         # Starting requests.
         self._pending: list[Request] = []
@@ -146,12 +146,11 @@ class Connection(asyncio.Protocol):
             return
         held_bytes_before = self._parser.held_bytes
         requests = self._parser.feed(data)
-        # Negative if ``data`` completes a buffered request, whose earlier bytes then count towards this batch.
-        buffer_growth_bytes = self._parser.held_bytes - held_bytes_before
+        completed_bytes = held_bytes_before + len(data) - self._parser.held_bytes
         if self._detects_go_client and self._parser.sends_nul_after_ack:
-            self._session.ack_ending.text = replies.SPACE
+            self._session.ack_ending.byte = replies.SPACE
         if requests:
-            self._start_or_queue(requests, len(data) - buffer_growth_bytes)
+            self._start_or_queue(requests, completed_bytes)
         self._proceed()
 
     def eof_received(self) -> bool:
@@ -174,7 +173,7 @@ class Connection(asyncio.Protocol):
         self._stop_writing()
 
     def resume_writing(self) -> None:
-        """Resume writing replies and starting requests."""
+        """Resume writing replies and starting requests. Besides the transport, a timer of ``_flush`` calls this."""
         self._unread.release()
         self._is_writable = True
         self._session.is_paused = False
@@ -211,6 +210,7 @@ class Connection(asyncio.Protocol):
     # --- requests -----------------------------------------------------------------------------
 
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
+        # No need to ask ``_may_start``: bytes are read only while it is true.
         can_start = self._rate_limit is None and not self._pending
         if can_start and len(requests) <= self._pacer.batch_max:
             self._start_batch(requests, size_bytes)
@@ -269,7 +269,7 @@ class Connection(asyncio.Protocol):
             return
         requests = self._pending[:count]
         del self._pending[:count]
-        # Charge all pending bytes to the first batch. That is enough, because reading resumes only after the last.
+        # Charge all pending bytes to the first batch. That is enough, because nothing is read while requests are pending.
         charged_bytes, self._pending_bytes = self._pending_bytes, 0
         self._start_batch(requests, charged_bytes)
         self._proceed()

@@ -25,9 +25,11 @@ QUERIES_AT_ONCE: Final = 16
 WRITE_HIGH_BYTES: Final = 256 * 2**10
 # How many replies are rendered between two checks of the size of the next write.
 REPLIES_AT_ONCE: Final = 16
-# A connection's request bytes are rounded down to a multiple of this before they count against the node's limit.
+# A connection's request bytes are rounded down to a multiple of this before they count against the node's limit, so
+# that small requests need no counting. An incomplete request that counts has a deadline, ``Timeouts.unsent_s``.
 COUNTED_BYTES: Final = 16 * 2**10
-# How often a connection checks whether it can write again, while its token has too many unread replies.
+# All connections of one token share a limit on the memory for unread replies (``service.shares``). While it is reached,
+# a connection checks this often whether it can write again.
 UNREAD_POLL_S: Final = 0.05
 
 
@@ -36,7 +38,7 @@ class Timeouts:
     """How long the server waits for a client, in seconds. Tests use shorter times."""
 
     unread_s: float = 30.0  # for the client to read more of its replies
-    unsent_s: float = 30.0  # for the client to send more of a large request
+    unsent_s: float = 30.0  # for the client to send more of an incomplete request
     linger_s: float = 2.0  # for the client to read the last reply and close the connection
     token_s: float = 10.0  # for the client to send a token, if the node has a tokens file
     sweep_s: float = 1.0  # interval between deadline checks; a timeout can fire this much late

@@ -4,7 +4,8 @@ Finds where a request begins and ends, its request id (rid), verb, words and bod
 If it cannot find the next request, the stream is *broken*. Source: ``docs/text-protocol.md``.
 
 A *counted* request (``enq``, ``call``) declares the length of its body, which may contain line ends. Its *head* is all
-that comes before the body. Every other request ends with its line, by LF or CRLF.
+that comes before the body. Every other request ends with its line, by LF or CRLF. So does a counted request with the
+length 0, whose body is the rest of the line; that spares you the counting if you type requests by hand.
 
     7 enq /mail 5 hello    ->  (b"enq", b"7", b"/mail", b"hello")    the head is "7 enq /mail 5 "
     8 ack /mail 41         ->  (b"ack", b"8", b"/mail", b"41")
@@ -57,7 +58,7 @@ _ACK: Final = b"ack"
 _DEQ: Final = b"deq"
 _COUNTED: Final = frozenset({b"enq", b"call"})  # RID VERB NAME LEN BODY
 _SETTLING: Final = frozenset({_ACK, b"touch"})  # RID VERB QUEUE ID
-_VERBS: Final = frozenset({_DEQ, _ACK, b"touch", b"nack", b"stats", b"ping", b"auth", b"help"})
+_LINE_VERBS: Final = frozenset({_DEQ, _ACK, b"touch", b"nack", b"stats", b"ping", b"auth", b"help"})
 _USAGE_ERRORS: Final = {
     b"enq": b"LEN and BODY are missing or cannot be read: RID enq QUEUE LEN BODY",
     b"call": b"LEN and BODY are missing or cannot be read: RID call VERB LEN BODY",
@@ -84,14 +85,14 @@ class _BrokenStreamError(Exception):
 class _Head:
     """The part of a request before its body, with the body's length and offset."""
 
-    __slots__ = ("length", "name", "rid", "start", "verb")
+    __slots__ = ("body_start", "length", "name", "rid", "verb")
 
     def __init__(self, match: re.Match[bytes]) -> None:
         rid, enq, call, self.name, sign, length = match.groups()
         digits = length.lstrip(b"0")
         self.rid = _canonical_rid(rid)
         self.verb: bytes = enq or call
-        self.start = match.end()
+        self.body_start = match.end()
         if sign == b"-":
             raise _BrokenStreamError(self.rid, b"LEN cannot be negative")
         if len(digits) > _LENGTH_DIGITS_MAX:
@@ -99,9 +100,9 @@ class _Head:
         self.length = int(digits)
 
     @property
-    def end(self) -> int:
+    def body_end(self) -> int:
         """The offset just past the body, where the line end must follow."""
-        return self.start + self.length
+        return self.body_start + self.length
 
 
 class RequestParser:
@@ -205,44 +206,44 @@ class RequestParser:
         if head is None:
             requests.append(self._parse_line_request(line))
             return b""
-        text = _join_lines(line, following, head.end)
-        if len(text) < head.end:
+        text = _join_lines(line, following, head.body_end)
+        if len(text) < head.body_end:
             return text
         # Report an oversized body before a missing line end, as happens when the request arrives in pieces.
         is_too_large = head.length > self._body_bytes_max
         if is_too_large:
             requests.append(_too_large(head))
-        if text[head.end :] not in (b"", _CR):
+        if text[head.body_end :] not in (b"", _CR):
             raise _no_line_end(head)
         if not is_too_large:
-            requests.append((head.verb, head.rid, head.name, text[head.start : head.end]))
+            requests.append((head.verb, head.rid, head.name, text[head.body_start : head.body_end]))
         return b""
 
-    def _handle_incomplete(self, rest: bytes, requests: list[Request]) -> None:
+    def _handle_incomplete(self, tail: bytes, requests: list[Request]) -> None:
         """Buffer the start of an incomplete request, or begin to skip its oversized body. Raise if it is malformed."""
-        if not rest:
+        if not tail:
             return
-        head = self._parse_head(rest)
+        head = self._parse_head(tail)
         if head is None:
-            if len(rest) > self._line_bytes_max:
-                raise self._too_long(rest)
-            self._buffer(rest, wanted_bytes=0)
+            if len(tail) > self._line_bytes_max:
+                raise self._too_long(tail)
+            self._buffer(tail, wanted_bytes=0)
             return
         is_too_large = head.length > self._body_bytes_max
         if is_too_large:
             requests.append(_too_large(head))
         # The line feed has not arrived yet, so only the CR of a CRLF may follow the body.
-        after_body = rest[head.end :]
+        after_body = tail[head.body_end :]
         if after_body not in (b"", _CR):
             raise _no_line_end(head)
         if is_too_large:
             self._skipped = head
-            self._skip_bytes = max(0, head.end - len(rest))
+            self._skip_bytes = max(0, head.body_end - len(tail))
             if after_body:
                 self._buffer(_CR, wanted_bytes=0)
         else:
             line_end = b"\r\n" if after_body else b"\n"
-            self._buffer(rest, wanted_bytes=head.end + len(line_end))
+            self._buffer(tail, wanted_bytes=head.body_end + len(line_end))
 
     def _skip(self, head: _Head, data: bytes) -> bytes | None:
         """Discard the rest of an oversized body. Return the bytes after its line end; None until that arrives."""
@@ -290,7 +291,7 @@ class RequestParser:
         rid = _canonical_rid(rid_match[1])
         verb_match = _VERB.match(line, rid_match.end())
         verb = b"" if verb_match is None else verb_match[1] or verb_match[2]
-        if verb_match is None or verb not in _VERBS:
+        if verb_match is None or verb not in _LINE_VERBS:
             raise _BrokenStreamError(
                 rid, _USAGE_ERRORS.get(verb, b"unknown verb; RID help lists all verbs")
             )
@@ -314,9 +315,9 @@ class RequestParser:
         why = b"too_large: a line has at most %d bytes" % self._line_bytes_max
         return _BrokenStreamError(rid, why)
 
-    def _buffer(self, rest: bytes, *, wanted_bytes: int) -> None:
-        self._buffered = [rest]
-        self.held_bytes = len(rest)
+    def _buffer(self, tail: bytes, *, wanted_bytes: int) -> None:
+        self._buffered = [tail]
+        self.held_bytes = len(tail)
         self._wanted_bytes = wanted_bytes
 
     def _clear_buffer(self) -> None:

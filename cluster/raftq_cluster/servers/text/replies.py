@@ -1,6 +1,7 @@
 """Write the replies of the text protocol: those of TaskQ's verbs, ``ok``, ``fail`` and errors.
 
-Each function writes the reply to one request. Source: ``docs/text-protocol.md``.
+Each function writes the reply to one request. A reply begins with the ``rid``, the id that the client gave its request.
+Source: ``docs/text-protocol.md``.
 """
 
 from collections.abc import Callable
@@ -24,7 +25,7 @@ Renderer: TypeAlias = Callable[[bytes, Any, int, Outcome], bytes]
 LINE_END: Final = b"\n"
 SPACE: Final = b" "  # TaskQ's Go client reads the id of an ``acked`` up to a space
 # An error message is truncated to this length, because it can quote the client's input.
-ERROR_CHARS_MAX: Final = 1_000
+ERROR_BYTES_MAX: Final = 1_000
 
 _NO_TASK: Final = NO_TASK.encode()
 _NULL: Final = b"null"  # the body that ``deq`` returns for a task with an empty JSON value
@@ -32,29 +33,29 @@ _NULL: Final = b"null"  # the body that ``deq`` returns for a task with an empty
 _log = structlog.get_logger(__name__)
 
 
-class AckFormat:
+class AckEnding:
     """The last byte of the ``acked`` replies of one connection.
 
     It is mutable because the node can recognise TaskQ's Go client while an ``ack`` is in progress.
     """
 
-    __slots__ = ("text",)
+    __slots__ = ("byte",)
 
     def __init__(self) -> None:
-        self.text = LINE_END
+        self.byte = LINE_END
 
 
-def enqed(rid: bytes, queue: bytes, index: int, outcome: Outcome) -> bytes:
+def enqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
     """Answer an ``enq``."""
     if type(outcome) is Modified:
         return b"%b enqed %b %d\n" % (rid, queue, outcome.inserted[0].serial)
-    return _refused(rid, index, outcome)
+    return _refused(rid, outcome)
 
 
-def deqed(rid: bytes, queue: bytes, index: int, outcome: Outcome) -> bytes:
+def deqed(rid: bytes, queue: bytes, _index: int, outcome: Outcome) -> bytes:
     """Answer a ``deq``; a JSON value is sent as JSON text."""
     if type(outcome) is not Claimed:
-        return _refused(rid, index, outcome)
+        return _refused(rid, outcome)
     if not outcome.tasks:
         return b"%b error %b\n" % (rid, _NO_TASK)
     row = outcome.tasks[0]
@@ -64,20 +65,20 @@ def deqed(rid: bytes, queue: bytes, index: int, outcome: Outcome) -> bytes:
     return b"%b deqed %b %d %d %b\n" % (rid, queue, row.serial, len(body), body)
 
 
-def acked(rid: bytes, ending: AckFormat, index: int, outcome: Outcome) -> bytes:
+def acked(rid: bytes, ending: AckEnding, _index: int, outcome: Outcome) -> bytes:
     """Answer an ``ack``, with the connection's current ending."""
     if type(outcome) is Settled:
         row = outcome.row
-        return b"%b acked %b %d%b" % (rid, row.queue.encode(), row.serial, ending.text)
-    return _refused(rid, index, outcome)
+        return b"%b acked %b %d%b" % (rid, row.queue.encode(), row.serial, ending.byte)
+    return _refused(rid, outcome)
 
 
-def settled(rid: bytes, reply_verb: bytes, index: int, outcome: Outcome) -> bytes:
+def settled(rid: bytes, reply_verb: bytes, _index: int, outcome: Outcome) -> bytes:
     """Answer a ``touch`` or a ``nack``."""
     if type(outcome) is Settled:
         row = outcome.row
         return b"%b %b %b %d\n" % (rid, reply_verb, row.queue.encode(), row.serial)
-    return _refused(rid, index, outcome)
+    return _refused(rid, outcome)
 
 
 def called(
@@ -137,11 +138,10 @@ def error(rid: bytes, refusal: Refusal) -> bytes:
 
 def error_line(rid: bytes, message: bytes) -> bytes:
     """Return an error reply. Whitespace is collapsed, because a line feed in the message would end the reply."""
-    return b"%b error %b\n" % (rid, b" ".join(message.split())[:ERROR_CHARS_MAX])
+    return b"%b error %b\n" % (rid, b" ".join(message.split())[:ERROR_BYTES_MAX])
 
 
-def _refused(rid: bytes, index: int, outcome: Outcome) -> bytes:
-    del index  # error lines do not include the log index
+def _refused(rid: bytes, outcome: Outcome) -> bytes:
     assert isinstance(outcome, Refused | NotDone), outcome
     if outcome.code == "task_not_found":
         return error_line(rid, NO_SUCH_TASK.encode())

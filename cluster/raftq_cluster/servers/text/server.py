@@ -45,8 +45,8 @@ class TextServer(Server):
         def connect() -> Connection:
             return Connection(authenticator, limits, acked_ends)
 
-        super().__init__(service, limits, connect, (host, port), tls, _needs_tls)
+        super().__init__(service, limits, connect, (host, port), tls, _tls_required_error)
 
 
-def _needs_tls() -> bytes:
+def _tls_required_error() -> bytes:
     return error(NO_RID, Refusal("bad_request", "this port speaks TLS: raftqs://"))

@@ -1,8 +1,8 @@
 """Track the unanswered requests of one connection.
 
 A session passes batches to the service, and the replies back to the connection, which decides when a batch may start.
-Operations and queries count as *in flight*, which the connection limits. Claims and queries that wait do not count,
-because they can wait for minutes.
+A *query* is a request that runs as a coroutine, such as a read. Operations and queries count as *in flight*, which the
+connection limits. Waiting claims and waiting queries do not count, because they can wait for minutes.
 
 An *admission* is the result of accepting a token: the service, restricted to that token's rights.
 """
@@ -20,7 +20,7 @@ from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.batch import Batch, Query, ReplySpec, Wait
 from raftq_cluster.servers.text.limits import QUERIES_AT_ONCE
 from raftq_cluster.servers.text.parser import Request
-from raftq_cluster.servers.text.replies import AckFormat
+from raftq_cluster.servers.text.replies import AckEnding
 from raftq_cluster.service.authentication import Admission, Authenticator
 from raftq_cluster.service.facade import cancel_nothing
 from raftq_cluster.service.long_replies import drain_pieces
@@ -50,7 +50,7 @@ class Session:
         send: Callable[[Iterator[list[bytes]]], None],
         assign_owner: Callable[[str | None], Refused | None],
     ) -> None:
-        self.ack_ending = AckFormat()
+        self.ack_ending = AckEnding()
         # For the connection's flow control. It reads the counts, and sets ``is_paused``.
         self.in_flight = 0
         self.in_flight_bytes = 0
@@ -63,7 +63,7 @@ class Session:
         self._send = send
         self._assign_owner = assign_owner
         # What ``abandon`` must end. Submitted operations are not listed, because they cannot be cancelled.
-        self._unread: set[Holding] = set()  # byte counts of query replies not yet written
+        self._unread: set[Holding] = set()  # the memory of query replies that are not written yet
         self._waits: set[_WaitingClaim] = set()
         self._queued_queries: deque[Query] = deque()
         self._running_queries: set[asyncio.Task[list[bytes]]] = set()
@@ -80,7 +80,7 @@ class Session:
 
         Args:
             requests: in the order of their arrival.
-            size_bytes: their total size, which counts as in flight until they are answered.
+            size_bytes: their total size. If there are operations, it counts as in flight until the first are answered.
 
         Returns:
             The final error reply if no more requests can be read from this client, otherwise ``b""``.
@@ -164,7 +164,7 @@ class Session:
         index = self._authenticator.service.status().index
         for waiting in list(self._waits):
             waiting.cancel()
-            waiting.on_outcomes(index, (NO_TASKS,))
+            self._on_wait_done(waiting, index, (NO_TASKS,))
         for task in self._long_polls:
             task.cancel()
 
@@ -184,9 +184,10 @@ class Session:
         self._unread.clear()
 
     def _start_wait(self, wait: Wait) -> None:
-        waiting = _WaitingClaim(wait.reply_spec, self._on_wait_done)
+        waiting = _WaitingClaim(wait.reply_spec)
         self._waits.add(waiting)
-        waiting.cancel = self._service.claim(wait.claim, wait.wait_ms, waiting.on_outcomes)
+        on_done = partial(self._on_wait_done, waiting)
+        waiting.cancel = self._service.claim(wait.claim, wait.wait_ms, on_done)
 
     def _start_long_poll(self, query: Query) -> None:
         """Start a query that waits. It does not count against ``QUERIES_AT_ONCE``, so it blocks no other query."""
@@ -222,7 +223,7 @@ class Session:
             self.start_queries()
 
     def _new_unread(self) -> Holding:
-        """Return the count for one query's reply. ``_drain`` reduces it as the reply is written."""
+        """Return an account for the memory of one query's reply, which counts against the token's share of the node."""
         unread = Holding(self._authenticator.service.shares.unread, self._service.owner)
         self._unread.add(unread)
         return unread
@@ -245,19 +246,11 @@ class Session:
 class _WaitingClaim:
     """One waiting claim."""
 
-    __slots__ = ("_on_wait_done", "cancel", "reply_spec")
+    __slots__ = ("cancel", "reply_spec")
 
-    def __init__(
-        self,
-        reply_spec: ReplySpec,
-        on_done: Callable[["_WaitingClaim", int, Sequence[Outcome]], None],
-    ) -> None:
+    def __init__(self, reply_spec: ReplySpec) -> None:
         self.reply_spec = reply_spec
         self.cancel: Callable[[], None] = cancel_nothing
-        self._on_wait_done = on_done
-
-    def on_outcomes(self, index: int, outcomes: Sequence[Outcome]) -> None:
-        self._on_wait_done(self, index, outcomes)
 
 
 async def _run_query(query: Query, unread: Holding) -> list[bytes]:
