@@ -1,5 +1,6 @@
 """What a text connection may take, with a token and without: places, time, and bytes of requests and replies."""
 
+import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -31,6 +32,22 @@ async def test_who_does_not_say_who_it_is_in_time_is_sent_away(tmp_path: Path) -
             await stranger.end()
         )
         assert await known.ask(b"2 ping\n", 7) == b"2 pong\n"
+
+
+async def test_a_wrong_token_does_not_extend_the_time_to_send_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokens = Tokens(tmp_path, caller=["all:*"])
+    async with serving(tokens=tokens.store) as node, node.peer() as stranger:
+        await until(lambda: node.server.served == 1)
+        loop = asyncio.get_running_loop()
+        with monkeypatch.context() as patch:  # the token arrives five seconds later
+            real_time = loop.time
+            patch.setattr(loop, "time", lambda: real_time() + 5)
+            assert await stranger.ask(b"1 auth wrong\n", 7) == b"1 error"
+        node.look_at_connections(later_s=Timeouts().token_s + 1)
+        stranger.writer.write_eof()
+        assert (await stranger.end()).endswith(b"no token was given within 10 s\n")
 
 
 async def test_without_tokens_nobody_is_a_stranger() -> None:

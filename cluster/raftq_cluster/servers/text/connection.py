@@ -119,6 +119,7 @@ class Connection(asyncio.Protocol):
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         refused = self._limits.admit(self, transport)
         self._transfer_counts_to_owner()
+        self._deadlines.expect_token(self._loop.time())
         if refused is None:
             return
         self._state = _State.ENDING
@@ -241,12 +242,15 @@ class Connection(asyncio.Protocol):
 
     def _assign_owner(self, owner: str | None) -> Refused | None:
         """Assign the connection to a token's owner, or to nobody. Return a refusal if it has too many connections."""
+        had_owner = self.owner is not None
         refused = self._limits.assign_owner(self, owner)
+        if had_owner and self.owner is None:  # further wrong tokens must not extend the time
+            self._deadlines.expect_token(self._loop.time())
         self._transfer_counts_to_owner()
         return refused
 
     def _transfer_counts_to_owner(self) -> None:
-        """Move the byte counts of this connection to its current owner, and restart the deadline for a token."""
+        """Move the byte counts of this connection to its current owner."""
         shares, owner = self._shares, self.owner or NO_TOKEN
         received_bytes, unread_bytes = self._received.amount, self._unread.amount
         self._received.release()
@@ -257,7 +261,6 @@ class Connection(asyncio.Protocol):
         self._unread = Holding(shares.unread, owner)
         self._received.set(received_bytes)
         self._unread.set(unread_bytes)
-        self._deadlines.expect_token(self._loop.time())
 
     def _start_pending(self) -> None:
         """Start as many pending requests as the batch size and the rate limit allow."""
