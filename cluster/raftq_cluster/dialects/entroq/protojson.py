@@ -57,9 +57,8 @@ class MessageType:
                 raise _invalid(f"{path}{name}", "there is no such field")
             if field in message:
                 raise _invalid(f"{path}{name}", "given twice")
-            if not _is_null(item):
-                reader, _ = self.fields[field]
-                message[field] = reader(item, f"{path}{name}")
+            reader, default = self.fields[field]
+            message[field] = default if _is_null(item) else reader(item, f"{path}{name}")
         for field, (_, default) in self.fields.items():
             message.setdefault(field, default)
         return message
@@ -135,7 +134,11 @@ def _integer(item: Any, path: str, maximum: int) -> int:
     is_whole_float = isinstance(value, float) and value.is_integer()
     if is_integer_text or is_whole_float:
         value = int(value)
-    if isinstance(value, bool) or not isinstance(value, int) or not -maximum <= value <= maximum:
+    if (
+        isinstance(value, bool)
+        or not isinstance(value, int)
+        or not -maximum - 1 <= value <= maximum
+    ):
         raise _invalid(path, "not an integer in the allowed range")
     return value
 
