@@ -97,7 +97,10 @@ def openapi_document() -> Json:
         },
         "tags": [
             {"name": "tasks", "description": "Claim, change and list tasks."},
-            {"name": "operations", "description": "Health checks, metrics, this document."},
+            {
+                "name": "operations",
+                "description": "Members, backups, health checks, metrics, this document.",
+            },
         ],
         "paths": paths,
         "components": {
@@ -120,7 +123,7 @@ def _verb_operation(route: VerbRoute) -> Json:
     example = EXAMPLES[route.verb]
     operation: Json = {
         "operationId": route.verb,
-        "tags": ["tasks"],
+        "tags": ["operations" if route.path.startswith("/v1/cluster") else "tasks"],
         "summary": route.summary,
         "description": _markdown(verb.request.__doc__ or ""),
         "security": _SECURITY,
