@@ -28,7 +28,7 @@ from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.responses import checked
 
 PREFIX: Final = "/apps/taskq"
-SERIAL_MAX: Final = 2**64 - 1
+SERIAL_MAX: Final = 2**64 - 1  # TaskQ's id of a task is an integer, which raftq calls its *serial*
 _TEXT: Final = "text/plain; charset=utf-8"
 
 TaskqHandler: TypeAlias = Callable[[Context, web.BaseRequest], Awaitable[web.StreamResponse]]

@@ -19,7 +19,7 @@ class Server:
 
     Args:
         service: must be started, and stop after this server.
-        limits: all connections of this server.
+        limits: keeps all connections of this server, and limits their number.
         connect: creates the asyncio protocol for a new connection.
         address: host and port to listen on; with port 0 the system chooses one, see ``address``.
         tls: returns the TLS context for a new connection; None: connections are not encrypted.

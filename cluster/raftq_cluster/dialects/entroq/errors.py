@@ -66,7 +66,7 @@ _PART_TYPES: Final = {
     CHANGE: "CHANGE",
     DELETE: "DELETE",
     DEPEND: "DEPEND",
-    TASK: "DEPEND",  # the task whose lease a claim of docs shares
+    TASK: "DEPEND",  # a claim of docs can depend on a task, to share its lease
     DOC_INSERT: "INSERT",
     DOC_CHANGE: "CHANGE",
     DOC_DELETE: "DELETE",
@@ -105,7 +105,7 @@ def details_of(
 ) -> list[Json]:
     """Return the details of a dependency error: a ModifyDep with the message, then one for each failed part.
 
-    Protocol 2 names a set of docs by its key, without an id. Clients of protocol 1 expect an id, so they get "".
+    Version 2 of EntroQ's protocol names a set of docs by its key, without an id. Clients of version 1 expect an id, so they get "".
     """
     if refusal.code != "dependency" or operation is None:
         return []

@@ -348,7 +348,7 @@ class GrpcConnection(asyncio.Protocol):
             window = self._h2.local_flow_control_window(id_) if self._can_write else 0
             if window <= 0:
                 self._flush()
-                # A listing has counted its whole size already, and stays in memory until the call ends.
+                # Never lower the count: a handler may have counted rows that stay in memory until the call ends.
                 stream.response_memory.set(max(stream.response_memory.amount, len(remaining)))
                 async with asyncio.timeout(self._limits.timeouts.idle_s):
                     await self._writable.wait()

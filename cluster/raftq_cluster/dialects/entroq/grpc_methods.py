@@ -63,7 +63,7 @@ async def run_method(call: Call, name: str, body: bytes) -> AsyncIterator[bytes]
     if rpc is None:
         raise UnsupportedError(f"there is no method {name[:80]!r}")
     request = await _offload_if_large(protobuf.read, rpc.request, _unframe(body))
-    if rpc.is_stream:
+    if rpc.is_stream:  # ``StreamTasks`` is the only such method
         rows = await list_task_rows(call, protojson.TASKS.read(request))
         for start in range(0, len(rows), ROWS_PER_CHUNK):
             tasks = tasks_json(rows[start : start + ROWS_PER_CHUNK])
@@ -93,7 +93,7 @@ def health_response(body: bytes, *, is_ready: bool) -> bytes:
 
 def status_of(error: Exception) -> Status:
     """Return the gRPC status for the exception of a failed call."""
-    # Clients before 1.2.1 recognise a dependency error only by the code NOT_FOUND.
+    # EntroQ's clients before 1.2.1 recognise a dependency error only by the code NOT_FOUND.
     if isinstance(error, DependencyRefused):
         packed = [protobuf.write("ModifyDep", detail) for detail in error.details]
         return _status_with_details(errors.NOT_FOUND, str(error), errors.MODIFY_DEP, packed)

@@ -110,7 +110,7 @@ def _with_sent_values(rows: Sequence[Any], parts: Sequence[Any]) -> list[Any]:
 async def _with_stored_values(
     call: Call, rows: Sequence[TaskRow], changes: Sequence[op.Change]
 ) -> list[TaskRow]:
-    """Fill in the values of changed tasks, because a replayed outcome has none and workers still need them.
+    """Fill in the values of changed tasks, because the stored outcome of a repeated request has none.
 
     If a change sets a value, that value is used. Otherwise a missing value is read from the stored task, provided that
     the task still has the version of the row.

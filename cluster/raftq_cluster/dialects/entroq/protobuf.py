@@ -33,7 +33,8 @@ _VARINT_BITS_MAX: Final = 64
 _NULL, _NUMBER, _STRING, _BOOL, _STRUCT, _LIST = range(1, 7)
 _ITEM: Final = 1  # the repeated field of a struct or a list
 _ENTRY_KEY, _ENTRY_VALUE = 1, 2  # the fields of an item of a struct
-_EXACT_MAX: Final = 1e21  # whole numbers below it are written without an exponent, as in JavaScript
+# Whole numbers below this one are written without an exponent, as in JavaScript.
+_PLAIN_NOTATION_MAX: Final = 1e21
 
 _MESSAGE: Final = re.compile(r"^(?:message|enum) (\w+) \{(.*?)\}", re.DOTALL | re.MULTILINE)
 # The groups are "repeated", the type, the name and the number. A name in an enum has no type.
@@ -104,7 +105,7 @@ def read(message: str, data: bytes) -> Json:
         return _read_message(message, memoryview(data))
     except RecursionError:
         raise Refusal("bad_request", f"{message}: a value is nested too deeply") from None
-    except (ValueError, TypeError, KeyError) as error:
+    except (ValueError, TypeError, KeyError) as error:  # the last two: a field of a wrong type
         raise Refusal("bad_request", f"this is not a valid api.{message}: {error}") from None
 
 
@@ -190,7 +191,8 @@ def _read_double(content: memoryview) -> float:
     """Read a double; a whole number becomes an int. Infinity and NaN raise ``ValueError``."""
     (number,) = _DOUBLE.unpack(content)
     if abs(number) <= float_info.max:
-        return int(number) if number.is_integer() and abs(number) < _EXACT_MAX else float(number)
+        is_whole = number.is_integer() and abs(number) < _PLAIN_NOTATION_MAX
+        return int(number) if is_whole else float(number)
     raise ValueError(f"JSON has no {number}")
 
 

@@ -1,4 +1,4 @@
-"""Read protobuf-JSON messages strictly, and keep the bytes of task values.
+"""Read EntroQ's messages from protobuf-JSON strictly, and keep the bytes of task values.
 
 The tables at the end give a *reader* and a default for each field of each message. A reader takes an item and its path
 for error messages, and returns the field's value. The item is raw JSON, or it comes from a query string or from
@@ -88,7 +88,7 @@ def int64(item: Any, path: str) -> int:
 
 
 def flag(item: Any, path: str) -> bool:
-    """Read a bool; in a query it is text."""
+    """Read a bool. In a query string it is text, but a JSON string such as ``"true"`` is refused."""
     value = _scalar(item, path)
     if isinstance(item, str) and item in {"true", "false"}:
         return item == "true"

@@ -134,7 +134,7 @@ class ModifyBuilder:
         return op.Insert(
             data["queue"],
             data["id"],
-            self._hold,  # also without a delay, because EntroQ records the inserting client as the claimant
+            self._hold,  # a new task is not held: this only records its inserter, as EntroQ does
             ms=max(0, ms),
             value=self._value(data["value"]),
             attempt=self._attempt(data),

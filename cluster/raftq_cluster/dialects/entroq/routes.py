@@ -133,7 +133,10 @@ class _Server:
         return handle
 
     async def stream_lines(self, request: web.BaseRequest) -> web.StreamResponse:
-        """``GET /tasks/stream``: respond with one line of JSON for each task."""
+        """``GET /tasks/stream``: respond with one line of JSON for each task.
+
+        Despite their names, both streams are sent in one piece. They have the same size limit as any other listing.
+        """
         call = self._start_call(request)
         message = protojson.TASKS.read(_parse_query(request.rel_url.raw_query_string))
         lines = [bytes(document) + b"\n" for document in await self._list_tasks(call, message)]
@@ -171,7 +174,7 @@ class _Server:
                 code = errors.code_of(Refusal("bad_request", ""))
                 document = error_format(code, "the body is not framed as its headers say", [])
                 response = self._json_response(document, code.status)
-                response.force_close()
+                response.force_close()  # the start of the next request is unknown
                 return response
 
         return handle

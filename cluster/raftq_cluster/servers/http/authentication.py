@@ -9,8 +9,8 @@ without tokens checks three headers that a script cannot set. :func:`authenticat
 - ``Host`` must not be a public domain name. A site can point its own name at this machine (DNS rebinding), and its page
   would then have the right ``Origin``. This check refuses all clients, also those that are no browsers.
 - ``Sec-Fetch-Site`` must not name another site. Browsers send it also without ``Origin``, for example for an image.
-  The other site could not read the answer, but would learn that there is one. So ``application`` checks this header
-  for endpoints that need no token too. It exempts the web page, to which other sites may link.
+  The other site could not read the answer, but would learn that there is one. So the router calls
+  :func:`check_fetch_site` even for ``/livez``. It exempts only the web page, to which other sites may link.
 
 Source: RFC 6750; the Fetch standard; Fetch Metadata Request Headers; RFC 9110, section 7.2.
 """

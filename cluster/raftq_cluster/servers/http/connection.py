@@ -46,7 +46,8 @@ REFUSED: Final = 3  # the error is sent; waiting for the client to close
 class Connection(web.RequestHandler):
     """One connection: aiohttp's protocol class with deadlines and limits.
 
-    ``http2`` creates the protocol that takes over if the client speaks HTTP/2.
+    ``limits`` calls ``sweep`` periodically, and ``end`` or ``abort`` when the node stops. ``Application`` calls
+    ``request_began`` and ``request_ended``. ``http2`` creates the protocol that takes over if the client speaks HTTP/2.
     """
 
     # Set by ``ConnectionLimits``. The owner is the name of the client's token; None until the client has sent one.
@@ -95,10 +96,9 @@ class Connection(web.RequestHandler):
         self._responses = responses
         # The bytes in the transport's write buffer while writing is paused.
         self._buffer_memory = Holding(shares.unread, NO_TOKEN)
+        # The bytes of the current response and of its request's body. ``request_ended`` releases them.
         self.response_memory = Holding(shares.unread, NO_TOKEN)
-        """The bytes of the response, which count against a shared limit until they are written."""
         self.body_memory = Holding(shares.received, NO_TOKEN)
-        """The bytes of the request body, which count against a shared limit until the request is answered."""
         self._body: StreamReader | None = None
         # The size of the write buffer when ``sweep`` last extended the deadline; 0 if not since the last response.
         self._unsent_bytes = 0
@@ -155,6 +155,7 @@ class Connection(web.RequestHandler):
         """Hand the connection over to the HTTP/2 protocol, together with the bytes already received."""
         transport, self.transport = self.transport, None
         assert transport is not None
+        # End this protocol. It no longer has the transport, so the socket stays open.
         self.connection_lost(None)
         try:
             successor = http2()

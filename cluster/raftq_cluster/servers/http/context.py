@@ -36,7 +36,7 @@ RoutesFactory: TypeAlias = Callable[[Context], Iterable[tuple[str, str, Handler]
 Http2Factory: TypeAlias = Callable[[Context], Callable[[], asyncio.Protocol]]
 """A function that returns the protocol factory for HTTP/2 connections.
 
-The factory raises ImportError if an optional dependency is missing.
+That protocol factory raises ImportError if an optional dependency is missing.
 """
 
 

@@ -3,6 +3,9 @@
 A browser does not reconnect after a response with a status other than 200. So if the node cannot serve a stream at the
 moment, it closes the connection instead. The browser reconnects, to any node, and continues after the last event that
 it got.
+
+Three events carry only a cursor: ``begin`` opens the stream, ``position`` is sent after some time without events, and
+``missed`` says that the node no longer has the events that come next.
 """
 
 import asyncio
@@ -76,7 +79,7 @@ async def stream_events(
 
 
 class _Stream:
-    """One stream. ``cursor`` is the position after the last event that was checked."""
+    """One stream. ``cursor`` is the position in the node's events from which it goes on."""
 
     def __init__(self, response: web.StreamResponse, cursor: str) -> None:
         self._response = response
@@ -86,7 +89,7 @@ class _Stream:
     async def begin(self) -> None:
         """Send the retry interval and a first event id.
 
-        The leading line feed ends any partial line that the client has kept from a broken connection.
+        The leading line feed is for client libraries that keep a partial line from their last connection.
         """
         await self.write(f"\nretry: {RETRY_MS}\n{self._cursor_event('begin')}")
 

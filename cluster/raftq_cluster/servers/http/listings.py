@@ -25,10 +25,10 @@ async def send_listing(
 
     Raises:
         Refusal: ``too_busy``: too many responses have not been read yet.
-        ConnectionResetError: the client read nothing within the idle timeout.
+        ConnectionResetError: the client did not read a piece within the idle timeout.
     """
     headers = STALE if is_stale else {}
-    # The encoded pieces count against the node's limit until they are written, or until the request ends.
+    # The encoded pieces count against the node's limit until they are written. The connection releases any rest.
     memory = connection_of(request).response_memory
     try:
         pieces = await encoded(reply, fmt, memory)

@@ -75,7 +75,7 @@ async def metrics(
     query = LargestQueues(prefixes=(), names=(), limit=QUEUES_READ_MAX)
     largest = await _read_or_default(context, query, default=(None, []))
     _totals, queues = largest.value
-    await asyncio.sleep(0)  # let other requests run
+    await asyncio.sleep(0)  # let other requests run, because reading queues and durations is slow
     durations = context.metrics.write_durations(*service.durations())
     await asyncio.sleep(0)
     reading = Reading(
@@ -99,7 +99,8 @@ async def metrics(
 async def _read_needs(context: Context) -> list[Need]:
     try:
         async with asyncio.timeout(METRICS_WAIT_S):
-            return (await needs_of(context.service))[1]
+            _index, needs = await needs_of(context.service)
+            return needs
     except (Refusal, TimeoutError):
         return []
 

@@ -37,7 +37,7 @@ _AUTHENTICATED_PAGE_ERRORS: Final = (
     "too_busy",
 )
 _EXPORT_AND_IMPORT_ERRORS: Final = (*_AUTHENTICATED_PAGE_ERRORS, "unavailable")
-_IMPORT_ERRORS: Final = ("not_acceptable", "import_refused", "outcome_unknown")
+_IMPORT_ONLY_ERRORS: Final = ("not_acceptable", "import_refused", "outcome_unknown")
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -255,7 +255,7 @@ PAGE_ROUTES: Final = (
         reply=ImportReply,
         refuses=(
             *_EXPORT_AND_IMPORT_ERRORS,
-            *_IMPORT_ERRORS,
+            *_IMPORT_ONLY_ERRORS,
             "unsupported_media_type",
             "request_timeout",
             "store_full",
@@ -268,7 +268,7 @@ PAGE_ROUTES: Final = (
         page="abandon_import",
         needs_token=True,
         reply=AbandonReply,
-        refuses=(*_EXPORT_AND_IMPORT_ERRORS, *_IMPORT_ERRORS),
+        refuses=(*_EXPORT_AND_IMPORT_ERRORS, *_IMPORT_ONLY_ERRORS),
         summary="Delete the data of an unfinished import",
     ),
     PageRoute(

@@ -81,15 +81,15 @@ def _file(body: bytes, extension: str) -> PageFile:
 
 def handlers(context: Context) -> list[tuple[str, str, Handler]]:
     """Return the routes of the page. A browser that requests ``/`` is redirected to the page."""
-    responses, by_name = context.responses, page_files()
+    responses, by_path = context.responses, page_files()
 
     async def send_file(request: web.BaseRequest) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX
         if name in _MOVED:
             return responses.empty(302, {"Location": PREFIX + _MOVED[name]})
         # A screen such as ``queues.html`` has no file of its own: the index loads its script from ``screens/``.
-        is_screen = f"screens/{name.removesuffix('.html')}.js" in by_name
-        page_file = by_name.get(name) or (by_name[INDEX] if is_screen else None)
+        is_screen = f"screens/{name.removesuffix('.html')}.js" in by_path
+        page_file = by_path.get(name) or (by_path[INDEX] if is_screen else None)
         if page_file is None:
             raise Refusal("not_found", f"the page has no file {request.path[:100]!r}")
         headers = {**_HEADERS, "ETag": page_file.etag}
@@ -106,6 +106,7 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
         return responses.empty(302, {"Location": PREFIX})
 
     async def providers(request: web.BaseRequest) -> web.StreamResponse:
+        """List the identity providers with which people can sign in."""
         del request
         return responses.raw(encode(context.authenticator.providers()), _JSON)
 

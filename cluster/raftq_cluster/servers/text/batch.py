@@ -71,7 +71,7 @@ class Query(NamedTuple):
     run: Callable[[], Awaitable[tuple[int, Reply]]]
     fmt: Format
     refused: Callable[[Refusal], bytes]
-    waits: bool = False  # whether it is a long poll, which can take minutes
+    is_long_poll: bool = False  # whether it waits for a change, which can take minutes
 
 
 class _AuthRequest(Exception):  # noqa: N818 - control flow that ends a batch, not an error
@@ -149,7 +149,7 @@ class Batch:
             yield part
 
     def render(self, index: int, outcomes: Sequence[Outcome]) -> Iterator[list[bytes]]:
-        """Write the replies to this batch's operations, in their order, a few at a time."""
+        """Yield the replies to this batch's operations, in their order, a few at a time."""
         for start in range(0, len(outcomes), REPLIES_AT_ONCE):
             chunk = slice(start, start + REPLIES_AT_ONCE)
             yield [
@@ -206,13 +206,13 @@ def _call(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
     document = _decode_document(rest, verb.request, fmt)
     if isinstance(verb, QueryVerb) or not verb.is_operation(document):
         run = partial(verbs.call, batch.service, verb, document, fmt)
-        waits = verb.wait_ms(document) > 0
-        batch.queries.append(Query(rid, run, fmt, partial(replies.fail, rid, fmt), waits))
+        is_long_poll = verb.wait_ms(document) > 0
+        batch.queries.append(Query(rid, run, fmt, partial(replies.fail, rid, fmt), is_long_poll))
         return
     operation = verb.build(batch.service, document, fmt)
     reply_spec: ReplySpec = (replies.called, rid, (verb, fmt))
     wait_ms = verb.wait_ms(document)
-    if wait_ms:
+    if wait_ms:  # a claim is the only operation that can wait
         batch.waits.append(Wait(cast(Claim, operation), wait_ms, reply_spec))
     else:
         batch.operations.append(operation)

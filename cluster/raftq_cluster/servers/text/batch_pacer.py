@@ -2,7 +2,8 @@
 
 A connection *starts* a batch of requests by decoding them and passing them to the service. The batch is *long* if that
 takes more than ``LONG_BATCH_S`` of CPU time. The connection times only batches of large requests and the batch after a
-long one, because reading the CPU clock is costly. A long batch has two effects:
+long one, because reading the CPU clock is costly. The pacer keeps the numbers, and the connection
+obeys them. A long batch has two effects:
 
 - The next batch is smaller, and waits for its turn among the slow requests of all clients (``service.turns``).
 - The connection is *throttled* until all its requests are answered. It keeps fewer requests in flight, and counts as a

@@ -82,7 +82,7 @@ class Connection(asyncio.Protocol):
         self._state = _State.LOST
         self._deadlines = ClientDeadlines(limits.timeouts)
 
-        # The client, which ``limits`` sets, and the bytes that count against its share.
+        # The client, and the bytes that count against its share. ``limits`` sets ``address`` and ``owner``.
         self.address = ""
         self.owner: str | None = None  # None while the client has yet to send a token
         self._received = Holding(shares.received_unauthenticated, NO_TOKEN)  # unanswered requests

@@ -14,7 +14,7 @@ LONG_BATCH_S: Final = 0.002
 # After a long batch, a connection starts more requests only while fewer than this many are in flight. With two, one
 # request is written to the log while the next one is read.
 IN_FLIGHT_AFTER_LONG_MAX: Final = 2
-# The CPU time of a batch is measured only if its requests have at least this average size.
+# The CPU time of a batch is measured if its requests have at least this average size, and after a long batch.
 LARGE_BYTES: Final = 1_024
 # How many operations and queries of one connection can be unanswered before the node stops reading from it.
 IN_FLIGHT_MAX: Final = 4_096
@@ -26,7 +26,7 @@ WRITE_HIGH_BYTES: Final = 256 * 2**10
 # How many replies are rendered between two checks of the size of the next write.
 REPLIES_AT_ONCE: Final = 16
 # A connection's request bytes are rounded down to a multiple of this before they count against the node's limit, so
-# that small requests need no counting. An incomplete request that counts has a deadline, ``Timeouts.unsent_s``.
+# that small requests need no counting. An incomplete request of at least this size has a deadline, ``Timeouts.unsent_s``.
 COUNTED_BYTES: Final = 16 * 2**10
 # All connections of one token share a limit on the memory for unread replies (``service.shares``). While it is reached,
 # a connection checks this often whether it can write again.

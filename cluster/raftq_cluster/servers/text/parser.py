@@ -1,7 +1,8 @@
 """Cut a stream of bytes into requests of the text protocol. No I/O: bytes in, requests out.
 
 Finds where a request begins and ends, its request id (rid), verb, words and body. Does not check what the words mean.
-If it cannot find the next request, the stream is *broken*. Source: ``docs/text-protocol.md``.
+If it cannot find the next request, the stream is *broken*. The protocol extends that of the queue TaskQ; see
+``docs/text-protocol.md``.
 
 A *counted* request (``enq``, ``call``) declares the length of its body, which may contain line ends. Its *head* is all
 that comes before the body. Every other request ends with its line, by LF or CRLF. So does a counted request with the
@@ -118,6 +119,7 @@ class RequestParser:
         self.held_bytes = 0
         """The number of buffered bytes of an incomplete request."""
         self._body_bytes_max = body_bytes_max
+        # A line can contain a body, whose size the fast path does not check separately.
         self._line_bytes_max = min(LINE_BYTES_MAX, body_bytes_max)
         # While buffering: the pieces, and the size below which parsing them again is useless (0 if unknown).
         self._buffered: list[bytes] = []

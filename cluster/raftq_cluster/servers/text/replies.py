@@ -34,7 +34,7 @@ _log = structlog.get_logger(__name__)
 
 
 class AckEnding:
-    """The last byte of the ``acked`` replies of one connection.
+    """The last byte of the ``acked`` replies of one connection: ``LINE_END`` or ``SPACE``.
 
     It is mutable because the node can recognise TaskQ's Go client while an ``ack`` is in progress.
     """
@@ -143,6 +143,6 @@ def error_line(rid: bytes, message: bytes) -> bytes:
 
 def _refused(rid: bytes, outcome: Outcome) -> bytes:
     assert isinstance(outcome, Refused | NotDone), outcome
-    if outcome.code == "task_not_found":
+    if outcome.code == "task_not_found":  # TaskQ's own words
         return error_line(rid, NO_SUCH_TASK.encode())
     return error(rid, Refusal(outcome.code, outcome.detail))

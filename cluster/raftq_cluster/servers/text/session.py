@@ -2,7 +2,7 @@
 
 A session passes batches to the service, and the replies back to the connection, which decides when a batch may start.
 A *query* is a request that runs as a coroutine, such as a read. Operations and queries count as *in flight*, which the
-connection limits. Waiting claims and waiting queries do not count, because they can wait for minutes.
+connection limits. Waiting claims do not count, nor do *long polls* (queries that wait), because they can take minutes.
 
 An *admission* is the result of accepting a token: the service, restricted to that token's rights.
 """
@@ -114,7 +114,7 @@ class Session:
         for wait in batch.waits:
             self._start_wait(wait)
         for query in batch.queries:
-            if query.waits:
+            if query.is_long_poll:
                 self._start_long_poll(query)
             else:
                 self.in_flight += 1
@@ -160,7 +160,7 @@ class Session:
             task.add_done_callback(partial(self._on_query_done, unread))
 
     def end_waits(self) -> None:
-        """Answer the waiting claims with an empty result, and the waiting queries with ``unavailable``."""
+        """Answer the waiting claims with an empty result, and the long polls with ``unavailable``."""
         index = self._authenticator.service.status().index
         for waiting in list(self._waits):
             waiting.cancel()
