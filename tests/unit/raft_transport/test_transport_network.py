@@ -6,7 +6,6 @@ import gc
 import pickle
 import random
 import socket
-from unittest.mock import Mock
 
 import pytest
 from tests.support.peer_certificates import Authority
@@ -238,10 +237,12 @@ async def test_a_member_that_has_moved_need_not_wait_for_the_end_of_a_silent_con
 
 
 async def test_a_member_that_returns_to_its_configured_address_is_dialled_there(nodes):
-    one, other = await nodes("n1"), await nodes("n2")
-    one.know(other)
-    for address in ("127.0.0.1:1", other.network.address):  # the first connection is never closed
-        one.network.on_identified(Mock(), Mock(node_id="n2", address=address))
+    one, other = await pair(nodes)
+    connection = one.network._accepted["n2"]
+    for address in ("127.0.0.1:1", other.network.address):  # no connection closes in between
+        hello = Hello(protocol_min=1, protocol_max=1, purpose=PEER, cluster_id="c1", node_id="n2",
+                      data_dir_id="b", address=address)  # fmt: skip
+        one.network.on_identified(connection, hello)
         assert one.network._routes["n2"].address == address
 
 
