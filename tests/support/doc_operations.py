@@ -34,7 +34,7 @@ class Maker:
         chance = self.random.random()
         made = self.claim() if chance < 0.3 else self.transact()
         if chance < 0.05 or chance > 0.95:
-            return op.Restricted(op.GUARD, made[1], made[2], [("/*", RIGHTS)], made)
+            return op.Restricted(op.RESTRICTED, made[1], made[2], [("/*", RIGHTS)], made)
         return made
 
     def claim(self) -> op.ClaimDocs:

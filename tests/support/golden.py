@@ -86,7 +86,7 @@ def entry_vectors() -> list[EntryVector]:
         "transact nothing": transact(claimant=""),
         "claim docs": claim_docs(held("k"), held("", omit_docs=True), key=KEY[0], mark=KEY[1]),
         "claim docs for a task": claim_docs(held("k"), lease_ms=0, task=("id1", 3, "/é")),
-        "guarded transaction": op.Restricted(op.GUARD, *KEY, (("/a*", 9),), transact()),
+        "guarded transaction": op.Restricted(op.RESTRICTED, *KEY, (("/a*", 9),), transact()),
         "modification of a full store": op.WhenFull(
             op.WHEN_FULL, *KEY, ("bytes_held_max", 2**32), modify(inserts=[op.Insert("/a", "id1")])
         ),
@@ -180,7 +180,7 @@ def export_parts() -> list[list[Any]]:
 
 def fingerprint(machine: Machine) -> str:
     """Digest and chain."""
-    return f"{machine.digest()} {machine.chain:016x}"
+    return f"{machine.digest()} {machine.applied_hash:016x}"
 
 
 def golden_log() -> tuple[list[bytes], dict[str, str]]:

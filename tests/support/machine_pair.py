@@ -33,7 +33,7 @@ class Pair:
         self.clock_ms = START_MS
         self.snapshot: Any = None
         self.digest_then = ""
-        self.chain_then = 0
+        self.applied_hash_then = 0
         self.chunks: list[bytes] = []
 
     # --- entries --------------------------------------------------------------------------------
@@ -64,7 +64,7 @@ class Pair:
 
     def begin_snapshot(self, chunk_records: int) -> None:
         self.digest_then = self.machine.digest()
-        self.chain_then = self.machine.chain
+        self.applied_hash_then = self.machine.applied_hash
         self.snapshot = self.machine.snapshot(chunk_records)
         self.chunks = []
 
@@ -79,7 +79,7 @@ class Pair:
         self.chunks += [encode_chunk(records) for records in self.snapshot]
         restored = restore(decode_chunk(chunk) for chunk in self.chunks)
         assert restored.index == self.snapshot.index
-        assert restored.chain == self.chain_then
+        assert restored.applied_hash == self.applied_hash_then
         assert restored.digest() == self.digest_then
         for data in self.log[restored.index :]:
             apply(restored, data)
@@ -99,7 +99,7 @@ class Pair:
     def digests_agree(self) -> None:
         if self.twin is not None:
             assert self.twin.digest() == self.machine.digest()
-            assert self.twin.chain == self.machine.chain
+            assert self.twin.applied_hash == self.machine.applied_hash
 
     def tasks_agree(self) -> None:
         rows = self.ask(queries.Tasks("", "", tuple(self.ids), 1_000, False))
@@ -136,7 +136,7 @@ class Pair:
         arrivals = [row.at for row in self.model.rows.values() if not self.model.arrived(row)]
         assert is_close(machine.next_due_ms(), min(arrivals, default=None))
         for later_ms in (now_ms + ms for ms in MS):
-            is_due = machine.due(later_ms)
+            is_due = machine.has_work_due(later_ms)
             assert is_due or not any(at <= later_ms for at in arrivals)
             for queue in QUEUES:
                 found, right = (
@@ -158,9 +158,9 @@ class Pair:
             applied = replayed.apply_without_hash(
                 replayed.index + 1, *entry, range(len(entry.segments))
             )
-            replayed.extend_chain(crc32(data), applied)
+            replayed.extend_applied_hash(crc32(data), applied)
         assert replayed.digest() == self.machine.digest()
-        assert replayed.chain == self.machine.chain
+        assert replayed.applied_hash == self.machine.applied_hash
 
     def ask(self, query: queries.Query) -> Any:
         return self.machine.query(query, self.clock_ms)

@@ -88,5 +88,5 @@ def planted(bug: str) -> Machine:
 def plant(applier: Applier, bug: str) -> None:
     """Let a node without tasks go on with such a machine: only the bug tells it from the others."""
     machine = planted(bug)
-    machine.chain = applier.machine.chain
+    machine.applied_hash = applier.machine.applied_hash
     applier.machine = machine

@@ -123,7 +123,7 @@ class LogBackend(ABC):
 
     async def read(self, query: Question, *, stale: bool = False) -> Answer:
         """Answer a query. Unless ``stale`` is set, first log a tick if tasks are due, so that they become ready."""
-        if not stale and self._machine.due(self._clock()):
+        if not stale and self._machine.has_work_due(self._clock()):
             await self._tick()
         if not isinstance(query, Time):
             refuse_while_importing(self._machine)

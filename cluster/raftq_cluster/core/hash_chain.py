@@ -1,8 +1,8 @@
 """Calculate the applied hash: one number that depends on the effects of all entries up to a log index.
 
 As long as two machines apply the same entries with the same effects, they have the same hash. After the first different
-effect, the hashes stay different. So nodes compare everything that they have ever applied by comparing one number. The
-code also calls this number the *chain* (``State.chain``). Each entry hashes these values, which are cheap to get:
+effect, the hashes stay different. So nodes compare everything that they have ever applied by comparing one number,
+``State.applied_hash``. Each entry hashes these values, which are cheap to get:
 
 - the previous hash, the entry's index and time, and ``check``, a checksum of the entry's bytes
 - the state of the random number generator, which shows how many numbers the entry has used
@@ -44,7 +44,7 @@ def extend_hash(
     keys = state.keys
     parts = [
         _pack_counters(
-            state.chain,
+            state.applied_hash,
             state.index,
             state.now_ms & _MASK,
             check & _MASK,

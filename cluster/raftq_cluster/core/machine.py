@@ -96,7 +96,7 @@ def _forget(state: State, operation: op.Forget) -> Outcome:
 
 Handler: TypeAlias = Callable[[State, Any], Outcome]
 _HANDLERS: Final[dict[int, Handler]] = {
-    op.GUARD: wrapped.run_restricted,
+    op.RESTRICTED: wrapped.run_restricted,
     op.WHEN_FULL: wrapped.run_when_full,
     op.CLAIM: leases.claim,
     op.WITHDRAW: leases.withdraw,
@@ -139,7 +139,7 @@ class Machine(State):
     ) -> ApplyResult:
         """Apply one entry (see ``apply_without_hash``) and update the applied hash. ``check`` is a checksum of the entry."""
         applied = self.apply_without_hash(index, now_ms, seed, segments)
-        self.extend_chain(check, applied)
+        self.extend_applied_hash(check, applied)
         return applied
 
     def apply_without_hash(
@@ -150,7 +150,7 @@ class Machine(State):
         segments: Sequence[Sequence[Operation]],
         answered_elsewhere: Container[int] = (),
     ) -> ApplyResult:
-        """Apply one entry without updating the applied hash. Call ``extend_chain`` before the next entry.
+        """Apply one entry without updating the applied hash. Call ``extend_applied_hash`` before the next entry.
 
         Args:
             index: the entry's log index; it must be greater than that of the previous entry.
@@ -193,13 +193,13 @@ class Machine(State):
         if len(self.expiring) > 0 and self.import_progress is None:
             expiry.expire_tasks(self)
 
-    def extend_chain(self, check: int, applied: ApplyResult) -> None:
+    def extend_applied_hash(self, check: int, applied: ApplyResult) -> None:
         """Add the effects of the last entry to the applied hash. ``check`` is a checksum of the entry's bytes."""
-        self.chain = extend_hash(self, check, applied.outcomes, applied.ready)
+        self.applied_hash = extend_hash(self, check, applied.outcomes, applied.ready)
 
     def skip_entry(self, index: int, check: int) -> None:
         """Add a log entry that is not for the state machine to the applied hash."""
-        self.chain = skip_hash(self.chain, index, check)
+        self.applied_hash = skip_hash(self.applied_hash, index, check)
 
     def _announce(self, names: Iterable[str]) -> None:
         """Report the claimable tasks of these queues to waiting claims."""
@@ -336,7 +336,7 @@ class Machine(State):
             if self.claim_needs_entry(operation[4], now_ms):  # Claim.queues
                 return None
         else:
-            inner = operation[4] if kind == op.GUARD else operation  # Restricted.operation
+            inner = operation[4] if kind == op.RESTRICTED else operation  # Restricted.operation
             if inner[0] != op.RENEW or self.import_progress is not None:
                 return None
             if not leases.holds_none(self, inner):
@@ -358,9 +358,9 @@ class Machine(State):
             queue = self.queues.get(name)
             if queue is not None and queue.claimable_count(now_ms):
                 return True
-        return self.due(now_ms)
+        return self.has_work_due(now_ms)
 
-    def due(self, now_ms: int) -> bool:
+    def has_work_due(self, now_ms: int) -> bool:
         """Return whether an entry at ``now_ms`` may change what a claim or a query finds, even without operations.
 
         A queue's next rate token needs no entry, because ``claimable_count`` calculates it from the time.
@@ -378,7 +378,7 @@ class Machine(State):
         must_begin_grace = self.grace.is_interrupted and self.timers.next_due_ms() is not None
         is_behind = (
             must_begin_grace
-            or self.due(self.now_ms)
+            or self.has_work_due(self.now_ms)
             or self.rate_limits.waiting.is_due(
                 self.now_ms
             )  # waiting claims have not heard of a token

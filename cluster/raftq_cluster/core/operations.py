@@ -35,7 +35,7 @@ from raftq_cluster.core.field_types import (
     ValueKind,
 )
 
-GUARD: Final = 0  # the kind of ``Restricted``
+RESTRICTED: Final = 0
 CLAIM: Final = 1
 MODIFY: Final = 2
 RENEW: Final = 3
@@ -399,7 +399,7 @@ class Restricted(NamedTuple):
     :mod:`raftq_cluster.core.rights`.
     """
 
-    kind: Annotated[int, GUARD]
+    kind: Annotated[int, RESTRICTED]
     key: str
     mark: bytes
     grants: Sequence[tuple[str, Number]]
@@ -427,7 +427,7 @@ Proposed: TypeAlias = (
 """What a node may propose to the leader."""
 Operation: TypeAlias = Proposed | InsertCommitted | SkipSerials
 
-_WRAPPERS: Final = frozenset({GUARD, WHEN_FULL})
+_WRAPPERS: Final = frozenset({RESTRICTED, WHEN_FULL})
 _MODIFICATIONS: Final = frozenset({MODIFY, TRANSACT})
 
 

@@ -66,7 +66,7 @@ class SnapshotRestore:
                 f" and this one reads version {snapshot.VERSION}"
             )
         machine = self.machine
-        _, _, machine.index, machine.now_ms, machine.seq, machine.chain = record
+        _, _, machine.index, machine.now_ms, machine.seq, machine.applied_hash = record
 
     def _load_import(self, record: Record) -> None:
         _, id_, parts, failure, is_finished = record

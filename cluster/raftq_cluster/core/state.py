@@ -50,7 +50,7 @@ class State:
     """The whole state as of log index ``index`` and log time ``now_ms``."""
 
     __slots__ = (
-        "_ready", "chain", "copies", "docs", "epoch", "events", "expiring", "failures", "first_versions", "freeing",
+        "_ready", "applied_hash", "copies", "docs", "epoch", "events", "expiring", "failures", "first_versions", "freeing",
         "gc_index", "grace", "import_progress", "imported", "index", "keys", "links", "needs_rows", "now_ms",
         "numbered_queues", "outdated", "prng", "queues", "rate_limits", "retried_failures", "rules", "seq",
         "settings", "sorts_left", "tasks", "timers", "touched", "value_bytes", "wants_digest",
@@ -60,7 +60,7 @@ class State:
         # The position in the log.
         self.rules = NEWEST  # the version of the rules in force; see ``core.rules``
         self.index = self.now_ms = 0
-        self.chain = 0  # the applied hash; see ``hash_chain``
+        self.applied_hash = 0  # see ``hash_chain``
         self.grace = LeaseGrace()  # extends leases after an outage
 
         # Tasks, and the indexes of them that the methods of this class keep up to date.
@@ -390,8 +390,8 @@ class State:
             self.queues[name] = queue
             if queue.rate is not None:
                 self.rate_limits.resume_queue(queue)
-            if queue.collected_from is not None:
-                self.gc_index.add(name, queue.collected_from)
+            if queue.deletable_from_ms is not None:
+                self.gc_index.add(name, queue.deletable_from_ms)
         return queue
 
     def enter_queue(self, task: Task, name: str) -> None:
@@ -426,8 +426,8 @@ class State:
             self.rate_limits.remember_queue(queue)
         if queue.next_serial > 1:
             self.numbered_queues.keep(queue.name, queue.next_serial, queue.made_by_taskq)
-        if queue.collected_from is not None:
-            self.gc_index.remove(queue.name, queue.collected_from)
+        if queue.deletable_from_ms is not None:
+            self.gc_index.remove(queue.name, queue.deletable_from_ms)
 
     def update_settings(self, queue: Queue) -> None:
         """Apply the current settings to a queue, if they have changed."""

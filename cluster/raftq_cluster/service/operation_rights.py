@@ -191,7 +191,7 @@ def _restricted(caller: Caller, operation: Any) -> op.Restricted:
     """Wrap an operation with the token's rights, so that the state machine checks them."""
     bare = operation._replace(key="", mark=b"")  # the wrapper carries key and mark
     key, mark = _token_key_and_mark(caller, operation) if operation.key else ("", b"")
-    return op.Restricted(op.GUARD, key, mark, tuple(caller.grants), bare)
+    return op.Restricted(op.RESTRICTED, key, mark, tuple(caller.grants), bare)
 
 
 def _with_token_key(caller: Caller, operation: Any) -> Operation:

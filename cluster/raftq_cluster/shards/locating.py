@@ -62,7 +62,7 @@ class Locator:
                 home = self._file.home(operation.queue)
             elif kind == op.RENEW:
                 home = common_home([self.home_to_change(id_) for id_, _ in operation.targets])
-            elif kind == op.GUARD:
+            elif kind == op.RESTRICTED:
                 (home,) = self.homes([op.unwrap(operation)])
             else:
                 home = "" if kind in _SLOW_KINDS else self._file.own

@@ -46,7 +46,7 @@ _NUMBERS: Final = {out.NotDone: 0} | {type_: number for number, (type_, _) in OU
 _OPERATIONS: Final[Mapping[int, Any]] = {
     op.CLAIM: op.Claim, op.MODIFY: op.Modify, op.RENEW: op.Renew, SETTLE: Settle, op.CONFIGURE: op.Configure,
     op.CHANGE_SETTINGS: op.ChangeSettings, op.FORGET: op.Forget, op.TRANSACT: op.Transact,
-    op.CLAIM_DOCS: op.ClaimDocs, op.GUARD: op.Restricted, op.WITHDRAW: op.Withdraw,
+    op.CLAIM_DOCS: op.ClaimDocs, op.RESTRICTED: op.Restricted, op.WITHDRAW: op.Withdraw,
 }  # fmt: skip
 # The queries that another shard may ask, with the class of their rows.
 ROWS: Final[Mapping[type, Any]] = {

@@ -160,7 +160,7 @@ def _compare(machine: Machine, copy: Machine) -> None:
     for query in QUERIES:
         assert machine.query(query, NOW_MS) == copy.query(query, NOW_MS)
     assert copy.digest() == machine.digest()
-    assert copy.chain == machine.chain
+    assert copy.applied_hash == machine.applied_hash
 
 
 def seeds() -> Iterator[bytes]:
@@ -189,7 +189,13 @@ def seeds() -> Iterator[bytes]:
     ]
     for operation in operations:
         yield bytes((2, 0, 0)) + encode_segment([operation])
-    guarded: Any = (op.GUARD, "", b"", (("/q", 7),), (op.RENEW, "", b"", "w1", (("a", 1),), 1_000))
+    guarded: Any = (
+        op.RESTRICTED,
+        "",
+        b"",
+        (("/q", 7),),
+        (op.RENEW, "", b"", "w1", (("a", 1),), 1_000),
+    )
     yield bytes((2, 0, 0)) + encode_segment([guarded])
     yield bytes((2, 0, 0)) + encode_segment(operations)
     for kind in range(len(OPERATIONS)):

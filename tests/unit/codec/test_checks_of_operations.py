@@ -86,8 +86,8 @@ GOOD = [
              doc_deletes=[op.DocTarget("/ns", "e", 0)], queues=[("a", "/q")],
              doc_depends=[op.DocTarget("/ns", "", 0, "k")], doc_leases=[op.SetLease("/ns", "k", 0)]),
     claim_docs(held("k"), task=("a", 1, "/q")),
-    op.Restricted(op.GUARD, "", b"", (("/a", 1),), transact()),
-    op.Restricted(op.GUARD, "", b"", (("/a", 1),), claim_docs(held("k"))),
+    op.Restricted(op.RESTRICTED, "", b"", (("/a", 1),), transact()),
+    op.Restricted(op.RESTRICTED, "", b"", (("/a", 1),), claim_docs(held("k"))),
     op.WhenFull(op.WHEN_FULL, "", b"", ("bytes_held_max", 7), transact()),
     op.Verify(),
 ]  # fmt: skip

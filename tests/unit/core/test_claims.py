@@ -230,7 +230,7 @@ def test_waiting_time_makes_the_same_choice_however_often_it_was_looked_at() -> 
             table.insert("/a", f"t{number}", arrival=op.DELAY, ms=100 * number + 1)
             table.insert("/b", f"u{number}", arrival=op.DELAY, ms=1)
     for ms in range(0, 3_000, 10):
-        asked.machine.due(asked.now_ms + ms)
+        asked.machine.has_work_due(asked.now_ms + ms)
         asked.machine.claim_needs_entry(("/a",), asked.now_ms + ms)
         asked.machine.next_due_ms()
     for table in (asked, unasked):

@@ -239,7 +239,7 @@ def test_the_chain_tells_what_was_written_to_docs() -> None:
     ):
         table = DocTable()
         table.do(operation)
-        chains.add(table.machine.chain)
+        chains.add(table.machine.applied_hash)
     assert len(chains) == 6
 
 

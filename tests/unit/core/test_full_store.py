@@ -104,7 +104,7 @@ def test_who_may_not_see_a_task_does_not_learn_its_size_from_the_limit() -> None
         insert = op.Insert("/own", "x", value=b"x" * size)
         inner = modify(inserts=[insert], deletes=[target(secret)])
         grants = (("/own", rights.ALL),)
-        outcome = table.do(when_full(op.Restricted(op.GUARD, "", b"", grants, inner)))
+        outcome = table.do(when_full(op.Restricted(op.RESTRICTED, "", b"", grants, inner)))
         assert isinstance(outcome, Refused)
         assert outcome.code == "dependency"
 
@@ -127,7 +127,7 @@ def test_an_operation_that_cannot_grow_is_done_as_without_a_limit() -> None:
     table = TaskTable()
     row = table.insert("/a")
     renew = op.Renew(op.RENEW, "", b"", "w1", (target(row),), 5)
-    for inner in (modify(), op.Restricted(op.GUARD, "", b"", (("*", rights.ALL),), renew)):
+    for inner in (modify(), op.Restricted(op.RESTRICTED, "", b"", (("*", rights.ALL),), renew)):
         assert table.do(when_full(inner)) == table.do(inner)
 
 
@@ -150,7 +150,7 @@ def test_new_work_and_growth_are_told_from_an_operation_alone(
 ) -> None:
     for wrapped in (
         operation,
-        op.Restricted(op.GUARD, "", b"", (), operation),
+        op.Restricted(op.RESTRICTED, "", b"", (), operation),
         when_full(operation),
     ):
         assert (op.is_new_work(wrapped), op.can_grow(wrapped)) == (is_new, grows)

@@ -259,7 +259,7 @@ def test_restored_machines_collect_alike() -> None:
             for machine in (table.machine, other)
         ]
         assert told[0] == told[1]
-        assert table.machine.chain == other.chain
+        assert table.machine.applied_hash == other.applied_hash
         assert marked_of(other) == marked_of(table.machine)
         if step % 25 == 24:  # a difference does not go away again
             assert other.digest() == table.machine.digest()

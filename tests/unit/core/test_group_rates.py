@@ -118,7 +118,7 @@ def test_of_very_many_groups_some_go_on_with_each_entry(monkeypatch: pytest.Monk
     assert len(taken(table)) == 5
     table.now_ms += 60_000
     free = []
-    while table.machine.due(table.now_ms):
+    while table.machine.has_work_due(table.now_ms):
         table.pass_ms(0)
         free.append(table.ready["/a"])
     assert free == [2, 4, 5]

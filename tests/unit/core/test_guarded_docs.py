@@ -10,7 +10,7 @@ GRANTS = (("/mine*", rights.ALL), ("/seen", rights.READ))
 
 
 def guarded(operation: op.Transact | op.ClaimDocs) -> op.Restricted:
-    return op.Restricted(op.GUARD, "", b"", GRANTS, operation)
+    return op.Restricted(op.RESTRICTED, "", b"", GRANTS, operation)
 
 
 def table() -> DocTable:

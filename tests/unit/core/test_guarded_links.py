@@ -31,7 +31,7 @@ def answers(operation: op.Transact, grants: rights.Grants = GUEST) -> list[Any]:
     """Give the answers to the operation and its dry run."""
     tasks = table()
     foretold = tasks.ask(queries.DryRun(operation, grants))
-    return [foretold, tasks.do(op.Restricted(op.GUARD, "", b"", grants, operation))]
+    return [foretold, tasks.do(op.Restricted(op.RESTRICTED, "", b"", grants, operation))]
 
 
 @pytest.mark.parametrize("delay_ms", [0, 5_000])
@@ -43,7 +43,7 @@ def test_the_answer_is_the_same_whether_or_not_the_other_task_exists(delay_ms: i
 
 def test_the_new_task_waits_for_one_that_its_inserter_may_not_read() -> None:
     tasks = table()
-    tasks.do(op.Restricted(op.GUARD, "", b"", GUEST, waiting("december")))
+    tasks.do(op.Restricted(op.RESTRICTED, "", b"", GUEST, waiting("december")))
     assert tasks.claim("/blog/comments") == ()
     tasks.delete(tasks.task("december"))
     assert len(tasks.claim("/blog/comments")) == 1
@@ -53,7 +53,7 @@ def test_tasks_that_may_be_read_are_named_in_the_answer() -> None:
     grants = (*GUEST, ("/seen", rights.READ))
     tasks = table()
     tasks.insert("/seen", "seen")
-    operation = op.Restricted(op.GUARD, "", b"", grants, waiting("december", "seen"))
+    operation = op.Restricted(op.RESTRICTED, "", b"", grants, waiting("december", "seen"))
     row: TaskRow = tasks.do(operation).inserted[0]
     assert row.after == "seen"
 
@@ -72,5 +72,5 @@ def test_an_id_that_names_a_queue_needs_a_right_there_whether_or_not_its_task_ex
 def test_before_the_new_rules_a_task_cannot_wait_for_a_hidden_one() -> None:
     tasks = table()
     tasks.machine.rules = FIRST
-    refused = tasks.refusal(op.Restricted(op.GUARD, "", b"", GUEST, waiting("december")))
+    refused = tasks.refusal(op.Restricted(op.RESTRICTED, "", b"", GUEST, waiting("december")))
     assert refused.code == "forbidden"

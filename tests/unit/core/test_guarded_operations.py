@@ -24,7 +24,7 @@ PARTS = {
 def guarded(
     grants: rights.Grants, operation: Any, key: str = "", mark: bytes = b""
 ) -> op.Restricted:
-    return op.Restricted(op.GUARD, key, mark, grants, operation)
+    return op.Restricted(op.RESTRICTED, key, mark, grants, operation)
 
 
 def renew(*targets: op.Target) -> op.Renew:
@@ -182,11 +182,11 @@ def test_what_grants_say_survives_the_log() -> None:
 @pytest.mark.parametrize(
     "bad",
     [
-        (op.GUARD, "", b"", (("/a", "all"),), modify()),
-        (op.GUARD, "", b"", (("/a",),), modify()),
-        (op.GUARD, "", b"", (), (op.TICK,)),
-        (op.GUARD, "", b"", (), (op.GUARD, "", b"", (), modify())),
-        (op.GUARD, "", b"", ()),
+        (op.RESTRICTED, "", b"", (("/a", "all"),), modify()),
+        (op.RESTRICTED, "", b"", (("/a",),), modify()),
+        (op.RESTRICTED, "", b"", (), (op.TICK,)),
+        (op.RESTRICTED, "", b"", (), (op.RESTRICTED, "", b"", (), modify())),
+        (op.RESTRICTED, "", b"", ()),
     ],
 )
 def test_a_forwarded_guard_of_a_bad_shape_is_refused(bad: Any) -> None:

@@ -19,15 +19,15 @@ def pair(bug: str = "") -> tuple[TaskTable, TaskTable]:
 
 
 def chains(*tables: TaskTable) -> set[int]:
-    return {table.machine.chain for table in tables}
+    return {table.machine.applied_hash for table in tables}
 
 
 def test_every_entry_gives_another_chain_also_one_of_nothing() -> None:
     table = TaskTable()
-    seen = {table.machine.chain}
+    seen = {table.machine.applied_hash}
     for _ in range(3):
         table.entry()
-        seen.add(table.machine.chain)
+        seen.add(table.machine.applied_hash)
     assert len(seen) == 4
     assert all(0 <= chain <= CHAIN_MAX for chain in seen)
 
@@ -49,15 +49,15 @@ def test_an_entry_that_differs_in_anything_gives_another_chain(other: dict[str, 
     entry = {"index": 1, "now_ms": 5, "seed": 7, "segments": [[op.Tick()]], "check": 0}
     one.apply(**entry)
     two.apply(**(entry | other))
-    assert one.chain != two.chain
+    assert one.applied_hash != two.applied_hash
 
 
 def test_an_entry_that_is_not_for_the_machine_is_in_the_chain_by_its_place_and_its_bytes() -> None:
     machines = [Machine() for _ in range(4)]
     for machine, entry in zip(machines, [(1, 2), (1, 2), (1, 3), (2, 2)], strict=True):
         machine.skip_entry(*entry)
-    assert machines[0].chain == machines[1].chain
-    assert len({machine.chain for machine in machines} | {0}) == 4
+    assert machines[0].applied_hash == machines[1].applied_hash
+    assert len({machine.applied_hash for machine in machines} | {0}) == 4
 
 
 @pytest.mark.parametrize("seed", [2**64 - 1, 0])
@@ -65,7 +65,7 @@ def test_an_entry_that_is_not_for_the_machine_is_in_the_chain_by_its_place_and_i
 def test_no_number_in_an_entry_is_too_large_for_a_link(seed: int, now_ms: int) -> None:
     machine = Machine()
     machine.apply(1, now_ms, seed, [], 2**70)
-    assert 0 <= machine.chain <= CHAIN_MAX
+    assert 0 <= machine.applied_hash <= CHAIN_MAX
 
 
 def test_a_lost_idempotency_key_is_found_in_its_entry() -> None:

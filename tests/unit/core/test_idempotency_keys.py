@@ -235,7 +235,7 @@ def test_an_insert_with_limited_rights_is_new_work_too(monkeypatch: pytest.Monke
     table.do(configure("/b", paused=True, key="k1"))
     monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
     inner = INSERT._replace(key="", mark=b"")
-    guarded = op.Restricted(op.GUARD, "k2", b"", (("/a", rights.INSERT),), inner)
+    guarded = op.Restricted(op.RESTRICTED, "k2", b"", (("/a", rights.INSERT),), inner)
     assert refusal_code(table.do(guarded)) == "store_full"
 
 

@@ -108,7 +108,7 @@ def test_a_renewal_of_nothing_is_not_remembered() -> None:
 
 
 def guarded(operation: Any, key: str) -> op.Restricted:
-    return op.Restricted(op.GUARD, key, b"", (("/ns", rights.CLAIM),), operation)
+    return op.Restricted(op.RESTRICTED, key, b"", (("/ns", rights.CLAIM),), operation)
 
 
 def test_one_token_cannot_lock_all_sets_without_docs(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,7 +31,7 @@ class Walk:
         arguments = (self.now_ms, self.random.getrandbits(64), [operations])
         applied = self.machine.apply(self.machine.index + 1, *arguments)
         assert self.twin.apply(self.twin.index + 1, *arguments) == applied
-        assert self.twin.chain == self.machine.chain
+        assert self.twin.applied_hash == self.machine.applied_hash
         assert self.twin.next_due_ms() == self.machine.next_due_ms()
         return applied
 

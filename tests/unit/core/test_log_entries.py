@@ -109,7 +109,7 @@ def test_nothing_is_due_when_nothing_waits() -> None:
     table = TaskTable()
     table.insert("/a")
     assert table.machine.next_due_ms() is None
-    assert not table.machine.due(table.now_ms + 10**12)
+    assert not table.machine.has_work_due(table.now_ms + 10**12)
 
 
 def test_the_next_arrival_is_known_within_a_second_and_exactly_once_it_is_near() -> None:
@@ -121,8 +121,8 @@ def test_the_next_arrival_is_known_within_a_second_and_exactly_once_it_is_near()
     table.now_ms = due_ms
     table.pass_ms(0)
     assert table.machine.next_due_ms() == row.at
-    assert not table.machine.due(row.at - 1)
-    assert table.machine.due(row.at)
+    assert not table.machine.has_work_due(row.at - 1)
+    assert table.machine.has_work_due(row.at)
     assert not table.machine.claim_needs_entry(("/a",), row.at - 1)
     assert table.machine.claim_needs_entry(("/a",), row.at)
 

@@ -77,7 +77,7 @@ def test_of_very_many_tasks_some_move_with_each_entry(monkeypatch: pytest.Monkey
     table.claim("/a", limit=5, lease_ms=500)
     table.now_ms += 500
     moved = []
-    while table.machine.due(table.now_ms):
+    while table.machine.has_work_due(table.now_ms):
         table.pass_ms(0)
         moved.append(table.stats("/a/err").tasks)
     assert moved == [2, 4, 5]

@@ -141,7 +141,7 @@ def test_a_restored_node_goes_on_exactly_as_the_others(
         for one in (table, copy):
             one.now_ms += passed_ms
         assert table.entry(*operations) == copy.entry(*operations)
-        assert (table.ready, table.machine.chain) == (copy.ready, copy.machine.chain)
+        assert (table.ready, table.machine.applied_hash) == (copy.ready, copy.machine.applied_hash)
         if random.random() < 0.3:
             chunks = [encode_chunk(chunk) for chunk in table.machine.snapshot()]
             copy.machine = restore(map(decode_chunk, chunks))

@@ -496,5 +496,5 @@ def test_whatever_state_there_is_arrives(seed: int) -> None:
     pair.maker.model.begin(target.now_ms)
     for _ in range(20):  # a claim of a queue in order, and all else, goes on alike
         operation = pair.maker.operation()
-        if operation[0] != op.CLAIM and operation[0] != op.GUARD:
+        if operation[0] != op.CLAIM and operation[0] != op.RESTRICTED:
             assert target.do(operation) == source.do(operation)

@@ -109,7 +109,7 @@ def _compare(random: Random, table: TaskTable, copy: TaskTable, steps: int) -> N
             one.now_ms += passed_ms
         assert table.entry(*entry) == copy.entry(*entry)
         assert (table.ready, table.events) == (copy.ready, copy.events)
-        assert table.machine.chain == copy.machine.chain
+        assert table.machine.applied_hash == copy.machine.applied_hash
         if random.random() < 0.3:
             copy.machine = _restored(table.machine)
     assert table.machine.digest() == copy.machine.digest()

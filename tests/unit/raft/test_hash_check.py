@@ -264,7 +264,7 @@ async def test_a_refusal_where_others_succeed_is_a_difference(three):
 async def test_a_state_that_another_has_taken_the_place_of_is_not_judged_any_more(three):
     node = three["n3"]
     right, node.applier.machine = node.applier.machine, Machine()
-    node.applier.machine.chain = 999
+    node.applier.machine.applied_hash = 999
     for source in ("n1", "n2"):
         three.hold(source, "n3")
     # The node asks about the difference, and gets no answer yet.

@@ -6,7 +6,7 @@ from tests.support.raft_operations import put, take
 from tests.support.virtual_disk import VirtualDisk
 
 from raftq_cluster.core import rights
-from raftq_cluster.core.operations import GUARD, RENEW, Renew, Restricted, Target
+from raftq_cluster.core.operations import RENEW, RESTRICTED, Renew, Restricted, Target
 
 pytestmark = pytest.mark.asyncio
 
@@ -23,7 +23,7 @@ async def test_a_renewal_by_who_holds_nothing_is_answered_at_once_and_not_logged
 
     foreign = renew("a", 1, "other", "k")
     grants = (("/other", rights.CLAIM),)
-    guarded = Restricted(GUARD, "k2", b"", grants, renew("a", 1, "other"))
+    guarded = Restricted(RESTRICTED, "k2", b"", grants, renew("a", 1, "other"))
     told = node.submit(renew("none", 1), foreign, guarded)
     assert [outcome.lost[0].reason for outcome in told.outcomes] == [
         "missing",

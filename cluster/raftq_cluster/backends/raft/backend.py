@@ -41,7 +41,7 @@ from raftq_cluster.backends.sinks import call_sink, submitted
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.operations import CLAIM, GUARD, RENEW, Claim, Operation, Tick, Verify
+from raftq_cluster.core.operations import CLAIM, RENEW, RESTRICTED, Claim, Operation, Tick, Verify
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.snapshots.snapshot import Record
@@ -52,7 +52,7 @@ READ_WAIT_S: Final = 5.0
 CONFIRM_S: Final = 1.0
 LAST_ENTRY_S: Final = 1.0  # how long a stopping node waits for its last entry to be applied
 DURABILITY: Final = "majority"  # done means: on disk (fdatasync) on a majority of the voters
-_MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW, GUARD})
+_MAY_CHANGE_NOTHING: Final = frozenset({CLAIM, RENEW, RESTRICTED})
 _NOT_RUNNING: Final = "the node is not running"
 _NOT_STARTED: Final = Status(
     cluster_id="", node="", backend="raft", durability=DURABILITY,
@@ -218,7 +218,7 @@ class RaftBackend:
     async def _catch_up(self, node: RaftNode) -> None:
         """Wait until all committed entries are applied, and log a tick if tasks have become due since."""
         await node.engine.read_barrier()
-        if node.applier.machine.due(node.engine.now_ms()):
+        if node.applier.machine.has_work_due(node.engine.now_ms()):
             await self._tick()
 
     async def _tick(self) -> None:

@@ -26,7 +26,7 @@ def collect(state: State, operation: op.Collect) -> Collected:
     """Delete up to ``limit`` ready tasks of a queue whose gc time has come."""
     _, name, limit = operation
     queue = state.queues.get(name)
-    if queue is None or not _is_due(queue.collected_from, state.now_ms):
+    if queue is None or not _is_due(queue.deletable_from_ms, state.now_ms):
         return _NOTHING
     count = min(limit, _deletable_count(queue))
     for _ in range(count):
@@ -39,7 +39,7 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
     _, namespace, key, ids = operation
     now_ms = state.now_ms
     doc_set = state.docs.set_of(namespace, key)
-    if doc_set is None or not _is_due(doc_set.namespace.collected_from, now_ms):
+    if doc_set is None or not _is_due(doc_set.namespace.deletable_from_ms, now_ms):
         return _NOTHING
     existing = [] if doc_set.lock.is_held(now_ms) else [id_ for id_ in ids if id_ in doc_set.docs]
     if not existing:

@@ -45,7 +45,7 @@ def run_when_full(state: State, operation: op.WhenFull) -> Outcome:
     if not op.can_grow(modify) or growth_bytes(state, modify) <= 0:
         return _MODIFICATIONS[kind](state, inner)
     # If the modification would be refused for another reason too, answer with that one, as a store with room would.
-    grants = inner[3] if kind == op.GUARD else None  # Restricted.grants
+    grants = inner[3] if kind == op.RESTRICTED else None  # Restricted.grants
     answer = reads.dry_run(state, DryRun(modify, grants))
     return answer if isinstance(answer, Refused) else store_full(limit_name, limit)
 
@@ -53,5 +53,5 @@ def run_when_full(state: State, operation: op.WhenFull) -> Outcome:
 _MODIFICATIONS: Final[dict[int, Callable[[State, Any], Outcome]]] = {
     op.MODIFY: modification.modify,
     op.TRANSACT: transaction.transact,
-    op.GUARD: run_restricted,
+    op.RESTRICTED: run_restricted,
 }

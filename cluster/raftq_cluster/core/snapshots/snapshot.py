@@ -115,7 +115,7 @@ class Snapshot:
         queues = list(state.queues.values())
         return [
             # The machine as a whole.
-            [(HEAD, VERSION, state.index, state.now_ms, state.seq, state.chain)],
+            [(HEAD, VERSION, state.index, state.now_ms, state.seq, state.applied_hash)],
             import_records(state),
             ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
             _first_version_records(state),

@@ -127,12 +127,12 @@ def doc_row(namespace: str, doc: Doc, lock: Lock) -> DocRow:
 class Namespace:
     """The docs and sets of one namespace."""
 
-    __slots__ = ("collected_from", "docs", "name", "sets")
+    __slots__ = ("deletable_from_ms", "docs", "name", "sets")
 
     def __init__(self, name: str) -> None:
         self.name = name
         # The time from which the docs can be deleted; None if the name has no ``gc=`` parameter.
-        self.collected_from = gc_after_ms(name)
+        self.deletable_from_ms = gc_after_ms(name)
         self.docs: dict[str, Doc] = {}
         self.sets: ByName[DocSet] = ByName()  # ``ByName[DocSet]()`` takes twice as long
 
@@ -205,8 +205,8 @@ class DocStore:
             space = self._namespaces.get(namespace)
             if space is None:
                 space = self._namespaces[namespace] = Namespace(namespace)
-                if space.collected_from is not None:
-                    self.gc_index.add(namespace, space.collected_from)
+                if space.deletable_from_ms is not None:
+                    self.gc_index.add(namespace, space.deletable_from_ms)
             doc_set = space.sets[key] = DocSet(space, key, lock)
             # The snapshot in progress began before this set existed, so the set needs no copy.
             if self.copies is not None:
@@ -297,8 +297,8 @@ class DocStore:
         self.size_bytes -= SET_BYTES + len(doc_set.key)
         if not space.sets:
             del self._namespaces[space.name]
-            if space.collected_from is not None:
-                self.gc_index.remove(space.name, space.collected_from)
+            if space.deletable_from_ms is not None:
+                self.gc_index.remove(space.name, space.deletable_from_ms)
 
     def tables(self) -> list[MutableMapping[str, Any]]:
         """Return the large tables, so that the caller can free them in steps when it discards this store."""

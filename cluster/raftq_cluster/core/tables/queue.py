@@ -104,7 +104,7 @@ class Task(Item):
 
     def has_ended(self) -> bool:
         """Return whether the task counts as finished because it is in a ``gc=0`` queue, which only keeps results."""
-        return self.queue.collected_from == 0
+        return self.queue.deletable_from_ms == 0
 
     def state(self) -> str:
         """Return ``ready``, ``claimed`` or ``delayed``. The task must not be deleted."""
@@ -155,7 +155,7 @@ class Queue(Owner):
         "_expiring",
         "ages",
         "claimed_once",
-        "collected_from",
+        "deletable_from_ms",
         "effective",
         "epoch",
         "groups",
@@ -201,7 +201,7 @@ class Queue(Owner):
     ) -> None:
         self.name = name
         # The time from which the tasks can be deleted; None if the name has no ``gc=`` parameter.
-        self.collected_from = gc_after_ms(name)
+        self.deletable_from_ms = gc_after_ms(name)
         self.epoch = epoch  # see ``copy_on_write``
 
         # The order of claims.

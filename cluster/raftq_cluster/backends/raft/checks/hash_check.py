@@ -107,7 +107,7 @@ class HashCheck:
     def _broadcast_hash(self) -> None:
         applier = self._applier
         self._sent_index, self._sent_s = applier.index, self._monotonic()
-        self._engine.consensus.broadcast(AppliedHash(applier.index, applier.machine.chain))
+        self._engine.consensus.broadcast(AppliedHash(applier.index, applier.machine.applied_hash))
 
     def _handle_pending(self) -> None:
         index = self._applier.index
@@ -148,7 +148,7 @@ class HashCheck:
     def _start_inquiry(self) -> None:
         """Ask all members for their hash at our applied index. Any earlier difference still shows at that index."""
         index, machine = self._applier.index, self._applier.machine
-        self._inquiry = _Inquiry(index, machine, reported={self._me: machine.chain})
+        self._inquiry = _Inquiry(index, machine, reported={self._me: machine.applied_hash})
         self._inquiry_started_s = self._monotonic()
         self._engine.consensus.broadcast(AppliedHashRequest(index))
 

@@ -146,7 +146,7 @@ class Applier:
         return None
 
     def _record_chain(self) -> None:
-        self._chains[self.index % CHAINS_KEPT] = self.machine.chain
+        self._chains[self.index % CHAINS_KEPT] = self.machine.applied_hash
 
     def _apply_noop(self, index: int, command: bytes) -> None:
         """Record a possible outage: a no-op follows an election or a stall, in which clients could not renew leases.
@@ -189,7 +189,7 @@ class Applier:
             fail_proposals(local.values(), index, UNKNOWN, "the node has stopped")
             raise ApplyError(f"entry {index} cannot be applied: {error!r}") from error
         _call_sinks(local, index, applied.outcomes)  # first, because clients are waiting for them
-        self.machine.extend_chain(self._command_crc, applied)
+        self.machine.extend_applied_hash(self._command_crc, applied)
         if applied.wants_digest and self._digest_listener is not None:
             self._digest_listener(index)
         if applied.events and self._event_listener is not None:
