@@ -19,7 +19,6 @@ from raftq_cluster.core.handlers import (
     doc_claims,
     expiry,
     group_rates,
-    job_links,
     leases,
     modification,
     numbered_tasks,
@@ -29,6 +28,7 @@ from raftq_cluster.core.handlers import (
     reads,
     state_import,
     transaction,
+    unblocking,
     wrapped,
 )
 from raftq_cluster.core.hash_chain import extend_hash, skip_hash
@@ -121,7 +121,7 @@ _HANDLERS: Final[dict[int, Handler]] = {
 class Machine(State):
     """The state, with the methods that apply entries and answer queries. Use it from one thread only."""
 
-    # Links to ended tasks that one entry removes at most (about 8 ms of work); see ``handlers/job_links``.
+    # Links to ended tasks that one entry removes at most (about 8 ms of work); see ``handlers/unblocking``.
     ended_links_max: ClassVar = 2_000
     # Groups that one entry settles at most, for a new token and again for a new rate; see ``handlers/group_rates``.
     groups_max: ClassVar = 500
@@ -175,9 +175,9 @@ class Machine(State):
         if self.rate_limits.rate_changed and self.import_progress is None:
             self._announce(group_rates.settle_changed(self, self.groups_max))
         if self.links.lost_follower:  # a task that waited for others was deleted or changed
-            job_links.delete_abandoned_questions(self)
+            unblocking.delete_abandoned_questions(self)
         if self.links.ended and self.import_progress is None:
-            job_links.remove_ended_links(self, self.ended_links_max)
+            unblocking.remove_ended_links(self, self.ended_links_max)
         ready = self.take_effects()
         wants_digest, self.wants_digest = self.wants_digest, False
         events, self.events = self.events, []

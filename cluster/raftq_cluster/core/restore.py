@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftq_cluster.core.handlers import group_rates, job_links, queue_settings
+from raftq_cluster.core.handlers import group_rates, queue_settings, unblocking
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots import snapshot
@@ -92,7 +92,7 @@ class SnapshotRestore:
         # Early versions of raftq wrote which queues have old settings, but not which pattern had changed.
         if old_settings and not machine.outdated:
             queue_settings.apply_to_queues(machine, "*")
-        job_links.restore(machine)
+        unblocking.restore(machine)
         group_rates.restore(machine, [late for late in self._late if is_group_key(late.name)])
         self._restore_waiting_queues([late for late in self._late if not is_group_key(late.name)])
         self.complete = True

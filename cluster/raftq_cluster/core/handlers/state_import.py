@@ -17,7 +17,7 @@ from collections.abc import Callable, MutableMapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
-from raftq_cluster.core.handlers import group_rates, job_links, queue_settings
+from raftq_cluster.core.handlers import group_rates, queue_settings, unblocking
 from raftq_cluster.core.operations import Import
 from raftq_cluster.core.outcomes import Imported, Outcome, Refused
 from raftq_cluster.core.snapshots.loader import RecordLoader
@@ -163,7 +163,7 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
         return Refused(REFUSED, f"{import_progress.parts} parts came, and the file has {number}")
     state.import_progress = None
     state.imported = id_
-    job_links.restore(state)
+    unblocking.restore(state)
     group_rates.mark_rate_changed(state, "*")  # so that the next entries decide which groups rest
     queue_settings.announce_all(state)
     return Imported(number)

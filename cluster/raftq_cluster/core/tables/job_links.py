@@ -1,7 +1,7 @@
 """An index from a task's id to its *followers*: the tasks that wait for it to end.
 
 Each id in the field ``after`` of a follower is one *link*. The index is derived from these fields, so snapshots do not
-contain it. ``State`` keeps it up to date when tasks come and go. ``handlers/job_links`` has the rules: until its last
+contain it. ``State`` keeps it up to date when tasks come and go. ``handlers/unblocking`` has the rules: until its last
 link is removed, a follower is *blocked*, which means that it has an arrival time far in the future.
 """
 
