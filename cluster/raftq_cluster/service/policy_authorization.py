@@ -26,7 +26,7 @@ from raftq_cluster.backends.api import Answer, Question, Sink, TaskPage, WorkerS
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers.authorization import needs_of
+from raftq_cluster.core.handlers.authorization import required_rights
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
@@ -237,8 +237,8 @@ def _needs(request: Any, queues: Mapping[str, str], log_format: int) -> Iterator
     """Yield the rights that a request needs. ``queues`` maps its task ids to queues."""
     match request:
         case op.Modify() | op.Transact():
-            task_needs = needs_of(request, lambda id_: queues.get(id_, ""), log_format)
-            for _id, right, queue, _is_source in task_needs:
+            required = required_rights(request, lambda id_: queues.get(id_, ""), log_format)
+            for _id, right, queue, _is_source in required:
                 yield Need(right, queue)
             for right, namespace in doc_needs(getattr(request, "docs", op.DocParts())):
                 yield Need(right, namespace, is_namespace=True)

@@ -1,13 +1,19 @@
 """Check the caller's rights for operations that name tasks by id.
 
-This happens in the state machine, because only there is it certain in which queue a task is. If the caller may not read
-a task's queue, the task is *hidden*: the answer says that it does not exist. If the caller may read the queue but lacks
-another right, the whole operation is refused. ``docs/security.md`` specifies the rights.
+Rights are given for queues (``docs/security.md``). The state machine checks them, because only it knows in which queue
+a task is when the operation is applied. A missing right has one of two results:
 
-Links are an exception: a task does not wait for a missing one, so it would start too early. So ``transaction`` links to
-a hidden task, and only removes the link from the answer. But an id that begins with a queue's name can be guessed. To
-wait for such an id, the caller needs ``read`` or ``insert`` on that queue, either of which would reveal the task
-anyway.
+- If the caller may not even read the task's queue, the task is *hidden*. The operation treats it as missing, so that
+  the caller does not learn that it exists.
+- Otherwise the whole operation is refused as ``forbidden``.
+
+A transaction can also make a task A wait for a task B, which is called a *link* (``job_links``). If a hidden B counted
+as missing, A would start too early. So A does wait, and only the answer omits the link. The caller can still infer
+that B exists, because A does not start. That matters for ids that can be guessed, such as ``/shop/send_mail:welcome-7``
+(``named_ids``). So a link to such an id needs the right ``read`` or ``insert`` on the queue in the id. Either right
+would reveal the task anyway.
+
+Operations arrive as plain tuples, so their fields are read by position.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -25,25 +31,26 @@ from raftq_cluster.core.rights import NAMES, READ, Grants, allows, has_steps, ri
 from raftq_cluster.core.state import State
 
 
-class Need(NamedTuple):
+class RequiredRight(NamedTuple):
     """A right on a queue that one insert, change, delete, depend or link needs."""
 
-    id: str
+    task_id: str
     right: int
     queue: str
     is_source: bool  # True if the task is in ``queue`` now; False if ``queue`` is its destination
 
 
-def hidden_tasks(
+def check_modification(
     state: State, grants: Grants, modify: op.Modify | op.Transact
 ) -> set[str] | Refused:
     """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole modification.
 
-    A part with a hidden task causes no refusal, because that would reveal the task. For a move, this relies on
-    ``needs_of`` yielding the need on the source queue before those on the destination.
+    A hidden task never causes a refusal, because that would reveal the task. So the destination of its move is not
+    checked. This works because ``required_rights`` yields the right on the source queue first.
     """
     hidden: set[str] = set()
-    # Version 1 of the rules refuses all links to hidden tasks instead; see ``job_links.refusal``.
+    # Since version 2 of the rules, links to guessable ids need a right. In version 1, ``job_links.refusal`` refuses
+    # every link to a hidden task.
     refused = _refuse_guessable_ids(grants, _awaited_ids(modify)) if state.rules >= 2 else None
     tasks = state.tasks
 
@@ -51,19 +58,19 @@ def hidden_tasks(
         task = tasks.get(id_)
         return "" if task is None else task.queue.name
 
-    needs = needs_of(modify, queue_of, state.rules, lambda id_: tasks[id_].value)
-    for part_id, right, queue, is_source in needs:
+    required = required_rights(modify, queue_of, state.rules, lambda id_: tasks[id_].value)
+    for task_id, right, queue, is_source in required:
         if allows(grants, right, queue):
             continue
         if is_source and not allows(grants, READ, queue):
-            hidden.add(part_id)
-        elif refused is None and part_id not in hidden:
+            hidden.add(task_id)
+        elif refused is None and task_id not in hidden:
             refused = forbidden(right, queue)
     return refused or hidden
 
 
-def hidden_targets(state: State, grants: Grants, renew: op.Renew) -> set[str] | Refused:
-    """Return the ids of the targets that are hidden from the caller, or a refusal of the whole renewal."""
+def check_renewal(state: State, grants: Grants, renew: op.Renew) -> set[str] | Refused:
+    """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole renewal."""
     hidden = set()
     for id_, _ in renew[4]:  # Renew.targets
         task = state.tasks.get(id_)
@@ -97,63 +104,66 @@ def _awaited_ids(modify: op.Modify | op.Transact) -> list[str]:
 def _refuse_guessable_ids(grants: Grants, awaited: Sequence[str]) -> Refused | None:
     """Refuse ids that name a queue on which the caller has neither read nor insert, whether or not the tasks exist."""
     for id_ in awaited:
+        # Names can contain colons, so "/a:b:7" may be an id of "/a" or of "/a:b". With ``insert`` on either queue, the
+        # caller could find out whether the id is taken. ``allows`` accepts any one of the rights in a mask.
         queues = list(queues_in(id_))
         if queues and not any(allows(grants, READ | MAY_INSERT, queue) for queue in queues):
             return forbidden(READ, queues[0])
     return None
 
 
-def needs_of(
+def required_rights(
     modify: op.Modify | op.Transact,
     queue_of: Callable[[str], str],
     rules: int,
     value_of: Callable[[str], bytes] = lambda _id: b"",
-) -> Iterator[Need]:
-    """Yield the rights that a modification needs. A part whose task is missing needs none, because it fails anyway.
+) -> Iterator[RequiredRight]:
+    """Yield the rights that a modification needs. Naming a missing task needs none, because the task has no queue.
 
     Args:
         modify: the modification.
         queue_of: returns the queue of the task with an id, or "" if the task is missing.
         rules: the version of the rules in force.
-        value_of: returns the stored value of a task. Without it, only the values in ``modify`` are checked for steps.
+        value_of: returns the stored value of a task, so that a move can be checked for a job's recorded steps.
     """
     _, _, _, _, inserts, changes, deletes, depends = modify[:8]
-    # Whether adding a question, or a value with recorded steps, needs ``change``. ``core.rights`` has the reasons.
+    # Since version 3 of the rules, it takes ``change`` to add a task to a queue of questions, or a value with recorded
+    # steps to any queue. Otherwise a client that may only insert could forge a job's progress; see ``core.rights``.
     protects_jobs = rules >= 3
     for insert in inserts:
         queue, id_, _, _, value = insert[:5]
         right = right_to_insert(queue) if protects_jobs else MAY_INSERT
-        yield Need(id_, right, queue, is_source=False)
+        yield RequiredRight(id_, right, queue, is_source=False)
         if protects_jobs and has_steps(value):
-            yield Need(id_, MAY_CHANGE, queue, is_source=False)
+            yield RequiredRight(id_, MAY_CHANGE, queue, is_source=False)
     for change in changes:
-        id_, _, target, _, _, new_value = change[:6]
+        id_, _, destination, _, _, new_value = change[:6]
         queue = queue_of(id_)
         if not queue:
             continue
-        if target is None or target == queue:
-            yield Need(id_, MAY_CHANGE, queue, is_source=True)
+        if destination is None or destination == queue:
+            yield RequiredRight(id_, MAY_CHANGE, queue, is_source=True)
         else:  # a move needs the rights of a delete and of an insert
-            yield Need(id_, MAY_DELETE, queue, is_source=True)
-            right = right_to_insert(target) if protects_jobs else MAY_INSERT
-            yield Need(id_, right, target, is_source=False)
-            if protects_jobs and _move_brings_steps(queue, target, value_of(id_), new_value):
-                yield Need(id_, MAY_CHANGE, target, is_source=False)
-    # The other parts each need one right on the queue in which their task is.
+            yield RequiredRight(id_, MAY_DELETE, queue, is_source=True)
+            right = right_to_insert(destination) if protects_jobs else MAY_INSERT
+            yield RequiredRight(id_, right, destination, is_source=False)
+            if protects_jobs and _move_brings_steps(queue, destination, value_of(id_), new_value):
+                yield RequiredRight(id_, MAY_CHANGE, destination, is_source=False)
+    # Deletes, depends and links each need one right on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _ in deletes]
     others += [(depended_on, READ) for depended_on, _ in depends]
     others += [(awaited, READ) for awaited in _awaited_ids(modify)]
     for id_, right in others:
         if queue := queue_of(id_):
-            yield Need(id_, right, queue, is_source=True)
+            yield RequiredRight(id_, right, queue, is_source=True)
 
 
-def _move_brings_steps(queue: str, target: str, value: bytes, new_value: bytes | None) -> bool:
-    """Return whether a move from ``queue`` brings recorded steps of a job into ``target``.
+def _move_brings_steps(queue: str, destination: str, value: bytes, new_value: bytes | None) -> bool:
+    """Return whether a move from ``queue`` brings recorded steps of a job into ``destination``.
 
     An unchanged value that moves to or from the queue's own error queue does not count, because its steps are not new.
     """
     if new_value is not None:
         return has_steps(new_value)
-    involves_error_queue = target + ERRORS == queue or target == queue + ERRORS
+    involves_error_queue = destination + ERRORS == queue or destination == queue + ERRORS
     return not involves_error_queue and has_steps(value)

@@ -289,7 +289,7 @@ def dry_run(state: State, query: queries.DryRun, _: int = 0) -> Outcome:
     modify = query.modify
     hidden: set[str] | Refused = set()
     if query.grants is not None:
-        hidden = authorization.hidden_tasks(state, query.grants, modify)
+        hidden = authorization.check_modification(state, query.grants, modify)
         if isinstance(hidden, Refused):
             return hidden
     if modify[0] == TRANSACT:

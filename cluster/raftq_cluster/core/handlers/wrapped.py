@@ -1,4 +1,11 @@
-"""Handle the two wrappers around operations: ``Restricted`` (a token's rights) and ``WhenFull`` (a full store)."""
+"""Run an operation that the service has put into a wrapper, if the wrapper's condition holds.
+
+- ``Restricted`` carries the rights of an access token that does not have all rights. The operation runs if these rights
+  allow it; see ``authorization``.
+- ``WhenFull`` says that the store has reached a size limit. The operation runs if it does not make the data larger.
+
+A ``WhenFull`` can contain a ``Restricted``. All of them arrive as plain tuples, so their fields are read by position.
+"""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -12,45 +19,48 @@ from raftq_cluster.core.queries import DryRun
 from raftq_cluster.core.state import State
 
 
-def run_restricted(state: State, operation: op.Restricted) -> Outcome:
-    """Check the token's rights, and run the wrapped operation if they allow it.
+def run_restricted(state: State, wrapper: op.Restricted) -> Outcome:
+    """Run the wrapped renewal, claim of docs, transaction or modification with the token's rights.
 
-    A task is *hidden* if the token may not read its queue. The operation treats such a task as missing.
+    A task is *hidden* if the token may not read its queue. The operation treats such a task as missing. The service has
+    already checked the rights on the namespaces of docs, because that needs no state.
     """
-    _, key, _, grants, wrapped = operation
-    inner: Any = wrapped  # a plain tuple
-    kind = inner[0]
+    grants = wrapper[3]  # Restricted.grants
+    operation: Any = wrapper[4]  # Restricted.operation
+    kind = operation[0]
     if kind == op.RENEW:
-        hidden = authorization.hidden_targets(state, grants, inner)
-        return hidden if isinstance(hidden, Refused) else leases.renew(state, inner, hidden)
+        hidden = authorization.check_renewal(state, grants, operation)
+        return hidden if isinstance(hidden, Refused) else leases.renew(state, operation, hidden)
     if kind == op.CLAIM_DOCS:
-        is_hidden = not authorization.can_see_lease_task(state, grants, inner)
-        # Pass on the wrapper's idempotency key, because it names the access token whose quota of locks is charged.
-        claim: Any = (kind, key, *inner[2:])
-        return claim_docs(state, claim, is_hidden=is_hidden)
-    hidden = authorization.hidden_tasks(state, grants, inner)
+        is_hidden = not authorization.can_see_lease_task(state, grants, operation)
+        # Position 1 of both tuples is "KEY TOKEN": the idempotency key and the name of the access token. Only the
+        # wrapper's is valid, and ``claim_docs`` needs the name to count the locks of each token.
+        with_token: Any = (kind, wrapper[1], *operation[2:])
+        return claim_docs(state, with_token, is_hidden=is_hidden)
+    hidden = authorization.check_modification(state, grants, operation)
     if isinstance(hidden, Refused):
         return hidden
     if kind == op.TRANSACT:
-        return transaction.transact(state, inner, hidden)
-    return modification.refusal(state, inner, hidden) or modification.commit(state, inner)
+        return transaction.transact(state, operation, hidden)
+    # A ``Modify``. These are the two steps of ``modification.modify``, whose fast paths know no hidden tasks.
+    return modification.refusal(state, operation, hidden) or modification.commit(state, operation)
 
 
-def run_when_full(state: State, operation: op.WhenFull) -> Outcome:
+def run_when_full(state: State, wrapper: op.WhenFull) -> Outcome:
     """Run the wrapped modification if it does not make the stored data larger, and refuse it otherwise."""
-    _, _, _, (limit_name, limit), wrapped = operation
-    inner: Any = wrapped  # a modification, which may be inside a ``Restricted``
-    kind = inner[0]
-    modify = op.unwrap(inner)
+    limit_name, limit = wrapper[3]  # WhenFull.limit
+    operation: Any = wrapper[4]  # WhenFull.operation
+    kind = operation[0]
+    modify = op.unwrap(operation)  # without the ``Restricted``, if there is one
     if not op.can_grow(modify) or growth_bytes(state, modify) <= 0:
-        return _MODIFICATIONS[kind](state, inner)
+        return _HANDLERS_WHEN_FULL[kind](state, operation)
     # If the modification would be refused for another reason too, answer with that one, as a store with room would.
-    grants = inner[3] if kind == op.RESTRICTED else None  # Restricted.grants
+    grants = operation[3] if kind == op.RESTRICTED else None  # Restricted.grants
     answer = reads.dry_run(state, DryRun(modify, grants))
     return answer if isinstance(answer, Refused) else store_full(limit_name, limit)
 
 
-_MODIFICATIONS: Final[dict[int, Callable[[State, Any], Outcome]]] = {
+_HANDLERS_WHEN_FULL: Final[dict[int, Callable[[State, Any], Outcome]]] = {
     op.MODIFY: modification.modify,
     op.TRANSACT: transaction.transact,
     op.RESTRICTED: run_restricted,
