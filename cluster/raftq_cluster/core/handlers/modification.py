@@ -1,14 +1,22 @@
-"""The operation ``Modify``: check every part first, then make all changes.
+"""The operation ``Modify``: insert, change, delete and depend on tasks in one atomic step.
 
-A *part* is one insert, change, delete or depend. A refusal lists all parts that failed, so that a client learns
-everything from one attempt. The module uses functions instead of a class, because this is the most frequent operation
-and creating an object would slow it down (``scripts/bench``, core).
+``refusal`` checks every insert, change, delete and depend, which this module calls the *parts*. It lists all that fail,
+so that a client learns everything from one attempt. If none fails, ``commit`` makes the changes. For a dry run,
+``preview`` calculates their result instead.
 
-A task is *held* if it has a claimant, is not ready (``pos <= WAITING``), and its version is above 0. At version 0, the
-claimant only shows who inserted the task. This is ``Task.is_held``, which the checks here inline.
+Only its holder may change or delete a *held* task: one that has a claimant, is not ready (``pos <= WAITING``), and has
+a version above 0. The version matters because EntroQ's protocol shows the inserting client as the claimant of a new
+task. ``transaction`` stores such a claimant at version 0, where it holds nothing.
 
-The operation's ``claimant`` is one name, or "HOLDER BY" if the client BY acts for a task's holder, for example to
-cancel the task. Leases are checked against ``holder``, the first name. Events show ``by``, the last name.
+The operation's ``claimant`` is one name or two. With "worker-1 alice", Alice acts in the name of worker-1, for example
+to cancel its task. The first name is the ``caller``, which is compared with a task's holder. The last name is ``by``,
+which events show.
+
+A task whose field ``after`` has ids is *blocked*: it waits for those tasks to end, with an arrival time of at least
+``BLOCKED_FROM_MS``, in the year 9900. Each such id is a *link*; see ``unblocking``.
+
+This is the most frequent operation (``scripts/bench``, core). So the code inlines small helpers such as
+``Task.is_held``, and reads operations, which arrive as plain tuples, by position.
 """
 
 from collections.abc import Container, Sequence
@@ -71,7 +79,8 @@ def modify(state: State, operation: op.Modify) -> Outcome:
         if not deletes and len(inserts) == 1:
             insert = inserts[0]
             queue, id_, is_new_id = insert[0], insert[1], insert[10]  # see ``op.Insert``
-            # Save the call of ``can_use_id`` where it is always true: for generated ids, and ids without a leading "/".
+            # Since version 2 of the rules, an id that begins with a queue's name is reserved for that queue. Save the
+            # call of ``can_use_id`` for ids that cannot be such: generated ones, and those without a leading "/".
             may_be_reserved = not is_new_id and id_[:1] == "/" and state.rules >= 2
             is_allowed = not may_be_reserved or can_use_id(queue, id_)
             if is_allowed and id_ not in state.tasks and not state.settings.has_tasks_max:
@@ -84,9 +93,9 @@ def modify(state: State, operation: op.Modify) -> Outcome:
             task = state.tasks.get(id_)
             if task is not None and task.version == version:
                 holder = task.work.claimant
-                caller = claimant or ANONYMOUS
-                # The caller holds the task, or no client does.
-                if holder == caller or not holder or task.pos > WAITING or not version:
+                is_free = not holder or task.pos > WAITING or not version
+                # A claimant with two names equals no holder, and leaves a held task to the general path below.
+                if is_free or holder == (claimant or ANONYMOUS):
                     state.delete(task, claimant)
                     return _WITHOUT_ROWS
     return refusal(state, operation) or commit(state, operation)
@@ -118,7 +127,7 @@ def failures(state: State, operation: op.Modify, hidden: Container[str] = ()) ->
     """Return the parts that fail their checks, in the order of the request."""
     _, _, _, claimant, inserts, changes, deletes, depends = operation
     failed: list[FailedPart] = []
-    holder = claimant.partition(" ")[0] or ANONYMOUS
+    caller = claimant.partition(" ")[0] or ANONYMOUS
     if inserts:
         tasks = state.tasks
         for position, insert in enumerate(inserts):
@@ -126,13 +135,13 @@ def failures(state: State, operation: op.Modify, hidden: Container[str] = ()) ->
             if id_ in tasks:
                 failed.append(FailedPart(INSERT, position, id_, EXISTS, tasks[id_].version))
     if changes:
-        _check_targets(state, failed, CHANGE, changes, holder, hidden)
+        _check_targets(state, failed, CHANGE, changes, caller, hidden)
     if deletes:
-        _check_targets(state, failed, DELETE, deletes, holder, hidden)
+        _check_targets(state, failed, DELETE, deletes, caller, hidden)
     if depends:
-        _check_targets(state, failed, DEPEND, depends, holder, hidden)
+        _check_targets(state, failed, DEPEND, depends, caller, hidden)
     if changes and not failed and state.settings.has_limits:
-        return queue_limits.failures(state, changes, holder)
+        return queue_limits.failures(state, changes, caller)
     return failed
 
 
@@ -146,13 +155,13 @@ def commit(state: State, operation: op.Modify) -> Modified:
         return _WITHOUT_ROWS
     changed = _NO_ROWS
     if changes:
-        token_uses: Sequence[tuple[str, str]] = ()
+        rate_tokens: Sequence[tuple[str, str]] = ()
         if state.settings.has_limits:
-            holder = claimant.partition(" ")[0] or ANONYMOUS
-            token_uses = queue_limits.token_uses(state, changes, holder)
+            caller = claimant.partition(" ")[0] or ANONYMOUS
+            rate_tokens = queue_limits.rate_tokens_needed(state, changes, caller)
         changed = tuple([_apply_change(state, change, claimant or ANONYMOUS) for change in changes])
-        if token_uses:
-            queue_limits.spend(state, token_uses)
+        if rate_tokens:
+            queue_limits.spend_rate_tokens(state, rate_tokens)
     inserted = _NO_ROWS
     if inserts:
         by = claimant.rpartition(" ")[2]
@@ -166,11 +175,11 @@ def commit_change(state: State, change: op.Change, claimant: str) -> None:
 
 
 def preview(state: State, operation: op.Modify) -> Modified:
-    """Return what ``commit`` would return, without changing anything. Inserted rows get no integer ids."""
+    """Return what ``commit`` would, except that inserted rows get no serial and changed rows keep their ``after``."""
     _, _, _, claimant, inserts, changes, _, _ = operation
-    holder = claimant.partition(" ")[0] or ANONYMOUS
+    caller = claimant.partition(" ")[0] or ANONYMOUS
     changed = [
-        _changed_row(state.tasks[change[0]].row(), change, holder, state.now_ms)
+        _changed_row(state.tasks[change[0]].row(), change, caller, state.now_ms)
         for change in changes
     ]
     inserted = [_new_row(state, insert) for insert in inserts]
@@ -216,7 +225,7 @@ def id_refusal(state: State, operation: op.Modify) -> Refused | None:
 def _are_distinct(operation: op.Modify) -> bool:
     """Return whether each id appears in only one part."""
     _, _, _, _, inserts, changes, deletes, depends = operation
-    count = len(inserts) + len(changes) + len(deletes) + len(depends)
+    count = len(inserts) + len(changes) + len(deletes) + len(depends)  # ``count_parts`` inlined
     if count < 2:
         return True
     ids = {insert[1] for insert in inserts}
@@ -230,7 +239,7 @@ def _check_targets(
     failed: list[FailedPart],
     part: str,
     items: Sequence[op.Change | op.Target],
-    holder: str,
+    caller: str,
     hidden: Container[str],
 ) -> None:
     """Add to ``failed`` each item whose task is missing, has another version, or is held by another client."""
@@ -243,7 +252,7 @@ def _check_targets(
         elif task.version != version:
             failed.append(FailedPart(part, position, id_, VERSION, task.version))
         elif (
-            task.work.claimant != holder
+            task.work.claimant != caller
             and task.work.claimant
             and task.version
             and task.pos <= WAITING  # held, and not by the caller
@@ -255,29 +264,39 @@ def _check_targets(
 
 
 def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
-    """Change one task, update all tables that refer to it, and return its new row."""
+    """Change one task, and return its new row.
+
+    The tables of the state find and count a task by its fields. So the task leaves them while it has its old fields,
+    and enters them again with the new ones.
+    """
     task = state.tasks[change[0]]
-    state.take_out(task)
-    old_bytes = len(task.value) + len(task.traits.err)
-    holder, _, by = claimant.partition(" ")
-    row = _changed_row(task.row(), change, holder, state.now_ms)
+    caller, _, by = claimant.partition(" ")
+    row = _changed_row(task.row(), change, caller, state.now_ms)
     is_moved = row.queue != task.queue.name
-    is_by_holder = not by and holder == task.work.claimant
-    event = _event(task, row, by or holder, state.now_ms, is_by_holder=is_by_holder)
-    state.events.append(event)
+    is_by_holder = not by and caller == task.work.claimant
+    state.events.append(_event(task, row, by or caller, state.now_ms, is_by_holder=is_by_holder))
+
+    # Leave the tables. ``take_out`` must be first, because it also saves the old task for snapshots in progress.
+    state.take_out(task)
+    state.value_bytes -= len(task.value) + len(task.traits.err)
     if task.traits.after and not row.after:
         state.drop_links(task)
     if task.traits.err or task.traits.origin:
         state.failure_table_for(task).remove(task)
+
+    # Write the new fields.
     if is_moved:
         state.leave_queue(task)
         state.enter_queue(task, row.queue)
-        if state.links.followers and task.has_ended():
-            state.links.end(task.id)
     _overwrite(task, row)
+
+    # Enter the tables.
+    state.value_bytes += len(row.value) + len(row.err)
     if row.err or row.origin:
         state.failure_table_for(task).add(task)
-    state.value_bytes += len(row.value) + len(row.err) - old_bytes
+    if is_moved and state.links.followers and task.has_ended():
+        # Its new queue has ``gc=0``, so the tasks that wait for it can go on.
+        state.links.end(task.id)
     state.place(task)
     # Omit ``after``, because a thousand rows with long lists of ids would not fit into an answer.
     return row._replace(after="") if row.after else row
@@ -313,14 +332,16 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
 
     The arrival mode decides who holds the task: ``KEEP`` changes nothing, ``AT`` and ``DELAY`` release it, and ``LEASE``
     gives it to ``caller``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the task's links.
-    A move to another queue clears the integer id, and sets ``origin`` if the change has an ``err``, or else clears it.
-    A change by the task's own claimant resets ``expired_leases``; see ``quarantine``.
+
+    A move clears ``serial``, TaskQ's integer id within the old queue. If the move sets ``err``, ``origin`` becomes the
+    old queue; any other move clears it. A change by the task's claimant resets ``expired_leases``; see ``quarantine``.
     """
     _, _, queue, arrival, ms, value, kind, attempt, priority, err = change
     at = row.at
     holder = row.claimant if row.version else ""
     if row.after and arrival in _ABSOLUTE_ARRIVALS and ms >= BLOCKED_FROM_MS:
-        # A client that is unaware of links has sent the blocked task's time back, so keep the task blocked.
+        # No client chooses the year 9900. It has read this time from the blocked task and sent it back unchanged, so
+        # the task stays blocked.
         arrival = op.KEEP
     if arrival == op.AT:
         at, holder = max(ms, now_ms), ""

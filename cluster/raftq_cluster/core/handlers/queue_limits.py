@@ -1,10 +1,13 @@
-"""Refuse modifications that would exceed a queue's limits: on claimed tasks, on the rate of claims, or ``tasks_max``.
+"""Refuse modifications that would exceed the limits in a queue's settings.
 
-A claim checks the first two limits itself. This module covers the changes that make a task held without a claim: a
-change that sets a lease, and a move of a claimed task to another queue. A client that held the task before in the same
-queue needs no new rate token, because the task was already handed out once.
+``running_max`` limits how many tasks of a queue are held at once. ``rate`` limits how often they are handed out: each
+time uses one *rate token*, and the queue gets new ones at even intervals. Both limits also exist per group. A claim
+checks them itself. But a change can make a task *newly held* in a queue too, by setting a lease or by moving a held
+task there. Such changes must fit into the same limits, or a client could bypass them.
 
 ``tasks_max`` limits inserts only. So a full queue never keeps a task from being finished, retried or moved.
+
+Operations arrive as plain tuples, so their fields are read by position.
 """
 
 from collections import Counter
@@ -26,7 +29,7 @@ class _Budget:
         self._tokens = tokens
 
     def charge(self, needs_token: bool) -> bool:
-        """Count one more held task, and return whether it is within the budget."""
+        """Count one more held task, and return whether it fits. Once one does not fit, no later one does."""
         self._room -= 1
         if needs_token:
             self._tokens -= 1
@@ -34,9 +37,10 @@ class _Budget:
 
 
 def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[FailedPart]:
-    """Return the first change that exceeds a queue's or group's limit, and the later ones that make a task held there.
+    """Return the changes that do not fit into the limits on held tasks and rates. All changed tasks must exist.
 
-    Their reason is ``CLAIMED``, as if another client held the task. All changed tasks must exist.
+    The budgets are those from before the modification, so its own releases and deletes make no room here. The API has
+    no reason for a limit, so a failure has the closest one, ``CLAIMED``: the caller cannot hold the task now.
     """
     queue_budgets: dict[str, _Budget] = {}
     group_budgets: dict[tuple[str, str], _Budget] = {}
@@ -60,11 +64,11 @@ def tasks_max_refusal(state: State, operation: op.Modify) -> Refused | None:
     _, _, _, _, inserts, changes, deletes, _ = operation
     if not inserts or not state.settings.has_tasks_max:
         return None
-    added = Counter([insert[0] for insert in inserts])
-    added.subtract(state.tasks[item[0]].queue.name for item in deletes)
-    for id_, _, target, *_ in changes:
+    added = Counter([insert[0] for insert in inserts])  # by Insert.queue
+    added.subtract([state.tasks[id_].queue.name for id_, _version in deletes])
+    for id_, _version, new_queue, *_ in changes:
         name = state.tasks[id_].queue.name
-        if target is not None and target != name:
+        if new_queue is not None and new_queue != name:
             added[name] -= 1
     for name, count in added.items():
         queue = _existing_or_new_queue(state, name)
@@ -73,18 +77,21 @@ def tasks_max_refusal(state: State, operation: op.Modify) -> Refused | None:
     return None
 
 
-def token_uses(state: State, changes: Sequence[op.Change], claimant: str) -> list[tuple[str, str]]:
-    """Return the queue and group of each task for which these changes need a rate token."""
+def rate_tokens_needed(
+    state: State, changes: Sequence[op.Change], claimant: str
+) -> list[tuple[str, str]]:
+    """Return ``(queue, group)`` for each rate token that the changes need. Call this before they alter the tasks."""
     newly_held = _newly_held(state, changes, claimant)
     return [(name, task.traits.group) for _, task, name, needs_token in newly_held if needs_token]
 
 
-def spend(state: State, uses: Iterable[tuple[str, str]]) -> None:
-    """Use one rate token of each of these queues and groups."""
-    for name, group in uses:
+def spend_rate_tokens(state: State, needed: Iterable[tuple[str, str]]) -> None:
+    """Use the tokens of ``rate_tokens_needed``. Call this after the changes, because a move may create its queue."""
+    for name, group in needed:
         queue = state.queues[name]
         queue.spend_token(state.now_ms)
         group_rates.spend(state, queue, group)
+        # If that was the last token, waiting claims must hear of the next one.
         state.rate_limits.watch(queue, state.now_ms)
 
 
@@ -102,17 +109,21 @@ def _newly_held(
 ) -> Iterator[tuple[int, Task, str, bool]]:
     """Yield ``(position, task, queue name, needs a token)`` for each change that makes a task newly held in a queue."""
     for position, change in enumerate(changes):
-        id_, _, target, arrival, ms, *_ = change
+        id_, _version, new_queue, arrival, ms, *_ = change
         task = state.tasks[id_]
-        name = task.queue.name if target is None else target
+        name = task.queue.name if new_queue is None else new_queue
         is_held, is_same_queue = task.is_held(), name == task.queue.name
-        if not (is_held and is_same_queue) and _will_be_held(state, is_held, arrival, ms):
-            # At version 0, the claimant only shows who inserted the task.
-            was_held_before = is_same_queue and task.version and task.work.claimant == claimant
-            yield position, task, name, not was_held_before
+        is_counted_already = is_held and is_same_queue
+        if is_counted_already or not _will_be_held(state, is_held, arrival, ms):
+            continue
+        # A client that resumes its own expired lease needs no token, because the task was handed out to it before.
+        # A claimant at version 0 has only inserted the task, and never had a lease.
+        resumes_lease = is_same_queue and task.version > 0 and task.work.claimant == claimant
+        yield position, task, name, not resumes_lease
 
 
 def _will_be_held(state: State, is_held: bool, arrival: int, ms: int) -> bool:
+    """Return whether a task is held after a change with this arrival mode; see ``operations.Arrival``."""
     if arrival == op.KEEP:
         return is_held
     return arrival == op.LEASE or (arrival == dialect.HOLD_UNTIL and ms > state.now_ms)
