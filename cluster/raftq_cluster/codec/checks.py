@@ -13,7 +13,7 @@ The data consists of plain tuples, so ``type_of`` translates each declared type 
     a named tuple, such as ``Target``          a tuple with exactly its fields
     one whose first field is its kind          an array with that number as its *tag*, which selects it in a union
     one whose last field is ``Rare``           an array that may lack that field, as in log formats below 3
-    a union of named tuples without tags       any tuple; ``_check_stored_outcome`` checks each of these by its class
+    a union of named tuples without tags       any tuple; ``_check_stored_outcome`` checks those of ``Refused.failed``
     ``Rare``                                   an array that may end after any field of ``RareFields``
     ``Annotated[int, Bounds(…)]`` and so on    the type with that constraint; see ``core.field_types``
 """
@@ -108,18 +108,19 @@ def _array_type(
 def _union_type(options: Sequence[Any]) -> Any:
     arrays = list(filter(_is_named_tuple, options))
     if len(arrays) > 1 and _layout_of(arrays[0]).tag is None:
-        return tuple[Any, ...]  # msgspec cannot distinguish untagged arrays in a union
+        # msgspec cannot distinguish untagged arrays in a union, so each such field needs a check of its own.
+        return tuple[Any, ...]
     return Union[tuple(map(type_of, options))]  # noqa: UP007 - the members are computed at run time
 
 
 def _constrained_type(arguments: Sequence[Any]) -> Any:
     """Return the msgspec type for the arguments of ``Annotated``: a range, a rate, or a set of allowed values."""
-    type_, limit = arguments
-    if isinstance(limit, Bounds):
-        return Annotated[type_, msgspec.Meta(ge=limit.least, le=limit.most)]
-    if limit == RATE:
+    type_, constraint = arguments
+    if isinstance(constraint, Bounds):
+        return Annotated[type_, msgspec.Meta(ge=constraint.least, le=constraint.most)]
+    if constraint == RATE:
         return Annotated[type_, msgspec.Meta(pattern=RATE_PATTERN)]
-    return Literal[limit]
+    return Literal[constraint]  # a tuple of the allowed values
 
 
 _TYPE_BUILDERS: Final[Mapping[Any, Callable[[Sequence[Any]], Any]]] = {
@@ -162,10 +163,10 @@ def check_segment(operations: Sequence[Any]) -> None:
             # ``Machine`` tests only at the start of a segment whether an import is in progress.
             if len(operations) > 1:
                 raise CodecError("a step of an import is not alone")
-            check_records(operation[4])  # Import.records
+            check_export(operation[4])  # Import.records
 
 
-def check_records(records: Sequence[Any]) -> None:
+def check_export(records: Sequence[Any]) -> None:
     """Check records of an export that ``decode_chunk`` has returned.
 
     Raises:
@@ -175,7 +176,7 @@ def check_records(records: Sequence[Any]) -> None:
 
 
 def check_snapshot(records: Sequence[Any]) -> None:
-    """Check records of a snapshot that another node has sent, like :func:`check_records`.
+    """Check records of a snapshot that another node has sent, like :func:`check_export`.
 
     A chunk that begins with the head of an unknown snapshot version is not checked, because its records may have other
     shapes. ``core.restore`` rejects such a snapshot with an error that names the version.

@@ -2,7 +2,7 @@
 
 A ``FORMAT`` entry in the log sets the format of all entries after it, and of the snapshots taken there. The number also
 says which rules the state machine follows (``core.rules``). So a new format can have the same bytes as the one before.
-Then raising ``NEWEST`` adds it; only other bytes need a change here.
+Raising ``NEWEST`` adds such a format. Edit this module only if the encoding changes.
 
 A new version of raftq must read and write all earlier formats, because it writes the old one until an operator allows
 the new one. A number is never used again.

@@ -21,7 +21,7 @@ from raftq.wire.export_file import (
     Writer,
 )
 from raftq_cluster.backends.api import Backend, BackendError
-from raftq_cluster.codec.checks import check_records
+from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core.outcomes import TaskRow
@@ -186,7 +186,7 @@ def _decode_part(part: Part) -> list[Record]:
     try:
         records = decode_chunk(part.payload)
         _check_length(records)
-        check_records(records)
+        check_export(records)
         for record in records:
             _check_names_and_counters(record)
     except CodecError as error:

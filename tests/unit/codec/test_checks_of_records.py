@@ -7,7 +7,7 @@ from tests.support import moves
 from tests.support.moves import cut
 from tests.unit.core.test_state_import import full
 
-from raftq_cluster.codec.checks import check_records, check_segment, check_snapshot
+from raftq_cluster.codec.checks import check_export, check_segment, check_snapshot
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
@@ -58,12 +58,12 @@ GOOD = [
 
 def test_what_a_state_is_cut_into_is_of_good_shape() -> None:
     for part in cut(full().machine).cut:
-        check_records(part)
+        check_export(part)
 
 
 @pytest.mark.parametrize("record", GOOD, ids=str)
 def test_each_kind_of_record_passes(record: Any) -> None:
-    check_records([record])
+    check_export([record])
 
 
 @pytest.mark.parametrize("record", GOOD, ids=str)
@@ -75,7 +75,7 @@ def test_a_field_more_or_less_or_of_another_type_does_not(record: Any) -> None:
     wrong += [(*record[:place], {}, *record[place + 1 :]) for place in range(len(record))]
     for bad in wrong:
         with pytest.raises(CodecError):
-            check_records([bad])
+            check_export([bad])
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_a_field_more_or_less_or_of_another_type_does_not(record: Any) -> None:
 )
 def test_what_the_machine_could_not_live_with_does_not_pass(record: Any) -> None:
     with pytest.raises(CodecError):
-        check_records([record])
+        check_export([record])
 
 
 def test_steps_of_an_import_pass_as_segments() -> None:

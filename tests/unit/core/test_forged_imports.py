@@ -12,7 +12,7 @@ from tests.support.samples import bounded
 from tests.support.task_table import START_MS
 from tests.unit.core.test_state_import import full
 
-from raftq_cluster.codec.checks import check_records
+from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.handlers import state_import
 from raftq_cluster.core.outcomes import Imported, Refused
@@ -40,7 +40,7 @@ def forged(record: Any, random: Random) -> Any:
 
 def is_of_good_shape(record: Any) -> bool:
     try:
-        check_records([record])
+        check_export([record])
     except CodecError:
         return False
     return True

@@ -1,8 +1,6 @@
-"""Operations that only a database adds to the log, if the log is stored there.
+"""The two operations that only the PostgreSQL backend writes to the log. Clients cannot ask for them.
 
-``InsertCommitted`` inserts tasks that applications have written directly to the database. ``SkipSerials`` skips integer
-ids after the database has lost log entries, so that they are not assigned again. A queue that has assigned no id in the
-remaining log is not known to use integer ids, so it still begins at 1.
+Both arrive as plain tuples, so their fields are read by position.
 """
 
 from typing import Final
@@ -15,7 +13,10 @@ _DONE: Final = Done()
 
 
 def insert_committed(state: State, operation: InsertCommitted) -> Outcome:
-    """Insert the tasks whose ids are free."""
+    """Insert tasks that applications have enqueued with SQL, inside their own PostgreSQL transactions.
+
+    Those transactions are already committed, so no client could get a refusal. A task whose id is taken is dropped.
+    """
     for insert in operation[1]:  # InsertCommitted.inserts
         if insert[1] not in state.tasks:  # Insert.id
             state.insert(insert, claimant="")
@@ -23,11 +24,16 @@ def insert_committed(state: State, operation: InsertCommitted) -> Outcome:
 
 
 def skip_serials(state: State, operation: SkipSerials) -> Outcome:
-    """Skip integer ids in each queue that has assigned any."""
-    count = operation[1]
+    """Skip serials after PostgreSQL may have lost log entries, because those entries may have assigned them.
+
+    A *serial* is the integer id that a queue gives to a task for TaskQ's protocol (``tables/numbered_queues``). Only
+    queues that are known to have assigned one skip any. So if all serials of a queue were assigned in the lost entries,
+    the queue begins at 1 again and repeats them.
+    """
+    count = operation[1]  # SkipSerials.skipped
     for queue in state.queues.values():
         if queue.next_serial > 1:
-            state.save_queue(queue)
+            state.save_queue(queue)  # snapshots in progress must get the old number
             queue.next_serial += count
     state.numbered_queues.skip(count)  # the queues that are empty now
     return _DONE

@@ -28,7 +28,8 @@ _TOO_LARGE: Final = Refused(
 
 def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False) -> Outcome:
     """Claim all of the sets, or none. ``is_hidden`` says that the caller may not see the task that gives the lease."""
-    _, idempotency_key, _, claimant, sets, lease_ms, (task_id, task_version, queue) = operation
+    _kind, idempotency_key, _mark, claimant, sets, lease_ms, lease_task = operation
+    task_id, task_version, queue = lease_task
     claimant = claimant or op.ANONYMOUS
     names = [(namespace, key) for namespace, key, _ in sets]
     omit_docs = [omit for _, _, omit in sets]
@@ -41,10 +42,11 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
     failed = _task_failures(state, task_id, task_version, queue, is_hidden) if task_id else []
     for position, doc_set in enumerate(existing):
         if doc_set is not None and doc_set.lock.is_held_by_other(claimant, state.now_ms):
-            failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, ""))
+            failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, id_=""))
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
-    # The key has the form "KEY TOKEN". Locks of empty sets count toward a quota of that access token.
+    # Since version 2 of ``core.rules``, the name of the caller's access token follows the idempotency key, and locks of
+    # empty sets count toward a quota of that token.
     token = op.token_with_share(idempotency_key) if state.rules >= 2 else ""
     refused = state.docs.claim_refusal(existing, token)
     if refused is not None:

@@ -2,10 +2,11 @@
 
 A *set* is all docs of a namespace with the same key; they share one version and one lease. A client cannot write a set
 that another client holds. Each operation that writes a set raises its version by one. A new set starts at
-``DocStore.first_version`` after a write, and one higher after a claim, so it never repeats the version of a deleted
-set. After the operation, the set is held for the longest lease that a part asks for, or else released.
+``DocStore.first_version``, which is above the versions of all deleted sets, so that no set repeats a version. After the
+operation, the set is held for the longest lease that a part asks for, or else released.
 
-A *part* is one insert, change, delete, depend or lease. Claims are in ``doc_claims``.
+A *part* is one insert, change, delete, depend or lease. Parts arrive as plain tuples, so their fields are read by
+position. Claims are in ``doc_claims``.
 """
 
 from typing import Final, NamedTuple, TypeAlias
@@ -48,7 +49,7 @@ class Plan(NamedTuple):
         return self._rows(self.inserted), self._rows(self.changed), tuple(self.leased)
 
     def _rows(self, docs: list[tuple[str, Doc]]) -> tuple[DocRow, ...]:
-        return tuple([doc_row(name, doc, self.locks[name, doc.key]) for name, doc in docs])
+        return tuple([doc_row(space, doc, self.locks[space, doc.key]) for space, doc in docs])
 
 
 def are_distinct(parts: op.DocParts) -> bool:
@@ -149,8 +150,8 @@ class _PartChecker:
 def claimed_failure(part: str, position: int, doc_set: DocSet, id_: str) -> FailedDoc:
     """Return the failure for a part whose set another claimant holds."""
     version, claimant, at, _ = doc_set.lock
-    name = doc_set.namespace.name
-    return FailedDoc(part, position, id_, CLAIMED, version, claimant, at, name, doc_set.key)
+    namespace = doc_set.namespace.name
+    return FailedDoc(part, position, id_, CLAIMED, version, claimant, at, namespace, doc_set.key)
 
 
 def plan(store: DocStore, parts: op.DocParts, claimant: str, now_ms: int) -> Plan:

@@ -1,6 +1,7 @@
 """Expire tasks that no worker has claimed within their ``expires_ms``.
 
-When a task that was never claimed becomes ready, its queue adds the task's deadline to ``State.expiring``.
+When a task that was never claimed becomes ready, its queue adds the task's deadline to ``State.expiring``. The queue
+removes the deadline when the task stops being ready, so each deadline there belongs to a ready task.
 """
 
 from typing import Final
@@ -17,7 +18,10 @@ REASON: Final = "no worker has begun it in time"
 
 
 def expire_tasks(state: State) -> None:
-    """Delete the tasks whose deadline has passed, or keep them in ``QUEUE/done/gc=0`` for their ``keep_ms``."""
+    """Delete the tasks whose deadline has passed, or keep them for their ``keep_ms``.
+
+    A kept task moves to ``QUEUE/done/gc=0`` with that delay. There, ``queue_gc`` deletes it once it is ready.
+    """
     for id_ in state.expiring.take_due(state.now_ms, EXPIRED_TASKS_MAX):
         task = state.tasks[id_]
         keep_ms = RareFields(*task.traits.rare).keep_ms

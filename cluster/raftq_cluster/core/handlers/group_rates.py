@@ -12,7 +12,7 @@ changed (``settle_changed``). The last two can hit very many groups at once, so 
 them. The others are *late*: they rest, or do not rest, as before.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from sys import maxsize
 
@@ -42,8 +42,8 @@ def spend(state: State, queue: Queue, group: str) -> None:
     if rate is None or not group:
         return
     key = group_key(queue.name, group)
-    # A late group can be claimed although its new rate gives it no token. ``spent_us`` must not move into the future
-    # then, because loading a snapshot caps it at the log time, and the restored machine would differ.
+    # A claim only asks whether a group rests, so it can take from a late group whose new rate gives it no token.
+    # ``spent_us`` must not move into the future then, because a restored machine caps it at the log time and would differ.
     spent_us = min(rate.spend(state.rate_limits.spent_us(key), state.now_ms), state.now_ms * 1_000)
     state.rate_limits.store_spent(key, spent_us, rate.full_ms(spent_us))
     settle(state, key)
@@ -73,15 +73,15 @@ def _set_resting(state: State, key: str, due_ms: int) -> None:
 
 def restore(state: State, late: Sequence[Late]) -> None:
     """Rebuild which groups rest, after loading a snapshot. ``late`` are the groups that were late in the snapshot."""
-    late_keys = {group.name for group in late}
+    late_keys = {record.name for record in late}
     for key in state.rate_limits.groups():
         if key not in late_keys:
             settle(state, key)
     # The original machine has not settled these yet. Neither must this one, or it would make other claims.
-    for group in late:
-        _set_resting(state, group.name, group.due_ms)
-        if group.is_rate_changed:
-            state.rate_limits.rate_changed[group.name] = None
+    for key, due_ms, is_rate_changed in late:
+        _set_resting(state, key, due_ms)
+        if is_rate_changed:
+            state.rate_limits.rate_changed[key] = None
 
 
 def mark_rate_changed(state: State, pattern: str) -> None:
@@ -91,19 +91,19 @@ def mark_rate_changed(state: State, pattern: str) -> None:
     state.rate_limits.rate_changed |= dict.fromkeys(changed)
 
 
-def settle_changed(state: State, limit: int) -> dict[str, None]:
+def settle_changed(state: State, limit: int) -> Iterable[str]:
     """Settle up to ``limit`` groups whose rate has changed, and return the names of their queues."""
     return _settle_some(state, list(islice(state.rate_limits.rate_changed, limit)))
 
 
-def settle_due(state: State, limit: int) -> dict[str, None]:
+def settle_due(state: State, limit: int) -> Iterable[str]:
     """Settle up to ``limit`` resting groups whose next token is due, and return the names of their queues."""
     return _settle_some(state, list(state.rate_limits.resting.take_due(state.now_ms, limit)))
 
 
-def _settle_some(state: State, keys: list[str]) -> dict[str, None]:
-    """Settle groups, and return the names of their queues. They are keys of a dict, because a set has no order."""
-    queue_names: dict[str, None] = {}
+def _settle_some(state: State, keys: list[str]) -> Iterable[str]:
+    """Settle groups, and return the names of their queues, each name once."""
+    queue_names: dict[str, None] = {}  # not a set, whose order differs between nodes
     for key in keys:
         settle(state, key)
         queue_name, _, _ = key.partition(" ")

@@ -1,7 +1,7 @@
 """Calculate by how many bytes a modification would make the stored data larger.
 
-A full node accepts only modifications that do not. So a worker can still finish a task and insert a smaller one for the
-next step. The state machine decides, because only it knows how large the existing tasks are.
+A full node accepts only modifications without growth. So a worker can still finish a task and insert a smaller one for
+the next step. The state machine decides, because only it knows how large the existing tasks are.
 """
 
 from itertools import starmap
@@ -21,11 +21,11 @@ CHANGE_BYTES_FREE: Final = 400
 
 
 def growth_bytes(state: State, operation: Any) -> int:
-    """Return by how many bytes a modification would grow the stored data; negative if the data would shrink.
+    """Return by how many bytes a ``Modify`` or ``Transact`` would grow the stored data; negative if it would shrink.
 
     The error texts of changed tasks do not count, so that a failed task can move to its error queue in a full store.
     """
-    _, _, _, _, inserts, changes, deletes, _ = operation[:8]
+    inserts, changes, deletes = operation[4:7]  # the same positions in both operations
     tasks = state.tasks
     growth = 0
     for insert in starmap(op.Insert, inserts):

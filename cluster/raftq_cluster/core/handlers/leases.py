@@ -28,7 +28,7 @@ CLAIM_BYTES_MAX: Final = 8 * 2**20
 NOTHING: Final = Claimed(())
 """The outcome of a claim that found no task. Callers test for it by identity."""
 # The outcome of a successful claim that no client of this node reads; see ``State.needs_rows``. It equals
-# ``NOTHING``, and must be another object.
+# ``NOTHING``, and must be another object, because ``is NOTHING`` means that the claim has changed nothing.
 _WITHOUT_ROWS: Final = Claimed(())
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
@@ -65,16 +65,19 @@ def claim(state: State, operation: op.Claim) -> Outcome:
 def withdraw(state: State, operation: op.Withdraw) -> Outcome:
     """Release the tasks of a claim whose client has disconnected, unless the claim was repeated.
 
+    A repetition means that the client has come back and holds the tasks. It turns the stored outcome into a
+    ``ClaimReplayed``.
+
     If this was a task's first claim, its claim count is reset, because no worker has received the task.
     """
     # The claim's tasks are in the record of its idempotency key. The record must be that of the same access token,
     # whose name follows the fingerprint in ``mark``.
     _, full_key = operation
-    key, token, record = state.keys.find(full_key, b"")
-    if record is None or record.mark[FINGERPRINT_BYTES:] != token:
+    key, access_token, record = state.keys.find(full_key, b"")
+    if record is None or record.mark[FINGERPRINT_BYTES:] != access_token:
         return Done()
     outcome = record.outcome()
-    if type(outcome) is not Claimed:  # a repeated claim has the subclass ``ClaimReplayed``
+    if type(outcome) is not Claimed:  # ``isinstance`` would accept its subclass ``ClaimReplayed``
         return Done()
     state.keys.forget(key)
     for row in outcome.tasks:
@@ -112,7 +115,7 @@ def renew(state: State, operation: op.Renew, hidden: Container[str] = ()) -> Out
 
 
 def holds_none(state: State, operation: op.Renew) -> bool:
-    """Return whether the claimant certainly holds none of the tasks. Then a renewal changes nothing."""
+    """Return whether the claimant certainly holds none of the tasks. Such a renewal needs no log entry."""
     _, _, _, claimant, targets, _ = operation
     holder = claimant or ANONYMOUS
     for id_, version in targets:

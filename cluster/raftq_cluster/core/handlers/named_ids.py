@@ -3,8 +3,9 @@
 Ids are unique in the whole cluster, and the id of a job with a key can be guessed. Without this rule, a client that may
 insert into some other queue could take that id, and so prevent the job from being enqueued.
 
-An id names a queue if it begins with ``/`` and contains a colon. Schedules are an exception: the id
-``/shop/send_mail:schedule`` belongs to a task in ``/shop/schedules``.
+An id names a queue if it begins with ``/`` and contains a colon. Schedules are an exception: an id that ends in
+``:schedule`` is not for the queue that it names, but for a queue ``schedules`` in any folder above it. So
+``/shop/send_mail:schedule`` can be inserted into ``/shop/schedules`` or ``/schedules``.
 """
 
 from collections.abc import Iterator
@@ -25,7 +26,6 @@ def can_use_id(queue: str, id_: str) -> bool:
     """Return whether a task with this id can be inserted into a queue."""
     if id_[:1] != "/" or ":" not in id_:
         return True
-    # The id of a queue's schedule begins with that queue's name, but belongs into the queue of schedules.
     if id_.startswith(f"{queue}:") and id_ != queue + _SCHEDULE_ID_SUFFIX:
         return True
     is_schedule = id_.endswith(_SCHEDULE_ID_SUFFIX) and queue.endswith(_SCHEDULE_QUEUE_SUFFIX)

@@ -17,12 +17,12 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 def settle(state: State, operation: dialect.Settle) -> Outcome:
     """Delete (ack), renew (touch) or release (nack) a task that was ever claimed. Only a touch needs a live lease."""
-    _, _, _, action, name, serial, delay_ms = operation
-    queue = state.queues.get(name)
+    _kind, _key, _mark, action, queue_name, serial, delay_ms = operation
+    queue = state.queues.get(queue_name)
     task = None if queue is None else queue.serials.get(serial)
     if queue is None or task is None or not task.work.claims:
         return _NO_SUCH_TASK
-    if action == dialect.ACK:
+    if action == dialect.ACK:  # by far the most frequent action, so only it saves on its outcome
         outcome = _new(Settled, (task.row(),)) if state.needs_rows else _WITHOUT_ROW
         state.delete(task, task.work.claimant)
         return outcome
@@ -38,20 +38,11 @@ def settle(state: State, operation: dialect.Settle) -> Outcome:
 def _release(state: State, task: Task, delay_ms: int) -> TaskRow:
     state.take_out(task)
     task.version += 1
-    state.events.append(
-        (
-            RELEASED,
-            task.queue.name,
-            task.id,
-            task.version,
-            task.work.claimant,
-            state.now_ms + delay_ms,
-        )
-    )
+    task.at = state.now_ms + delay_ms
     work = task.work
+    state.events.append((RELEASED, task.queue.name, task.id, task.version, work.claimant, task.at))
     work.claimant = ""
     work.expired_leases = 0  # the worker has answered, so the task has not crashed it
     work.modified = state.now_ms
-    task.at = state.now_ms + delay_ms
     state.place(task)
     return task.row()

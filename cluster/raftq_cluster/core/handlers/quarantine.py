@@ -25,8 +25,8 @@ def quarantine_expired(state: State) -> None:
     """Move the tasks whose last allowed lease expired in this entry to their error queues."""
     # Positions 0 and 2 are Event.kind and Event.id.
     expired = [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]
-    for task in expired:
-        if state.outdated:  # a changed ``claims_max`` may not have reached the queue yet
+    if state.outdated:  # a changed ``claims_max`` may not have reached every queue yet
+        for task in expired:
             state.update_settings(task.queue)
     for task in filter(is_last_lease, expired):
         error_queue = companion_queue(task.queue.name, ERRORS)

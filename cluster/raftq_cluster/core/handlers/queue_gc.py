@@ -2,7 +2,7 @@
 
 Nothing is deleted without an operation. The leader asks what can be deleted (:class:`Collectable`), and logs operations
 (:class:`Collect`, :class:`CollectDocs`) for some of it at a time. The time of the log entry decides whether a name is
-due. Claimed and waiting tasks, paused queues, and docs that a client holds are left alone. Source: EntroQ 1.12.
+due. Tasks that are not ready, paused queues, and docs that a client holds are left alone. EntroQ 1.12 defines ``gc=``.
 """
 
 from collections.abc import Collection
@@ -47,7 +47,7 @@ def collect_docs(state: State, operation: op.CollectDocs) -> Collected:
     for id_ in existing:
         state.docs.delete_doc(doc_set, id_)
     version = doc_set.lock.version + 1
-    state.docs.put_lock(namespace, key, Lock(version, "", now_ms, now_ms))  # without a holder
+    state.docs.put_lock(namespace, key, Lock(version, claimant="", at=now_ms, modified=now_ms))
     state.touched.append(hash_of_set_change(namespace, key, version))
     return Collected(len(existing))
 
@@ -62,12 +62,10 @@ def collectable(state: State, query: Collectable, now_ms: int) -> Collectables:
     return Collectables(tuple(queues), tuple(sets), malformed)
 
 
-def _collectable_queues(
-    state: State, now_ms: int, query_number: int, limit: int
-) -> list[tuple[str, int]]:
+def _collectable_queues(state: State, now_ms: int, turn: int, limit: int) -> list[tuple[str, int]]:
     """Return ``(queue, task count)`` pairs for up to ``limit`` tasks."""
     queues = []
-    names, _ = state.gc_index.due(now_ms, query_number)
+    names, _ = state.gc_index.due(now_ms, turn)
     for name in names:
         count = min(_deletable_count(state.queues[name]), limit)
         if count:
@@ -79,14 +77,15 @@ def _collectable_queues(
 
 
 def _collectable_sets(
-    state: State, now_ms: int, query_number: int, limit: int
+    state: State, now_ms: int, turn: int, limit: int
 ) -> list[tuple[str, str, tuple[str, ...]]]:
     """Return ``(namespace, key, doc ids)`` triples for up to ``limit`` docs."""
     sets = []
-    names, passes = state.docs.gc_index.due(now_ms, query_number)
+    names, passes = state.docs.gc_index.due(now_ms, turn)
     namespaces = [state.docs.sets_of(name) for name in names]
     set_count = sum(map(len, namespaces))
-    # Each pass over the namespaces examines the next window of their sets; see ``GcIndex.due``.
+    # One query looks at only a slice of the namespaces, and a slice of their sets. ``passes`` counts how often the
+    # queries have gone through all namespaces, so each pass takes the next slice of sets.
     for doc_set in rotating_slice(chain.from_iterable(namespaces), set_count, passes):
         if not limit:
             break

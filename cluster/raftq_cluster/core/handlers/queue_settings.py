@@ -29,7 +29,7 @@ _TOO_MANY: Final = store_full("settings_max", PATTERNS_MAX)
 
 
 def configure(state: State, operation: op.Configure) -> Outcome:
-    """Replace the settings of a pattern."""
+    """Replace the settings of a pattern. The service has checked that they do not contradict each other."""
     row = SettingsRow.of(operation)
     pattern, before = row.pattern, state.settings.get(row.pattern)
     if not state.settings.put(row):
@@ -38,17 +38,16 @@ def configure(state: State, operation: op.Configure) -> Outcome:
     kind = CONFIGURED if is_pause_unchanged else PAUSED if row.paused else RESUMED
     state.events.append((kind, pattern, "", 0, operation[op.SET_BY]))  # no task id and version
     apply_to_queues(state, pattern)
-    if (
-        row.rate_per_group != before.rate_per_group
-    ):  # the tokens of groups are stored outside the queues
+    # The rate tokens of groups are stored outside the queues, so ``apply_to_queues`` does not reach them.
+    if row.rate_per_group != before.rate_per_group:
         group_rates.mark_rate_changed(state, pattern)
     return _DONE
 
 
 def change(state: State, operation: op.ChangeSettings) -> Outcome:
-    """Change some settings of a pattern."""
-    _, _, _, fields, wrapped = operation
-    settings: Any = wrapped  # a ``Configure``, as a plain tuple
+    """Change some settings of a pattern, unless they would contradict those that it keeps."""
+    fields = operation[3]  # ChangeSettings.fields; operations arrive as plain tuples
+    settings: Any = operation[4]  # a ``Configure``
     new = SettingsRow.of(settings)
     updates = {name: getattr(new, name) for name in fields}
     row = state.settings.get(new.pattern)._replace(**updates)
@@ -77,7 +76,7 @@ def update_outdated(state: State) -> None:
     remaining = UPDATED_MAX
     while state.outdated and remaining:
         pattern, next_name = next(iter(state.outdated.items()))
-        prefix = pattern[:-1]  # without the "*"
+        prefix = pattern.removesuffix("*")
         names = list(islice(state.queues.beginning_with(prefix, next_name), remaining + 1))
         for name in names[:remaining]:
             state.update_settings(state.queues[name])
@@ -108,5 +107,6 @@ def current_stats(state: State, queue: Queue) -> QueueStats:
     stats = queue.stats()
     if not state.outdated:
         return stats
+    # An empty queue with the current settings shows how these appear in statistics.
     new = Queue(queue.name, queue.made_by_taskq, state.settings.resolve(queue.name)).stats()
     return stats._replace(**{name: getattr(new, name) for name in _SETTINGS_IN_STATS})

@@ -37,7 +37,7 @@ from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_lists import DELETED
 
 SCANNED_MAX: Final = 5_000  # queues that are scanned per batch (1 to 2 ms of work)
-ROWS_MAX: Final = 1_000  # rows that are built per batch (about 5 ms of work)
+ROWS_MAX: Final = 1_000  # rows that are built, or sets of docs counted, per batch (up to 5 ms)
 # Tasks that are scanned per batch. The first batch is about as large as the query's limit, which is enough if most
 # tasks match. Each further batch is twice as large, and the largest takes a few milliseconds.
 TASK_BATCH_MIN: Final = 100
@@ -148,13 +148,17 @@ def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, 
 
 
 def _candidate_tasks(state: State, query: queries.Tasks) -> Iterator[Task | None]:
-    """Return the tasks that may match a query, with None items to skip: unknown ids, and the markers of views."""
+    """Return the tasks that may match a query, with None items that the caller must skip.
+
+    A view of a list stays the same when entries change the list between two batches. ``marked_view`` is such a view,
+    with None items as markers that only snapshots need.
+    """
     if query.ids:
         return map(state.tasks.get, query.ids)
     queue = state.queues.get(query.queue)
     if queue is None:
         return iter(())
-    # The waiting list has both the held and the delayed tasks.
+    # ``waiting`` has the tasks that are not ready: the claimed ones, which ``held`` counts, and the delayed ones.
     if query.claimant or query.state == "claimed":
         return iter(queue.waiting.view() if queue.held else [])
     if query.state == "delayed":
@@ -306,6 +310,7 @@ def _time(state: State, _query: queries.Time, now_ms: int) -> int:
 
 
 def _digest(state: State, _query: queries.Digest, _: int) -> str:
+    """Hash the whole state in one piece. That blocks the node, so only tests send this query."""
     return digest(state)
 
 

@@ -86,7 +86,7 @@ def _replace(state: State, id_: str, seq: int, records: Sequence[Record]) -> Out
 
     The file that was imported last is refused, because repeating the command would delete the work done since then.
     """
-    if state.rules < 3:
+    if state.rules < 3:  # version 3 of ``core.rules`` added this step
         return _UNKNOWN_ACTION
     if state.import_progress is None:
         if id_ == state.imported:
@@ -147,6 +147,7 @@ def _load_part(state: State, import_progress: ImportProgress, records: Sequence[
             if seq in seqs or not 0 < seq <= state.seq:
                 raise MachineError(f"a task has the insertion number {seq}, which it cannot have")
             seqs.add(seq)
+    # If the tasks of a queue or the docs of a set fill several parts, each part repeats the record of the queue or set.
     RecordLoader(state, repeats=True).take(records)
 
 
@@ -164,14 +165,15 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
     state.import_progress = None
     state.imported = id_
     unblocking.restore(state)
-    group_rates.mark_rate_changed(state, "*")  # so that the next entries decide which groups rest
+    # The next entries find out which groups have used up their rate.
+    group_rates.mark_rate_changed(state, "*")
     queue_settings.announce_all(state)
     return Imported(number)
 
 
 def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) -> Outcome:
     """End the import with all queues paused. Queues that were paused in the file stay paused when ``*`` is resumed."""
-    if state.rules < 3:
+    if state.rules < 3:  # version 3 of ``core.rules`` added this step
         return _UNKNOWN_ACTION
     if state.import_progress is None:  # a retry must not pause what an operator has resumed since
         return _end(state, id_, number, records)
