@@ -45,8 +45,8 @@ def check_modification(
 ) -> set[str] | Refused:
     """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole modification.
 
-    A hidden task never causes a refusal, because that would reveal the task. So the destination of its move is not
-    checked. This works because ``required_rights`` yields the right on the source queue first.
+    ``forbidden`` would reveal a hidden task, so the destination of such a task's move is not checked. This works
+    because ``required_rights`` yields the right on the source queue first.
     """
     hidden: set[str] = set()
     # Since version 2 of the rules, links to guessable ids need a right. In version 1, ``job_links.refusal`` refuses

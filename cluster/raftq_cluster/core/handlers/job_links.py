@@ -1,8 +1,8 @@
 """Make tasks wait for other tasks: check and add the ``links`` of a transaction.
 
-A *link* says that one task, the *follower*, waits for another task to end. The follower's field ``after`` has the ids
-that it waits for. Until they have all ended, the follower is *blocked* by an arrival time in the year 9900. Read
-``unblocking`` first, which removes links again.
+A *link* says that one task, the *follower*, waits for another task to *end*: to be deleted, or moved to a queue with
+``gc=0``. The follower's field ``after`` has the ids that it waits for. Until ``unblocking`` has removed all of them, the
+follower is *blocked* by an arrival time in the year 9900.
 
 Each item of ``links`` is ``(position, ids)``. Positions count the inserts first, then the changes, and come in
 ascending order. With one insert and one change, ``(1, ("a", "b"))`` makes the changed task wait for "a" and "b". An id
@@ -12,9 +12,10 @@ is ignored if its task is missing or has ended, or if the link could form a cycl
 2. ``block_linked_tasks`` puts the blocking arrival times into the modification, which is then committed.
 3. ``add_links`` stores the links. For a dry run, ``preview`` calculates the result instead.
 
-``unblocking`` needs every follower to have a higher insertion number (``seq``) than the tasks that it waits for. A
-newly inserted task has that. But if a change makes task 3 wait for task 8, then task 3 is *renumbered*: it gets the
-next free number, and then so do its direct and indirect followers. ``RENUMBERED_MAX`` limits that work.
+Every follower must have a higher insertion number (``seq``) than the tasks that it waits for. Ids can be reused, and a
+lower number means that the follower waits for an earlier task with the same id. A newly inserted task has the highest
+number anyway. But if a change makes task 3 wait for task 8, then task 3 is *renumbered*: it gets the next free
+number, and then so do its direct and indirect followers. ``RENUMBERED_MAX`` limits that work.
 """
 
 from collections.abc import Container, Sequence
@@ -30,7 +31,7 @@ from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of
 
-# Stands for ``_BAD_POSITION`` before version 3 of ``core.rules``. Its text must stay, because old logs must give the
+# Replaces ``_BAD_POSITION`` before version 3 of ``core.rules``. Its text must stay, because old logs must give the
 # same state, and a refusal is stored with its idempotency key.
 _BAD_POSITION_OF_INSERT: Final = Refused(
     "invalid", "links begin at a task that is not inserted, or twice at one that is"
@@ -237,9 +238,9 @@ def _total_renumbering_cost(
 ) -> int:
     """Return a cost that no single call of ``_with_followers`` in ``add_links`` can exceed.
 
-    Such a call finds the followers that a changed task has now. It can also find the tasks of earlier items of
-    ``links``, if one of these items waits for a task that it has found, and then their followers. The sum covers all
-    three. It is no bound for the whole work, because several items can renumber the same followers again.
+    Say that one item makes B wait for C, and the next makes C wait for D. The call for C then finds C's present
+    followers, B, and B's followers. ``earlier_cost`` covers B, and the item for B has already added B's followers to
+    ``total``. These are renumbered twice but counted once, so the result does not bound the work of all items together.
     """
     total = 0
     earlier_cost = 0  # of the tasks and links of the items so far, without their followers

@@ -93,9 +93,10 @@ def modify(state: State, operation: op.Modify) -> Outcome:
             task = state.tasks.get(id_)
             if task is not None and task.version == version:
                 holder = task.work.claimant
-                is_free = not holder or task.pos > WAITING or not version
-                # A claimant with two names equals no holder, and leaves a held task to the general path below.
-                if is_free or holder == (claimant or ANONYMOUS):
+                # The caller holds the task, or no client does. A claimant with two names equals no holder, and so
+                # leaves a held task to the general path below.
+                is_by_holder = holder == (claimant or ANONYMOUS)
+                if is_by_holder or not holder or task.pos > WAITING or not version:
                     state.delete(task, claimant)
                     return _WITHOUT_ROWS
     return refusal(state, operation) or commit(state, operation)

@@ -17,12 +17,12 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 def settle(state: State, operation: dialect.Settle) -> Outcome:
     """Delete (ack), renew (touch) or release (nack) a task that was ever claimed. Only a touch needs a live lease."""
-    _kind, _key, _mark, action, queue_name, serial, delay_ms = operation
+    _, _, _, action, queue_name, serial, delay_ms = operation
     queue = state.queues.get(queue_name)
     task = None if queue is None else queue.serials.get(serial)
     if queue is None or task is None or not task.work.claims:
         return _NO_SUCH_TASK
-    if action == dialect.ACK:  # by far the most frequent action, so only it saves on its outcome
+    if action == dialect.ACK:  # the hot path, so only here is the row omitted
         outcome = _new(Settled, (task.row(),)) if state.needs_rows else _WITHOUT_ROW
         state.delete(task, task.work.claimant)
         return outcome

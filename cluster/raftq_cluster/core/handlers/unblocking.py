@@ -76,7 +76,7 @@ def _remove_link(state: State, id_: str, task: Task) -> None:
 
 def unblock(state: State, task: Task) -> None:
     """Set the real arrival time of a task that has no links left."""
-    state.take_out(task)  # this also serves the applied hash and snapshots
+    state.take_out(task)  # this also notes the change for the applied hash and for snapshots
     task.at = unblocked_at_ms(task.at, state.now_ms)
     due_ms = task.at if task.at > state.now_ms else 0
     state.events.append((RELEASED, task.queue.name, task.id, task.version, "", due_ms))
