@@ -97,6 +97,19 @@ async def test_who_has_read_nothing_yet_begins_where_a_node_begins_that_has_just
     assert [event.id for event in (await reading).events] == ["a"]
 
 
+async def test_a_reader_inside_the_last_entry_of_a_snapshot_is_told_that_events_are_gone() -> None:
+    node = Node()
+    node.index = 80
+    node.feed.restart(80, node.now_ms)
+    begin = (await node.view.read(EventsRequest())).cursor
+    node.entry("a")
+    with pytest.raises(Refusal, match="are not kept any more"):
+        await node.view.read(EventsRequest(after="80-2"))  # another node has told it two of five
+    assert [event.id for event in (await node.view.read(EventsRequest(after=begin))).events] == [
+        "a"
+    ]
+
+
 async def test_a_cursor_of_another_cluster_is_refused_and_one_that_is_only_ahead_waits() -> None:
     node = Node()
     node.entry("a")

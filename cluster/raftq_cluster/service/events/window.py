@@ -24,6 +24,7 @@ PIECE_MAX: Final = 1_000
 PIECES: Final = 32
 # A full window drops 1/DROPPED_PART of its bytes at once, because each deletion has to move all remaining entries.
 DROPPED_PART: Final = 16
+_AFTER_ALL_EVENTS: Final = 999_999_999  # a cursor's number that no event of an entry reaches
 
 Cursor: TypeAlias = tuple[int, int]
 _kind_of = itemgetter(0)  # of an event
@@ -73,11 +74,11 @@ class EventWindow:
     def restart(self, index: int, now_ms: int) -> None:
         """Discard all events, and begin again after the log entry ``index``.
 
-        The number of that entry's events is unknown. So the window begins at ``(index, 0)``, and accepts any cursor in
-        the entry. Otherwise it would refuse readers that are up to date.
+        The number of that entry's events is unknown, so a reader with a cursor in the entry may have missed some.
+        ``since`` sorts after all these cursors, which makes ``view`` refuse them. The index 0 is that of an empty log.
         """
         self._entries, self._bytes = [], 0
-        self.since, self.since_ms = (index, 0), now_ms
+        self.since, self.since_ms = (index, _AFTER_ALL_EVENTS if index else 0), now_ms
 
     def add(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
         data = _encode(events)
