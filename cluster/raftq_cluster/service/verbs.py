@@ -131,6 +131,8 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
         raise Refusal("invalid", "queue, id or after must be given", field="queue")
     if document.after:
         check_id(document.after, "after")
+        if document.id:
+            raise Refusal("invalid", "at most one of id and after can be given", field="after")
     index, rows, cursor = await _read_listing(service, document)
 
     def shows_value(row: TaskRow) -> bool:

@@ -311,3 +311,9 @@ async def test_an_import_is_refused_if_another_chunk_follows_its_footer() -> Non
     with pytest.raises(Refusal, match="unexpected data after the footer"):
         await service.import_state(twice())
     await service.stop()
+
+
+async def test_a_listing_by_ids_does_not_ignore_after(caller):
+    await caller("modify", inserts=[{"queue": "/q", "id": "a"}, {"queue": "/q", "id": "b"}])
+    problem = await caller.refused("tasks", id=["a"], after="b")
+    assert (problem.code, problem.field) == ("invalid", "after")
