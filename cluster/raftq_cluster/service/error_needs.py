@@ -1,16 +1,18 @@
 """Report the errors with which tasks fail, as ``Need`` items for the list that ``needs_attention`` makes for operators.
 
-A task has failed *for good* when it has no attempt left. Errors often begin with a deployment, so each report names a
-*suspect* if there is one: a worker with new code that started shortly before the first failure. A *release* is the
-version of a worker's code, which is part of the worker's name.
+There are two kinds of report:
 
-A ``Failure`` counts the tasks with one error. Its ``queue`` is where they are now. For tasks that have failed for good,
-that is the error queue, and ``origin`` is the queue in which they failed.
+* ``failed``: tasks have failed *for good*. They have no attempt left, and are in an error queue.
+* ``retried``: many attempts in a queue fail, and the tasks will be tried again. This warns long before the first kind.
+
+Errors often begin with a deployment. So a report names a *suspect* if there is one: a worker with new code that started
+shortly before the first failure. If the worker's name includes a *release*, the version of its code, the report says
+for example: "Since release 2.4.1: it began 40 s after the first worker of this release had started."
 """
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
 from raftq.wire.events import Need
@@ -20,34 +22,51 @@ from raftq_cluster.core.queries import Failures
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.client_names import place_of, release_of
 from raftq_cluster.service.events.rates import STEP_MS
-from raftq_cluster.service.events.releases import PAUSE_MAX_MS, Period
+from raftq_cluster.service.events.releases import PAUSE_MAX_MS
 from raftq_cluster.service.events.trends import FailingQueue
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence
 SUSPECT_MS: Final = 120_000  # a worker that started less than this before an error is a suspect
+# A release counts as running for this long after its last event, because the times of failures are known only to 15 s.
+RELEASE_LINGERS_MS: Final = STEP_MS
 RECONNECT_MS: Final = 30_000  # time that workers need to reconnect to a restarted node
 FAILURES_MAX: Final = 10_000  # distinct errors examined; more than a node keeps
 NEEDS_PER_KIND_MAX: Final = 20  # problems of one kind that are reported
 
 
+class _Suspect(NamedTuple):
+    """New code that has worked on some queues between two log times."""
+
+    worker: str  # the name of the first worker that ran it
+    queues: Sequence[str]
+    since: int
+    until: int | None  # None if the worker still runs
+
+
 async def error_needs(service: ServiceApi, status: Status, now_ms: int) -> list[Need]:
     """Report errors of tasks that have failed for good, then those of tasks that will be retried; each error once."""
+    # Each ``Failure`` of the answers counts the tasks that are in one queue with one error.
     query = Failures(prefixes=(), limit=FAILURES_MAX)
     failed_for_good = (await service.read(query, stale=True)).value
     retried = (await service.read(query._replace(retried=True), stale=True)).value
     statistics = service.events().statistics()
     failing = statistics.failing()
+    # Suspects have two sources. The list of workers includes those without a release, but a restart clears it. The
+    # statistics know only releases, but a node recovers them from its log.
     suspects = _workers_with_new_code(service.workers(), status, now_ms)
-    suspects += [_stand_in(queue, period) for queue, period in statistics.new_releases()]
-    needs = list(_failure_needs(failed_for_good, failing, suspects, now_ms))
+    suspects += [
+        _Suspect(period.worker, [queue], period.since, period.until + RELEASE_LINGERS_MS)
+        for queue, period in statistics.new_releases()
+    ]
+    needs = list(_failed_needs(failed_for_good, failing, suspects, now_ms))
     reported = {(need.queue, need.error) for need in needs}
-    retry_needs = _retry_needs(failing, retried, failed_for_good, suspects)
-    return needs + [need for need in retry_needs if (need.queue, need.error) not in reported]
+    retried_needs = _retried_needs(failing, retried, suspects)
+    return needs + [need for need in retried_needs if (need.queue, need.error) not in reported]
 
 
 def _workers_with_new_code(
     workers: Sequence[tuple[str, WorkerStatus]], status: Status, now_ms: int
-) -> list[WorkerStatus]:
+) -> list[_Suspect]:
     """Return the workers that may run new code.
 
     A worker's code is not new if another worker with the same release and queues ran within ``PAUSE_MAX_MS`` before it
@@ -56,68 +75,60 @@ def _workers_with_new_code(
     """
     node_started = {member.id: now_ms - member.up_ms for member in status.members if member.up_ms}
     ran_until: dict[tuple[str, frozenset[str]], int] = {}  # by release and queues
-    new_workers = []
+    suspects = []
     for node, worker in sorted(workers, key=lambda item: item[1].since):
         release = release_of(worker.name)
         code = release, frozenset(worker.queues)
         is_new = not release or ran_until.get(code, 0) < worker.since - PAUSE_MAX_MS
         may_have_reconnected = worker.since <= node_started.get(node, 0) + RECONNECT_MS
         if is_new and not may_have_reconnected:
-            new_workers.append(worker)
+            suspects.append(
+                _Suspect(worker.name, worker.queues, worker.since, worker.ended_at or None)
+            )
         ran_until[code] = max(ran_until.get(code, 0), worker.ended_at or now_ms)
-    return new_workers
+    return suspects
 
 
-def _stand_in(queue: str, period: Period) -> WorkerStatus:
-    """Return a worker that stands for a release, which the events still know when its workers are no longer listed."""
-    return WorkerStatus(
-        name=period.worker,
-        since=period.since,
-        asked_at=period.until,
-        queues=(queue,),
-        # A margin, because the start of the failures is known only to ``STEP_MS``, and ``_retry_need`` rounds it up.
-        ended_at=period.until + STEP_MS,
-    )
-
-
-def _suspect_worker(
-    queue: str, began_at: int, suspects: Sequence[WorkerStatus]
-) -> WorkerStatus | None:
-    """Return the newest worker of a queue that started shortly before its tasks began to fail, as in a deployment."""
-    new = [
-        worker
-        for worker in suspects
-        if 0 <= began_at - worker.since < SUSPECT_MS
-        and (not worker.ended_at or worker.ended_at >= began_at)
-        and queue in worker.queues
+def _newest_suspect(suspects: Sequence[_Suspect], queue: str, began_at: int) -> _Suspect | None:
+    """Return the newest suspect that started shortly before the failures in a queue began, and still ran then."""
+    candidates = [
+        suspect
+        for suspect in suspects
+        if queue in suspect.queues
+        and 0 <= began_at - suspect.since < SUSPECT_MS
+        and (suspect.until is None or suspect.until >= began_at)
     ]
-    return max(new, key=lambda worker: (worker.since, worker.name), default=None)
+    return max(candidates, key=lambda suspect: (suspect.since, suspect.worker), default=None)
 
 
-def _suspect_text(suspect: WorkerStatus | None, began_at: int) -> str:
+def _what_happened_before(suspect: _Suspect | None, began_at: int) -> str:
     if suspect is None:
         return ""
     later_ms = began_at - suspect.since
     later = "right after" if later_ms < STEP_MS else f"{later_ms // 1_000} s after"
-    if release := release_of(suspect.name):
+    if release := release_of(suspect.worker):
         return f"Since release {release}: it began {later} the first worker of this release had started."
-    return f"It began {later} a worker had connected: {place_of(suspect.name)}."
+    return f"It began {later} a worker had connected: {place_of(suspect.worker)}."
 
 
-def _remedy(suspect: WorkerStatus | None, queue: str, error: str) -> str:
-    release = release_of(suspect.name) if suspect else ""
+def _remedy(suspect: _Suspect | None, queue: str, error: str) -> str:
+    """Return the advice. ``raftq requeue`` runs failed tasks again, and also jobs that wait for a retry."""
+    release = release_of(suspect.worker) if suspect else ""
     rollback = f", or go back to the release before {release}" if release else ""
     options = f"--error {quoted(error)}" if error else "--all"
     return f"correct the cause{rollback}; then: {command_line('raftq requeue', queue, options=options)}"
 
 
-def _failure_needs(
+def _failed_needs(
     failed_for_good: list[Failure],
     failing: Sequence[FailingQueue],
-    suspects: list[WorkerStatus],
+    suspects: Sequence[_Suspect],
     now_ms: int,
 ) -> Iterator[Need]:
-    """Report new errors, and old errors that still occur while many attempts in their queue fail."""
+    """Report new errors, and old errors that still occur while many attempts in their queue fail.
+
+    Here ``failure.queue`` is the error queue, and ``failure.origin`` the queue in which the tasks failed.
+    """
     failing_since = {queue.name: queue.since for queue in failing}
 
     def is_current(failure: Failure) -> bool:
@@ -129,12 +140,12 @@ def _failure_needs(
 
     current = [failure for failure in failed_for_good if is_current(failure)]
     for failure in current[:NEEDS_PER_KIND_MAX]:
-        suspect = _suspect_worker(failure.origin, failure.first, suspects)
+        suspect = _newest_suspect(suspects, failure.origin, failure.first)
         yield Need(
             kind="failed",
             what=f"Tasks of {failure.origin} have failed for good",
             why=failure.error or "They have different errors.",
-            before=_suspect_text(suspect, failure.first),
+            before=_what_happened_before(suspect, failure.first),
             do=_remedy(suspect, failure.queue, failure.error),
             since=failure.first,
             tasks=failure.tasks,
@@ -143,45 +154,33 @@ def _failure_needs(
         )
 
 
-def _retry_needs(
-    failing: Sequence[FailingQueue],
-    retried: Sequence[Failure],
-    failed_for_good: Sequence[Failure],
-    suspects: Sequence[WorkerStatus],
+def _retried_needs(
+    failing: Sequence[FailingQueue], retried: Sequence[Failure], suspects: Sequence[_Suspect]
 ) -> Iterator[Need]:
-    """Report the queues in which many attempts fail, long before their tasks move to the error queue."""
+    """Report the failing queues in which tasks wait for a retry."""
     retried_in = defaultdict[str, list[Failure]](list)
     for failure in retried:
         retried_in[failure.queue].append(failure)
     for queue in failing[:NEEDS_PER_KIND_MAX]:
-        if queue.name in retried_in:  # otherwise none of its tasks waits for a retry any more
-            given_up = sum(
-                failure.tasks
-                for failure in failed_for_good
-                if failure.origin == queue.name and failure.first >= queue.since
-            )
-            yield _retry_need(queue, retried_in[queue.name], given_up, suspects)
+        if queue.name in retried_in:
+            yield _retried_need(queue, retried_in[queue.name], suspects)
 
 
-def _retry_need(
-    queue: FailingQueue, retried: Sequence[Failure], given_up: int, suspects: Sequence[WorkerStatus]
+def _retried_need(
+    queue: FailingQueue, retried: Sequence[Failure], suspects: Sequence[_Suspect]
 ) -> Need:
-    """Report one failing queue. ``given_up`` counts its tasks that have failed for good since it began to fail."""
     error = retried[0].error  # the most frequent one
     tasks_to_retry = sum(failure.tasks for failure in retried)
-    done = queue.ended - queue.failed  # each successful attempt ends one task
-    subject = _share_text(tasks_to_retry + given_up, done)
-    others = f"{done} other tasks were done" if done else "no task was done"
-    # ``since`` is rounded down (see ``FailingQueue``). Take the latest time that it can stand for. Otherwise a worker
-    # that started just before the first failure would seem to have started after it, and would not be suspected.
-    precision_ms = STEP_MS if done else 1_000
-    began_at = queue.since + precision_ms - 1
-    suspect = _suspect_worker(queue.name, began_at, suspects)
+    subject = _share_text(tasks_to_retry + queue.given_up, queue.done)
+    others = f"{queue.done} other tasks were done" if queue.done else "no task was done"
+    # With the earlier ``since``, a worker that started just before the first failure could seem to have come after it.
+    began_at = queue.since_at_latest
+    suspect = _newest_suspect(suspects, queue.name, began_at)
     return Need(
         kind="retried",
         what=f"{subject} of {queue.name} fail",
         why=f"{error or 'They have different errors'}. They will be tried again; {others} since then.",
-        before=_suspect_text(suspect, began_at),
+        before=_what_happened_before(suspect, began_at),
         do=_remedy(suspect, queue.name, error),
         since=queue.since,
         tasks=tasks_to_retry,

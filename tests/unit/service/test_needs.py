@@ -136,6 +136,7 @@ async def test_a_release_that_fails_a_third_is_told_within_a_minute_with_its_nam
     for row in gone:
         to_errors = change(row, queue="a/err", arrival=op.DELAY, err=f"gave up {row.id}")
         await service.run([modify(changes=[to_errors])])
+    backend.clock_ms += 1_000  # only whole seconds are counted
     need = (await needs_of(service))[1][-1]
     assert (need.what, need.tasks) == ("38 % of the tasks of a fail", FAILED_MIN - len(gone))
     backend.clock_ms += RECENT_STEPS * STEP_MS

@@ -96,7 +96,7 @@ def test_a_queue_whose_bad_release_was_taken_back_fails_no_more() -> None:
     work = WorkRates()
     count(work, 0, done=100, retried=100)
     count(work, 1, done=RECOVERED_MIN - 1)
-    assert [queue.failed for queue in failing_queues(work, NOW_MS + STEP_MS)] == [100]
+    assert len(failing_queues(work, NOW_MS + STEP_MS)) == 1
     count(work, 2, done=1)
     assert failing_queues(work, NOW_MS + 2 * STEP_MS) == []
 
@@ -110,7 +110,7 @@ def test_a_third_that_fails_is_told_within_half_a_minute_also_after_hours_of_goo
     assert failing_queues(work, NOW_MS + began * STEP_MS) == []  # it may be over in a moment
     count(work, began + 1, done=20, retried=10)
     (queue,) = failing_queues(work, NOW_MS + (began + 1) * STEP_MS)
-    assert (queue.failed, queue.ended) == (40, 120)
+    assert queue.done == 80
 
 
 def test_work_is_counted_up_to_now_since_the_node_began() -> None:

@@ -85,12 +85,12 @@ def _start_of_row(step: int) -> int:
 class QueueHistory:
     """What the node remembers about the recent work of one queue."""
 
-    __slots__ = ("failed_in_a_row", "failing_since", "periods", "series")
+    __slots__ = ("failing_since", "periods", "retried_in_a_row", "series")
 
     def __init__(self, step: int) -> None:
         self.series = Series(step)
-        # Attempts that ended in a retry since the last success. ``error_needs`` reports last attempts separately.
-        self.failed_in_a_row = 0
+        # The ``RETRIED`` events since the last ``DONE``. ``FAILED`` events do not count.
+        self.retried_in_a_row = 0
         self.failing_since = 0  # the time of the first of those attempts
         self.periods: list[Period] = []  # when each release of the workers' code served the queue
 
@@ -100,11 +100,11 @@ class QueueHistory:
         update_periods(self.periods, at, workers)
         _inserted, _claimed, done, retried, _failed = row
         if done:
-            self.failed_in_a_row = 0
+            self.retried_in_a_row = 0
         elif retried:
-            if not self.failed_in_a_row:
+            if not self.retried_in_a_row:
                 self.failing_since = at
-            self.failed_in_a_row += retried
+            self.retried_in_a_row += retried
 
 
 class WorkRates:

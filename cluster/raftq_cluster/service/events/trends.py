@@ -1,7 +1,14 @@
-"""Find the queues that are failing or growing, from the counts in ``rates``.
+"""Find the queues that are failing or growing, from the counts that ``rates`` keeps for each *step* of 15 seconds.
 
-An attempt has failed if its event is ``RETRIED`` (the task is tried again) or ``FAILED`` (it is not). A *step* is the
-15 seconds for which ``rates`` keeps one count.
+An attempt at a task ends with one of three events: ``DONE``, ``RETRIED`` (it failed, and the task is tried again) or
+``FAILED`` (it failed, and the task is given up). A queue is *failing* by either of two rules:
+
+* It fails *always*: several attempts were ``RETRIED``, and none has been ``DONE`` since. This rule needs only a few
+  tasks. It holds until a task is done, however long that takes.
+* It fails *often*: many attempts of the last five minutes were ``RETRIED`` or ``FAILED``. This rule finds a bug that
+  hits only some tasks, such as every third.
+
+A queue is *growing* if more tasks are inserted than claimed, step after step.
 """
 
 from typing import Final, NamedTuple
@@ -9,10 +16,10 @@ from typing import Final, NamedTuple
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED
 from raftq_cluster.service.events.rates import STEP_MS, STEPS, QueueHistory, Series, WorkRates
 
-# A queue is failing if this many attempts in a row have failed. One or two failures may be chance.
+# A queue fails always after this many retries in a row. One or two may be chance.
 FAILED_IN_A_ROW_MIN: Final = 3
-# A queue is also failing if, in the last RECENT_STEPS (five minutes), at least FAILED_MIN attempts and at least
-# FAILED_SHARE_MIN of all attempts have failed. Fewer retries are normal.
+# A queue fails often if, in the last RECENT_STEPS (five minutes), at least FAILED_MIN attempts and at least
+# FAILED_SHARE_MIN of all attempts have failed. Fewer failures are normal.
 RECENT_STEPS: Final = 20
 FAILED_MIN: Final = 5
 FAILED_SHARE_MIN: Final = 0.1
@@ -23,17 +30,14 @@ GROWING_STEPS: Final = 3
 
 
 class FailingQueue(NamedTuple):
-    """A queue in which many attempts fail.
+    """A queue that fails always or often."""
 
-    The failures began at ``since``. Of ``ended`` attempts, ``failed`` have failed. If ``FAILED_IN_A_ROW_MIN``
-    is reached, both count from ``since``, which is rounded down to a second. Otherwise they cover at most the last five
-    minutes, and ``since`` is rounded down to a step.
-    """
-
-    since: int
     name: str
-    failed: int
-    ended: int
+    # The first failure was between these two log times, because ``rates`` keeps only its second or its step.
+    since: int
+    since_at_latest: int
+    done: int  # tasks that were done since then
+    given_up: int  # tasks that were given up since then; not counted if the queue fails always
 
 
 class Pace(NamedTuple):
@@ -44,7 +48,7 @@ class Pace(NamedTuple):
 
 
 def failing_queues(rates: WorkRates, now_ms: int) -> list[FailingQueue]:
-    """Return the queues in which too many attempts fail; those that began to fail most recently come first."""
+    """Return the queues that fail always or often; those that began to fail most recently come first."""
     step = now_ms // STEP_MS
     queues = [
         _failing_always(name, history) or _failing_often(name, history.series, step)
@@ -54,35 +58,47 @@ def failing_queues(rates: WorkRates, now_ms: int) -> list[FailingQueue]:
 
 
 def _failing_always(name: str, history: QueueHistory) -> FailingQueue | None:
-    count = history.failed_in_a_row
-    if count < FAILED_IN_A_ROW_MIN:
+    if history.retried_in_a_row < FAILED_IN_A_ROW_MIN:
         return None
-    return FailingQueue(history.failing_since, name, failed=count, ended=count)
+    since = history.failing_since
+    return FailingQueue(name, since, since_at_latest=since + 999, done=0, given_up=0)
 
 
 def _failing_often(name: str, series: Series, step: int) -> FailingQueue | None:
     series.advance_to(step)
     first_step = _first_failing_step(series, step)
-    # There is no failure, or only in the current step, which may be transient.
-    if first_step == step:
+    if first_step is None or first_step == step:  # failures that have just begun may be over soon
         return None
-    steps = range(max(first_step, step - RECENT_STEPS + 1), step + 1)
-    failed = sum(_failures_at(series, past_step) for past_step in steps)
-    ended = failed + sum(series.count_at(DONE, past_step) for past_step in steps)
-    if failed < FAILED_MIN or failed < FAILED_SHARE_MIN * ended or _has_recovered(series, step):
+    steps = range(first_step, step + 1)
+    if not _have_many_failed(series, steps[-RECENT_STEPS:]) or _has_recovered(series, step):
         return None
-    return FailingQueue(first_step * STEP_MS, name, failed, ended)
+    return FailingQueue(
+        name,
+        since=first_step * STEP_MS,
+        since_at_latest=(first_step + 1) * STEP_MS - 1,
+        done=_count_in(series, DONE, steps),
+        given_up=_count_in(series, FAILED, steps),
+    )
 
 
-def _first_failing_step(series: Series, step: int) -> int:
-    """Return the step in which the current run of failures began. Five minutes without a failure end a run."""
-    first = step
+def _first_failing_step(series: Series, step: int) -> int | None:
+    """Return the step in which the current run of failures began, if any. Five minutes without a failure end a run."""
+    first = None
+    quiet_steps = 0
     for past_step in range(step, step - STEPS, -1):
         if _failures_at(series, past_step):
-            first = past_step
-        elif first - past_step >= RECENT_STEPS:
+            first, quiet_steps = past_step, 0
+        else:
+            quiet_steps += 1
+        if quiet_steps == RECENT_STEPS:
             break
     return first
+
+
+def _have_many_failed(series: Series, steps: range) -> bool:
+    failed = _count_in(series, RETRIED, steps) + _count_in(series, FAILED, steps)
+    attempts = failed + _count_in(series, DONE, steps)
+    return failed >= FAILED_MIN and failed >= FAILED_SHARE_MIN * attempts
 
 
 def _has_recovered(series: Series, step: int) -> bool:
@@ -96,6 +112,10 @@ def _has_recovered(series: Series, step: int) -> bool:
 
 def _failures_at(series: Series, step: int) -> int:
     return series.count_at(RETRIED, step) + series.count_at(FAILED, step)
+
+
+def _count_in(series: Series, kind: int, steps: range) -> int:
+    return sum(series.count_at(kind, step) for step in steps)
 
 
 def growing_queues(rates: WorkRates, now_ms: int) -> dict[str, Pace]:

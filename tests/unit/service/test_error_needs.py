@@ -1,0 +1,34 @@
+"""The numbers in the report about a failing queue are true."""
+
+import pytest
+from tests.support.held_backend import HeldBackend
+from tests.support.task_table import change, claim, modify
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.service.facade import Service
+from raftq_cluster.service.needs_attention import needs_of
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_the_share_of_failed_tasks_counts_both_sides_since_the_failures_began() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+
+    async def attempt(**fields: object) -> None:
+        await service.run([modify(inserts=[op.Insert("a", service.new_id())])])
+        _, (claimed,) = await service.run([claim("a")])
+        await service.run([modify(changes=[change(claimed.tasks[0], arrival=op.DELAY, **fields)])])
+
+    for _minute in range(15):
+        await attempt(queue="a/err", err="gave up")
+        for _ in range(3):
+            await attempt(queue="done")
+        backend.clock_ms += 60_000
+    await attempt(attempt=1, err="boom", ms=60_000)
+    backend.clock_ms += 1_000
+    (need,) = [need for need in (await needs_of(service))[1] if need.kind == "retried"]
+    assert need.what == "26 % of the tasks of a fail"
+    assert need.why.endswith("45 other tasks were done since then.")
+    await service.stop()
