@@ -67,7 +67,8 @@ class Service:
         ids: returns a new task id at each call, unique across all nodes and restarts.
     """
 
-    owner: str = NO_TOKEN  # for ``ServiceApi``; ``AuthorizedService`` passes its own as an argument
+    # The owner for clients without a token. ``AuthorizedService`` passes its token's name to the methods instead.
+    owner: str = NO_TOKEN
     shards: Shards | None = None
 
     def __init__(
@@ -130,11 +131,12 @@ class Service:
         if self.shares.waiters.taken:
             for operation in operations:
                 if isinstance(operation, Forget):
-                    self._waiters.before_forget(operation.keys)
+                    self._waiters.end_waits_of(operation.keys)
         if self._stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
-        # An old log format cannot hold rare fields such as ``expires_ms``: drop them. The first test saves a call.
+        # An old log format cannot hold rare fields such as ``expires_ms``, so they are off until the upgrade.
+        # The cached format is checked first, which avoids a call.
         if self._log_format < NEWEST and self.log_format() < _RARE_FIELDS_FORMAT:
             operations = list(map(without_rare_fields, operations))
         full = self._refusal_if_full()
@@ -216,7 +218,7 @@ class Service:
         self._waiters.answer_all()
 
     def check_due(self) -> None:
-        """Submit a tick if a delayed task is due and a claim waits. For tests that have their own clock."""
+        """Advance the log time if a delayed task is due and a claim waits. For tests that have their own clock."""
         self._waiters.ticks.check_due()
 
     # --- queries and events -------------------------------------------------------------------
@@ -317,7 +319,7 @@ class Service:
         return [(node, worker) for worker, node in node_of.items()]
 
     async def can_commit(self) -> bool:
-        """Return whether the cluster can commit a write now, by submitting a tick. Success is cached for a second."""
+        """Return whether the cluster can commit a write now, by writing an empty entry. Success is cached for 1 s."""
         now_s = asyncio.get_running_loop().time()
         if now_s - self._last_test_write_s > TEST_WRITE_CACHE_S:
             try:

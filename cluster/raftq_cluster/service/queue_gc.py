@@ -1,8 +1,11 @@
 """Delete the contents of expired queues and namespaces (those with ``gc=`` in their names) in the background.
 
-Every ``PAUSE_S`` the leader looks for such names and deletes their contents. One log entry deletes at most ``PIECE``
-items, so that other operations are not delayed. The state machine decides what is deleted
-(:mod:`raftq_cluster.core.handlers.queue_gc`). Source: EntroQ's collector.
+Every ``PAUSE_S`` the leader makes a *sweep*, which deletes one *piece* after the other. For each piece, it asks the
+state machine for up to ``PIECE`` expired tasks and docs, and logs the operations that delete them. Pieces are small, so
+that other operations are not delayed. :mod:`raftq_cluster.core.handlers.queue_gc` decides what has expired.
+
+If there are very many such names, each query examines only some of them, and the next query continues with others. So
+it can take several sweeps until everything is deleted. Source: EntroQ's collector.
 """
 
 import asyncio
@@ -13,7 +16,6 @@ from typing import Final
 from raftq_cluster.backends.api import Backend, BackendError
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Collected, Outcome
 from raftq_cluster.core.queries import Collectable, Collectables
 
@@ -24,11 +26,7 @@ PIECE: Final = 200  # tasks and docs deleted by one log entry; takes about 0.3 m
 
 
 class Collector:
-    """Deletes expired contents for one node.
-
-    ``tasks`` and ``docs`` count what was deleted. ``malformed`` counts names with ``gc=`` and no valid time, at the
-    last search. ``sweeps`` and ``seconds`` say how many searches there were and how long they took.
-    """
+    """Deletes expired contents for one node. Its public attributes are statistics for the metrics."""
 
     def __init__(
         self, backend: Backend, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
@@ -36,12 +34,12 @@ class Collector:
         self._backend = backend
         self._sleep = sleep
         self._task: asyncio.Task[None] | None = None
-        self._turn = 0  # with very many names, it selects those that the next search examines
-        self.tasks = 0
-        self.docs = 0
-        self.malformed = 0
-        self.sweeps = 0
-        self.seconds = 0.0
+        self._query_number = 0  # tells the state machine which of the names to examine next
+        self.tasks = 0  # deleted so far
+        self.docs = 0  # deleted so far
+        self.malformed = 0  # names with ``gc=`` and no valid time, at the last query
+        self.sweeps = 0  # sweeps that ended without an error
+        self.seconds = 0.0  # how long these sweeps took together
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run(), name="collector")
@@ -53,17 +51,13 @@ class Collector:
             task.cancel()
             await asyncio.wait([task])
 
-    def counts(self) -> tuple[int, int, int, int, float]:
-        """Return ``(tasks, docs, malformed, sweeps, seconds)``."""
-        return self.tasks, self.docs, self.malformed, self.sweeps, self.seconds
-
     async def _run(self) -> None:
         while True:
             await self._sleep(PAUSE_S)
             await self.sweep()
 
     async def sweep(self) -> None:
-        """If this node is the leader, delete expired contents until a search finds no more."""
+        """If this node is the leader, delete pieces until one deletes nothing. The next sweep finds what is left."""
         if not self._is_leader():
             return
         loop = asyncio.get_running_loop()
@@ -87,18 +81,20 @@ class Collector:
 
     async def _collect_piece(self) -> int:
         """Delete up to ``PIECE`` expired tasks and docs, and return how many were deleted."""
-        self._turn += 1
-        expired: Collectables = (await self._backend.read(Collectable(PIECE, self._turn))).value
+        self._query_number += 1
+        query = Collectable(PIECE, self._query_number)
+        expired: Collectables = (await self._backend.read(query)).value
         self._note_malformed(expired.malformed)
-        operations: list[Operation] = [
-            op.Collect(op.COLLECT, queue, count) for queue, count in expired.queues
+        for_tasks = [op.Collect(op.COLLECT, queue, count) for queue, count in expired.queues]
+        for_docs = [
+            op.CollectDocs(op.COLLECT_DOCS, namespace, key, doc_ids)
+            for namespace, key, doc_ids in expired.sets
         ]
-        operations += [op.CollectDocs(op.COLLECT_DOCS, *item) for item in expired.sets]
-        if not operations:
+        if not (for_tasks or for_docs):
             return 0
-        _, outcomes = await submitted(self._backend.submit, operations)
-        tasks = _count_deleted(outcomes[: len(expired.queues)])
-        docs = _count_deleted(outcomes[len(expired.queues) :])
+        _, outcomes = await submitted(self._backend.submit, [*for_tasks, *for_docs])
+        tasks = _count_deleted(outcomes[: len(for_tasks)])
+        docs = _count_deleted(outcomes[len(for_tasks) :])
         self.tasks += tasks
         self.docs += docs
         return tasks + docs
@@ -110,4 +106,5 @@ class Collector:
 
 
 def _count_deleted(outcomes: Sequence[Outcome]) -> int:
+    """Count the deleted tasks or docs. An operation that failed counts as 0; a later sweep tries again."""
     return sum(outcome.ended for outcome in outcomes if isinstance(outcome, Collected))

@@ -1,7 +1,17 @@
 """Turn request documents into operations, and make every check that does not need the state.
 
+The table in ``verbs`` calls each verb's function in the same way, ``claim_of(service, document, fmt)``, although most
+need only the document. ``fmt`` says whether its values are JSON or MessagePack.
+
 A request with an idempotency key gets a *mark*: a fingerprint of its contents. The state machine compares marks to tell
-a repeated request from a different request that reuses the key.
+a repeated request from a different request that reuses the key. A client can repeat a request at any node, also at one
+that runs an older raftq, and each must compute the same mark. So the mark leaves out three things:
+
+* the ids that a node generates for new tasks and docs;
+* the field ``by``, which names a client that acts on the claimant's behalf, because older nodes mark without it;
+* the *rare fields* of inserts, such as ``expires_ms``, for the same reason.
+
+Two requests with one key that differ only in these count as the same request.
 """
 
 import re
@@ -32,7 +42,7 @@ from raftq_cluster.service.names import (
 from raftq_cluster.service.refusals import Refusal, over_limit
 from raftq_cluster.service.values import check_err, none_if_unset, value_of
 
-# Twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
+# ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
 _new: Final = tuple.__new__
 _CHANGE_AFTER_FORMAT: Final = 3  # the first log format in which a change can have ``after``
 _MARK_BYTES: Final = 8  # a mark detects mistakes; it need not resist attacks
@@ -52,13 +62,12 @@ class Builder(Protocol):
         ...
 
 
-def claim_of(service: Builder, document: wire.ClaimRequest, fmt: Format) -> op.Claim:
+def claim_of(_service: Builder, document: wire.ClaimRequest, _fmt: Format) -> op.Claim:
     """Build a claim.
 
     Raises:
         Refusal: ``invalid`` or ``too_large``.
     """
-    del service, fmt
     check_claimant(document.claimant)
     for name in document.queues:
         check_queue(name, "queues")
@@ -66,15 +75,16 @@ def claim_of(service: Builder, document: wire.ClaimRequest, fmt: Format) -> op.C
     claim = op.Claim(
         op.CLAIM,
         document.idempotency_key,
-        b"",  # mark: set below
+        b"",  # mark
         document.claimant,
         queues,
         document.lease_ms,
         document.limit,
         False,  # serial: whether to claim by integer id
     )
-    # The test only saves a copy.
-    return claim._replace(mark=mark_of(claim.key, claim)) if claim.key else claim
+    if not claim.key:
+        return claim
+    return claim._replace(mark=mark_of(claim.key, claim))
 
 
 def modify_of(
@@ -82,9 +92,8 @@ def modify_of(
 ) -> op.Modify | op.Transact:
     """Build a ``Modify``, or a ``Transact`` if the request has docs, links or resets. Raises as :func:`claim_of`.
 
-    A repeated request must get the same mark at every node. So there are three steps: draft, mark, ids. The *draft* is
-    the operation without the ids that this node generates. It also lacks ``by``, the client that acts on the claimant's
-    behalf, because older nodes compute the mark without it.
+    A marked operation is built in three steps. First comes a *draft*, without generated ids and without ``by``. Then
+    the draft is marked, and last the ids and ``by`` are added.
     """
     limits, key = service.limits, document.idempotency_key
     doc_part_count = count_doc_parts(document)
@@ -100,7 +109,7 @@ def modify_of(
     if doc_part_count or link_count or has_resets:
         return _transact_of(service, document, fmt, claimant_with_by)
     if not key:
-        # Fast path: a request without a key gets no mark, so it needs no draft.
+        # Without a key there is no mark. It is faster to skip the draft, and to add the ids and ``by`` at once.
         return _unmarked_modify_of(document, limits, fmt, claimant_with_by, service.new_id)
     draft = _unmarked_modify_of(document, limits, fmt, document.claimant, new_id=None)
     mark = mark_of(key, draft)
@@ -142,7 +151,11 @@ def _unmarked_modify_of(
     claimant: str,
     new_id: Callable[[], str] | None,
 ) -> op.Modify:
-    """Check and convert the parts that concern tasks. If ``new_id`` is None, inserts that name no id get the id ""."""
+    """Check and convert the parts that concern tasks.
+
+    An insert that names no id gets one from ``new_id``. For a draft, pass None: the id is then "", until
+    :func:`_inserts_with_ids` fills it in.
+    """
     inserts = [
         _insert_of(insert, f"inserts[{position}]", limits, fmt, new_id)
         for position, insert in enumerate(document.inserts)
@@ -184,9 +197,8 @@ def with_ids(service: Builder, transact: op.Transact) -> op.Transact:
     return transact._replace(inserts=inserts, docs=transact.docs._replace(inserts=doc_inserts))
 
 
-def claim_docs_of(service: Builder, document: docs.ClaimDocsRequest, fmt: Format) -> op.ClaimDocs:
+def claim_docs_of(_service: Builder, document: docs.ClaimDocsRequest, _fmt: Format) -> op.ClaimDocs:
     """Build a claim of sets of docs. Raises as :func:`claim_of`."""
-    del service, fmt
     check_claimant(document.claimant)
     for item in document.sets:
         check_set(item.namespace, item.key, "sets")
@@ -200,9 +212,8 @@ def claim_docs_of(service: Builder, document: docs.ClaimDocsRequest, fmt: Format
     return claim._replace(mark=mark_of(key, claim))
 
 
-def renew_of(service: Builder, document: wire.RenewRequest, fmt: Format) -> op.Renew:
+def renew_of(_service: Builder, document: wire.RenewRequest, _fmt: Format) -> op.Renew:
     """Build a renewal. Raises as :func:`claim_of`."""
-    del service, fmt
     check_claimant(document.claimant)
     key = document.idempotency_key
     targets = _targets(document.tasks, "tasks")
@@ -211,10 +222,9 @@ def renew_of(service: Builder, document: wire.RenewRequest, fmt: Format) -> op.R
 
 
 def configure_of(
-    service: Builder, document: ConfigureRequest, fmt: Format
+    _service: Builder, document: ConfigureRequest, _fmt: Format
 ) -> op.Configure | op.ChangeSettings:
     """Build a change of settings. Raises as :func:`claim_of`."""
-    del service, fmt
     check_queue(document.pattern, "pattern")
     if document.claimant:
         check_claimant(document.claimant)
@@ -239,9 +249,8 @@ def configure_of(
     return change._replace(mark=mark_of(key, change))
 
 
-def forget_of(service: Builder, document: wire.ForgetRequest, fmt: Format) -> op.Forget:
+def forget_of(_service: Builder, document: wire.ForgetRequest, _fmt: Format) -> op.Forget:
     """Build the operation that deletes idempotency keys. Raises as :func:`claim_of`."""
-    del service, fmt
     for key in document.keys:
         check_key(key, "keys")
     return op.Forget(op.FORGET, tuple(document.keys))
@@ -328,7 +337,7 @@ def _links_of_changes(
             if change.at is not UNSET or change.lease_ms is not UNSET:
                 raise Refusal("invalid", "after cannot be combined with at or lease_ms", field=path)
             if service.status().log_format < _CHANGE_AFTER_FORMAT:
-                why = "a changed task can wait for others after 'raftq cluster upgrade'"
+                why = "a change can have the field after only once you have run 'raftq cluster upgrade'"
                 raise Refusal("invalid", why, field=path)
             links.append((len(document.inserts) + position, tuple(change.after)))
     return links
@@ -386,5 +395,6 @@ def mark_of(key: str, operation: op.Operation) -> bytes:
     if not key:
         return b""
     check_key(key)
-    marked = op.without_rare_fields(operation)  # so that older nodes compute the same mark
-    return blake2b(msgpack.encode([marked]), digest_size=_MARK_BYTES).digest()
+    # The list has no purpose any more, but older nodes hash it too, and the bytes must be the same.
+    contents = msgpack.encode([op.without_rare_fields(operation)])
+    return blake2b(contents, digest_size=_MARK_BYTES).digest()

@@ -1,27 +1,28 @@
 """Claims that wait at this node until a task arrives in one of their queues (long polling).
 
-Such a claim is a *waiter*. When n tasks arrive, at most n waiters are woken, the oldest first, so that a thousand
-waiting workers do not all try at once. To wake a waiter means to submit its claim again.
+Such a claim is a *waiter*. It is always in one of two states:
 
-* If another claim was faster, the waiter continues to wait and keeps its position.
-* If a task arrives while the claim is being applied, the claim may have missed it, and is submitted once more.
-* If a woken waiter ends without taking a task from the queue that woke it, the next waiter of that queue is woken.
+* *In flight*: its claim is submitted, and the outcome is pending. A waiter that times out or is cancelled now stays
+  until the outcome arrives, because the outcome may bring tasks.
+* *Idle*: it waits for a task.
 
-Waiters are also registered with the backend, which can put a claim into the log entry that inserts its task. Most
-waiters get their tasks this way, without being woken. If the client is gone by then, or already has other tasks, the
-node releases the claimed tasks.
+An idle waiter gets a task in one of two ways:
 
-A claim that repeats an idempotency key never waits. It gets the tasks of the first answer that its client still holds,
-even if there are none.
+* *Handed over*: the backend knows the idle waiters, and puts the claim of one into the log entry that inserts a task.
+  This is the usual way. The outcome arrives in ``on_handed``.
+* *Woken*: ``on_ready`` learns that n tasks have become ready, and submits the claims of the n oldest idle waiters.
+  So a thousand workers do not all try for one task. If another client was faster, the waiter keeps its place.
 
-A waiter that *only watches* never submits its claim. When it is woken, it ends with the outcome ``WOKEN``, and its
-caller decides whether to claim (see ``shards/waiting``). A caller that leaves the task there gives ``WOKEN`` back, which
-wakes the next waiter.
+No task must stay ready while a waiter for its queue is idle. Three rules close the gaps:
 
-A delayed task, or one whose lease has expired, becomes ready only when a log entry advances the log time. So while
-claims wait, ``TickTimer`` submits an empty operation, a *tick*, at the next such time.
+* A task arrives while a claim is in flight. If the claim finds nothing, it may have been too early, and is repeated.
+* A waiter for the queues A and B is woken by a task in A, but takes one from B. Then the next waiter of A is woken.
+* A delayed task, or one whose lease has expired, becomes ready only when a log entry advances the log time. So
+  ``TickTimer`` submits an empty operation, a *tick*, at that time.
 
-``workers`` tracks the clients that wait here.
+Two kinds of waiters never claim. One with the limit 0 only tells ``workers`` that a busy worker is still there. One
+that *only watches* ends with the outcome ``WOKEN`` when it is woken, and its caller decides whether to claim (see
+``shards/waiting``).
 """
 
 import asyncio
@@ -48,7 +49,7 @@ _WITHDRAW_FORMAT: Final = 3  # the first log format that has ``op.Withdraw``
 
 class _Waiter:
     __slots__ = (
-        "claim", "ended", "in_flight", "only_watches", "order", "owner", "sink", "submitted_at", "timer", "wait",
+        "claim", "in_flight", "is_ending", "last_try", "only_watches", "order", "owner", "sink", "timer", "wait",
         "woken_by",
     )  # fmt: skip
 
@@ -61,11 +62,11 @@ class _Waiter:
         self.only_watches = False
         self.timer: asyncio.TimerHandle  # ends the wait
         # The latest attempt to claim.
-        self.in_flight = False  # the claim is submitted, and its outcome is pending
-        self.submitted_at = 0  # the value of ``Waiters._ready_calls`` when the claim was submitted
+        self.in_flight = False
+        self.last_try = 0  # the value of ``Waiters._clock`` at that attempt
         self.woken_by: list[str] = []  # the queues whose new tasks woke this waiter
-        # The end. A waiter that ends with its claim in flight is removed only when the outcome arrives.
-        self.ended = False  # timed out or cancelled, so it must not wait again
+        # The end.
+        self.is_ending = False  # timed out or cancelled, so it must not become idle again
         self.sink: Sink | None = sink  # None after the answer, or after cancellation
 
 
@@ -120,7 +121,10 @@ class TickTimer:
 
 
 class Waiters:
-    """All waiting claims of a node. Use it from one event loop only."""
+    """All waiting claims of a node. Use it from one event loop only.
+
+    Claims go through ``submit``, which refuses them while the node stops. Releases go directly to the backend.
+    """
 
     def __init__(
         self,
@@ -130,15 +134,15 @@ class Waiters:
     ) -> None:
         self.workers = Workers(backend.now_ms, self._workers_elsewhere)
         self._backend = backend
-        self._limit = limit
-        self._submit = submit
+        self._waiter_limit = limit
+        self._submit_to_service = submit
         # The waiters.
         self._by_queue: dict[str, dict[int, _Waiter]] = {}  # queue -> ``order`` -> waiter
         self._by_key: dict[str, set[_Waiter]] = {}  # by idempotency key
         self._last_order = 0  # the sequence number of the newest waiter
         # A logical clock, which tells whether a task arrived after a claim was submitted.
-        self._ready_calls = 0  # counts the calls of ``on_ready``
-        self._arrivals: dict[str, int] = {}  # queue -> that count at its last arrival
+        self._clock = 0  # advances with each call of ``on_ready``
+        self._arrivals: dict[str, int] = {}  # queue -> the clock at its last arrival
         self.ticks = TickTimer(backend, self._by_queue)
 
     def _workers_elsewhere(self) -> Iterable[WorkerStatus]:
@@ -156,13 +160,14 @@ class Waiters:
         """Claim now, or as soon as a task arrives within ``wait_ms``.
 
         The caller must have taken one unit of the shared limit for ``owner``; it is given back when the wait ends.
-        ``sink`` gets the outcome. Returns a function that cancels the wait: ``sink`` is then never called, and tasks
-        that were claimed meanwhile are released. The worker then counts as ended, unless you pass ``is_gone=False``.
+        ``sink`` gets the outcome. A claim whose idempotency key already has an answer gets that, and never waits.
+
+        Returns a function that cancels the wait: ``sink`` is then never called, and the outcome goes to
+        :meth:`give_back`. The worker then counts as ended, unless you pass ``is_gone=False``.
 
         With ``only_watches``, only tasks that become ready from now on end the wait. Look for earlier ones yourself.
         """
         self._last_order += 1
-        # A claim with the limit 0 takes no task. With it, a busy worker shows that it is still there.
         wait = self.workers.begin(claim.claimant, claim.queues, is_busy=not claim.limit)
         if not claim.limit:
             claim = claim._replace(queues=(NO_QUEUE,))
@@ -175,7 +180,7 @@ class Waiters:
         if claim.key:
             self._by_key.setdefault(claim.key, set()).add(waiter)
         loop = asyncio.get_running_loop()
-        waiter.timer = loop.call_later(wait_ms / 1000, self._time_out, waiter)
+        waiter.timer = loop.call_later(wait_ms / 1000, self._end_wait, waiter)
         if claim.limit:
             if not only_watches:
                 self._submit_claims([waiter])
@@ -187,42 +192,44 @@ class Waiters:
         if not self._by_queue:
             self._backend.on_ready(None)  # until the next waiter, to spare the backend the counting
             return
-        self._ready_calls += 1
+        self._clock += 1
         woken: dict[int, _Waiter] = {}
         # Walk the smaller mapping, because after a snapshot was installed, ``ready`` has all queues that there are.
         names = ready if len(ready) < len(self._by_queue) else self._by_queue
         for name in names:
             if name in self._by_queue and (count := ready.get(name)):
-                self._arrivals[name] = self._ready_calls
+                self._arrivals[name] = self._clock
                 self._choose(name, count, woken)
         if woken:
             self._wake_chosen(woken.values())
         self.ticks.schedule()
 
     def on_handed(self, index: int, order: int, claim: op.Claim, outcome: Outcome) -> None:
-        """Handle the outcome of a waiting claim that the backend put into the log entry that inserted its task."""
+        """Handle the outcome of a claim that the backend has put into the log entry that inserted a task."""
         waiter = self._by_queue.get(claim.queues[0], {}).get(order)
         if waiter is None:  # the wait has ended meanwhile
             self.give_back(claim, outcome)
-        elif not waiter.in_flight:
-            # If the claim found nothing, earlier arrivals are no reason to submit it: ``on_ready`` has handled them.
-            waiter.submitted_at = self._ready_calls
+        elif waiter.in_flight:
+            # The waiter was woken meanwhile, and the claim in flight will answer it. With an idempotency key, that
+            # claim is a repetition and gets these same tasks. Without a key, nobody would ever receive them.
+            if not claim.key:
+                self.give_back(claim, outcome)
+        else:
+            waiter.last_try = self._clock  # the backend has just tried for it
             self._on_outcome(waiter, index, outcome)
-        elif not claim.key:
-            # The waiter's own claim is in flight, and will answer it. With a key, that claim gets these same tasks.
-            # Without a key, it gets other tasks, so these must be released.
-            self.give_back(claim, outcome)
 
-    def before_forget(self, keys: Sequence[str]) -> None:
-        """End the waiting claims with these idempotency keys. Call it before you submit the ``Forget`` of the keys."""
+    def end_waits_of(self, keys: Sequence[str]) -> None:
+        """End the waits with these idempotency keys, because a client cancels its wait with a ``Forget`` of its key.
+
+        Call it before you submit the ``Forget``, which deletes the keys. The backend may just be handing tasks to such
+        a waiter, and the ``Withdraw`` that releases them needs the key to find them.
+        """
         for key in keys:
             for waiter in list(self._by_key.get(key, ())):
+                may_be_handed_tasks = not (waiter.in_flight or waiter.only_watches)
                 self.workers.note_cancelled(waiter.claim.claimant, waiter.wait)
-                self._time_out(waiter)
-                is_idle = not (waiter.in_flight or waiter.only_watches)
-                if is_idle and self._backend.status().log_format >= _WITHDRAW_FORMAT:
-                    # The backend may have put this waiter's claim into an entry that is not applied yet. ``Withdraw``
-                    # finds the claimed tasks by the key, so it must be in the log before the ``Forget`` deletes it.
+                self._end_wait(waiter)
+                if may_be_handed_tasks and self._backend.status().log_format >= _WITHDRAW_FORMAT:
                     self._backend.submit([op.Withdraw(op.WITHDRAW, key)], discard_outcomes)
 
     def answer_all(self) -> None:
@@ -231,7 +238,7 @@ class Waiters:
         for waiting in self._by_queue.values():
             waiters.update(waiting)
         for waiter in waiters.values():
-            self._time_out(waiter)
+            self._end_wait(waiter)
         self.ticks.schedule()
 
     def give_back(self, claim: op.Claim, outcome: Outcome) -> None:
@@ -271,7 +278,7 @@ class Waiters:
     def _submit_claims(self, waiters: list[_Waiter]) -> None:
         for waiter in waiters:
             waiter.in_flight = True
-            waiter.submitted_at = self._ready_calls
+            waiter.last_try = self._clock
             # The backend must not claim for this waiter too while its own claim is in flight.
             self._backend.stop_waiting(waiter.order)
 
@@ -279,40 +286,41 @@ class Waiters:
             for waiter, outcome in zip(waiters, outcomes, strict=True):
                 self._on_outcome(waiter, index, outcome)
 
-        self._submit([waiter.claim for waiter in waiters], on_outcomes)
+        self._submit_to_service([waiter.claim for waiter in waiters], on_outcomes)
 
     def _on_outcome(self, waiter: _Waiter, index: int, outcome: Outcome) -> None:
         """Answer a waiter whose claim has returned, or submit the claim again, or let it continue to wait."""
         waiter.in_flight = False
         woken_by, waiter.woken_by = waiter.woken_by, []
-        if waiter.ended or not found_nothing(outcome):
+        if waiter.is_ending or not found_nothing(outcome):
             self._finish(waiter, index, outcome)
             self._wake_successors(woken_by, outcome)
-        elif self._arrived_since(waiter):
+        elif self._has_missed_arrival(waiter):
             self._submit_claims([waiter])
         else:
             # From now on, the backend may claim a new task for this waiter (see ``on_handed``).
             self._backend.wait(waiter.order, waiter.claim)
 
     def _wake_successors(self, woken_by: list[str], outcome: Outcome) -> None:
-        """After a waiter has ended, wake another waiter for each queue that woke it and from which it took no task."""
-        if not woken_by or found_nothing(outcome):
+        """Wake the next waiter of each queue that woke a finished waiter, and may still have its task."""
+        if not woken_by or found_nothing(outcome):  # if it found nothing, those tasks are gone
             return
         if isinstance(outcome, NotDone):
+            # Pause first, because without a leader the next claims would fail too, one after the other.
             loop = asyncio.get_running_loop()
             loop.call_later(RETRY_MS / 1000, self._wake, woken_by)
         else:
             taken = {row.queue for row in outcome.tasks} if _is_fresh_claim(outcome) else ()
             self._wake([name for name in woken_by if name not in taken])
 
-    def _arrived_since(self, waiter: _Waiter) -> bool:
-        """Return whether a task has arrived in one of the waiter's queues since its claim was submitted."""
+    def _has_missed_arrival(self, waiter: _Waiter) -> bool:
+        """Return whether a task has arrived in one of the waiter's queues since its last try."""
         last = max(self._arrivals.get(name, 0) for name in waiter.claim.queues)
-        return last > waiter.submitted_at
+        return last > waiter.last_try
 
-    def _time_out(self, waiter: _Waiter) -> None:
+    def _end_wait(self, waiter: _Waiter) -> None:
         """Answer a waiter with no tasks. If its claim is in flight, the outcome of that claim answers it instead."""
-        waiter.ended = True
+        waiter.is_ending = True
         if not waiter.in_flight:
             self._finish(waiter, self._backend.status().index, NO_TASKS)
 
@@ -329,7 +337,7 @@ class Waiters:
         if waiter.sink is None:
             return  # already answered or cancelled
         waiter.sink = None
-        waiter.ended = True
+        waiter.is_ending = True
         if is_gone:
             self.workers.note_cancelled(waiter.claim.claimant, waiter.wait)
         if not waiter.in_flight:
@@ -339,7 +347,7 @@ class Waiters:
         waiter.timer.cancel()
         self._backend.stop_waiting(waiter.order)
         waiter.wait.closed_ms = self._backend.now_ms()
-        self._limit.give_back(waiter.owner)
+        self._waiter_limit.give_back(waiter.owner)
         for name in waiter.claim.queues:
             waiting = self._by_queue.get(name)
             if waiting is None:
@@ -355,9 +363,10 @@ class Waiters:
 
 
 def release_operations(claim: op.Claim, outcome: Outcome, log_format: int) -> list[op.Operation]:
-    """Return the operations that release the tasks that a claim got; [] if it got none.
+    """Return the operations that release the tasks that a claim got, if any.
 
-    ``Withdraw`` is preferred, because it does nothing if the client has received the tasks by repeating the claim.
+    The tasks of a repeated claim stay claimed until their leases expire, because the client may have received them with
+    the other answer. For that reason ``Withdraw`` is preferred: it does nothing if the claim is repeated before it.
     """
     if not _is_fresh_claim(outcome) or not outcome.tasks:
         return []

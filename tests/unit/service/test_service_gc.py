@@ -56,7 +56,7 @@ async def test_a_sweep_takes_pieces_until_nothing_is_left() -> None:
     collecting = Collector(backend)
     await collecting.sweep()
     assert backend.pieces == [PIECE, PIECE, 1]
-    assert collecting.counts()[:4] == (2 * PIECE + 1, 0, 0, 1)
+    assert (collecting.tasks, collecting.docs, collecting.sweeps) == (2 * PIECE + 1, 0, 1)
 
 
 async def test_others_have_their_turn_between_two_pieces() -> None:

@@ -78,6 +78,7 @@ async def metrics(
     await asyncio.sleep(0)  # let other requests run, because reading queues and durations is slow
     durations = context.metrics.write_durations(*service.durations())
     await asyncio.sleep(0)
+    gc = service.collector
     reading = Reading(
         load=service.load(),
         status=service.status(),
@@ -86,7 +87,7 @@ async def metrics(
         connections=context.limits.served,
         now_ms=(await _read_or_default(context, Time(), 0)).value,
         unauthenticated=context.authenticator.refused,
-        sweeps=Sweeps(*service.collector.counts()),
+        sweeps=Sweeps(gc.tasks, gc.docs, gc.malformed, gc.sweeps, gc.seconds),
         work=service.event_counts(),
         durations=durations,
         is_full=service.is_full(),
