@@ -97,7 +97,7 @@ class MemberStatus(NamedTuple):
     """One member of the cluster, as this node sees it."""
 
     id: str
-    role: str  # leader, follower, candidate, learner
+    role: str  # leader, follower, candidate, learner, or lost if it does not answer
     # Its addresses (HOST:PORT) for other members, for HTTP and for the text protocol.
     peer: str
     http: str

@@ -78,10 +78,11 @@ def allows(grants: Grants, right: int, queue: str) -> bool:
 
 def covers(grants: Grants, right: int, pattern: str) -> bool:
     """Return whether a single grant gives the right on every queue that a pattern matches."""
-    return any(rights & right and _includes(granted, pattern) for granted, rights in grants)
+    return any(rights & right and includes(granted, pattern) for granted, rights in grants)
 
 
-def _includes(outer: str, inner: str) -> bool:
+def includes(outer: str, inner: str) -> bool:
+    """Return whether the pattern ``outer`` matches all that the pattern ``inner`` matches."""
     # If ``inner`` is "/a/b*", then "/a/b" matches it and begins every other name that does. So testing it is enough.
     if outer.endswith("*"):
         return inner.removesuffix("*").startswith(outer[:-1])

@@ -45,7 +45,10 @@ class Shards(Protocol):
     async def ask(
         self, client: "ServiceApi", verb: Any, document: Any, fmt: Any
     ) -> tuple[int, Any]:
-        """Return the log index and the reply from the shards that have the data. Arguments are as for ``verbs.call``."""
+        """Execute a verb at the shards that have the data, and return the log index and the reply.
+
+        ``client`` is the service as the caller may use it. ``verb`` is a ``verbs.Verb``; that module imports this one.
+        """
         ...
 
 

@@ -1,7 +1,7 @@
 """Look up the rights of a token, and return the service restricted to these rights.
 
-Without a tokens file, every client gets the service itself. With one, a client without a valid token gets an object
-that refuses everything (:class:`Unauthenticated`).
+Without a tokens file, every client gets the service itself. With one, an invalid token is refused, and a client that
+sends none gets an object that refuses everything (:class:`Unauthenticated`).
 """
 
 from collections.abc import Callable, Iterator
@@ -76,7 +76,7 @@ class Authenticator:
 
     @property
     def generation(self) -> int:
-        """A number that grows when the tokens file changes or a signed token expires. Then call :meth:`renew`."""
+        """A number that grows when the tokens file changes or a signed token expires. Then call :meth:`refresh`."""
         return 0 if self._tokens is None else self._tokens.generation
 
     def admit(self, secret: str) -> Admission:
@@ -98,7 +98,7 @@ class Authenticator:
             admission = self._admissions[digest] = self._new_admission(principal, digest)
         return admission
 
-    def renew(self, admission: Admission) -> Admission | None:
+    def refresh(self, admission: Admission) -> Admission | None:
         """Return an admission with the token's present rights, or None if the token was removed."""
         tokens = self._tokens
         if tokens is None or admission.generation == tokens.generation:
@@ -153,7 +153,7 @@ class Authenticator:
 
 
 class Unauthenticated(AuthorizedService):
-    """Refuses everything, for clients without a valid token."""
+    """Refuses everything, for clients that have sent no token."""
 
     def __init__(self, service: Service) -> None:
         super().__init__(service, Principal(NO_TOKEN, ()))

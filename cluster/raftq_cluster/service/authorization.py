@@ -76,7 +76,8 @@ class AuthorizedService:
         authorize = AUTHORIZERS.get(kind)
         if authorize is None:
             return Refused("forbidden", "clients cannot send this operation")
-        # The suffix is set here and not in ``__init__``, because the log format can be raised at any time.
+        # The suffix of idempotency keys tells the state machine the token's name. It needs a log format that can come
+        # into force at any time, so it is not set in ``__init__``.
         if not self._caller.key_suffix and self._service.log_format() >= _KEY_SUFFIX_FORMAT:
             self._caller = self._caller._replace(key_suffix=key_suffix_of(self.principal))
         return authorize(self._caller, operation)
@@ -263,29 +264,29 @@ class AuthorizedService:
             self._require(rights.READ, EVERYWHERE)
 
     async def change_members(self, change: MemberChange) -> None:
-        """Change the members; needs admin everywhere. Raises as :meth:`read`."""
+        """Change the members. Raises ``forbidden`` without admin everywhere."""
         self._require(rights.ADMIN, EVERYWHERE)
         await self._service.change_members(change)
 
     async def verify(self, entry: int) -> Verification:
-        """Compare the states of all nodes; needs admin everywhere. Raises as :meth:`read`."""
+        """Compare the states of all nodes. Raises ``forbidden`` without admin everywhere."""
         self._require(rights.ADMIN, EVERYWHERE)
         return await self._service.verify(entry)
 
     def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:
-        """Export the whole state as a file; needs admin everywhere. Raises as :meth:`read`."""
+        """Export the whole state as a file. Raises ``forbidden`` without admin everywhere."""
         self._require(rights.ADMIN, EVERYWHERE)
         return self._service.export(stale=stale, owner=self.owner)
 
     async def import_state(
         self, chunks: AsyncIterator[bytes], *, is_paused: bool = False, replaces: bool = False
     ) -> ImportReply:
-        """Import the state from an export file; needs admin everywhere. Raises as :meth:`read`."""
+        """Import the state from an export file. Raises ``forbidden`` without admin everywhere."""
         self._require(rights.ADMIN, EVERYWHERE)
         return await self._service.import_state(chunks, is_paused=is_paused, replaces=replaces)
 
     async def abandon_import(self) -> AbandonReply:
-        """Drop an unfinished import; needs admin everywhere. Raises as :meth:`read`."""
+        """Drop an unfinished import. Raises ``forbidden`` without admin everywhere."""
         self._require(rights.ADMIN, EVERYWHERE)
         return await self._service.abandon_import()
 
@@ -312,11 +313,6 @@ def readable(query: queries.Queues, grants: Grants) -> queries.Queues | None:
 
 def _narrower(first: str, second: str) -> str:
     """Return the intersection of two patterns, which is the narrower one; "" if they do not overlap."""
-    if _includes(first, second):
+    if rights.includes(first, second):
         return second
-    return first if _includes(second, first) else ""
-
-
-def _includes(outer: str, inner: str) -> bool:
-    """Return whether the pattern ``outer`` matches all that ``inner`` matches, so that a grant on it would cover it."""
-    return covers([(outer, rights.READ)], rights.READ, inner)
+    return first if rights.includes(second, first) else ""

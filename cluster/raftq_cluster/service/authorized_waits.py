@@ -30,7 +30,7 @@ class AuthorizedWaits:
     def begin(
         self, owner: str, digest: str, claim: Claim, wait_ms: int, sink: Sink
     ) -> Callable[[], None]:
-        """Start :meth:`Service.claim` for the token with this name and hash. Return the function that cancels it."""
+        """Start :meth:`Service.claim` for the token named ``owner``, whose hash is ``digest``. Return how to cancel."""
         self._last_number += 1
         number = self._last_number
         is_answered = False  # ``Service.claim`` can call the sink before it returns

@@ -158,6 +158,7 @@ class IncomingFile:
         self._check_complete()
 
     def digest(self) -> str:
+        """Return the digest in the footer. Call it only after the whole file has been read."""
         return self.footer().digest
 
     def footer(self) -> Footer:

@@ -1,4 +1,4 @@
-"""Parse the host, process id and release from the name of a client. Pure.
+"""Parse the host, process id and release (the version of its code) from the name of a client. Pure.
 
 ``raftq.identity`` makes names such as "vm-1.4711.0123abcd" and, with a release, "vm-1.4711.0123abcd+2.4.1". The ``raftq``
 command calls itself "ada@vm-1".
@@ -8,7 +8,7 @@ import re
 from typing import Final
 
 _parse_name: Final = re.compile(
-    r".*@(?P<user_host>.+)"  # USER@HOST
+    r".*@(?P<host_of_user>.+)"  # USER@HOST
     r"|(?P<host>.+)\.(?P<process>\d+)\.[0-9a-f]{8}(?:\+(?P<release>.+))?"  # HOST.PID.RANDOM+RELEASE
 ).fullmatch
 
@@ -22,7 +22,7 @@ def is_process(name: str) -> bool:
 def host_of(name: str) -> str:
     """Return the host of a client; "" if its name contains none."""
     match = _parse_name(name)
-    return (match["user_host"] or match["host"]) if match else ""
+    return (match["host_of_user"] or match["host"]) if match else ""
 
 
 def place_of(worker: str) -> str:

@@ -1,4 +1,4 @@
-"""Turn documents into the parts of operations that concern docs; see :mod:`raftq_cluster.service.requests`.
+"""Turn request documents into the parts of operations that concern docs; see :mod:`raftq_cluster.service.requests`.
 
 A *set* is all docs with the same namespace and key. They are claimed together.
 """
@@ -97,7 +97,7 @@ def _depend_of(document: wire.DocDepend, path: str) -> op.DocTarget:
     id_, key = none_if_unset(document.id), none_if_unset(document.key)
     if (id_ is None) == (key is None):
         raise Refusal("invalid", "either id or key must be given", field=path)
-    check_set(document.namespace, key or "", path)
+    check_set(document.namespace, key or "", path)  # with an id, this checks only the namespace
     if id_ is not None:
         check_id(id_, f"{path}.id")
     return op.DocTarget(document.namespace, id=id_ or "", version=document.version, key=key or "")
@@ -112,5 +112,5 @@ def _lease_of(document: wire.DocLease, path: str) -> op.SetLease:
 
 
 def _arrival_of(lease_ms: int) -> int:
-    """Return ``LEASE`` if a part asks to hold its set of docs afterwards, otherwise ``KEEP``; see ``op.DocParts``."""
+    """Return ``LEASE`` to hold the set of docs afterwards, or ``KEEP``, which for docs releases the set."""
     return op.LEASE if lease_ms else op.KEEP

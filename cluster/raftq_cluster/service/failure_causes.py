@@ -69,7 +69,8 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     if failure is None:
         why = f"no task of {request.queue} has failed with this error"
         raise Refusal("task_not_found", why, index=answer.index)
-    if request.retried:  # its tasks are still in the queue in which they failed
+    # ``queue`` is where the tasks are now, and ``origin`` where they failed. Retried tasks have not moved.
+    if request.retried:
         failure = failure._replace(origin=failure.queue)
     failed = await _read_tasks(service, failure.queue, failure.examples) if failure.examples else []
     others = [row for row in await _read_tasks(service, failure.origin) if not row.err]
@@ -78,12 +79,13 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     shared = list(_shared_traits(failed_traits, other_traits))
     shared += await _shared_workers(service, failure, failed, retried=request.retried)
     shared.sort(key=_excess, reverse=True)
+    is_start_known = failure.first != 0
     reply = FailureReply(
         failure=failure_document(failure),
         looked_at=len(failed),
         others=len(others),
         shared=shared[:TRAITS_MAX],
-        before=await _changes_before(service, failure) if failure.first else [],  # 0: unknown
+        before=await _changes_before(service, failure) if is_start_known else [],
         since=service.events().since_ms,
     )
     return answer.index, reply
@@ -166,7 +168,7 @@ def _excess(trait: SharedTrait) -> float:
 async def _shared_workers(
     service: ServiceApi, failure: Failure, failed: list[TaskRow], *, retried: bool
 ) -> list[SharedTrait]:
-    """Compare the workers of the failed tasks with the workers that have completed other tasks since then."""
+    """Compare the workers of the failed tasks with those that completed tasks since the earliest of them failed."""
     if not failed:
         return []
     events = service.events()

@@ -33,5 +33,6 @@ def id_source(prefix: str | None = None) -> Callable[[], str]:
 
 def _block_of_ids(head: str) -> list[str]:
     """Return 256 ids, each of ``head``, the counter's last two digits and a random suffix."""
+    # ``hex`` puts a space after every ``_SUFFIX_BYTES`` bytes.
     suffixes = os.urandom(len(_LOW_DIGITS) * _SUFFIX_BYTES).hex(" ", _SUFFIX_BYTES).split()
     return [f"{head}{low}{suffix}" for low, suffix in zip(_LOW_DIGITS, suffixes, strict=True)]

@@ -11,7 +11,7 @@ class Limits:
     # These are settings, which ``config.settings`` describes for the manual.
     body_bytes_max: int = 4 * 2**20  # size of a request, and so of its part of a log entry
     value_bytes_max: int = 2**20  # size of one task's value
-    operations_max: int = 1_000  # parts of one modify; bounds the time to apply it
+    operations_max: int = 1_000  # inserts, changes, deletes and so on in one modify
     # With less free disk space, inserts are refused. The remaining space is for finishing the existing tasks.
     disk_free_bytes_min: int = 64 * 2**20
     waiters_max: int = 10_000  # claims waiting at this node

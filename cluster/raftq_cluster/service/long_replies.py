@@ -34,7 +34,9 @@ async def convert_rows(rows: Sequence[Row], convert: Callable[[Row], Converted])
 
 
 async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
-    """Encode a reply as a list of pieces, usually just one. ``unread``, which must be 0, is set to their total size.
+    """Encode a reply as a list of pieces, usually just one.
+
+    ``unread`` counts the bytes that the client has yet to read. Its amount must be 0, and is set to the reply's size.
 
     Raises:
         Refusal: ``too_busy``: the reply exceeds the client's share of ``sending_bytes_max``.
@@ -70,7 +72,7 @@ def drain_pieces(pieces: list[bytes], unread: Holding) -> Iterator[bytes]:
 
 
 def _long_list_field(reply: Reply) -> str:
-    """Return the name of the reply's first list with two or more items, each of which can be a megabyte; or ""."""
+    """Return the name of the reply's first long list, or "". Two items are long, because each can be a megabyte."""
     for name in reply.__struct_fields__:
         value = getattr(reply, name)
         if isinstance(value, list) and len(value) > 1:

@@ -1,6 +1,7 @@
 """Check names of queues, ids and claimants, once for all protocols: printable, without spaces, short.
 
-Names cannot contain a space, a line feed or a NUL, because the text protocol could not send them in its replies.
+Names cannot contain a space, a line feed or a NUL, because the text protocol could not send them in its replies. The
+keys of docs have a rule of their own.
 """
 
 from functools import lru_cache
@@ -40,7 +41,7 @@ def check_id(id_: str, field: str = "id") -> None:
 
 
 def check_ids(ids: list[str], path: str) -> None:
-    """Validate the field ``id`` of each object in the list at ``path``. Raises as :func:`check_queue`."""
+    """Validate the ids that were taken from the request's list at ``path``. Raises as :func:`check_queue`."""
     for position, id_ in enumerate(ids):
         try:
             check_id(id_)

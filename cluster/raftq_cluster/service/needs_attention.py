@@ -1,7 +1,8 @@
 """Find what needs an operator's attention now: lost nodes, warnings, new errors, late or paused queues.
 
 Each problem is a ``Need``: what is wrong, why, and what to do about it. The web page, ``raftq check`` and the alerts
-all show this list. All reads use this node's own state, so the list is also available when there is no leader.
+all show this list. All reads use this node's own state, so the list is also available when there is no leader. The
+node also writes an empty entry, to test whether the log still commits.
 
 ``needs_of`` makes the whole list. The problems of nodes come from ``node_needs``, and failing tasks from
 ``error_needs``. The rest of this module finds the problems of queues.
@@ -49,7 +50,7 @@ async def needs_of(service: ServiceApi) -> tuple[int, list[Need]]:
             kind="leader", severity="critical", what=what, why=refusal.detail, do="raftq check"
         )
         return status.index, [need]
-    # Its test write also advances the log time, so the read below sees tasks that became ready on an idle node.
+    # This writes to the log, which also advances the log time. So the read below sees tasks that became due.
     write_needs = await commit_needs(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, QUEUES_MAX), stale=True)
@@ -64,7 +65,7 @@ async def needs_of(service: ServiceApi) -> tuple[int, list[Need]]:
     ]
     needs = [
         *node_needs(status, now_ms),
-        *(write_needs if status.leader else ()),
+        *(write_needs if status.leader else ()),  # ``node_needs`` reports a missing leader
         *_unserved_queue_needs(unserved),
         *await error_needs(service, status, now_ms),
         *await _late_queue_needs(service, maybe_late, now_ms),

@@ -52,14 +52,14 @@ def enq(service: Builder, queue: str, body: bytes) -> op.Modify:
 
 @lru_cache(_CLAIMS_CACHED)
 def deq(queue: str) -> op.Claim:
-    """Build a claim of one task, with the lease from the queue's settings. Raises as :func:`enq`."""
+    """Build a claim of one task, with the lease from the queue's settings. Refuses an invalid queue name."""
     check_queue(queue)
     lease_ms, limit, by_serial = 0, 1, True
     return _new(op.Claim, (op.CLAIM, "", b"", op.ANONYMOUS, (queue,), lease_ms, limit, by_serial))
 
 
 def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.Settle:
-    """Build the ack, touch or nack of the task with this integer id. Raises as :func:`enq`."""
+    """Build the ack, touch or nack of the task with this integer id. Refuses an invalid queue name."""
     check_queue(queue)
     # The log cannot store larger numbers. Clamping is safe, because no task has so large an id.
     if serial > NUMBER_MAX:  # noqa: PLR1730 - a call of min costs as much as the rest

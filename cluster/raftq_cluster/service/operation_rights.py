@@ -6,8 +6,8 @@ rights into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks
 therefore cannot be used to evade the check.
 
 An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request. In the log, ``key`` has
-the form "KEY TOKEN" since log format 2, which is how the state machine learns the token's name (see
-``core.operations``). Without an idempotency key it stays "", except in a claim of docs, where it becomes " TOKEN".
+the form "KEY NAME" since log format 2, which is how the state machine learns the name of the token (see
+``core.operations``). Without an idempotency key it stays "", except in a claim of docs, where it becomes " NAME".
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -37,7 +37,7 @@ class Caller(NamedTuple):
 
     name: str
     grants: Grants  # pairs of a queue pattern and a bit mask of rights
-    key_suffix: str = ""  # " TOKEN"; "" in log format 1
+    key_suffix: str = ""  # " NAME"; "" in log format 1
 
 
 def key_suffix_of(principal: Principal) -> str:
@@ -95,7 +95,7 @@ def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Re
     refused = _insert_refusal(caller.grants, transact.inserts)
     if refused is not None:
         return refused
-    for right, namespace in doc_needs(transact.docs):
+    for right, namespace in rights_for_docs(transact.docs):
         if not allows(caller.grants, right, namespace):
             return forbidden(right, namespace)
     if transact.changes or transact.deletes or transact.depends or transact.links:
@@ -103,7 +103,7 @@ def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Re
     return _with_token_key(caller, transact)
 
 
-def doc_needs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
+def rights_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
     """Yield ``(right, namespace)`` for each part of a transaction that concerns docs."""
     for right, parts in (
         (rights.INSERT, docs.inserts),

@@ -6,7 +6,8 @@ For each request, the node finds which rights it needs on which queues and names
 2. Otherwise the agent is asked about all missing rights together. If it allows them, they are granted.
 3. If it refuses, it is asked about each right alone, and those that it allows are granted. An operation is then still
    refused, but its error names a right that is really missing. A listing, or a read of tasks by id, is filtered
-   instead of refused: it returns the queues or tasks that these grants cover.
+   instead of refused: it returns the queues or tasks that these grants cover. If the agent allows each right alone,
+   none is granted, because it objects to their combination.
 
 An ``AuthorizedService`` then does the request, with the token's rights plus the granted ones. It and the state machine
 check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
@@ -34,13 +35,13 @@ from raftq_cluster.core.rights import CLAIM, READ, Grants, covers
 from raftq_cluster.service.authorization import AuthorizedService
 from raftq_cluster.service.authorized_waits import AuthorizedWaits
 from raftq_cluster.service.facade import Service
-from raftq_cluster.service.operation_rights import RIGHT_TO_SETTLE, doc_needs
+from raftq_cluster.service.operation_rights import RIGHT_TO_SETTLE, rights_for_docs
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
 # If more rights than this are missing, step 3 is skipped and none is granted, because each costs a query to the agent.
-# A listing is then refused. A read by id is not, because the error would show that hidden tasks exist.
+# A listing is then refused. A read by id is filtered, because a refusal would show that hidden tasks exist.
 SEPARATE_CHECKS_MAX: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {SEPARATE_CHECKS_MAX} names"
@@ -73,6 +74,7 @@ class PolicyService(AuthorizedService):
         self._agent = agent
         self._submit_lock = asyncio.Lock()  # keeps operations in the order of their submission
         self._tasks: set[asyncio.Task[None]] = set()
+        # The service with the rights of the last ``read``, which ``workers`` uses.
         self._last_reader = AuthorizedService(service, principal)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
@@ -169,9 +171,8 @@ class PolicyService(AuthorizedService):
             return _grants_of(missing)
         if len(missing) <= SEPARATE_CHECKS_MAX:
             return await self._rights_granted_alone(claimant, missing)
-        if (
-            is_listing
-        ):  # without the grants, the client would take a shortened list for a complete one
+        if is_listing:
+            # Without the grants, the client would take a shortened list for a complete one.
             raise Refusal("forbidden", _LISTING_TOO_WIDE)
         return ()
 
@@ -240,7 +241,7 @@ def _needs(request: Any, queues: Mapping[str, str], log_format: int) -> Iterator
             required = required_rights(request, lambda id_: queues.get(id_, ""), log_format)
             for _id, right, queue, _is_source in required:
                 yield Need(right, queue)
-            for right, namespace in doc_needs(getattr(request, "docs", op.DocParts())):
+            for right, namespace in rights_for_docs(getattr(request, "docs", op.DocParts())):
                 yield Need(right, namespace, is_namespace=True)
         case op.Renew():
             yield from (Need(CLAIM, queue) for queue in queues.values())

@@ -8,7 +8,7 @@ from msgspec import UNSET, Raw, convert
 from raftq.wire import docs, events, membership
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, value_from_json
-from raftq.wire.queue_settings import Settings
+from raftq.wire.queue_settings import ConfigureReply, Settings
 from raftq.wire.queues import Queue
 from raftq.wire.verification import MemberDigest, VerifyReply
 from raftq_cluster.backends.api import Status, Verification
@@ -20,6 +20,7 @@ from raftq_cluster.core.outcomes import (
     ClaimReplayed,
     DocRow,
     DocsClaimed,
+    Done,
     Failure,
     Modified,
     NotDone,
@@ -58,6 +59,7 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
         created=row.created,
         modified=row.modified,
         after=row.after.split() or UNSET,
+        # The first line of ``err``, with its variable parts masked, by which failures are grouped.
         error=mask_error(first_line(row.err)) if row.err else UNSET,
         group=row.group or UNSET,
     )
@@ -101,9 +103,21 @@ def render_claim(index: int, outcome: Outcome, fmt: Format) -> wire.ClaimReply:
     )
 
 
+def render_configure(index: int, outcome: Outcome, _: Format) -> wire.Reply:
+    """Return the reply to a change of settings. Raises as :func:`checked`."""
+    checked(outcome, index, Done)
+    return ConfigureReply()
+
+
+def render_forget(index: int, outcome: Outcome, _: Format) -> wire.Reply:
+    """Return the reply to the deletion of idempotency keys. Raises as :func:`checked`."""
+    checked(outcome, index, Done)
+    return wire.ForgetReply()
+
+
 def render_modify(index: int, outcome: Outcome, fmt: Format) -> wire.ModifyReply:
     """Return the reply to a modification. Raises as :func:`checked`."""
-    if isinstance(outcome, Transacted):
+    if isinstance(outcome, Transacted):  # the request had docs, links or resets
         return wire.ModifyReply(
             inserted=_tasks(outcome.inserted, fmt, with_value=False),
             changed=_tasks(outcome.changed, fmt, with_value=False),

@@ -14,8 +14,8 @@ from raftq_cluster.service.refusals import refusal_of
 from raftq_cluster.service.turns import Turns
 
 NO_TOKEN: Final = ""  # the owner of everything on a node without tokens
-MOST: Final = (7, 8)  # an owner's share of a resource that normal clients may use heavily
-HALF: Final = (1, 2)  # an owner's share of a resource that normal clients rarely hold much of
+MOST: Final = (7, 8)  # 7/8: an owner's share of what normal clients may use heavily
+HALF: Final = (1, 2)  # 1/2: an owner's share of what normal clients rarely hold much of
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 2**20  # total size of requests from clients without a token
 # Slow queries that one owner can run at the same time. Each can block the event loop for some milliseconds.
 LONG_READS_AT_ONCE: Final = 4
@@ -57,7 +57,7 @@ class SharedLimit:
 
     def has_room(self, owner: str) -> bool:
         """Return whether an owner may go on: it holds less than its share, or nothing (even if no room is left)."""
-        held = self._by_owner.get(owner) if self.taken else None  # the test only saves time
+        held = self._by_owner.get(owner) if self.taken else None  # skips a needless lookup
         return not held or held < self.share_of(owner)
 
     def take(self, owner: str, amount: int = 1) -> Refused | None:

@@ -37,13 +37,13 @@ class Turns:
         """Record that a slow request of this owner has ended."""
         self._in_progress[owner] -= 1
         if self._waiting and not self._is_taken:
-            self._take_turn()
+            self._close_turn()
 
     def schedule(self, owner: str, start: Callable[[], None]) -> None:
         """Schedule ``start`` to be called in one of the next turns."""
         self._waiting.setdefault(owner, deque()).append(start)
         if not self._is_taken:
-            self._take_turn()
+            self._close_turn()
 
     async def wait_for_turn(self, owner: str) -> None:
         """Take the current turn if it is free and the owner is below its limit; otherwise wait for a later turn."""
@@ -52,7 +52,7 @@ class Turns:
             self.schedule(owner, partial(_grant, turn))
             await turn
         else:
-            self._take_turn()
+            self._close_turn()
 
     @asynccontextmanager
     async def hold_turn(self, owner: str) -> AsyncIterator[None]:
@@ -67,8 +67,8 @@ class Turns:
     def _is_at_limit(self, owner: str) -> bool:
         return owner != "" and self._in_progress[owner] >= IN_PROGRESS_MAX
 
-    def _take_turn(self) -> None:
-        """Mark this iteration of the event loop as used, and schedule the next turn."""
+    def _close_turn(self) -> None:
+        """Let no further request start in this iteration of the event loop, and schedule the next turn."""
         self._is_taken = True
         asyncio.get_running_loop().call_soon(self._start_next)
 
@@ -87,7 +87,7 @@ class Turns:
             start()
         finally:
             # After ``start``, so that a coroutine that it wakes calls ``began`` before the next turn is given.
-            self._take_turn()
+            self._close_turn()
 
 
 def _grant(turn: asyncio.Future[None]) -> None:

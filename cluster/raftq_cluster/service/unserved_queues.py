@@ -3,7 +3,7 @@
 A queue is *unserved* if all of this is true:
 
 1. It has had workers.
-2. None of them has asked for tasks for ``UNSERVED_MS``.
+2. For ``UNSERVED_MS``, none of them has asked for tasks or has ended.
 3. If it has claimed tasks, their workers have ended.
 4. None of its workers is busy with a task of another queue.
 """
@@ -84,7 +84,7 @@ async def _holds_tasks(service: ServiceApi, worker: WorkerStatus) -> bool:
 
 
 async def claimed_tasks(service: ServiceApi, queue: QueueStats) -> list[TaskRow]:
-    """Read the claimed tasks of a queue, without their values."""
+    """Read up to ``CLAIMED_TASKS_MAX`` claimed tasks of a queue, without their values."""
     claimed = Tasks(
         queue.name, claimant="", ids=(), limit=CLAIMED_TASKS_MAX, omit_values=True, state="claimed"
     )

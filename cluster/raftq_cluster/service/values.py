@@ -1,4 +1,4 @@
-"""Read the fields of documents: turn values into the bytes that are stored, and check their size and that of errors."""
+"""Turn the values in documents into the bytes that are stored, and check the sizes of values and error texts."""
 
 from typing import TypeVar
 

@@ -2,9 +2,10 @@
 
 A *verb* is a kind of request, such as ``claim``. An operation verb has two functions: ``build`` turns the request
 document into one operation, and ``render`` turns its outcome into a reply. Both are synchronous, so that a server can
-submit many requests in one batch. A query verb has a coroutine function, ``run``.
+submit many requests in one batch. Every other verb, a read or a change of the members, is a *query verb*. It has a
+coroutine function, ``run``.
 
-The ``run`` functions are here, named after their verbs. ``requests`` has ``build``, ``responses`` most of ``render``.
+The ``run`` functions are here, named after their verbs. ``requests`` has ``build``, and ``responses`` has ``render``.
 """
 
 import asyncio
@@ -33,7 +34,7 @@ from raftq_cluster.backends.api import (
 )
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim, Operation
-from raftq_cluster.core.outcomes import DocRow, Done, Outcome, TaskRow
+from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
 from raftq_cluster.service import requests, responses
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.events.view import EventView, parse_cursor
@@ -161,7 +162,7 @@ async def _read_listing(
         document.state,
     )
     is_stale = document.consistency == "stale"
-    # ``after`` is not a position: it selects the tasks that wait for that task. They are always listed in pages.
+    # ``after`` is not a position: it selects the tasks that wait for that task. They are listed in pages.
     if (document.cursor or document.after) and not document.id:
         page = TaskPage(query, document.cursor or FIRST_PAGE, document.after)
         answer = await service.read(page, stale=is_stale)
@@ -192,11 +193,10 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
 async def _task(service: ServiceApi, document: wire.TaskRequest, fmt: Format) -> Result:
     check_id(document.id)
     query = _one_task(document.id, omit_values=False)
-    is_stale = document.consistency == "stale"
     if document.wait_ms:
-        answer = await _read_newer(service, query, document, is_stale=is_stale)
+        answer = await _read_newer(service, query, document)
     else:
-        answer = await service.read(query, stale=is_stale)
+        answer = await service.read(query, stale=document.consistency == "stale")
     row = _only_row(answer, document.id)
     return answer.index, _listed_task(service.events(), fmt, row, with_value=True)
 
@@ -213,14 +213,14 @@ def _only_row(answer: Answer, id_: str) -> TaskRow:
 
 
 async def _read_newer(
-    service: ServiceApi, query: queries.Tasks, document: wire.TaskRequest, *, is_stale: bool
+    service: ServiceApi, query: queries.Tasks, document: wire.TaskRequest
 ) -> Answer:
     """Read a task as soon as it has a newer version or is deleted, or when ``wait_ms`` has passed."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + document.wait_ms / 1_000
-    any_change = (
-        not document.while_in
-    )  # with it, changes that keep queue and claimant do not matter
+    # A client that gives ``while_in`` waits for the task to leave that queue, so a new value need not wake it.
+    any_change = not document.while_in
+    wants_stale = is_stale = document.consistency == "stale"
     while True:
         # Subscribe before the read, so that no change is missed between the read and the wait.
         change = service.next_change(document.id, any_change=any_change)
@@ -231,8 +231,8 @@ async def _read_newer(
                 return answer
             await asyncio.wait({change}, timeout=left_s)
             # The result of ``change`` is True if an event woke it. A local read is then enough, because this node's
-            # state is newer than the last answer. Otherwise this node may have missed events, so ask as at first.
-            is_stale = document.consistency == "stale" or (change.done() and change.result())
+            # state is newer than the last answer. Otherwise this node may have missed events, so ask the leader.
+            is_stale = wants_stale or (change.done() and change.result())
         finally:
             change.cancel()
 
@@ -314,14 +314,12 @@ async def _failure(service: ServiceApi, document: events.FailureRequest, _: Form
     return await explain(service, document)
 
 
-async def _needs(service: ServiceApi, document: events.NeedsRequest, _: Format) -> Result:
-    del document
+async def _needs(service: ServiceApi, _document: events.NeedsRequest, _: Format) -> Result:
     index, needs = await needs_of(service)
     return index, events.NeedsReply(needs=needs)
 
 
-async def _workers(service: ServiceApi, document: events.WorkersRequest, _: Format) -> Result:
-    del document
+async def _workers(service: ServiceApi, _document: events.WorkersRequest, _: Format) -> Result:
     items = [
         convert({"node": node, **worker._asdict()}, events.Worker)
         for node, worker in service.workers()
@@ -340,14 +338,12 @@ async def _settings(
     return answer.index, queue_settings.SettingsReply(settings=rows)
 
 
-async def _time(service: ServiceApi, document: wire.TimeRequest, _: Format) -> Result:
-    del document
+async def _time(service: ServiceApi, _document: wire.TimeRequest, _: Format) -> Result:
     answer = await service.read(queries.Time())
     return answer.index, wire.TimeReply(now=answer.value)
 
 
-async def _cluster(service: ServiceApi, document: membership.ClusterRequest, _: Format) -> Result:
-    del document
+async def _cluster(service: ServiceApi, _document: membership.ClusterRequest, _: Format) -> Result:
     status = service.cluster()
     return status.index, responses.cluster_document(status)
 
@@ -368,16 +364,6 @@ def _member_change_runner(
         return status.index, responses.cluster_document(status)
 
     return run
-
-
-def _render_configure(index: int, outcome: Outcome, _: Format) -> wire.Reply:
-    responses.checked(outcome, index, Done)
-    return queue_settings.ConfigureReply()
-
-
-def _render_forget(index: int, outcome: Outcome, _: Format) -> wire.Reply:
-    responses.checked(outcome, index, Done)
-    return wire.ForgetReply()
 
 
 # --- the table ------------------------------------------------------------------------------------
@@ -410,10 +396,10 @@ _ALL: Final[tuple[Verb, ...]] = (
         queue_settings.ConfigureRequest,
         queue_settings.ConfigureReply,
         requests.configure_of,
-        _render_configure,
+        responses.render_configure,
     ),
     OperationVerb(
-        "forget", wire.ForgetRequest, wire.ForgetReply, requests.forget_of, _render_forget
+        "forget", wire.ForgetRequest, wire.ForgetReply, requests.forget_of, responses.render_forget
     ),
     OperationVerb(
         "claim_docs",

@@ -162,6 +162,7 @@ async def _worker_reason(service: ServiceApi, queue: QueueStats, now_ms: int) ->
         return Reason(code="busy", text=f"the workers for {name} are busy with other tasks", do=do)
     claimed_at = service.events().claimed_at
     rows = await claimed_tasks(service, queue)
+    # Find the task that has run longest. If this node does not know when a task was claimed, it counts as new.
     claims = [(claimed_at(row.id) or now_ms, row.id) for row in rows]
     since, oldest_id = min(claims, default=(now_ms, ""))
     text = _running_text(queue.claimed, name)

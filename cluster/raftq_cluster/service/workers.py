@@ -1,7 +1,7 @@
 """Track the workers that poll this node: their names, their queues, and when they last asked for tasks.
 
 A *worker* is a client that makes waiting claims. Each such claim is a *wait*, which *closes* when it gets a task, times
-out or is cancelled. A client cancels a wait by sending ``Forget`` for its key, or by losing its connection. The worker
+out or is cancelled. A client cancels a wait with the verb ``forget``, or by losing its connection. The worker
 has *ended* only if its last open wait was cancelled, because after a task or a timeout it will probably claim again.
 
 A raftq worker without a free slot still shows that it is alive: it waits with a claim for 0 tasks. Other busy clients
@@ -82,9 +82,10 @@ class Workers:
     def _first_seen_ms(self, name: str, previous: _Worker | None) -> int:
         """Return when a worker was first seen. A process keeps that time when it reconnects, also to another node."""
         now_ms = self._now_ms()
-        if not is_process(name):
+        if not is_process(name):  # an earlier worker with this name may have been another one
             return now_ms
-        if now_ms - self._refreshed_ms >= EXCHANGE_INTERVAL_MS:  # thousands can connect at once
+        # Use a cache, because thousands of workers can connect at once.
+        if now_ms - self._refreshed_ms >= EXCHANGE_INTERVAL_MS:
             self._refreshed_ms = now_ms
             self._since_elsewhere = {status.name: status.since for status in self._remote_workers()}
         since_here_ms = previous.since_ms if previous else now_ms

@@ -86,14 +86,14 @@ async def test_a_stranger_gets_nothing_done(room: Room) -> None:
 
 async def test_a_pass_is_good_until_the_tokens_change(room: Room) -> None:
     held = room.enter("a")
-    assert room.authenticator.renew(held) is held
+    assert room.authenticator.refresh(held) is held
     room.tokens.write(a=["claim:/a"])
-    renewed = room.authenticator.renew(held)
+    renewed = room.authenticator.refresh(held)
     assert renewed is not None
     assert renewed.generation == room.authenticator.generation != held.generation
     assert renewed.service.principal.grants == (("/a", 4),)
     room.tokens.write(b=["claim:/b"])
-    assert room.authenticator.renew(renewed) is None
+    assert room.authenticator.refresh(renewed) is None
 
 
 async def test_waits_end_with_the_right_to_them_and_no_others(room: Room) -> None:

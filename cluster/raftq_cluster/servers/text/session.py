@@ -88,7 +88,7 @@ class Session:
         # If the tokens were reloaded since the client sent its token, look up its rights again.
         admission = self._admission
         if admission is not None and admission.generation != self._authenticator.generation:
-            self._switch_admission(self._authenticator.renew(admission))
+            self._switch_admission(self._authenticator.refresh(admission))
         # ``Batch.add`` stops after an ``auth`` request. The next batch continues with the same iterator.
         pending = iter(requests)
         while True:

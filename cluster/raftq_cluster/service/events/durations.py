@@ -42,7 +42,8 @@ class Durations:
 
     def __init__(self) -> None:
         self._queues: dict[str, deque[_Quarter]] = {}  # least recently used first
-        # Histograms of waiting times and of run times since the node started. ``OTHERS`` sums up all untracked queues.
+        # Histograms of waiting times and of run times since the node started. ``OTHERS`` sums up the queues that are
+        # not in ``_queues``: those that ``tally`` did not admit, and those that ``_track`` has evicted.
         self._waited: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
         self._ran: defaultdict[str, TimeHistogram] = defaultdict(TimeHistogram)
 
@@ -149,7 +150,7 @@ def _percentiles(counts: Sequence["array[int]"]) -> Percentiles | None:
 
 
 def sum_of_arrays(arrays: Iterable["array[int]"], length: int) -> "array[int]":
-    """Return the element-wise sum of arrays of counts.
+    """Return the element-wise sum of arrays of counts, which have the type code "I".
 
     Each array is added as one big integer, which takes only microseconds. No carry crosses from one element to the
     next, because all counts stay far below 2**32.

@@ -84,7 +84,8 @@ class EventFeed:
     """The :class:`~raftq_cluster.backends.api.EventListener` of a node. Use it from one event loop only.
 
     It passes the events to ``window``, which stores them, and to ``rates``, which counts them. Then it wakes two kinds
-    of callers: *readers*, which follow all events and search the window in ``turns``, and ``watches`` of single tasks.
+    of callers: ``watches`` of single tasks, and *readers*, which follow all events. A reader's search of the window
+    blocks the event loop, so ``turns`` admits one at a time.
     """
 
     def __init__(self, readers_limit: SharedLimit) -> None:
@@ -99,7 +100,8 @@ class EventFeed:
     def restart(self, index: int, now_ms: int) -> None:
         """Discard the events, because the state has jumped to this log index, for example by loading a snapshot."""
         self.window.restart(index, now_ms)
-        self.rates.tally.claimed_at.clear()  # the events that end these claims may be missed
+        # Forget when the running tasks were claimed, because the events of their ends may have been skipped.
+        self.rates.tally.claimed_at.clear()
         self._wake_readers()
         self.watches.wake_all()
 
@@ -123,6 +125,8 @@ class EventFeed:
 
     def next_events(self, owner: str) -> asyncio.Future[None]:
         """Return a future that completes when there may be new events. Cancel it when you stop waiting.
+
+        Until then it counts towards the share of ``owner`` in the limit on readers.
 
         Raises:
             Refusal: ``too_busy``.

@@ -2,7 +2,7 @@
 
 The counts are kept for each second of the last minute, for each *step* of 15 s in the last hour (a *series*), and in
 total since the node started. They come from events, so a restarted node recovers them as it replays its log. ``trends``
-finds failing and growing queues in them.
+finds failing and growing queues in them. The same events also fill ``durations`` and the periods of ``releases``.
 
 Times named ``at`` or ``since`` are log times in ms; a step's number is ``at // STEP_MS``. A *row* is a list with one
 count for each kind of event in ``_COUNTED``.
@@ -34,7 +34,7 @@ _OFFSETS: Final = {kind: offset for offset, kind in enumerate(_COUNTED)}
 
 
 class Second(NamedTuple):
-    """The counts of one second, or of a part of it. Readers must add up items with the same ``at``."""
+    """The counts of one second, or of a part of it if ``durations`` or ``totals`` was called in that second."""
 
     cursor: Cursor
     at: int
@@ -114,7 +114,7 @@ class WorkRates:
 
     1. ``add`` counts its events in ``tally``.
     2. When the second is over, its tally is set aside as ``finished_second``.
-    3. ``add_up`` adds that tally to the statistics. With very many queues this takes some milliseconds, so the feed
+    3. ``add_up`` adds that tally to the statistics. With very many queues this takes some milliseconds, so ``feed``
        schedules it as a separate callback.
 
     On an idle node no entry ends the second. So call ``end_second`` before you read ``seconds``, ``histories`` or
@@ -151,7 +151,8 @@ class WorkRates:
         """Turn the tally into ``finished_second``, even if its second is not over yet."""
         self.add_up()
         if self.tally.queues:
-            # The counts get a cursor just after the last event, so that readers get them next (see ``view``).
+            # The counts are numbered as one more event of the last entry. That entry is complete, so no event has this
+            # cursor, and the next counts follow a later entry.
             index, number = end
             self.finished_second = _FinishedSecond(
                 cursor=(index, number + 1),
@@ -181,13 +182,13 @@ class WorkRates:
         self.seconds.append(Second(cursor, at, _counts_of_busiest(rows)))
 
     def durations(self, end: Cursor) -> Durations:
-        """Return the durations, including the current second."""
+        """Return the durations. To include the current second, add up what it has so far."""
         self._set_tally_aside(end)
         self.add_up()
         return self._durations
 
     def totals(self, end: Cursor) -> Mapping[str, Sequence[int]]:
-        """Return the counts of each queue since the node started."""
+        """Return the counts of each queue since the node started. Adds up the current second, too."""
         self._set_tally_aside(end)
         self.add_up()
         return self._totals

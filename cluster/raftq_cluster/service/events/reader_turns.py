@@ -41,7 +41,7 @@ class ReaderTurns:
 
     @asynccontextmanager
     async def wait_for_turn(self, owner: str, *, is_behind: bool) -> AsyncIterator[None]:
-        """Wait for a turn, which lasts until the context exits."""
+        """Wait for a turn, which lasts until the context exits. Do not await in it: all its time counts as CPU time."""
         async with (
             self._behind_by_owner[owner] if is_behind else nullcontext(),
             self._behind if is_behind else nullcontext(),

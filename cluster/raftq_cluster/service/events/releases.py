@@ -1,4 +1,4 @@
-"""Detect from a queue's events when a new release (version) of its workers took over from another release.
+"""Detect from a queue's events when a new *release*, a version of the workers' code, took over from another.
 
 This lets a node report since which release tasks fail, even after a restart has cleared its list of workers. Events
 contain the worker's name, which includes its release, and a node recreates the events when it replays its log.
@@ -19,7 +19,7 @@ class Period(NamedTuple):
     worker: str  # the name of the release's first worker
     since: int
     until: int
-    is_change: bool  # another release worked on the queue just before
+    is_change: bool  # another release was seen on the queue within ``PAUSE_MAX_MS`` before
 
 
 def update_periods(periods: list[Period], at: int, workers: Iterable[str]) -> None:

@@ -27,8 +27,8 @@ class StatisticsView:
             Refusal: ``forbidden``.
         """
         if queue and not self._may_read(queue):
-            index, _number = self._feed.window.end
-            raise refusal_of(forbidden(READ, queue), index)
+            log_index, _event_count = self._feed.window.end
+            raise refusal_of(forbidden(READ, queue), log_index)
         now_ms = self._now_ms()
         is_visible = None if self._grants is None else self._may_read
         rates = self._rates_at(now_ms)
@@ -56,7 +56,7 @@ class StatisticsView:
         return {name: pace for name, pace in paces.items() if self._may_read(name)}
 
     def new_releases(self) -> list[tuple[str, Period]]:
-        """Return ``(queue, period)`` for each release (version) of the workers that took over a queue from another."""
+        """Return ``(queue, period)`` for each release of the workers' code that replaced another on a queue."""
         return [
             (queue, period)
             for queue, history in self._rates_at(self._now_ms()).histories.items()

@@ -16,7 +16,7 @@ QUEUES_MAX: Final = 1_000  # queues for which ``rates`` and ``durations`` keep s
 NEW_QUEUES_MAX: Final = 100  # new queues admitted each second once QUEUES_MAX is reached
 CLAIMED_MAX: Final = 100_000  # running tasks whose claim time is remembered
 _KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
-# The events that end a claim. Only those that end an attempt tell how long the task ran.
+# The events after which a claim's time is forgotten. Only those that end an attempt tell how long the task ran.
 _ENDS_ATTEMPT: Final = frozenset({ev.DONE, ev.RETRIED, ev.FAILED})
 _ENDS_CLAIM: Final = _ENDS_ATTEMPT | {ev.MOVED, ev.RELEASED, ev.DELETED, ev.COLLECTED}
 
@@ -44,14 +44,14 @@ class Tally:
 
     def __init__(self, known: Mapping[str, object]) -> None:
         self.queues: dict[str, QueueTally] = {}
-        self.claimed_at: dict[str, int] = {}  # task id -> time of its claim, oldest first
+        self.claimed_at: dict[str, int] = {}  # task id -> time of its claim, roughly oldest first
         self._known = known
         self._new_queues = 0
 
     def add(self, now_ms: int, events: Sequence[ev.Raw]) -> None:
         """Count the events of an entry."""
         claimed_at = self.claimed_at
-        queue: object = None
+        queue: object = None  # so the first event sets ``tally``
         # For speed, events are plain tuples that are read by position: 0 kind, 1 queue, 2 task id, 4 claimant.
         for event in events:
             if event[1] is not queue:  # most events are of the same queue as the one before

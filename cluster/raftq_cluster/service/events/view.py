@@ -133,6 +133,8 @@ class EventView:
     async def read(self, request: EventsRequest) -> EventsReply:
         """Return the matching events as soon as there are any, or none after ``wait_ms``.
 
+        Events of the kind ``counts``, at most a minute of them, come in addition to the request's ``limit``.
+
         Raises:
             Refusal: ``events_gone``; ``too_busy``.
         """
@@ -226,7 +228,7 @@ class EventView:
         return self._feed.rates.tally.claimed_at.get(id_, 0)
 
     def _scan(self, begin: Cursor, event_filter: EventFilter, limit: int) -> _Scan:
-        """Search for one turn. ``limit`` does not apply to ``counts`` events."""
+        """Search the window for one turn, and add the ``counts`` events if they are wanted."""
         window = self._feed.window
         if begin < window.since:
             known_from = cursor_text(window.since)
@@ -258,10 +260,9 @@ class EventView:
     def _with_counts(self, scan: _Scan, begin: Cursor, event_filter: EventFilter) -> _Scan:
         """Merge the ``counts`` events of the scanned range into a scan, in the order of their cursors."""
         rates = self._feed.rates
-        # Bring ``rates.seconds`` up to date first. Otherwise the reader's cursor would pass a second that is not in it
-        # yet. And on an idle node, no log entry ends the last second.
-        if scan.is_end:
+        if scan.is_end:  # on an idle node, no log entry ends the last second
             rates.end_second(self._now_ms(), self._feed.window.end)
+        # Put a finished second into ``rates.seconds`` now. Otherwise the reader's cursor could pass it unseen.
         rates.add_up()
         counts = self._count_events(
             begin, None if scan.is_end else scan.cursor, event_filter.prefixes

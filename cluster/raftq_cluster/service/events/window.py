@@ -44,6 +44,7 @@ class Entry(NamedTuple):
     data: bytes
 
     def events(self) -> list[tuple[int, Event]]:
+        """Return each event with its number, from 1. ``(log_index, number)`` is the cursor after it."""
         return list(enumerate(_decode(self.data), 1))
 
 
@@ -81,6 +82,7 @@ class EventWindow:
         self.since, self.since_ms = (index, _AFTER_ALL_EVENTS if index else 0), now_ms
 
     def add(self, index: int, now_ms: int, events: Sequence[Raw]) -> None:
+        """Append an entry's events, given as plain tuples. The searches rely on ascending indexes and times."""
         data = _encode(events)
         kinds = mask_of(set(map(_kind_of, events)))
         self._entries.append((index, len(events), now_ms, kinds, data))
