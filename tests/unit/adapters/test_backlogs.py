@@ -20,7 +20,7 @@ from tests.support import imported_jobs
 from tests.support.backlog_import import run_import
 
 import raftq
-from raftq.adapters.backlogs import celery_rabbitmq, celery_results, tables
+from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_results, tables
 from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, move
 from raftq.adapters.celery.layout import parse_location
 from raftq.docs import DocInsert
@@ -304,3 +304,7 @@ def test_results_of_tasks_whose_ids_end_like_the_keys_of_a_chord_are_read(redis_
 )
 def test_a_hash_in_a_topic_binding_stands_for_any_number_of_words(pattern, matches):
     assert celery_rabbitmq._matches(pattern, "0.1.feed") == matches
+
+
+def test_a_priority_that_is_written_as_text_selects_its_list():
+    assert celery_redis._queue_name("mail:3", {"properties": {"priority": "5"}}) == "mail"

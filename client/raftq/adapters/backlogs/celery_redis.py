@@ -91,7 +91,7 @@ def _queue_name(name: str, message: Message) -> str:
     suffix is a priority only if the message has at least that priority.
     """
     match = PRIORITY_LIST.fullmatch(name)
-    priority = message["properties"].get("priority") or 0
+    priority = int(message["properties"].get("priority") or 0)
     if match and priority >= int(match["priority"]):
         return match["queue"]
     return name
