@@ -308,3 +308,21 @@ def test_a_hash_in_a_topic_binding_stands_for_any_number_of_words(pattern, match
 
 def test_a_priority_that_is_written_as_text_selects_its_list():
     assert celery_redis._queue_name("mail:3", {"properties": {"priority": "5"}}) == "mail"
+
+
+def test_the_parts_of_an_unordered_chord_are_read(redis_server):
+    url = f"{redis_server}/10"
+    with Redis.from_url(url) as redis:
+        redis.set("celery-taskset-meta-g.s", 2)
+        redis.rpush("celery-taskset-meta-g.j", '[1, "a", "SUCCESS", 7]')
+    docs = celery_results.read_results(url, parse_location("raftq://"))
+    assert [doc.value for doc in docs] == ['["a", "SUCCESS", 7]', 2]
+
+
+def test_a_chord_whose_parts_are_not_json_is_named(redis_server):
+    url = f"{redis_server}/11"
+    with Redis.from_url(url) as redis:
+        redis.set("celery-taskset-meta-g.s", 2)
+        redis.zadd("celery-taskset-meta-g.j", {b"\x80pickle": 0})
+    with pytest.raises(raftq.RaftqError, match="chord g"):
+        list(celery_results.read_results(url, parse_location("raftq://")))

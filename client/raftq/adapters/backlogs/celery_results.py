@@ -14,6 +14,7 @@ from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import Location, doc_id
 from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.docs import DocInsert
+from raftq.errors import RaftqError
 
 PAGE_SIZE: Final = 1_000  # keys to scan in one Redis request
 TASK_PREFIX: Final = "celery-task-meta-"
@@ -21,7 +22,7 @@ GROUP_PREFIX: Final = "celery-taskset-meta-"
 # The suffixes of the keys of a chord.
 SIZE_SUFFIX: Final = ".s"  # how many parts the chord had when it was sent
 ADDED_SUFFIX: Final = ".t"  # how many parts were added later
-RESULTS_SUFFIX: Final = ".j"  # a sorted set with the results of the parts that have ended
+RESULTS_SUFFIX: Final = ".j"  # the results of the parts that have ended
 CLAIM_SUFFIX: Final = ".c"  # the lock of the worker that sends the final task; not imported
 
 
@@ -48,12 +49,24 @@ def read_results(url: str, location: Location) -> Iterator[DocInsert]:
 def _read_chord(redis: Any, chords: Chords, key: str, size: int) -> Iterator[DocInsert]:
     """Yield a doc for each finished part of a chord, and one for the chord's size."""
     group = key.removeprefix(GROUP_PREFIX)
-    for part_json, score in redis.zrange(key + RESULTS_SUFFIX, 0, -1, withscores=True):
-        # The score is the part's position in the group, or infinity if it has none.
-        index = None if math.isinf(score) else int(score)
-        _, part_id, state, result = json.loads(part_json)  # the first item is always 1
+    for part_json, index in _read_parts(redis, key + RESULTS_SUFFIX):
+        try:
+            _, part_id, state, result = json.loads(part_json)  # the first item is always 1
+        except ValueError as error:
+            message = (
+                f"the results of the chord {group} are not JSON: let the old workers finish it"
+            )
+            raise RaftqError(message, code="not_read") from error
         yield chords.part_doc(group, part_id, index, json.dumps([part_id, state, result]))
     yield chords.size_doc(group, size + int(redis.get(key + ADDED_SUFFIX) or 0))
+
+
+def _read_parts(redis: Any, key: str) -> list[tuple[bytes, int | None]]:
+    """Return the results of a chord's finished parts, each with its position in the group if it has one."""
+    if redis.type(key) == b"list":  # with Celery's option result_chord_ordered=False
+        return [(part, None) for part in redis.lrange(key, 0, -1)]
+    scored = redis.zrange(key, 0, -1, withscores=True)
+    return [(part, None if math.isinf(score) else int(score)) for part, score in scored]
 
 
 def _decode_if_text(value: bytes) -> str | bytes:
