@@ -375,3 +375,10 @@ def test_a_process_with_over_a_thousand_open_files_can_wait_for_messages(connect
     monkeypatch.setattr(socket, "socketpair", lambda: (high, writer))
     with pytest.raises(TimeoutError):
         connection.drain_events(timeout=0)
+
+
+def test_a_message_that_is_fetched_without_acknowledgement_does_not_come_back(connection, client):
+    Producer(connection).publish("hello", routing_key="jobs", declare=[Queue("jobs")])
+    assert connection.default_channel.basic_get("jobs", no_ack=True).payload == "hello"
+    connection.release()
+    assert client.queues() == []

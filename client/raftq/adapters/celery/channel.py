@@ -306,6 +306,13 @@ class Channel(virtual.Channel):
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
         self._call_feed(lambda feed: feed.set_prefetch(prefetch_count))
 
+    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Any:
+        """Return one message without waiting, or None. With ``no_ack``, delete its task at once."""
+        message = super().basic_get(queue, no_ack, **kwargs)
+        if no_ack and message is not None:
+            self._call_feed(lambda feed: feed.finish(message.delivery_tag))
+        return message
+
     def _get(self, queue: str, timeout: float | None = None) -> Payload:
         """Hook: claim one message without waiting, for ``basic_get``. Raise ``Empty`` if there is none."""
         del timeout
