@@ -75,12 +75,12 @@ class Deliveries:
         self._settle(tag, lambda task: task.change(queue=error_queue(task.queue), delay=0, err=err))
 
     def retry(self, tag: str, err: str, attempts_max: int) -> None:
-        """Count a failed attempt and release the task with a backoff, or quarantine it after the last attempt."""
+        """Count a failed attempt and release the task with a backoff, or quarantine it at ``attempts_max`` (1 or more)."""
 
         def change(task: Task) -> Change:
             attempt = task.attempt + 1
             if attempt >= attempts_max:
-                return task.change(queue=error_queue(task.queue), delay=0, err=err)
+                return task.change(queue=error_queue(task.queue), delay=0, attempt=attempt, err=err)
             return task.change(delay=RETRY_BACKOFF.pause_s(task.attempt), attempt=attempt, err=err)
 
         self._settle(tag, change)

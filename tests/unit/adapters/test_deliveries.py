@@ -75,3 +75,10 @@ async def test_what_is_held_at_the_end_is_given_back(client):
     deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
     await deliveries.close()
     assert len(await client.claim("q")) == 1
+
+
+async def test_the_last_failed_attempt_is_counted_too(deliveries, client):
+    await client.put("q")
+    deliveries.retry(deliveries.hold((await client.claim("q"))[0]), "broken", attempts_max=1)
+    await deliveries.wait_settled()
+    assert [task.attempt for task in await client.tasks("q/err")] == [1]
