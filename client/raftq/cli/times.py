@@ -16,13 +16,13 @@ def parse_moment_ms(text: str) -> int:
 
     Raises:
         ValueError: the text is not a time, or the time is before 1970.
-        OverflowError: the time is after the year 9999.
+        OverflowError: converting the time to the local zone passes the year 9999.
     """
     if _EPOCH_MS.fullmatch(text):
         return int(text)
     from datetime import datetime
 
-    ms = int(datetime.fromisoformat(text).astimezone().timestamp() * SECOND_MS)
+    ms = round(datetime.fromisoformat(text).astimezone().timestamp() * SECOND_MS)
     if ms < 0:
         raise ValueError(text)
     return ms

@@ -25,3 +25,7 @@ def test_a_moment_after_the_year_9999_is_written_as_the_last_one_there_is():
     for ms in (253_402_300_800_000, 2**53):
         assert rfc3339(ms) == "9999-12-31T23:59:59.999Z"
         assert local_clock(ms) == "9999-12-31 23:59:59"
+
+
+def test_no_millisecond_is_lost_to_rounding():
+    assert parse_moment_ms("1970-01-01T00:00:01.001Z") == 1_001
