@@ -138,6 +138,8 @@ def test_certificates_are_good_for_the_days_that_are_asked_for(tmp_path):
     ("arguments", "why"),
     [
         (("ca",), "is not a valid name"),
+        (("CA",), "is not a valid name"),
+        (("n1", "N1"), "named twice"),
         (("n 1",), "is not a valid name"),
         (("../n1",), "is not a valid name"),
         (("n1=a b",), "neither a host name"),

@@ -18,7 +18,6 @@ _VERBS: Final = {
 }
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # the format of a node id
 _HOST: Final = re.compile(r"[A-Za-z0-9*._:-]{1,253}")
-_RESERVED: Final = frozenset(("ca",))
 
 
 class _Node(NamedTuple):
@@ -151,10 +150,12 @@ def _parse_nodes(node_args: Iterable[str]) -> list[_Node]:
 
 
 def _check_names(names: list[str]) -> None:
+    """Refuse a name whose files would replace those of the authority (``ca.pem``) or of another name."""
+    stems = [name.lower() for name in names]  # some file systems ignore case
     for name in names:
-        if not _NAME.fullmatch(name) or name in _RESERVED:
+        if not _NAME.fullmatch(name) or name.lower() == "ca":
             raise click.UsageError(
                 f"{name!r} is not a valid name: at most 63 letters, digits and . _ - (and not ca)."
             )
-        if names.count(name) > 1:
+        if stems.count(name.lower()) > 1:
             raise click.UsageError(f"{name} is named twice; each has files of its own.")
