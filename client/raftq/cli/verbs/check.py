@@ -126,6 +126,9 @@ def command(
     --queue names them. An upgrade that waits for 'raftq cluster upgrade' is OK, and the line
     names it.
     """
+    if modules and (queues or any(limit is not None for limit in thresholds.values())):
+        mistake = Finding(UNKNOWN, "--against checks only code: leave out --queue and the limits")
+        return _print_report(Report([mistake]))
     try:
         if modules:
             report = _check_code(invocation, modules)
