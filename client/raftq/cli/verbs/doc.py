@@ -85,7 +85,7 @@ def list_docs(
     cls=Verb,
     examples=(
         """raftq doc put /mail/state ada '{"sent":3}'""",
-        "raftq doc put /mail/state ada --id d1 < state.json",
+        "raftq doc put /mail/state ada --id d1 --file state.json",
     ),
 )
 @click.argument("namespace")
