@@ -62,7 +62,11 @@ _ADVICE: Final[dict[str, Advice]] = {
     "import_refused": Advice(CONFLICT, "see docs/backup.md"),
     "events_gone": Advice(NOTHING, "follow the events from now on: leave --since out"),
     "dependency": Advice(CONFLICT, "look at the task: raftq get ID"),
-    "idempotency_key_reused": Advice(CONFLICT, "choose another --idempotency-key"),
+    # Also the answer to a repeat of `raftq fail` that was done, because the repeat names the task's new version.
+    "idempotency_key_reused": Advice(
+        CONFLICT,
+        "see whether your change is done already; if not, choose another --idempotency-key",
+    ),
     "store_full": Advice(
         ERROR, "finish or delete tasks, free disk space, or change the limit in the message"
     ),
