@@ -37,3 +37,9 @@ def test_requeue_of_a_bare_queue_asks_which_of_its_tasks():
 
 def test_requeue_of_nothing_exits_with_4():
     assert invoke(RecordingClient(requeue=0), "requeue", "emails/err", "--all").code == 4
+
+
+def test_a_step_cannot_be_combined_with_another_queue():
+    assert (
+        "without --to" in invoke(RecordingClient(), "requeue", "a", "--step", "3", "--to", "q").err
+    )

@@ -63,7 +63,7 @@ def command(
     if by_queue and len(args) > 1:
         raise click.UsageError("Name one queue with --all, --err or --error.")
     if step and (by_queue or to):
-        raise click.UsageError("--step is for the ids of jobs.")
+        raise click.UsageError("--step is for the ids of jobs, without --to.")
     with invocation.client() as client:
         if by_queue:
             count = _requeue_all(invocation, client, args[0], errors, to)
