@@ -100,3 +100,11 @@ def test_the_file_keeps_its_owner_and_its_mode_whatever_the_umask(tmp_path):
         before.st_gid,
         before.st_mode,
     )
+
+
+def test_a_token_goes_into_the_file_that_a_link_names(tmp_path):
+    file, link = tmp_path / "tokens.toml", tmp_path / "link.toml"
+    file.touch()
+    link.symlink_to(file)
+    new("a", "--grant", "all:*", "--file", str(link))
+    assert "[[token]]" in file.read_text()

@@ -1,5 +1,6 @@
 """``raftq token new``: create a token, and print its entry for the nodes' tokens file."""
 
+import os
 from pathlib import Path
 from typing import Final
 
@@ -82,9 +83,8 @@ def new(invocation: Invocation, name: str, grants: tuple[str, ...], path: str | 
 
 def _append(path: Path, entry: str) -> None:
     """Add an entry by replacing the file atomically, so that a node never reads a partial file."""
-    import os
-
     try:
+        path = path.resolve()  # replace the target of a symbolic link, and not the link
         before = path.read_text() if path.exists() else ""
         temporary = path.with_name(f".{path.name}.new")
         temporary.unlink(missing_ok=True)
