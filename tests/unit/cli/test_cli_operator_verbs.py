@@ -3,12 +3,14 @@
 import json
 import re
 from typing import get_args
+from unittest.mock import Mock
 
 import pytest
 from tests.support.raftq_command import NOW_MS, cluster, invoke, queue, task
 from tests.support.recording_client import RecordingClient
 
 from raftq.cli.verbs import check as check_verb
+from raftq.cli.verbs import top as top_verb
 from raftq.cli.verbs import verify
 from raftq.cli.verbs.tail import KINDS
 from raftq.errors import ConnectionLost, EventsGone
@@ -490,3 +492,10 @@ def test_tail_goes_on_after_a_gap_that_comes_before_the_first_matching_event():
 
     ran = invoke(RecordingClient(events=events), "tail", "--since", "3-1", "--count", "1")
     assert (ran.code, ran.err) == (0, "raftq: events were missed: too old\n")
+
+
+def test_top_shows_no_growth_of_a_queue_that_did_not_fit_into_the_previous_list(monkeypatch):
+    monkeypatch.setattr(top_verb, "_QUEUES_MAX", 1)
+    before, now = Mock(now_ms=0, queues=[queue("a")]), Mock(now_ms=1_000, queues=[queue("b")])
+    _name, _header, show, *_ = top_verb._rate_column(now, before)
+    assert show(queue("b"), 0) == ""

@@ -148,6 +148,8 @@ def _rate_column(current: Sample, previous: Sample) -> "Column":
     tasks_before = {queue.name: queue.tasks for queue in previous.queues}
 
     def show(queue: "Queue", _now_ms: int) -> str:
+        if queue.name not in tasks_before and len(tasks_before) >= _QUEUES_MAX:
+            return ""  # the previous list was cut off, so the queue need not have been empty
         growth = queue.tasks - tasks_before.get(queue.name, 0)
         return f"{growth / seconds:+.1f}" if seconds > 0 else ""
 
