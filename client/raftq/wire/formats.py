@@ -185,7 +185,10 @@ def _check_nesting(text: bytes) -> None:
 def _check_json_compatible(value: Any) -> None:
     """Raise if JSON cannot express the value, because msgspec would silently convert it to something else."""
     level = [value]
-    for _ in range(NESTING_MAX + 1):
+    depth = 0
+    while level:
+        if depth == NESTING_MAX and any(isinstance(item, dict | list) for item in level):
+            raise ValueError("it is nested too deeply")
         deeper: list[Any] = []
         for item in level:
             if isinstance(item, dict):
@@ -198,10 +201,8 @@ def _check_json_compatible(value: Any) -> None:
                 raise ValueError(f"JSON has no {item}")
             elif item is not None and not isinstance(item, str | int | float):
                 raise TypeError(f"JSON has no {type(item).__name__}")
-        if not deeper:
-            return
         level = deeper
-    raise ValueError("it is nested too deeply")
+        depth += 1
 
 
 def value_from_json(text: bytes, fmt: Format) -> msgspec.Raw:

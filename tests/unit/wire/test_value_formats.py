@@ -65,3 +65,8 @@ def test_brackets_in_texts_do_not_hide_nesting() -> None:
     text = b'["]]",' * 300 + b"1" + b"]" * 300
     with pytest.raises(MalformedError, match="deeply"):
         value_to_json(msgspec.Raw(text), "json")
+
+
+def test_an_empty_list_in_messagepack_counts_as_a_level() -> None:
+    with pytest.raises(MalformedError, match="deeply"):
+        value_to_json(msgspec.Raw(b"\x91" * NESTING_MAX + b"\x90"), "msgpack")
