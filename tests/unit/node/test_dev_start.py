@@ -63,3 +63,9 @@ def test_the_wait_for_a_leader_ends(monkeypatch):
     monkeypatch.setattr(session, "START_TIMEOUT_S", 0)
     with pytest.raises(StartError, match="knows no leader"):
         session._find_leader(Address("127.0.0.1", 1))
+
+
+def test_two_nodes_cannot_get_the_same_port(tmp_path):
+    options = ONE_NODE._replace(nodes=3, http="127.0.0.1:28000", text="127.0.0.1:28010")
+    with pytest.raises(StartError, match="28010 twice"), reserve_ports(options, tmp_path):
+        pass

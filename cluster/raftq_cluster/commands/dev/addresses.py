@@ -129,10 +129,16 @@ def reserve_ports(options: DevOptions, folder: Path) -> Iterator[list[NodeLayout
 def _requested_addresses(options: DevOptions) -> list[dict[str, Address]]:
     """Return the addresses that the flags give to each node, by protocol."""
     firsts = {name: _parse_loopback(name, getattr(options, name)) for name in _PROTOCOLS}
-    return [
+    requested = [
         {name: _nth_address(name, first, number) for name, first in firsts.items()}
         for number in range(options.processes)
     ]
+    # Reserving would not notice this, because sockets with SO_REUSEADDR can share a port until one listens.
+    fixed = [address for node in requested for address in node.values() if address.port]
+    for address in fixed:
+        if fixed.count(address) > 1:
+            raise _usage_error(f"--http, --text and --peer give the nodes {address} twice")
+    return requested
 
 
 def _previous_peers(folder: Path) -> list[Address]:
