@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftq_cluster.commands.dev import processes, session
+from raftq_cluster.commands.dev import messages, processes, session
 from raftq_cluster.commands.dev.addresses import DevOptions, reserve_ports
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address
@@ -69,3 +69,7 @@ def test_two_nodes_cannot_get_the_same_port(tmp_path):
     options = ONE_NODE._replace(nodes=3, http="127.0.0.1:28000", text="127.0.0.1:28010")
     with pytest.raises(StartError, match="28010 twice"), reserve_ports(options, tmp_path):
         pass
+
+
+def test_a_signal_without_a_name_is_told_by_its_number():
+    assert messages.exit_message("n1", -35) == "n1 was ended by signal 35"
