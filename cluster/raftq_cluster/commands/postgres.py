@@ -93,7 +93,8 @@ async def _status(connection: Any, database: Database) -> str:
         f"server: PostgreSQL {server}, synchronous_commit = {commit}",
         f"schema {database.schema}: version {version or 'none'}, this raftq needs {latest}",
     ]
-    if version:
+    # A schema of version 1 has no log before `raftqd pg move`.
+    if await connection.fetchval("SELECT to_regclass($1) IS NOT NULL", f"{database.schema}.log"):
         for name, sql in _STATUS_QUERIES.items():
             value = await connection.fetchval(sql.format(schema=database.schema))
             lines.append(f"{name}: {value or 0}")

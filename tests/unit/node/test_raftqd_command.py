@@ -2,11 +2,13 @@
 
 import io
 import os
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from click.testing import CliRunner
 
 from raftq_cluster.__main__ import main
+from raftq_cluster.commands import postgres
 from raftq_cluster.config.settings import OPTIONS
 from raftq_cluster.daemon import raftqd
 from raftq_cluster.node import Facts
@@ -125,3 +127,13 @@ def test_at_a_terminal_the_ready_node_says_how_to_go_on(monkeypatch, is_terminal
 def test_pg_print_takes_the_schema_from_where_init_takes_it(run):
     result = run("pg", "print", env={"RAFTQ_POSTGRES_SCHEMA": "other"})
     assert "CREATE SCHEMA other;" in result.stdout
+
+
+@pytest.mark.asyncio
+async def test_the_status_of_a_schema_without_a_log_shows_its_version(monkeypatch):
+    async def fetchval(sql, *_arguments):
+        assert "raftq.log" not in sql, "the table does not exist"
+
+    monkeypatch.setattr(postgres.schema, "version_of", AsyncMock(return_value=1))
+    text = await postgres._status(Mock(fetchval=fetchval), Mock(schema="raftq", dsn=""))
+    assert "version 1, this raftq needs" in text
