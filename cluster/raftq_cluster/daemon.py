@@ -221,7 +221,7 @@ def dev(ctx: click.Context, /, **options: Any) -> int:
     return exit_code
 
 
-@raftqd.group("pg")
+@raftqd.group("pg", no_args_is_help=False)
 def pg() -> None:
     """Create, upgrade and inspect the tables for --backend postgres."""
 

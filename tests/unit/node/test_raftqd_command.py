@@ -50,6 +50,7 @@ def test_help_has_every_setting_and_its_default(run):
         (("--config", "none.toml"), "raftqd: --config: none.toml cannot be read"),
         (("serve",), "raftqd: No such command 'serve'"),
         (("config",), "raftqd: Missing command"),
+        (("pg",), "raftqd: Missing command"),
         (("dev", "--nodes", "4"), "raftqd: --nodes: 4 nodes tolerate no more failures than 3"),
         (("dev", "--nodes", "9"), "raftqd: --nodes: 9 is not from 1 to 7"),
         (("dev", "--nodes", "three"), "raftqd: Invalid value for '--nodes'"),
