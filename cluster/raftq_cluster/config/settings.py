@@ -76,16 +76,18 @@ class Address(NamedTuple):
 JOIN_WAIT: Final = "wait"  # ``--join wait``: wait until a leader adds this node
 NODE_ID: Final = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 
-# A password in a DSN, in two forms. The group of each form is the text before the password.
-_PASSWORD: Final = re.compile(
-    r"(?<=//)([^:@/]*:).*(?=@)"  # //USER:PASSWORD@
-    r"|(password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|[^&\s])*)"  # password=VALUE, quoted or not
+# The places of a password in a DSN. Each group is the text before the password.
+_PASSWORD_FIELD: Final = re.compile(
+    r"([?&]\w*password=)[^&]*"  # in the query of a URL
+    r"|(password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)"  # password=VALUE, quoted or not
 )
+_PASSWORD_BEFORE_HOST: Final = re.compile(r"(//[^:@/]*:).*(?=@)")  # //USER:PASSWORD@
 
 
 def without_password(dsn: str) -> str:
     """Return a DSN with its password masked, safe to show and to log."""
-    return _PASSWORD.sub(r"\1\2***", dsn)
+    # The field comes first, because an @ in it would make HOST:PORT look like USER:PASSWORD.
+    return _PASSWORD_BEFORE_HOST.sub(r"\1***", _PASSWORD_FIELD.sub(r"\1\2***", dsn))
 
 
 def peer_addresses(text: str) -> tuple[str, ...]:
