@@ -69,7 +69,8 @@ def signature_of(path: Path) -> object:
         status = path.stat()
     except OSError:
         return None
-    return status.st_mtime_ns, status.st_size, status.st_ino, status.st_mode
+    permissions = status.st_mode, status.st_uid, status.st_gid
+    return status.st_mtime_ns, status.st_size, status.st_ino, permissions
 
 
 def read_secret(path: Path, bytes_max: int) -> tuple[bytes, bool]:

@@ -1,10 +1,12 @@
 """Settings of a node: precedence, origins, and one sentence for every mistake."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from raftq_cluster.config import EXIT_USAGE, StartError
+from raftq_cluster.config.files import signature_of
 from raftq_cluster.config.loader import FILE_BYTES_MAX, Loaded, load
 from raftq_cluster.config.settings import (
     OPTIONS,
@@ -325,3 +327,11 @@ def test_who_listens_everywhere_is_reached_where_peers_reach_it(listening, peer,
 )
 def test_a_password_in_a_dsn_is_not_shown(dsn, shown):
     assert without_password(dsn) == shown
+
+
+@pytest.mark.parametrize("field", ["st_uid", "st_gid"])
+def test_a_watched_file_has_changed_if_it_has_another_owner(field):
+    path = Mock()
+    before = signature_of(path)
+    setattr(path.stat(), field, 1_000)
+    assert signature_of(path) != before
