@@ -13,14 +13,14 @@ from raftq.errors import DependencyError
 from raftq.tasks import Insert, Modified
 
 CLAIMANT: Final = "expiring-docs"
+LEASE_MS_MAX: Final = (
+    7 * 86_400_000
+)  # the longest lease, and so the longest lifetime of a doc that expires
 IDS_MAX: Final = 500  # doc ids to read in one request
 
 
 class ExpiringDocs:
-    """Docs under ``path`` that expire ``lifetime_ms`` after they were written. A lifetime of 0 means never.
-
-    A call with an unknown outcome is safe to repeat, unless it increments a value or would insert its tasks again.
-    """
+    """Docs under ``path`` that expire ``lifetime_ms`` after they were written. A lifetime of 0 means never."""
 
     def __init__(self, path: str, lifetime_ms: int) -> None:
         self.namespace = f"{path}/gc=0" if lifetime_ms else path
@@ -50,9 +50,10 @@ class ExpiringDocs:
     ) -> None:
         """Replace a value with ``change(old)``, and retry on conflicts. ``old`` is None if there is no value yet.
 
-        The first try assumes that there is no value, so ``change`` may be called more than once. If it returns None,
-        nothing is written. ``inserts`` are tasks to insert atomically with the value. They must have no ids, because
-        a conflict of theirs would be retried forever.
+        ``change`` is first called with None, before anything is read, and again after each conflict. As soon as it
+        returns None, the call ends and writes nothing. ``inserts`` are tasks to insert atomically with the value. They
+        must have no ids, because a conflict of theirs would be retried forever. If you repeat the call after an unknown
+        outcome, ``change`` and ``inserts`` may be applied twice.
         """
         doc: Doc | None = None
         while True:
@@ -86,7 +87,7 @@ class ExpiringDocs:
             claimant=CLAIMANT,
             inserts=inserts,
             doc_inserts=[self.new(id_, value)] if doc is None else [],
-            doc_changes=[doc.change(value=value, lease=lease_s)] if doc else [],
+            doc_changes=[] if doc is None else [doc.change(value=value, lease=lease_s)],
         )
         return await _succeeds(request)
 

@@ -10,7 +10,7 @@ from raftq.errors import Denied
 _log = logging.getLogger("raftq.adapters")
 
 
-async def order_by_priority(client: AsyncClient, pattern: str) -> None:
+async def configure_priority_order(client: AsyncClient, pattern: str) -> None:
     """Order the queues that match ``pattern`` by priority, then FIFO, unless an operator has set an order."""
     rows = await client.settings(stale=True)
     if any(row.pattern == pattern and row.order is not UNSET for row in rows):

@@ -275,5 +275,4 @@ async def test_schedules_beyond_one_page_are_listed(cluster, client, monkeypatch
 )
 async def test_a_tick_that_is_a_little_early_or_late_is_no_duplicate(first_s, next_s, is_sent):
     schedule = ScheduledTask(task_name="double", args=[], kwargs={}, labels={}, interval=10)
-    recorded_s = Tick.of(schedule, first_s).time_to_record(None)
-    assert (Tick.of(schedule, next_s).time_to_record(recorded_s) is not None) == is_sent
+    assert Tick.of(schedule, next_s).is_duplicate(Tick.of(schedule, first_s).at_s) != is_sent

@@ -9,10 +9,10 @@ import math
 from collections.abc import Iterator
 from typing import Any, Final
 
-from raftq.adapters.backlogs.moving import LEASE_MS_MAX, import_driver
+from raftq.adapters.backlogs.moving import import_driver
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import Location, doc_id
-from raftq.adapters.expiring_docs import ExpiringDocs
+from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
 from raftq.docs import DocInsert
 from raftq.errors import RaftqError
 

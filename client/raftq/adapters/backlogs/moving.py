@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raftq.adapters.expiring_docs import CLAIMANT
+from raftq.adapters.expiring_docs import CLAIMANT, LEASE_MS_MAX
 from raftq.batches import batches
 from raftq.docs import DocInsert
 from raftq.errors import DependencyError, InvalidRequest, RaftqError, TooLarge
@@ -23,7 +23,6 @@ from raftq.sync_client import Client
 from raftq.tasks import Insert
 
 NAMESPACE: Final = "/imported/gc=0"  # with gc=0, the cluster deletes a marker when its lease ends
-LEASE_MS_MAX: Final = 7 * 24 * 3_600_000  # the longest lease, and the lifetime of a marker
 # Client libraries of the sources. Their exceptions are reported as failures to read the source.
 DRIVERS: Final = {"amqp", "kombu", "psycopg", "pymysql", "redis", "rq"}
 

@@ -28,7 +28,7 @@ from raftq.adapters.celery.messages import check_task, insert_of
 from raftq.adapters.celery.publish_batch import PublishBatch
 from raftq.adapters.celery.queues import count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
-from raftq.adapters.queue_order import order_by_priority
+from raftq.adapters.queue_order import configure_priority_order
 from raftq.client import AsyncClient
 from raftq.errors import RaftqError
 from raftq.tasks import Insert
@@ -412,7 +412,7 @@ class Channel(virtual.Channel):
         return self._feed
 
     async def _make_feed(self, client: AsyncClient) -> Feed:
-        await order_by_priority(client, f"{self._location.path}/*")
+        await configure_priority_order(client, f"{self._location.path}/*")
         feed = Feed(client, duration_s(self.lease), self.connection.wake)
         feed.set_prefetch(self.qos.prefetch_count)
         return feed

@@ -1,7 +1,13 @@
 """A Taskiq broker that stores each message as a raftq task.
 
-Taskiq acknowledges only runs that succeed, so a run that ends without an acknowledgement counts as failed. If this
-worker does not know a task's function, it releases the task for other workers.
+A worker claims a task, and holds it until Taskiq acknowledges its message. What then becomes of the task:
+
+- The function returns or raises: Taskiq acknowledges the message, and the task is deleted. To retry a function that
+  raises, the application needs Taskiq's retry middleware, which sends a new message.
+- The run breaks off without an acknowledgement, for example because a middleware raises: the task is retried. After
+  ``BROKEN_RUNS_MAX`` such runs it goes to the error queue.
+- This worker does not know the function: the task is released for other workers.
+- The value is not a Taskiq message: the task goes to the error queue.
 """
 
 import json
@@ -10,14 +16,13 @@ from collections.abc import AsyncGenerator
 from functools import partial
 from typing import Any, Final
 
-from taskiq import AckableMessage, AsyncBroker, BrokerMessage
+from taskiq import AckableMessage, AsyncBroker, BrokerMessage, TaskiqMessage
 
 from raftq.adapters.deliveries import Deliveries
-from raftq.adapters.expiring_docs import ExpiringDocs
-from raftq.adapters.queue_order import order_by_priority
+from raftq.adapters.queue_order import configure_priority_order
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.taskiq.run_ends import RunEnds
-from raftq.adapters.taskiq.ticks import TICK_LABEL, Tick
+from raftq.adapters.taskiq.ticks import TICK_LABEL, SentTicks, Tick
 from raftq.adapters.until_known import until_known
 from raftq.old_names import renamed
 from raftq.tasks import Insert, Task
@@ -26,8 +31,7 @@ from raftq.wire.durations import Duration, duration_s
 WAIT_S: Final = 20  # how long one claim waits for a task
 # Delay of a task that is released because this worker does not know its function.
 UNKNOWN_TASK_DELAY_S: Final = 5
-UNACKED_RUNS_MAX: Final = 5  # unacknowledged runs after which a task goes to the error queue
-TICK_LIFETIME_MS: Final = 7 * 24 * 3_600_000  # how long a schedule's last tick is remembered
+BROKEN_RUNS_MAX: Final = 5
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -48,9 +52,9 @@ class RaftqBroker(Connected, AsyncBroker):
         super().__init__(url)
         self._queue = queue
         self._lease_s = duration_s(lease)
-        self._ticks = ExpiringDocs(f"{queue}/ticks", TICK_LIFETIME_MS)
+        self._sent_ticks = SentTicks(queue)
         self._deliveries: Deliveries | None = None
-        self._run_ends = RunEnds(self._on_run_end)
+        self._run_ends = RunEnds(on_end=self._retry_unless_acknowledged)
         self.add_middlewares(self._run_ends)
 
     async def shutdown(self) -> None:
@@ -61,7 +65,10 @@ class RaftqBroker(Connected, AsyncBroker):
         await super().shutdown()
 
     async def kick(self, message: BrokerMessage) -> None:
-        """Insert a task. The labels ``queue_name``, ``priority`` and ``delay`` (in seconds) are applied to it."""
+        """Insert a task. The labels ``queue_name``, ``priority`` and ``delay`` (in seconds) are applied to it.
+
+        Several schedulers may send the same run of a schedule. Only the first of them inserts a task (see ``ticks``).
+        """
         client, labels = self._require_client(), message.labels
         delay_s = float(labels.get("delay") or 0)
         insert = Insert(
@@ -70,23 +77,18 @@ class RaftqBroker(Connected, AsyncBroker):
             delay=delay_s if delay_s > 0 else None,
             priority=int(labels.get("priority") or 0),
         )
-        is_retry = "_retries" in labels  # from Taskiq's retry middleware, which copies the tick too
-        if TICK_LABEL not in labels or is_retry:
+        # Taskiq's retry middleware copies all labels. So a retry has the tick of its first run, but is no duplicate.
+        is_retry = "_retries" in labels
+        if TICK_LABEL in labels and not is_retry:
+            await self._sent_ticks.insert_once(client, Tick.from_label(labels[TICK_LABEL]), insert)
+        else:
             await client.modify(inserts=[insert])
-            return
-        # A scheduled run: insert the task only if no other scheduler has sent this run. See the module ticks.
-        # The same check makes a repeat harmless, so the call needs no idempotency key.
-        tick = Tick.from_label(labels[TICK_LABEL])
-        await until_known(
-            client.clock,
-            f"schedule {tick.schedule_id}",
-            lambda _key: self._ticks.write(client, tick.schedule_id, tick.time_to_record, [insert]),
-        )
 
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         """Claim tasks one at a time, and yield their messages. A claim is repeated until a node answers."""
         client = self._require_client()
-        await order_by_priority(client, self._queue)
+        # By default, claims ignore priorities and take tasks in random order.
+        await configure_priority_order(client, self._queue)
         deliveries = self._deliveries = Deliveries(client, self._lease_s)
         claim = partial(client.claim, self._queue, lease=self._lease_s, wait=WAIT_S)
         description = f"a claim from {self._queue}"
@@ -96,34 +98,36 @@ class RaftqBroker(Connected, AsyncBroker):
             )
             for task in tasks:
                 tag = deliveries.hold(task)
-                if self._accept(task, tag, deliveries):
-                    yield AckableMessage(
-                        data=_message_of(task), ack=partial(deliveries.finish_and_wait, tag)
-                    )
+                if (message := self._parse_or_put_aside(task, tag, deliveries)) is not None:
+                    self._run_ends.expect(message.task_id, tag)
+                    acknowledge = partial(deliveries.finish_and_wait, tag)
+                    yield AckableMessage(data=_message_of(task), ack=acknowledge)
 
-    def _accept(self, task: Task, tag: str, deliveries: Deliveries) -> bool:
-        """Return whether this worker can run a task; if not, settle it here, because Taskiq would delete it."""
+    def _parse_or_put_aside(
+        self, task: Task, tag: str, deliveries: Deliveries
+    ) -> TaskiqMessage | None:
+        """Return a task's message if this worker can run it. Otherwise quarantine or release the task, and return None.
+
+        Taskiq must not get such a message, because it would acknowledge it without running it.
+        """
         try:
             message = self.formatter.loads(_message_of(task))
             message.parse_labels()
         except Exception as error:  # noqa: BLE001 - a formatter may raise any exception
             deliveries.quarantine(tag, f"this is not a Taskiq message: {error}")
-            return False
+            return None
         if self.find_task(message.task_name) is None:
             _log.warning(
                 "%s is not imported here: task %s is left to others", message.task_name, task.id
             )
             deliveries.release(tag, UNKNOWN_TASK_DELAY_S)
-            return False
-        self._run_ends.expect(message.task_id, tag)
-        return True
+            return None
+        return message
 
-    def _on_run_end(self, tag: str) -> None:
-        """Count a failed attempt if a run has ended without an acknowledgement."""
+    def _retry_unless_acknowledged(self, tag: str) -> None:
+        """Retry a task whose run has ended, if it is still held. An acknowledged task is no longer held."""
         if self._deliveries is not None and tag in self._deliveries:
-            self._deliveries.retry(
-                tag, "the run ended without an acknowledgement", UNACKED_RUNS_MAX
-            )
+            self._deliveries.retry(tag, "the run ended without an acknowledgement", BROKEN_RUNS_MAX)
 
 
 def _value_of(message: bytes) -> Any:

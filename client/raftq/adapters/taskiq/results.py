@@ -6,11 +6,11 @@ from taskiq import AsyncResultBackend, TaskiqResult
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 
-from raftq.adapters.expiring_docs import ExpiringDocs
+from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.until_known import until_known
 from raftq.old_names import renamed
-from raftq.wire.durations import DAY_MS, Duration, duration_ms
+from raftq.wire.durations import Duration, duration_ms
 
 R = TypeVar("R")
 
@@ -28,7 +28,7 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
     def __init__(
         self, url: str | None = None, path: str = "/taskiq/results", *, keep: Duration = "1d"
     ) -> None:
-        if duration_ms(keep) > 7 * DAY_MS:  # the longest lease of a doc
+        if duration_ms(keep) > LEASE_MS_MAX:
             raise ValueError("results are kept for 7 days at most, or forever with keep=0")
         super().__init__(url)
         self._docs = ExpiringDocs(path, duration_ms(keep))

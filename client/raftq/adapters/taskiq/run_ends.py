@@ -9,10 +9,10 @@ from taskiq import TaskiqMessage, TaskiqMiddleware
 
 
 class RunEnds(TaskiqMiddleware):
-    """The broker's first middleware, which calls ``on_end`` with the tag from ``Deliveries`` when a run ends.
+    """The broker's first middleware, which calls ``on_end`` with a run's tag (see ``deliveries``) when the run ends.
 
     Taskiq calls middlewares inside the asyncio task of a run. So a done callback on that task fires however the run
-    ends. It comes first, because an earlier middleware could fail before the callback is added.
+    ends. This middleware comes first, because an earlier one could fail before the callback is added.
     """
 
     def __init__(self, on_end: Callable[[str], None]) -> None:

@@ -46,7 +46,10 @@ class RaftqScheduleSource(Connected, ScheduleSource):
             start = docs[-1].key
 
     async def add_schedule(self, schedule: ScheduledTask) -> None:
-        """Store a schedule, replacing any schedule with the same id."""
+        """Store a schedule, replacing any schedule with the same id.
+
+        A one-off schedule needs an id that was not sent before, or Taskiq and the broker take it for a duplicate.
+        """
         client, id_ = self._require_client(), schedule.schedule_id
         value = _value_of(schedule)
         while True:
@@ -55,7 +58,9 @@ class RaftqScheduleSource(Connected, ScheduleSource):
                 if docs:
                     await client.modify(doc_changes=[docs[0].change(value=value)])
                 else:
-                    await client.modify(doc_inserts=[DocInsert(self._path, id_, value, id=id_)])
+                    await client.modify(
+                        doc_inserts=[DocInsert(self._path, key=id_, value=value, id=id_)]
+                    )
                 return
 
     async def delete_schedule(self, schedule_id: str) -> None:
@@ -85,7 +90,7 @@ class RaftqLabelScheduleSource(LabelScheduleSource):
     async def startup(self) -> None:
         """Read the labels. A schedule without an id gets a hash of its content, so all schedulers agree on the id."""
         await super().startup()
-        # Taskiq has given random ids to the other schedules, so only the labels show which ids are explicit.
+        # Taskiq has given a random id to each schedule that had none, so only the labels show which ids are explicit.
         tasks = self.broker.get_all_tasks().values()
         explicit_ids = {
             entry.get("schedule_id") for task in tasks for entry in task.labels.get("schedule", [])

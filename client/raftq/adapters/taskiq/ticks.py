@@ -1,7 +1,7 @@
 """Identify each run of a schedule (a *tick*), so that it is sent only once, however many schedulers there are.
 
-The schedule source writes the tick into a label of the task. The broker inserts the task atomically with a record of
-the tick's time, and drops the task if the record shows that the tick was already sent.
+The schedule source writes the tick into a label of the task. The broker passes such a task to ``SentTicks``, which
+inserts it unless the tick was already sent.
 """
 
 import math
@@ -9,9 +9,15 @@ from typing import Final, NamedTuple, Self
 
 from taskiq.scheduler.scheduled_task import ScheduledTask
 
+from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
+from raftq.adapters.until_known import until_known
+from raftq.client import AsyncClient
+from raftq.tasks import Insert
+
 TICK_LABEL: Final = "raftq_tick"
 MINUTE_S: Final = 60
-# A scheduler wakes at whole seconds. If it wakes up to this much too early, its run counts for the coming second.
+# A scheduler wakes at whole seconds. If it wakes up to this much too early, the run of an interval counts for the
+# coming second. Otherwise the run would seem to follow the previous one too soon, and be dropped.
 EARLY_S: Final = 0.1
 
 
@@ -26,12 +32,11 @@ class Tick(NamedTuple):
     def of(cls, schedule: ScheduledTask, now_s: float) -> Self:
         """Return the tick of a schedule whose task is being sent at ``now_s``."""
         id_, interval = schedule.schedule_id, schedule.interval
-        at_s = math.floor(now_s)
         if schedule.cron is not None:  # at most one run in each minute
-            minute_s = at_s - at_s % MINUTE_S
+            minute_s = math.floor(now_s / MINUTE_S) * MINUTE_S
             return cls(id_, at_s=minute_s, since_s=minute_s)
         if interval is None:  # a one-off schedule: any earlier run makes this a duplicate
-            return cls(id_, at_s=at_s, since_s=0)
+            return cls(id_, at_s=math.floor(now_s), since_s=0)
         interval_s = interval if isinstance(interval, int) else round(interval.total_seconds())
         at_s = math.floor(now_s + EARLY_S)
         # With an interval of 10 s, a run at 111 may follow one at 101, but not one at 102 or later.
@@ -47,6 +52,26 @@ class Tick(NamedTuple):
         """Return the tick as the value of a label."""
         return f"{self.schedule_id} {self.at_s} {self.since_s}"
 
-    def time_to_record(self, last_s: int | None) -> int | None:
-        """Return the time to record, given the last recorded time. Return None if this tick is a duplicate."""
-        return self.at_s if last_s is None or last_s < self.since_s else None
+    def is_duplicate(self, last_sent_s: int | None) -> bool:
+        """Return whether this run was sent already, given the time of the schedule's last run, if it had one."""
+        return last_sent_s is not None and last_sent_s >= self.since_s
+
+
+class SentTicks:
+    """Remembers the time of each schedule's last run, in one doc for each schedule."""
+
+    def __init__(self, queue: str) -> None:
+        self._docs = ExpiringDocs(f"{queue}/ticks", LEASE_MS_MAX)
+
+    async def insert_once(self, client: AsyncClient, tick: Tick, insert: Insert) -> None:
+        """Insert the task and record its tick in one modification. Do nothing if the tick is a duplicate."""
+
+        def new_time(last_sent_s: int | None) -> int | None:
+            return None if tick.is_duplicate(last_sent_s) else tick.at_s
+
+        # A repeat after an unknown outcome is a duplicate like any other, so it needs no idempotency key.
+        await until_known(
+            client.clock,
+            f"schedule {tick.schedule_id}",
+            lambda _key: self._docs.write(client, tick.schedule_id, new_time, [insert]),
+        )
