@@ -1,6 +1,8 @@
 """Find the unfinished jobs that new code could not continue, for ``raftq check --against``.
 
-The finished steps of each job are replayed with the new code. See ``jobs/replay``.
+A job that waits during a deploy is continued by the new code, with the results of the steps that the old code has
+stored. That fails if, for example, the function is gone. This module reads the unfinished jobs of some apps from the
+cluster, and lets ``jobs/replay`` try the new code on each of them.
 """
 
 from itertools import chain
@@ -9,7 +11,7 @@ from typing import Any, NamedTuple
 from raftq import Client
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under, pages_of
-from raftq.cli.user_code import load_apps, use_nodes_of
+from raftq.cli.user_code import client_for_apps, load_apps
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.replay import why_cannot_continue
 
@@ -19,17 +21,16 @@ class QueueReplay(NamedTuple):
 
     queue: str
     jobs: int  # how many were checked
-    stopped: dict[str, str]  # why a job could not continue, by its id
+    cannot_continue: dict[str, str]  # the reason, by the id of the job
 
 
 def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueReplay]:
     """Import the apps in ``modules``, and replay all their unfinished jobs."""
-    invocation.export_to_environment()  # the replayed code may call other apps, which need the same nodes
+    invocation.export_to_environment()  # so that clients which the user's code opens get the command's options
     apps = load_apps(modules)
-    client_of_apps = use_nodes_of(apps, invocation)  # may set the URL instead
-    with client_of_apps or invocation.client() as client:
+    with client_for_apps(apps, invocation) as client:
         for app in apps:
-            app.follow(client)
+            app.follow(client)  # as in a worker, an app that names no nodes sends its requests here
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
         # Ask the cluster, because it may have jobs of functions that the new code lacks.
         queues = {queue for app in apps for queue in functions_under(client, app.path)}
@@ -39,12 +40,13 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
 def _replay_queue(
     client: Client, queue: str, function: JobFunction[Any, Any] | None
 ) -> QueueReplay:
+    """Replay the jobs in a queue. ``function`` is None if the new code has no function for this queue."""
     jobs = 0
-    stopped = {}
+    cannot_continue = {}
     for task in chain.from_iterable(pages_of(client, queue, state=None, omit_values=False)):
         jobs += 1
         if function is None:
-            stopped[task.id] = "the code has no such function"
+            cannot_continue[task.id] = "the code has no such function"
         elif why := why_cannot_continue(function, task):
-            stopped[task.id] = why
-    return QueueReplay(queue, jobs, stopped)
+            cannot_continue[task.id] = why
+    return QueueReplay(queue, jobs, cannot_continue)

@@ -3,6 +3,7 @@
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -79,19 +80,27 @@ def load_function(name: str) -> Callable[..., Any]:
     return function
 
 
-def use_nodes_of(apps: "Sequence[App]", invocation: Invocation) -> "Client | None":
-    """Use the nodes that the apps' code names, unless ``--url`` was given.
+def client_for_apps(
+    apps: "Sequence[App]", invocation: Invocation, **options: Any
+) -> "AbstractContextManager[Client]":
+    """Return a context with a client of the nodes at which the apps have their jobs.
 
-    If the apps have their own client, return it. Otherwise set ``invocation.url`` and return None, so that the caller
-    opens ``invocation.client()``. Apps whose functions are all external are ignored, because their jobs run elsewhere.
+    The first of these decides: ``--url``, the argument ``url`` of the apps, ``RAFTQ_URL``, the default URL. A URL that
+    is chosen becomes ``invocation.url``, and ``options`` go to ``invocation.client``. If the apps' argument is itself a
+    client, the context yields that client and leaves it open.
 
     Raises:
         click.UsageError: the apps name different nodes.
     """
-    from raftq import Client
+    nodes = invocation.url if _is_url_on_command_line() else _common_nodes(apps, invocation)
+    if not isinstance(nodes, str):
+        return nullcontext(nodes)
+    invocation.url = nodes
+    return invocation.client(**options)
 
-    if _is_url_on_command_line():
-        return None
+
+def _common_nodes(apps: "Sequence[App]", invocation: Invocation) -> "str | Client":
+    """Return the nodes that all apps use. Apps with only external functions do not count: their jobs run elsewhere."""
     path_by_nodes = {
         _nodes_of(app, invocation): app.path
         for app in apps
@@ -102,13 +111,7 @@ def use_nodes_of(apps: "Sequence[App]", invocation: Invocation) -> "Client | Non
         raise click.UsageError(
             f"The apps {paths} enqueue at different nodes. Start a worker for each, or name the nodes with --url."
         )
-    if not path_by_nodes:
-        return None
-    (nodes,) = path_by_nodes
-    if isinstance(nodes, Client):
-        return nodes
-    invocation.url = nodes
-    return None
+    return next(iter(path_by_nodes), invocation.url)
 
 
 def _is_url_on_command_line() -> bool:

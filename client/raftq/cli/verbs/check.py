@@ -123,8 +123,8 @@ def command(
     a queue has ended while tasks wait, the URL names nodes of different clusters, or a --max
     limit is exceeded. Warning: everything else that the web page shows as needing attention, or a
     --warn limit is exceeded. Further lines say what to do. Error queues (QUEUE/err) count only if
-    --queue names them. An upgrade that waits for 'raftq cluster upgrade' is OK, and the line
-    names it.
+    --queue names them. If the nodes wait for 'raftq cluster upgrade', the line says so, but
+    that is no warning.
     """
     if modules and (queues or any(limit is not None for limit in thresholds.values())):
         mistake = Finding(UNKNOWN, "--against checks only code: leave out --queue and the limits")
@@ -192,8 +192,8 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
     try:
         stats = client.queues(exact=list(queues), limit=_QUEUES_MAX)
         cluster_ms = client.time()
-    except RaftqError as error:  # the findings so far may explain this error
-        return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
+    except RaftqError as error:  # keep the findings so far, which may explain this error
+        return Report([*findings, Finding(CRITICAL, str(error))])
     findings += _check_time(cluster_ms)
     # Failed tasks stay until a person handles them, so error queues count only if --queue names them.
     checked = [queue for queue in stats if queues or not queue.name.endswith(ERROR_QUEUE_SUFFIX)]
@@ -211,11 +211,9 @@ def _check_code(invocation: Invocation, modules: tuple[str, ...]) -> Report:
     replays = replay_jobs(invocation, modules)
     findings = []
     for replay in replays:
-        if replay.stopped:
-            id_, why = next(iter(replay.stopped.items()))
-            message = (
-                f"{replay.queue}: {why} (jobs that stop: {len(replay.stopped)}, such as {id_})"
-            )
+        if reasons := replay.cannot_continue:
+            id_, why = next(iter(reasons.items()))
+            message = f"{replay.queue}: {why} (jobs that stop: {len(reasons)}, such as {id_})"
             findings.append(Finding(CRITICAL, message, next_step=f"raftq get {id_}"))
     jobs = sum(replay.jobs for replay in replays)
     return Report(findings, f"the code fits all jobs that wait or run: {jobs}")
@@ -248,7 +246,8 @@ def _nodes_in_url(invocation: Invocation) -> dict[str, Invocation]:
 def _check_url(invocation: Invocation) -> Iterator[Finding]:
     """Yield the warnings of each node in the URL, and check that all nodes belong to the same cluster.
 
-    If they do not, a client with this URL could put its tasks into any of the clusters.
+    If they do not, a client with this URL could put its tasks into any of the clusters. A URL with one node needs no
+    such check, because that node has listed its warnings among its needs.
     """
     nodes = _nodes_in_url(invocation)
     if not nodes:

@@ -58,19 +58,19 @@ def celery(
 
     --url is the new broker_url of your application. You can repeat the command: it moves only what
     it has not moved before. Nothing is deleted in Redis. In RabbitMQ, each task is deleted as soon
-    as raftq has it, and stderr lists what was not moved.
+    as raftq has it. If something is not moved, stderr lists it and the exit code is 1.
     """
     from raftq.adapters.backlogs.celery_redis import read_tasks
     from raftq.adapters.backlogs.celery_results import read_results
     from raftq.adapters.celery.layout import parse_location
 
-    not_moved = Counter[str]()
     # --url is Celery's broker_url here, so it also says where in raftq the tasks go. The client needs only the nodes.
     location = parse_location(invocation.resolved_url)
     invocation.url = location.nodes or ""  # "" means the default URL
     if source.startswith(("amqp://", "amqps://", "pyamqp://")):
         result_docs = read_results(results, location) if results else ()
         return _move_from_rabbitmq(invocation, source, management, location, result_docs)
+    not_moved = Counter[str]()
     # Import results first, because workers that are already running need the progress of chords.
     items: Iterable[PendingTask | DocInsert] = chain(
         read_results(results or source, location),
@@ -125,13 +125,13 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
     moved jobs have lost, such as callbacks.
     """
     from raftq.adapters.backlogs.rq_redis import read_tasks
-    from raftq.cli.user_code import load_apps, use_nodes_of
+    from raftq.cli.user_code import client_for_apps, load_apps
 
     not_moved, lost_features = Counter[str](), Counter[str]()
     apps = load_apps(modules)
-    client = use_nodes_of(apps, invocation)
     tasks = read_tasks(source, apps, not_moved, lost_features)
-    status = _move(invocation, tasks, not_moved=not_moved, client=client)
+    with client_for_apps(apps, invocation) as client:
+        status = _move(invocation, tasks, not_moved=not_moved, client=client)
     for feature, count in lost_features.most_common():
         click.echo(f"{count} moved without {feature}", err=True)
     return status
@@ -171,7 +171,7 @@ def taskmaster(invocation: Invocation, source: str, table: str) -> int:
 @connection_options
 @click.pass_obj
 def perfectqueue(invocation: Invocation, source: str, table: str) -> int:
-    """Move the unfinished tasks in a table of PerfectQueue. Each type is a job: /TABLE/TYPE.
+    """Move the unfinished tasks in a table of PerfectQueue, each to the queue /TABLE/TYPE.
 
     Nothing is deleted in MySQL. You can repeat the command: it moves only what it has not moved
     before.
@@ -189,7 +189,7 @@ def _move(
     client: "Client | None" = None,
     counts: "dict[str, MoveCounts] | None" = None,
 ) -> int:
-    """Move the items and print the counts, even after an error. Return the exit code.
+    """Move the items, and return the exit code. The table of counts is printed even after an error.
 
     Args:
         invocation: the shared options.

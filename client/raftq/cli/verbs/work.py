@@ -10,7 +10,6 @@ The process that runs this command is one of three:
 import gc
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 
 import click
@@ -20,18 +19,18 @@ from raftq.cli.commands import Verb
 from raftq.cli.error_messages import ERROR, OK
 from raftq.cli.invocation import Invocation, claimant_option, connection_options, release_option
 from raftq.cli.option_types import DURATION, SIZE
-from raftq.cli.user_code import load_apps, load_function, use_nodes_of
+from raftq.cli.user_code import client_for_apps, load_apps, load_function
 
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
 
-    from raftq import Client, Worker
+    from raftq import Worker
     from raftq.supervisor.child import SupervisedWorker
     from raftq.supervisor.signals import SignalledWorker
 
 # Options that need a supervisor.
 SUPERVISOR_OPTIONS: Final = ("processes", "max_jobs", "max_memory_bytes", "reload")
-OBJECTS_PER_RUN: Final = 50  # about as many objects as raftq keeps for each running job
+OBJECTS_PER_JOB: Final = 50  # about as many objects as raftq keeps for each running job
 
 
 class WorkerOptions(TypedDict):
@@ -166,14 +165,8 @@ def command(
         return _supervise(invocation, options)
     runner = SignalledWorker() if pipe is None else _start_supervised(pipe, options)
     with ExitStack() as stack:
-        # Unlike other commands, a worker gets a random claimant name by default, so that two workers of one user are
-        # different claimants.
-        client_context = invocation.client(long_running=True, claimant=invocation.claimant or None)
-        open_client = partial(
-            stack.enter_context, client_context
-        )  # unused if the apps have a client
         try:
-            worker = _make_worker(invocation, open_client, names, shell_command, handler, options)
+            worker = _make_worker(invocation, stack, names, shell_command, handler, options)
         except click.UsageError as error:
             if isinstance(runner, SignalledWorker) or not options["reload"]:
                 raise
@@ -247,10 +240,10 @@ def _start_supervised(pipe: int, options: WorkerOptions) -> "SupervisedWorker":
 
 
 def _collect_garbage_less_often(concurrency: int) -> None:
-    """Keep the objects of running jobs from starting the garbage collector, which took a tenth of a busy worker's time."""
+    """Raise the garbage collector's threshold, so that the objects of the running jobs alone do not start it."""
     threshold, *_ = gc.get_threshold()
     if threshold:  # 0 means that the user's code has turned the collector off
-        gc.set_threshold(max(threshold, concurrency * OBJECTS_PER_RUN))
+        gc.set_threshold(max(threshold, concurrency * OBJECTS_PER_JOB))
 
 
 def _loop_factory() -> "Callable[[], AbstractEventLoop]":
@@ -287,7 +280,7 @@ def _run(
 
 def _make_worker(
     invocation: Invocation,
-    open_client: Callable[[], "Client"],
+    stack: ExitStack,
     names: tuple[str, ...],
     shell_command: str | None,
     handler: str | None,
@@ -296,6 +289,8 @@ def _make_worker(
     """Return a worker for the jobs of the named modules, or for the named queues with ``--exec`` or ``--handler``."""
     from raftq import InvalidRequest, Worker
 
+    # Without --claimant, None lets the client choose a random name, so that two workers of one user are two claimants.
+    client_options: dict[str, Any] = {"long_running": True, "claimant": invocation.claimant or None}
     common: dict[str, Any] = {
         "concurrency": options["concurrency"],
         "lease": options["lease"],
@@ -307,13 +302,13 @@ def _make_worker(
 
         invocation.export_to_environment()  # jobs may enqueue jobs of other apps, which need the same nodes
         apps = load_apps(names)
-        client = use_nodes_of(apps, invocation) or open_client()
+        client = stack.enter_context(client_for_apps(apps, invocation, **client_options))
         try:
             return worker_of(apps, client=client, **common)
         except (InvalidRequest, ValueError) as error:
             raise click.UsageError(f"{', '.join(names)}: {error}") from error
     return Worker(
-        open_client(),
+        stack.enter_context(invocation.client(**client_options)),
         *names,
         handler=_make_handler(invocation, shell_command, handler),
         attempts=options["attempts"],
