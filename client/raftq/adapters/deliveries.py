@@ -59,7 +59,7 @@ class Deliveries:
         self._settle(tag, None)
 
     async def finish_and_wait(self, tag: str) -> None:
-        """Delete the task, and wait until that is done."""
+        """Like :meth:`finish`, but wait for the deletion that this call starts. A failure is only logged."""
         settling = self._settle(tag, None)
         if settling is not None:
             await asyncio.wait({settling})  # the deletion continues if the caller is cancelled

@@ -73,7 +73,7 @@ def trace_jobs(app: App, provider: trace.TracerProvider | None = None) -> None:
 def _span(
     tracer: Tracer, operation: str, queue: str, id_: str, sender: Context | None = None
 ) -> Iterator[Span]:
-    """Run the ``with`` block in a new span, which continues the trace of ``sender`` if there is one."""
+    """Run the ``with`` block in a producer's span or, given a ``sender``, in a consumer's span of the sender's trace."""
     sender_context = trace.get_current_span(sender).get_span_context()
     with tracer.start_as_current_span(
         f"{operation} {queue}",

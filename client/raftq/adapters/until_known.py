@@ -22,8 +22,8 @@ async def until_known(
     """Retry ``call`` until a node answers, and return its result.
 
     ``call`` takes an idempotency key. It gets "" at first, so the client makes a key. After an unknown outcome it gets
-    that key. Nodes forget a key after five minutes, so a later repeat must be harmless. ``description`` names the call
-    in log messages.
+    that key. Nodes forget a key after five minutes, so use this only for calls that are harmless to repeat.
+    ``description`` names the call in log messages.
 
     Raises:
         OutcomeUnknown: an attempt may have been done, and no retry can find out, e.g. because the token was revoked.
@@ -35,7 +35,7 @@ async def until_known(
             return await call(key)
         except RaftqError as error:
             if not error.retryable:
-                if key and not error.decisive:
+                if key and not error.decisive:  # the error says nothing about the earlier attempt
                     detail = f"it is not known whether the call was done: {error}"
                     raise OutcomeUnknown(detail, idempotency_key=key) from error
                 raise

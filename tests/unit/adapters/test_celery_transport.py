@@ -16,7 +16,7 @@ from kombu.exceptions import DecodeError, OperationalError
 
 import raftq
 from raftq.adapters.celery import bindings, layout, transport
-from raftq.adapters.celery.messages import check_task, is_expired
+from raftq.adapters.celery.messages import check_celery_task, is_expired
 from raftq.testing import MemoryQueue
 
 WAIT_S = 30
@@ -152,7 +152,7 @@ def test_a_broadcast_reaches_each_consumer_and_no_dead_one(cluster, client):
 def test_an_application_can_choose_how_long_it_waits_for_a_node(monkeypatch):
     monkeypatch.setattr(layout, "Client", lambda *_arguments, **options: options)
     with Connection("raftq://patient", transport_options={"timeout": "3s"}) as connection:
-        assert connection.transport.raftq["timeout"] == "3s"
+        assert connection.transport.raftq_client["timeout"] == "3s"
 
 
 def test_a_connection_fails_if_no_node_answers(cluster):
@@ -295,11 +295,11 @@ BODY = [[1], {"a": 2}, {"callbacks": None, "errbacks": None, "chain": None, "cho
     ],
 )
 def test_a_task_with_a_wrong_type_does_not_reach_celerys_worker(headers, body):
-    check_task(TASK, BODY)
-    check_task({}, TASK | {"args": [1], "kwargs": {}})
-    check_task({"clock": 1}, {"method": "ping"})
+    check_celery_task(TASK, BODY)
+    check_celery_task({}, TASK | {"args": [1], "kwargs": {}})
+    check_celery_task({"clock": 1}, {"method": "ping"})
     with pytest.raises(DecodeError, match="this is not a Celery task: "):
-        check_task(headers, body)
+        check_celery_task(headers, body)
 
 
 def test_greenlets_are_refused_with_a_way_out(monkeypatch):

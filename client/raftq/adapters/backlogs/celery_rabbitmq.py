@@ -3,7 +3,8 @@
 AMQP cannot list queues, so their names come from RabbitMQ's management plugin.
 
 Reading a message takes it from its queue, and a quorum queue drops a message that was requeued more than 20 times. So
-each task is read only once: it is acknowledged as soon as raftq has stored it, and a dry run only counts messages.
+each task is read only once if possible: it is acknowledged as soon as raftq has stored it, and a dry run only
+counts messages.
 """
 
 import json
@@ -17,7 +18,7 @@ from urllib.request import Request, urlopen
 
 from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, import_driver
 from raftq.adapters.celery.layout import Location
-from raftq.adapters.celery.messages import Message, insert_of, is_task
+from raftq.adapters.celery.messages import Message, insert_of, is_celery_task
 from raftq.errors import RaftqError
 
 TIMEOUT_S: Final = 30
@@ -26,9 +27,8 @@ MANAGEMENT_PORT: Final = 15_672
 # half as long as the level above it.
 DELAY_QUEUE: Final = re.compile(r"(?P<prefix>.+_)?celery_delayed_(?P<level>\d+)")
 DELIVERY_EXCHANGE: Final = "celery_delayed_delivery"
-DELAY_PREFIX: Final = re.compile(
-    r"(?:[01]\.){28}"
-)  # the delay in a routing key: a bit for each level
+# The delay in a routing key: a bit for each level.
+DELAY_PREFIX: Final = re.compile(r"(?:[01]\.){28}")
 # AMQP properties that kombu's message format stores outside "properties".
 TOP_LEVEL_PROPERTIES: Final = {"content_type", "content_encoding", "application_headers"}
 
@@ -73,7 +73,7 @@ def count_messages(
     broker: Any, location: Location, management: ManagementApi
 ) -> Iterator[MoveCounts]:
     """Count the messages of each queue without reading them."""
-    for name in _list_queues(management):
+    for name in _unacked_by_queue(management):
         count = broker.default_channel.queue_declare(name, passive=True).message_count
         if count:
             yield MoveCounts(location.queue(name), count)
@@ -90,14 +90,14 @@ def read_tasks(
     broker.ensure_connection(max_retries=1)
     channel = broker.default_channel
     bindings = management("bindings")
-    for name, unacked in _list_queues(management).items():
+    for name, unacked in _unacked_by_queue(management).items():
         if unacked and channel.queue_declare(name, passive=True).consumer_count:
             skipped[f"held by a running worker, in the queue {name}"] += unacked
         while raw := channel.basic_get(name):
             message = channel.message_to_python(raw)
-            if not is_task(message.headers, message.body):
+            if not is_celery_task(message.headers, message.body):
                 skipped[f"not a Celery task, in the queue {name}"] += 1
-                continue
+                continue  # it stays unacknowledged, so this connection does not get it again
             queues = _destinations(bindings, name, message.delivery_info["routing_key"])
             for queue in queues:
                 insert = insert_of(location.queue(queue), _convert_message(message, queue))
@@ -110,13 +110,14 @@ def finish_deleting(broker: Any, management: ManagementApi) -> None:
     """Wait until RabbitMQ has deleted the acknowledged messages. Call this before you close the connection.
 
     When a connection closes, a quorum queue drops the acknowledgements that it has not stored yet. It does store them
-    before it answers a read, so this function reads once from each queue. A message that it gets is requeued once more.
+    before it answers a read, so this function reads once from each queue. If that read gets a message, the message is
+    requeued when the connection closes.
     """
-    for name in _list_queues(management):
+    for name in _unacked_by_queue(management):
         broker.default_channel.basic_get(name)
 
 
-def _list_queues(management: ManagementApi) -> dict[str, int]:
+def _unacked_by_queue(management: ManagementApi) -> dict[str, int]:
     """Return the number of unacknowledged messages by queue name, in the order in which to read the queues.
 
     A task with an ETA moves down the delay levels and then into its own queue. The queues are sorted in the same order,

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from raftq.adapters.backlogs.moving import PendingTask, import_driver
 from raftq.adapters.celery.layout import Location
-from raftq.adapters.celery.messages import Message, insert_of, is_task
+from raftq.adapters.celery.messages import Message, insert_of, is_celery_task
 
 PAGE_SIZE: Final = 1_000  # messages or keys to read in one Redis request
 UNACKED_KEY: Final = "unacked"
@@ -34,6 +34,7 @@ def read_tasks(
     """Yield the tasks, the oldest of each list first, without changing anything in Redis.
 
     Queued messages that are not tasks are counted in ``skipped``. ``key_prefix`` is Celery's ``global_keyprefix``.
+    A worker that consumes meanwhile shifts the pages of a list, so that tasks can be missed.
     """
     redis = import_driver("redis", "redis").Redis.from_url(url)
     yield from _queued_tasks(redis, location, skipped, key_prefix)
@@ -81,7 +82,7 @@ def _read_messages(redis: Any, key: bytes) -> Iterator[Message]:
 def _is_task(message: Message) -> bool:
     is_text = message["properties"].get("body_encoding") != "base64"
     body = message["body"] if is_text else b64decode(message["body"])
-    return is_task(message.get("headers") or {}, body)
+    return is_celery_task(message.get("headers") or {}, body)
 
 
 def _queue_name(name: str, message: Message) -> str:
@@ -109,7 +110,9 @@ def _bound_queues(redis: Any, key_prefix: str, exchange: str, routing_key: str) 
         is_match = re.match(pattern, routing_key) if pattern else key == routing_key
         if is_match:
             queues.append(queue)
-    return queues or [routing_key]
+    return queues or [
+        routing_key
+    ]  # a guess if no binding matches, so that the task is not left out
 
 
 def _pending_task(location: Location, queue: str, message: Message) -> PendingTask:

@@ -1,6 +1,6 @@
 """Read the results of a Celery application, and the progress of its chords, from Redis.
 
-The result of a task or a group is one key. A chord has several keys, named like its group plus a suffix. The import
+The result of a task or a group is one key. A chord has several keys, named like its group plus a suffix. This module
 reads all of them when it finds the key with the chord's size. A task of a chord is a *part*, as in ``celery/chords``.
 """
 
@@ -33,7 +33,8 @@ def read_results(url: str, location: Location) -> Iterator[DocInsert]:
         for key in redis.scan_iter(match=f"{prefix}*", count=PAGE_SIZE, _type="string"):
             name = key.decode()
             value, ttl_ms = redis.pipeline().get(key).pttl(key).execute()
-            is_of_group = prefix == GROUP_PREFIX  # a task's id may end like the key of a chord
+            # A suffix counts only in the key of a group, because the id of a task may end in ".s" too.
+            is_of_group = prefix == GROUP_PREFIX
             if value is None or (is_of_group and name.endswith((ADDED_SUFFIX, CLAIM_SUFFIX))):
                 continue
             # "Never expires" is -1 in Redis, and 0 for ExpiringDocs.

@@ -89,17 +89,17 @@ def move(
     """Insert the tasks and docs that no earlier call has inserted.
 
     ``counts`` is updated for each queue or namespace. Items that the cluster refuses, such as tasks that are too large,
-    are also counted in ``skipped``, by reason. With ``dry_run``, only count and insert nothing.
+    are also counted in ``skipped``, by reason. With ``dry_run``, the cluster checks the items but stores nothing.
 
     Raises:
-        RaftqError: the source cannot be read.
+        RaftqError: the source cannot be read, or cannot delete a task that was moved.
     """
     for batch in batches(_read_entries(items), lambda entry: (entry.task or entry.doc).value):
         for entry, outcome in _insert_without_duplicates(client, batch, skipped, dry_run):
+            counts.setdefault(entry.destination, MoveCounts(entry.destination)).add(outcome)
             if entry.delete_in_source is not None and outcome != "refused" and not dry_run:
                 with _translate_source_errors():
                     entry.delete_in_source()
-            counts.setdefault(entry.destination, MoveCounts(entry.destination)).add(outcome)
 
 
 def _read_entries(items: Iterable[PendingTask | DocInsert]) -> Iterator[_Entry]:

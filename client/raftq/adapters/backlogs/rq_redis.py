@@ -60,7 +60,7 @@ def read_tasks(
             _, insert = function.options(at=at).prepare(tuple(job.args), job.kwargs)
         except deserialization_error as error:
             skipped[f"arguments that cannot be read: {error.__cause__}"] += 1
-        except TypeError as error:
+        except TypeError as error:  # the arguments do not fit the function
             skipped[f"{job.func_name}: {error}"] += 1
         else:
             lost_features.update(

@@ -28,7 +28,7 @@ def read_taskmaster(url: str, table: str) -> Iterator[PendingTask]:
                 if runs
                 else Insert(queue, payload)
             )
-            yield PendingTask(f"taskmaster {id_} {created.timestamp()}", insert)
+            yield PendingTask(source_id=f"taskmaster {id_} {created.timestamp()}", insert=insert)
 
 
 def read_perfectqueue(url: str, table: str) -> Iterator[PendingTask]:
@@ -47,7 +47,7 @@ def read_perfectqueue(url: str, table: str) -> Iterator[PendingTask]:
     )
     columns = "id, timeout, data, created_at, resource"
     with database as connection:
-        unfinished = "created_at IS NOT NULL"
+        unfinished = "created_at IS NOT NULL"  # PerfectQueue clears it when a task ends
         rows = _read_rows(connection, table, columns, condition=unfinished, start_id="")
         for key, due_s, data, created_s, user in rows:
             value = json.loads(gzip.decompress(data) if data.startswith(GZIP_MAGIC) else data)
@@ -56,7 +56,7 @@ def read_perfectqueue(url: str, table: str) -> Iterator[PendingTask]:
             insert = Insert(
                 f"/{table}/{type_}", value, id=_valid_name(key), at=due_s * 1_000, group=group
             )
-            yield PendingTask(f"perfectqueue {key} {created_s}", insert)
+            yield PendingTask(source_id=f"perfectqueue {key} {created_s}", insert=insert)
 
 
 def _valid_name(text: str) -> str:

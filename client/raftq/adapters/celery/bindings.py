@@ -1,8 +1,8 @@
 """Store the bindings of an application, which say to which queues an exchange routes messages.
 
 Bindings are docs in the cluster, so all processes share them. A *transient* queue belongs to one consumer, which holds
-the queue's binding under a lease. When the consumer dies, the lease expires and the cluster deletes the binding. So no
-messages pile up for a dead worker.
+the queue's binding under a lease. When the consumer dies, the lease expires and the cluster deletes the binding, because
+its namespace ends in ``gc=0``. So no messages pile up for a dead worker.
 """
 
 import asyncio
@@ -15,7 +15,8 @@ from raftq.client import AsyncClient
 from raftq.docs import Doc, DocInsert, DocSet, DocTarget
 from raftq.errors import DependencyError, RaftqError
 
-BINDINGS_MAX: Final = 10_000  # bindings of one exchange; the most docs that one request can list
+# The most docs that one request can list. Further bindings of an exchange are ignored.
+BINDINGS_MAX: Final = 10_000
 # How long cached bindings are used for messages that may be lost, such as events.
 CACHE_TTL_S: Final = 1.0
 LEASE_S: Final = 30

@@ -24,7 +24,7 @@ from kombu.utils.uuid import uuid
 from raftq.adapters.celery.bindings import Binding, HeldBinding
 from raftq.adapters.celery.feed import Feed, Source
 from raftq.adapters.celery.messages import Message as Payload
-from raftq.adapters.celery.messages import check_task, insert_of
+from raftq.adapters.celery.messages import check_celery_task, insert_of
 from raftq.adapters.celery.publish_batch import PublishBatch
 from raftq.adapters.celery.queues import count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
@@ -71,7 +71,7 @@ class Delivery(virtual.Message):
         try:
             body = super()._decode()
             if self.channel.connection.is_worker:
-                check_task(self.headers, body)
+                check_celery_task(self.headers, body)
         except Exception:
             self.errors.append(sys.exc_info())
             raise
@@ -105,7 +105,7 @@ class Channel(virtual.Channel):
 
     def __init__(self, connection: "Transport", **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
-        self._client = connection.raftq
+        self._client = connection.raftq_client
         self._location = connection.location
         self._bindings = connection.bindings
         self._transient = set[str]()  # names of queues that live as long as this channel
@@ -135,13 +135,13 @@ class Channel(virtual.Channel):
         return PublishBatch(self, max_size)
 
     def inserts_of(self, message: Payload, exchange: str, routing_key: str) -> list[Insert]:
-        """Return one ``Insert`` for each queue to which a message is routed."""
+        """Add the delivery fields to ``message``, and return an ``Insert`` for each queue to which it is routed."""
         self._inplace_augment_message(message, exchange, routing_key)
         queues = self._destinations(message, exchange, routing_key)
         return [insert_of(queue, message) for queue in sorted(queues)]
 
     def write(self, inserts: list[Insert]) -> None:
-        """Insert tasks. This is atomic if they fit into one request."""
+        """Insert the tasks of a message or of a ``PublishBatch``; atomically if they fit into one request."""
         if inserts:
             self._client.put_many(inserts)
 
@@ -361,7 +361,7 @@ class Channel(virtual.Channel):
         if not requeue:
             self.quarantine(delivery_tag, "rejected by the worker")
             return
-        self.qos.ack(delivery_tag)
+        self.qos.ack(delivery_tag)  # only removes the tag from kombu's table of open deliveries
         self._call_feed(lambda feed: feed.release(delivery_tag))
         self._wake_if_pending()
 
@@ -380,8 +380,6 @@ class Channel(virtual.Channel):
         if self._feed is not None and self._feed.inbox:
             self.connection.wake()
 
-    # --- the feed, which runs in the client's event loop ----------------------------------------
-
     def close(self) -> None:
         """Release the channel's tasks and its transient bindings."""
         if self.closed:
@@ -391,6 +389,8 @@ class Channel(virtual.Channel):
             return
         self._run(lambda _client: _release_bindings(self._held_bindings))
         self._run(self._close_feed)
+
+    # --- the feed, which runs in the client's event loop ----------------------------------------
 
     async def _close_feed(self, _client: AsyncClient) -> None:
         feed, self._feed = self._feed, None
@@ -407,7 +407,7 @@ class Channel(virtual.Channel):
 
     def _open_feed(self) -> Feed:
         if self._feed is None:
-            self.connection.listen()
+            self.connection.open_wakeup_socket()
             self._feed = self._run(self._make_feed)
         return self._feed
 

@@ -7,9 +7,10 @@ A chord is named by the id of its Celery group, and is stored in these docs:
 - ``GROUP/size``: the number of parts when the chord was sent.
 - ``GROUP/added``: the number of parts that were added later.
 - ``GROUP/body``: "begun" or "sent". Several workers may find the chord complete. The one that inserts this doc sends
-  the body.
+  the body. If that takes too long, the others send it too, so the body is sent at least once.
 
-The docs expire as ``expiring_docs`` describes: a lease on their key is their lifetime, and excludes no worker.
+The docs live as long as the lease on their key (see ``expiring_docs``). All workers use the same claimant name, so the
+lease locks none of them out.
 """
 
 import contextlib
@@ -72,7 +73,7 @@ class Chords:
         (doc_set,) = claimed.sets
         count, lease_left_ms = doc_set.docs, doc_set.at - client.clock.time_ms()
         # The setting lease_max, if its pattern matches the namespace, shortens the lease of a claim but not that of a
-        # modification. Even a full lease seems a little short here, so extend it only if over half of it is missing.
+        # modification. So restore a lease that was cut. Half of it must be missing, because a little has always passed.
         if lifetime_ms and lease_left_ms < lifetime_ms // 2:
             with contextlib.suppress(DependencyError):  # a concurrent part does the same
                 await client.modify(doc_leases=[doc_set.lease(lease=lifetime_ms / 1_000)])

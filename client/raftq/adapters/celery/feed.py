@@ -34,7 +34,8 @@ class Source(NamedTuple):
     no_ack: bool
     """At most once, as in AMQP: a task is deleted when it is claimed, and does not count toward the prefetch limit."""
     is_transient: bool
-    """The queue belongs to this consumer alone. Its tasks are claimed at once, regardless of the prefetch limit."""
+    """The queue belongs to this consumer alone. Its tasks are outside the prefetch limit: they are claimed at once,
+    because the cluster deletes them if they stay ready."""
 
 
 class Feed:
@@ -97,7 +98,10 @@ class Feed:
                 self.inbox.append((queue, message))
 
     def set_prefetch(self, count: int) -> None:
-        """Set the prefetch limit; 0 means ``DEFAULT_PREFETCH``."""
+        """Set the prefetch limit; 0 means ``DEFAULT_PREFETCH``.
+
+        A claim that is already waiting may bring more tasks. The channel leaves those in the inbox until it has room.
+        """
         was_full = self._free_slots() <= 0
         self._limit = count or DEFAULT_PREFETCH
         self._resume_claiming(was_full=was_full)
@@ -142,7 +146,7 @@ class Feed:
         self._resume_claiming(was_full=was_full)
 
     def _resume_claiming(self, *, was_full: bool) -> None:
-        """Restart the claim loop if the feed has just dropped below its limit. Otherwise a claim is already waiting."""
+        """Restart the claim loop if the feed has just dropped below its limit."""
         if was_full and self._free_slots() > 0:
             self._changed.set()
 

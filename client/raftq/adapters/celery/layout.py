@@ -33,7 +33,7 @@ _SAFE_CHARS: Final = "@:+,~!*'()$&"
 class Location(NamedTuple):
     """A cluster, and the path under which an application has its queues and docs.
 
-    In a queue or namespace with ``gc=0`` in its name, the cluster deletes ready tasks and docs without a lease.
+    Where a name has ``gc=0``, the cluster deletes tasks as soon as they are ready, and docs that nobody holds.
     """
 
     nodes: str | None
@@ -75,7 +75,7 @@ def parse_location(url: str) -> Location:
             continue
         nodes.append(match["nodes"])
         path = path or match["path"]
-    has_nodes = any(not node.endswith("://") for node in nodes)
+    has_nodes = any(not node.endswith("://") for node in nodes)  # "raftq://" names no host
     return Location(",".join(nodes) if has_nodes else None, f"/{path or DEFAULT_PATH}")
 
 

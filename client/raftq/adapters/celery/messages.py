@@ -57,7 +57,7 @@ def message_of(task: Task, tag: str) -> Message:
     """Convert a task to a message with the delivery tag ``tag``.
 
     Raises:
-        Exception: the value is not a message. Any type is possible, because kombu decodes some values to objects.
+        Exception: the value is not a message. It can be any exception, because kombu decodes some values to objects.
     """
     text = b"" if isinstance(task.value_json, UnsetType) else bytes(task.value_json)
     message: Message = kombu_json.loads(text or b"null")
@@ -67,7 +67,7 @@ def message_of(task: Task, tag: str) -> Message:
     return message
 
 
-def check_task(headers: dict[str, Any], body: Any) -> None:
+def check_celery_task(headers: dict[str, Any], body: Any) -> None:
     """Validate a task message before Celery's worker sees it.
 
     Some wrong field types crash the worker. With others, it never acknowledges or rejects the message.
@@ -89,7 +89,7 @@ def check_task(headers: dict[str, Any], body: Any) -> None:
         raise DecodeError(f"this is not a Celery task: {error}") from error
 
 
-def is_task(headers: dict[str, Any], body: str | bytes) -> bool:
+def is_celery_task(headers: dict[str, Any], body: str | bytes) -> bool:
     """Return whether an undecoded message is a task, and not for example a reply to ``celery inspect``."""
     if "task" in headers:
         return True

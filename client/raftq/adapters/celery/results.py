@@ -199,6 +199,7 @@ class ResultBackend(KeyValueStoreBackend):
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """Record that one part was added to a chord."""
         del result
+        # Not retried, because a repeat could count the part twice.
         self._run(lambda client: self._chords.add(client, chord_id))
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_kwargs: Any) -> None:
@@ -271,7 +272,9 @@ class ResultBackend(KeyValueStoreBackend):
     def _run_with_retries(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
         """Run an idempotent call, and retry it until a node answers."""
         return self._client.run(
-            lambda client: until_known(client.clock, "a result", lambda _key: start(client))
+            lambda client: until_known(
+                client.clock, "a call of the result backend", lambda _key: start(client)
+            )
         )
 
 

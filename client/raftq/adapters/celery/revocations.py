@@ -59,7 +59,8 @@ async def _read_ids(client: AsyncClient, docs: ExpiringDocs) -> list[str]:
         ids += [str(doc.value) for doc in page]
         if len(page) < PAGE_DOCS:
             return ids
-        start = f"{page[-1].key}!"  # just after the last key: doc_id quotes all below "!"
+        # The next possible key. Keys come from doc_id, so none has a character that sorts before "!".
+        start = f"{page[-1].key}!"
 
 
 def _docs_of(location: Location) -> ExpiringDocs:

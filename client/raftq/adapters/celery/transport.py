@@ -73,9 +73,9 @@ class Transport(virtual.Transport):
         self.location = parse_location(";".join(client.alt) or client.hostname)
         client.transport_options = translate_options(client.transport_options)
         timeout = client.transport_options.get("timeout", TIMEOUT_S)
-        self.raftq = shared_client(self.location.nodes, timeout=timeout)
+        self.raftq_client = shared_client(self.location.nodes, timeout=timeout)
         self.bindings = Bindings(self.location)
-        self.is_worker = False  # in a Celery worker, the channels check each task
+        self.is_worker = False  # a worker's channels quarantine malformed tasks
         self._sockets: _WakeupSockets | None = None  # a connection that only publishes has none
 
     def driver_version(self) -> str:
@@ -91,7 +91,7 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         """Open a connection. Raise if no node answers, because applications use this call to check their broker."""
-        self.raftq.time()
+        self.raftq_client.time()
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -102,7 +102,7 @@ class Transport(virtual.Transport):
 
     # --- messages that have arrived -------------------------------------------------------------
 
-    def listen(self) -> socket.socket:
+    def open_wakeup_socket(self) -> socket.socket:
         """Return the socket that :meth:`wake` makes readable. The first call must come before messages can arrive."""
         if self._sockets is None:
             self._sockets = _WakeupSockets(*socket.socketpair())
@@ -120,8 +120,8 @@ class Transport(virtual.Transport):
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         """Load the revoked task ids, then let the worker's event loop deliver messages."""
         self.is_worker = True
-        load_revocations(self.raftq, self.location)
-        loop.add_reader(self.listen(), self.on_readable, connection, loop)
+        load_revocations(self.raftq_client, self.location)
+        loop.add_reader(self.open_wakeup_socket(), self.on_readable, connection, loop)
 
     def on_readable(self, connection: Any, loop: Any) -> None:
         """Deliver the messages that have arrived."""
@@ -137,7 +137,7 @@ class Transport(virtual.Transport):
             TimeoutError: no message arrived within ``timeout``.
         """
         del connection
-        reader = self.listen()
+        reader = self.open_wakeup_socket()
         deadline = None if timeout is None else time.monotonic() + timeout
         while not self._deliver_next():
             remaining_s = None if deadline is None else max(0.0, deadline - time.monotonic())
