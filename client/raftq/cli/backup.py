@@ -140,7 +140,7 @@ def report(
     *,
     is_stdout_in_use: bool = False,
 ) -> None:
-    """Print the counts and the digest as JSON on stdout. With ``-o table``, or if stdout is in use, use stderr."""
+    """Print the counts and the digest: as JSON on stdout or, for a table or if stdout is in use, in words on stderr."""
     counts: dict[str, Any] = msgspec.to_builtins(summary.counts)
     printer = invocation.printer
     if printer.is_table or is_stdout_in_use:

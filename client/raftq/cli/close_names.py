@@ -15,7 +15,7 @@ def warn_if_unknown_path(invocation: "Invocation", client: "Client", path: str) 
     """Warn if no known queue begins with ``path``, and suggest a similar name of a queue or an app."""
     wanted = path.rstrip("/")
     names = _known_queues(client, wanted)
-    if not any(name.startswith((wanted, f"/{wanted}")) for name in names):
+    if not any(name.startswith((wanted, f"/{wanted}")) for name in names):  # users omit the slash
         invocation.say(_unknown_queue_message(path, names))
 
 
@@ -78,8 +78,8 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
 
     queues = client.queues(limit=_QUEUES_MAX)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
-    # Keep this request just before served_queues: such a node lists workers with the rights that the agent gave for
-    # the previous read (``service/policy_authorization.py``).
+    # Such a node also lists only the workers of queues that the token's previous read was allowed to see
+    # (``service/policy_authorization.py``). So no other request may come between this one and served_queues.
     named = client.queues(prefix=[wanted, f"/{wanted.lstrip('/')}"], exact=[wanted])
     names = {queue.name for queue in (*queues, *named)} | served_queues(client)
     return names | {queue_of_function(name) for name in names}

@@ -25,7 +25,7 @@ from raftq.cli.documents import (
     task_document,
     worker_document,
 )
-from raftq.cli.times import clock_in, local_clock
+from raftq.cli.times import clock_in_zone, local_clock
 from raftq.wire.durations import format_duration
 from raftq.wire.printable import printable
 
@@ -41,7 +41,8 @@ Formatter: TypeAlias = Callable[[Any, int], str]
 _ERROR_CHARS_MAX: Final = 80  # longer errors are truncated in tables
 _ERROR_CHARS_MIN: Final = 24  # a narrow terminal may truncate errors down to this length
 _VALUE_CHARS_MAX: Final = 60  # longer values are truncated in tables; JSON has them in full
-# A worker that has not asked for tasks for this long is shown as busy. `raftq workers` hides it if it holds no task.
+# A worker that has not asked for tasks for this long is shown as busy, because an idle one keeps asking.
+# `raftq workers` hides it if it holds no task.
 SILENCE_MS_MAX: Final = 10_000
 
 
@@ -301,7 +302,7 @@ def _next_run(task: "Task", now_ms: int) -> str:
     if schedule["next"] is None:
         return "paused" if schedule.get("paused") else "never: its code has no schedule any more"
     late = "" if task.at > now_ms else ", no worker has enqueued it yet"
-    return clock_in(task.at, schedule["timezone"]) + late
+    return clock_in_zone(task.at, schedule["timezone"]) + late
 
 
 _JOB_NAME_COLUMNS: Final = (

@@ -189,7 +189,7 @@ class BranchingVerb(Verb):
         self.title = title
         self.entries = entries
         self.leading_options = leading_options
-        for param in self.params:
+        for param in self.params:  # let the shell offer the subcommands where an argument can stand
             if isinstance(param, click.Argument):
                 param._custom_shell_complete = self._complete  # noqa: SLF001 - as click's own constructor does
 
@@ -204,7 +204,7 @@ class BranchingVerb(Verb):
         index = 0
         while index < len(args) and args[index] in self.leading_options:
             index += 2  # the option and its value
-        # PerfectQueue writes force_finish for our force-finish.
+        # `raftq jobs` accepts the commands of PerfectQueue, another queue, which spells them like force_finish.
         name = args[index].replace("_", "-") if index < len(args) else ""
         if name not in self.entries:
             return super().make_context(info_name, args, parent, **extra)

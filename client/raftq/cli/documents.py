@@ -43,7 +43,7 @@ _CLUSTER_FIELDS: Final = (
     "cluster_id", "node", "backend", "durability", "term", "leader", "index", "log_format",
     "banned", "warnings", "notes",
 )  # fmt: skip
-# Fields that hold a time in ms since the epoch, and are printed as RFC 3339.
+# In any document, a field with one of these names is taken as ms since the epoch, and printed as RFC 3339.
 _TIME_FIELDS: Final = frozenset(
     {
         "since", "asked_at", "ended_at", "claimed_at", "at", "created", "modified", "oldest_ready_at", "start", "end",

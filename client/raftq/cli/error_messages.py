@@ -4,10 +4,11 @@
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from raftq.errors import RaftqError
+    from raftq.wire.documents import FailedPart
 
 OK: Final = 0
 ERROR: Final = 1
@@ -51,6 +52,7 @@ _ADVICE: Final[dict[str, Advice]] = {
         DENIED,
         "check that --ca (RAFTQ_CA) has signed the node's certificate, and that the certificate has the name in --url",
     ),
+    # The node does not know the request's path or verb.
     "not_found": Advice(
         NOTHING, "upgrade the node, if it runs an older version than this command: raftq version"
     ),
@@ -106,7 +108,7 @@ def explain(error: "RaftqError") -> Iterator[str]:
     yield f"  code: {error.code} (exit {advice.exit_code})"
 
 
-def _describe_failed_part(part: Any) -> str:
+def _describe_failed_part(part: "FailedPart") -> str:
     reasons = {
         "exists": "a task with this id exists",
         "missing": "it does not exist",

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from raftq.wire.events import Event
 
 _KIND_CHARS: Final = len("configured")
-# The longest delay; a task that is due even later is blocked by other tasks.
+# The longest delay. A task that waits for other tasks is marked by an arrival time that is even later.
 _DELAY_MAX_MS: Final = 10 * 365 * 86_400_000
 
 

@@ -80,7 +80,8 @@ class Executor:
                 process_group=0,  # Ctrl-C must reach only the worker, which lets the command finish
                 preexec_fn=orphan_guard.announcer(),
             )
-        orphan_guard.guard(process.pid)  # announcer() told only the guard process that runs now
+        # The child has announced itself to the guard. Register it here too, so that a restarted guard knows it.
+        orphan_guard.guard(process.pid)
         stderr.close_write_end()
         return process
 

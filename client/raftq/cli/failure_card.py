@@ -69,5 +69,6 @@ def _describe_trait(trait: "SharedTrait") -> str:
     subject = (
         f"{trait.name} = {trait.value}" if trait.kind == "value" else f"{trait.kind} {trait.value}"
     )
+    # Such as "group acme: 18 of 20, and 3 of 50 others": 18 of 20 failed tasks have it, and 3 of 50 that did not fail.
     others = f", and {trait.others} of {trait.others_of} others" if trait.others_of else ""
     return f"{subject}: {trait.tasks} of {trait.of}{others}"

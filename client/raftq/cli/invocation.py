@@ -47,8 +47,8 @@ def open_client(url: str, *, unreachable_s: float | None = None, **options: Any)
     from raftq.transport.factory import open_transport
     from raftq.transport.failover import Timeouts
 
-    # Client has no argument for unreachable_s, so the transport is built here. A transport belongs to one event loop,
-    # and a worker opens a second client in another loop. So workers must pass no unreachable_s (``long_running``).
+    # Client has no argument for unreachable_s, so the transport is built here. Workers must not pass it
+    # (``long_running``): their second client would reuse this transport, which works in only one event loop.
     if unreachable_s is not None:
         timeouts = Timeouts(unreachable_s=unreachable_s)
         credentials = options.pop("credentials", None)

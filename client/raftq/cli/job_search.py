@@ -66,7 +66,7 @@ def functions_under(client: "Client", path: str) -> list[str]:
     """Return the queues of an app's functions, or of one function. The leading slash is optional; "" means all."""
     from raftq.jobs.counts import count_jobs
 
-    spellings = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []
+    spellings = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []  # shop and /shop
     queues = client.queues(prefix=spellings, limit=100_000)  # the most that a node lists
     names = [counts.name for counts in count_jobs(queues)]  # QUEUE/err counts as QUEUE
     names = [name for name in names if not name.endswith(SCHEDULES)]

@@ -74,9 +74,8 @@ def _report_usage_error(error: click.ClickException) -> int:
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "raftq"
     click.echo(f"{path}: {error.format_message()}", err=True)
-    advice = getattr(
-        error, "advice", f"{path} --help"
-    )  # some of ours have it: BrokenModule, BadLine
+    # Some of our errors bring their own advice, such as BrokenModule.
+    advice = getattr(error, "advice", f"{path} --help")
     click.echo(f"  next: {advice}", err=True)
     return error.exit_code if isinstance(error, click.UsageError) else error_messages.USAGE
 
@@ -90,7 +89,7 @@ def _report_failure(error: Exception) -> int:
         for line in error_messages.explain(error):
             click.echo(line, err=True)
         return error_messages.exit_code_of(error)
-    # This error must come from the arguments, because stdout escapes what it cannot encode.
+    # The usual cause: Python turns bytes of an argument that are not UTF-8 into characters that cannot be encoded.
     if isinstance(error, UnicodeEncodeError):
         click.echo("raftq: an argument is not valid UTF-8", err=True)
         return error_messages.USAGE

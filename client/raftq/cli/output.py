@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-_PIPE_WIDTH: Final = 10_000  # in effect unlimited: tables in pipes and files are not truncated
+_UNLIMITED_WIDTH: Final = 10_000  # in effect unlimited: tables in pipes and files are not truncated
 _GAP: Final = 2  # spaces between columns
 
 
@@ -128,7 +128,7 @@ def _write_table(printer: Printer, layout: TableLayout, rows: Sequence[Any], now
     has_default_columns = printer.fmt == "table" and not printer.columns
     omitted = drop_spare_columns(texts, width_max) if has_default_columns else []
     # If the table is still too wide, let the terminal wrap its lines, so that rich does not cut them off.
-    open_console(_PIPE_WIDTH).print(make_table(texts, width_max))
+    open_console(_UNLIMITED_WIDTH).print(make_table(texts, width_max))
     printer.report_omitted(omitted)
 
 
@@ -150,7 +150,7 @@ def discard_output() -> None:
 
 
 def _available_width() -> int:
-    return get_terminal_size().columns if sys.stdout.isatty() else _PIPE_WIDTH
+    return get_terminal_size().columns if sys.stdout.isatty() else _UNLIMITED_WIDTH
 
 
 def drop_spare_columns(texts: dict[Column, list[str]], width_max: int) -> list[str]:

@@ -83,7 +83,7 @@ def resolve_versions(client: "Client", refs: Sequence[TaskRef]) -> list["Target"
     ]
 
 
-def read_targets(client: "Client", refs: Sequence[TaskRef]) -> list["Task"]:
+def read_named_tasks(client: "Client", refs: Sequence[TaskRef]) -> list["Task"]:
     """Read the named tasks without their values. A version that the user gave is kept, so that the node checks it.
 
     Raises:

@@ -112,7 +112,7 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     yield "state", f"{state}: {printable(reason.text)}" if is_blocked_or_ready else state
     if reason.do:
         yield "next", printable(reason.do)
-    if task.expires_ms and not (task.claims or task.after):
+    if task.expires_ms and not (task.claims or task.after):  # claimed or blocked: no deadline
         yield "expires", local_clock(task.at + task.expires_ms)
     if not is_blocked_or_ready:
         label = "until" if _has_claimant(task) else "due"

@@ -49,7 +49,7 @@ def _to_datetime(ms: int, zone: "tzinfo | None") -> "datetime":
         return datetime.max.replace(tzinfo=zone)
 
 
-def clock_in(ms: int, timezone: str) -> str:
+def clock_in_zone(ms: int, timezone: str) -> str:
     """Format a time in the given zone, with the zone's abbreviation."""
     from zoneinfo import ZoneInfo
 

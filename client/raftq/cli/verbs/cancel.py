@@ -95,7 +95,7 @@ def _cancel_matching(
 def _job_pages(
     client: "Client", path: str, state: "DisplayState | None"
 ) -> Iterator[Sequence["Task"]]:
-    """Yield pages of the jobs in ``state``. With None, yield all unfinished jobs, even if their state changes."""
+    """Yield pages of the jobs in ``state``. With None, list whole queues, so that a change of state hides no job."""
     if state:
         yield from find_jobs(client, path, state)
         return
@@ -137,7 +137,7 @@ class _Canceller:
 
 
 async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool:
-    """Cancel a task, and the parts that it has started with ``job.map``. Return False if it was cancelled before."""
+    """Cancel a task, and the parts that it has started with ``job.map``. Return False if it was already cancelled."""
     from raftq.jobs.held_tasks import change_held
     from raftq.jobs.parts import cancel_parts
 

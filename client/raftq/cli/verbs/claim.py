@@ -67,7 +67,7 @@ def command(
             stats = client.queues(exact=list(queues), limit=len(queues))
             printer.rows(QUEUES, stats, now_ms=client.time(), footer=False)
             ready = min(limit, sum(queue.ready for queue in stats if not queue.paused))
-            report_count(invocation, ready, "claimed")
+            report_count(invocation, ready, "claimed")  # says that this was a dry run
             return OK if ready else NOTHING
         tasks = client.claim(
             *queues,

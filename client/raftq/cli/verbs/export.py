@@ -20,7 +20,7 @@ from raftq.cli.invocation import Invocation, connection_options, output_option
 @click.option(
     "--stale",
     is_flag=True,
-    help="Export this node's own copy if no majority is left. It may lack new tasks and contain finished ones.",
+    help="Export this node's own copy, without asking a majority. It may lack new tasks and contain finished ones.",
 )
 @output_option
 @connection_options

@@ -41,15 +41,15 @@ def command(
 ) -> None:
     """Move tasks to the error queue (QUEUE/err), or run them again later with --retry-in.
 
-    The text in --err replaces the task's last error. --retry-in counts one more failure, and leaves the
-    task in its queue, even in an error queue: raftq requeue moves it back.
+    The task's last error is replaced, even without --err. --retry-in counts one more failure, and
+    leaves the task in its queue. To move a task out of an error queue, use raftq requeue.
     """
     from raftq.cli.reports import report_rows
-    from raftq.cli.targets import parse_targets, read_targets
+    from raftq.cli.targets import parse_targets, read_named_tasks
 
     refs = parse_targets(args)
     with invocation.client() as client:
-        changes = [_failure_change(task, err, retry_in) for task in read_targets(client, refs)]
+        changes = [_failure_change(task, err, retry_in) for task in read_named_tasks(client, refs)]
         result = client.modify(
             changes=changes,
             dry_run=invocation.dry_run,

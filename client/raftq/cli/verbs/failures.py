@@ -55,6 +55,7 @@ def command(
     with invocation.client() as client:
         if why:
             return _print_explanation(invocation, client, queue, err, retrying=retrying)
+        # --err is applied here and not by the node, so it needs all errors.
         failures = client.failures(queue or (), ERRORS_MAX if err else limit, retried=retrying)
         matching = [failure for failure in failures if err in failure.error]
         invocation.printer.rows(FAILURES, matching[:limit])
@@ -96,7 +97,7 @@ def _report_retrying(invocation: Invocation, client: "Client", queue: str, err: 
         invocation.say(
             f"{subject} an error and will be tried again: {shlex.join(filter(None, hint))}"
         )
-        error = most_frequent.error or "different errors"  # see Failure
+        error = most_frequent.error or "different errors"  # "" stands for several
         invocation.say(printable(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}"))
 
 

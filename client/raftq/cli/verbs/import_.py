@@ -30,7 +30,7 @@ _BACKLOGS: Final = {
     ),
 )
 @click.argument("path", metavar="[FILE]", required=False)
-@click.option("--dry-run", "is_check", is_flag=True, help="Only check the file, without a node.")
+@click.option("--dry-run", "is_dry_run", is_flag=True, help="Only check the file, without a node.")
 @click.option(
     "--paused",
     "is_paused",
@@ -47,7 +47,7 @@ def command(
     invocation: Invocation,
     path: str | None,
     *,
-    is_check: bool,
+    is_dry_run: bool,
     is_paused: bool,
     replaces: bool,
     abandon: bool,
@@ -58,16 +58,17 @@ def command(
     stops with an error, run it again with the same file: it continues where it stopped. With
     tokens, this needs admin on *.
     """
-    if abandon == bool(path) or (abandon and (is_check or is_paused or replaces)):
+    has_import_arguments = path or is_dry_run or is_paused or replaces
+    if (abandon and has_import_arguments) or not (abandon or path):
         raise click.UsageError("Give a FILE, or --abandon alone.")
     if abandon:
         _abandon(invocation)
     elif path is not None:
-        _import(invocation, path, is_check=is_check, is_paused=is_paused, replaces=replaces)
+        _import(invocation, path, is_dry_run=is_dry_run, is_paused=is_paused, replaces=replaces)
 
 
 def _import(
-    invocation: Invocation, path: str, *, is_check: bool, is_paused: bool, replaces: bool
+    invocation: Invocation, path: str, *, is_dry_run: bool, is_paused: bool, replaces: bool
 ) -> None:
     import asyncio
 
@@ -83,9 +84,9 @@ def _import(
 
     with os_errors_as_bad_file(path):
         # Check a whole file before the import begins. That is not possible for stdin, which can be read only once.
-        if is_check or path != STDIO:
+        if is_dry_run or path != STDIO:
             header, footer = backup.check(read_chunks(path))
-            if is_check:
+            if is_dry_run:
                 report(invocation, "checked", header.id, footer)
                 return
         credentials, addresses = resolve_nodes(invocation)

@@ -44,6 +44,7 @@ _PERFECTQUEUE: Final = {
     cls=BranchingVerb,
     title="Commands of PerfectQueue, which read its configuration file",
     entries=_PERFECTQUEUE,
+    # PerfectQueue allows these options before the name of its command.
     leading_options=("-e", "--environment", "-c", "--config", "-u", "--user", "-t", "--time"),
     examples=(
         "raftq jobs",
@@ -59,7 +60,7 @@ _PERFECTQUEUE: Final = {
     "--err",
     default="",
     metavar="TEXT",
-    help="Only jobs with this text in their last error. Searches the failed jobs, unless you name a state.",
+    help="Only jobs with this text in their last error. Searches the failed jobs, unless you give a state or --text.",
 )
 @click.option(
     "--text",
@@ -84,7 +85,7 @@ def command(
     if err and not (state or text):
         state = "failed"
     with invocation.client() as client:
-        if state or text or err:
+        if state or text:
             _list_jobs(invocation, client, path, state=state, err=err, text=text, limit=limit)
         else:
             _print_counts(invocation, client, path)

@@ -144,7 +144,7 @@ def submit(
 @click.pass_obj
 def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Cancel a job, even while it runs."""
-    del config
+    del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
     _end_job(invocation, id_, lambda job: job.cancel())
 
 
@@ -154,7 +154,7 @@ def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> 
 @click.pass_obj
 def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> None:
     """Mark a job as finished, even if its function has not run yet or is still running."""
-    del config
+    del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
     _end_job(invocation, id_, lambda job: job.finish())
 
 
@@ -173,7 +173,7 @@ def run(invocation: Invocation, config: dict[str, Any], module: str) -> None:
 @_config_options
 def init(config: dict[str, Any]) -> None:
     """Do nothing, because raftq needs no tables. It exists so that PerfectQueue's setup scripts keep working."""
-    del config
+    del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
 
 
 def worker_args(config: Mapping[str, Any], module: str) -> list[str]:
@@ -237,7 +237,7 @@ def _row(job: "Task", prefix: str, now_ms: int) -> tuple[str, ...]:
 
     queue = queue_of_function(job.queue)
     state = state_of(job, queue, now_ms)
-    created = "" if state == "finished" else _format_time(job.created)
+    created = "" if state == "finished" else _format_time(job.created)  # as in PerfectQueue
     data = job.value
     if isinstance(data, dict):
         data = {name: value for name, value in data.items() if name != HEADER}

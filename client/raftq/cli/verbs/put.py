@@ -123,6 +123,7 @@ def _put_lines(invocation: Invocation, queue: str, lines: Iterator[_Line]) -> No
                 report_rows(invocation, client, result.inserted, "put")
         except Exception as error:
             if count and not invocation.dry_run:
+                # Without --idempotency-key, the client has made a key, which only the error tells.
                 failed_key = getattr(error, "idempotency_key", "") or key
                 _print_resume_hint(invocation, queue, count, last_line, failed_key)
             raise

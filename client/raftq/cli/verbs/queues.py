@@ -63,5 +63,5 @@ def command(
         total = len(queues)
         if total == limit < QUEUES_MAX:  # there may be more, so count them
             total = len(client.queues(prefix=list(prefix), exact=list(exact), limit=QUEUES_MAX))
-        now_ms = client.time() if printer.is_table else 0
+        now_ms = client.time() if printer.is_table else 0  # only tables show ages
         printer.rows(QUEUES, queues, now_ms=now_ms, total=total)

@@ -30,12 +30,12 @@ from raftq.cli.targets import TARGET_HELP
 def command(invocation: Invocation, args: tuple[str, ...], delay: float) -> None:
     """Make claimed or delayed tasks ready, without counting a failure."""
     from raftq.cli.reports import report_rows
-    from raftq.cli.targets import parse_targets, read_targets
+    from raftq.cli.targets import parse_targets, read_named_tasks
 
     refs = parse_targets(args)
     with invocation.client() as client:
         result = client.modify(
-            changes=[task.change(delay=delay) for task in read_targets(client, refs)],
+            changes=[task.change(delay=delay) for task in read_named_tasks(client, refs)],
             dry_run=invocation.dry_run,
             idempotency_key=invocation.idempotency_key,
         )

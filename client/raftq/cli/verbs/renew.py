@@ -43,7 +43,7 @@ def command(invocation: Invocation, args: tuple[str, ...], lease: float) -> int:
     with invocation.client() as client:
         targets = resolve_versions(client, refs)
         if invocation.dry_run:
-            # renew has no dry run. This call checks the versions too, but fails as a whole if one has changed.
+            # client.renew has no dry run. This call checks the versions too, but fails as a whole if one has changed.
             client.modify(depends=targets, dry_run=True)
             report_count(invocation, len(targets), "renewed")
             return OK

@@ -245,7 +245,7 @@ def _refuse_unknown(names: set[str]) -> None:
 
 
 def _tasks_of(client: "Client", queue: str) -> "Iterator[Task]":
-    """Yield the tasks of a queue, reading a few at a time, because foreign tasks may have very large values."""
+    """Yield the tasks of a queue, reading a few at a time, because a task that is no schedule may be very large."""
     ids = [task.id for task in client.tasks(queue, limit=SCHEDULES_MAX, omit_values=True)]
     for start in range(0, len(ids), VALUES_PER_READ_MAX):
         batch = ids[start : start + VALUES_PER_READ_MAX]

@@ -39,7 +39,7 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
     with invocation.client() as client:
         job = client.task(id_)
         queue = queue_of_function(job.queue)
-        is_asked = step_of(job, name) is not None
+        is_asked = step_of(job, name) is not None  # a question is stored as a step
         is_sent = client.run(
             lambda async_client: send(
                 async_client, lambda: async_client.task(id_), queue, name, answer

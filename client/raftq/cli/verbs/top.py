@@ -129,15 +129,17 @@ def draw(current: Sample, previous: Sample | None) -> "Table":
     return table
 
 
-def _percentile_column(sample: Sample, field: str, label: str, name: str) -> "Column":
+def _percentile_column(sample: Sample, field: str, label: str, percentile: str) -> "Column":
     """Return a column such as WAIT P95, which shows ``waited_ms.p95`` of each queue's durations."""
     from raftq.cli.columns import Column
 
     def show(queue: "Queue", _now_ms: int) -> str:
         percentiles = getattr(sample.durations.get(queue.name), field, None)
-        return "-" if percentiles is None else _format_ms(getattr(percentiles, name))
+        return "-" if percentiles is None else _format_ms(getattr(percentiles, percentile))
 
-    return Column(f"{field}.{name}", f"{label} {name.upper()}", show, right=True, spare=True)
+    return Column(
+        f"{field}.{percentile}", f"{label} {percentile.upper()}", show, right=True, spare=True
+    )
 
 
 def _rate_column(current: Sample, previous: Sample) -> "Column":

@@ -55,11 +55,11 @@ def _show(invocation: Invocation, result: "VerifyReply") -> None:
     else:
         printer.document(verification_document(result))
     different = _nodes_in_state(result, "different")
-    missing = _nodes_in_state(result, *_UNCHECKED_STATES)
+    unchecked = _nodes_in_state(result, *_UNCHECKED_STATES)
     if different:
         names = ", ".join(different)
         invocation.say(f"nodes with other data at log index {result.entry}: {names}")
-    if missing:
-        invocation.say(f"nodes that could not be checked: {', '.join(missing)}")
-    if not different and not missing:
+    if unchecked:
+        invocation.say(f"nodes that could not be checked: {', '.join(unchecked)}")
+    if not different and not unchecked:
         invocation.say(f"all nodes have the same data at log index {result.entry}")
