@@ -53,8 +53,8 @@ class ClaimDocsRequest(Document):
 class ClaimDocsReply(Answer, kw_only=True):
     """The claimed sets in the order of the request, and their docs sorted by set, secondary key and id.
 
-    If the request is repeated with the same idempotency key, the answer has those sets that have not been written
-    since.
+    If the request is repeated with the same idempotency key, the answer lacks the sets that were written after the
+    first claim.
     """
 
     sets: list[DocSet]

@@ -56,9 +56,9 @@ class Answer(Reply):
 class Task(Answer, kw_only=True):
     """A task as of the answer's log index. The value is missing if you did not ask for it.
 
-    ``claimant`` holds the task until ``at``. At version 0 no client holds it; ``claimant`` is then the client that
-    inserted it through EntroQ's protocol. A listing says in ``claimed_at`` since when the claimant has held it, unless
-    the node does not know.
+    ``claimant`` holds the task until ``at``. At version 0 no client holds it; ``claimant`` is then empty, or names the
+    client that inserted the task through EntroQ's protocol. A listing says in ``claimed_at`` since when the claimant
+    has held it, unless the node does not know.
     """
 
     id: str
@@ -124,8 +124,8 @@ class Insert(Document):
 
     Claims serve the tasks with different values of ``group`` in turn. A task keeps its group.
 
-    With ``expires_ms``, the task is deleted if no client has claimed it so long after it became ready. With ``keep_ms``, it
-    is instead moved to ``QUEUE/done/gc=0``, and deleted after that time.
+    With ``expires_ms``, the task is deleted if no client has claimed it so long after it became ready. With ``keep_ms`` too,
+    an expired task is first kept in ``QUEUE/done/gc=0`` for that time.
     """
 
     queue: QueueName

@@ -259,7 +259,7 @@ class SharedTrait(Reply, kw_only=True):
     """Something that most of the failed tasks have in common.
 
     ``kind`` says what it is: the field ``name`` of their values, their group, their worker, or that worker's host or
-    release. The node examined ``of`` failed tasks, and ``tasks`` of them have this ``value``. For comparison it
+    software release. The node examined ``of`` failed tasks, and ``tasks`` of them have this ``value``. For comparison it
     examined ``others_of`` tasks that did not fail, and ``others`` of them have the same value.
     """
 
@@ -340,7 +340,7 @@ class NeedsReply(Answer, kw_only=True):
 
 
 OTHER_CODE = "waits for a worker whose code it fits"
-"""Ends the error of a job that has not failed: a worker released it, because its program does not match the job."""
+"""The last words in the error of a job that a worker has released, because the worker's program does not match it."""
 
 ReasonCode: TypeAlias = Literal[
     "running", "ended", "failed", "after", "answer", "retry", "other_code", "delayed", "paused", "running_max",
@@ -379,10 +379,10 @@ class WorkersRequest(Document):
 class Worker(Reply, kw_only=True):
     """A client that waits for tasks of these queues at a node, or has done so within the last hour.
 
-    ``since`` is when the worker first asked for tasks, and ``asked_at`` when it last did. A claim with the
-    ``limit`` 0 counts too. ``since`` is reset when the connection ends, unless the name identifies a process, as
+    ``since`` is when the worker first asked for tasks, and ``asked_at`` when it last did. A busy worker
+    asks with ``limit`` 0. ``since`` is reset when the connection ends, unless the name identifies a process, as
     ``vm-1.4711.0123abcd`` (host, process id, random part) does. ``ended_at`` is when the worker stopped or its connection
-    broke. It then stays in the list for a day.
+    broke. Such a worker stays in the list for a day instead of an hour.
     """
 
     name: str

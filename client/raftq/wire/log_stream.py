@@ -1,8 +1,8 @@
 """Write log lines without blocking on a stalled reader.
 
 A terminal that was stopped with Ctrl-S, or a log collector that hangs, accepts no more bytes. If a node waited for it,
-it would stop serving; a worker would lose its leases. So lines that cannot be written within 20 ms are dropped. When
-the reader resumes, a warning says how many lines are missing.
+it would stop serving; a worker would lose its leases. So a line is dropped if the reader accepts nothing for 20 ms.
+When the reader resumes, a warning says how many lines are missing.
 """
 
 import logging
@@ -38,7 +38,7 @@ class LogStream:
     def write(self, text: str) -> None:
         """Write a line, or count it as dropped. Raises ``OSError`` if its reader is gone."""
         if self._dropped_lines and self._is_writable():
-            # The warning calls this method again. Resetting the count first ends that recursion.
+            # The warning may be written to this stream too. Resetting the count first ends that recursion.
             dropped, self._dropped_lines = self._dropped_lines, 0
             _log.warning("%d lines of this log are missing: its reader was too slow", dropped)
         data = (b"\n" if self._is_torn else b"") + text.encode(errors="replace")

@@ -17,6 +17,8 @@ class ClusterRequest(Document):
 class Member(Reply):
     """One node as the answering node sees it. ``lag`` is in log entries.
 
+    ``peer``, ``http`` and ``text`` are its addresses for other nodes, for HTTP and for the text protocol.
+
     A ``lost`` node has not been heard from for five seconds.
 
     A node whose ``clock`` is ``off`` does not lead; ``split`` means that no majority of the voters agrees on the time.
@@ -58,7 +60,7 @@ class ClusterReply(Reply):
     members: list[Member]
     banned: list[str] = field(default_factory=list)  # nodes that must not join
     shard: str | UnsetType = UNSET  # the shard of these nodes, if there are several shards
-    shards: dict[str, str] | UnsetType = UNSET  # the queues that each shard owns
+    shards: dict[str, str] | UnsetType = UNSET  # each shard's words, as text for people
     log_format: int = 1  # raised by ``UpgradeClusterRequest``
     # Problems of the answering node that an operator should fix soon.
     warnings: list[str] = field(default_factory=list)
@@ -66,9 +68,9 @@ class ClusterReply(Reply):
 
 
 class AddMemberRequest(Document):
-    """Add the node at ``peer`` to the cluster. It must be new and started with ``--join``.
+    """Add the node at ``peer`` to the cluster. It must be new and started with ``--join wait``.
 
-    A node that was started with an address of the cluster joins by itself. One that was started with ``--join wait``
+    A node that was started with ``--join ADDRESS`` joins by itself. One that was started with ``--join wait``
     waits for this request. The node receives the log and the state, and gets a vote when it has caught up. With
     ``voter`` false, it gets a vote only when you promote it.
     """

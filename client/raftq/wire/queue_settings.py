@@ -91,8 +91,8 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
     With ``only``, change just the settings that it names, and keep the others. A setting that ``only`` names and the
     request does not have is removed.
 
-    If several patterns match a queue, the longest one that has a field decides about this field. So queues for which a
-    longer pattern has ``"paused": false`` stay open.
+    If several patterns match a queue, the longest one that has a field decides about this field. For example, if you
+    pause ``/mail/*``, a queue stays open if a longer pattern has ``"paused": false`` for it.
 
     - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
     - ``rate`` allows a burst of one second's worth of tasks after an idle period.
@@ -117,7 +117,7 @@ class ConfigureReply(Answer, kw_only=True):
 
 
 class SettingsRequest(Document):
-    """All settings, sorted by pattern."""
+    """Ask for all settings, sorted by pattern."""
 
     consistency: Literal["linearizable", "stale"] = "linearizable"
 
@@ -129,6 +129,7 @@ class SettingsReply(Answer, kw_only=True):
 
 
 _Kind: TypeAlias = Literal["choice", "switch", "count", "rate", "duration"]
+# Every setting must have one of these annotations; otherwise importing this module raises a KeyError.
 _KINDS_BY_TYPE: Final[dict[object, _Kind]] = {
     Order | UnsetType: "choice",
     bool | UnsetType: "switch",

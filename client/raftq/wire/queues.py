@@ -53,7 +53,7 @@ class QueuesTotal(Answer, kw_only=True):
     claimed: int
     delayed: int
     failed: int  # in error queues: QUEUE/err
-    finished: int  # kept results, in QUEUE/done/gc=0
+    finished: int  # results that are kept for a while, in QUEUE/done/gc=0
     oldest_ready_at: int | None  # arrival time of the oldest task that is counted in ``ready``
 
 

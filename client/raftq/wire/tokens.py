@@ -16,7 +16,7 @@ RIGHTS: Final = ("read", "insert", "claim", "change", "delete", "admin")
 ALL_RIGHTS: Final = "all"  # shorthand for all of RIGHTS
 PREFIX: Final = "rq_"  # lets secret scanners recognize tokens in repositories and logs
 SECRET_BYTES: Final = 32
-# The tokens of single sign-on are long, but must fit into an HTTP header.
+# The longest secret that a client may present. Ours are short, but those of a single sign-on provider are not.
 SECRET_CHARS_MAX: Final = 8_000
 # The most grants (a queue pattern with its rights) of one token. Limited, because they go into log entries.
 GRANTS_MAX: Final = 64

@@ -25,7 +25,7 @@ class MemberDigest(Reply):
     - ``different``: the digest differs from that one. The node stops itself.
     - ``pending``: the node is still calculating.
     - ``silent``: the node does not answer.
-    - ``none``: the node has no digest for this entry, because it was restarted or has too many to calculate.
+    - ``none``: the node has no digest for this entry, because it was restarted or is busy with other verifications.
     """
 
     id: str
