@@ -56,7 +56,7 @@ class CertificateExpiry:
         # For each file, the function that picks the certificate whose expiry counts.
         self._selectors: dict[Path, Callable[[list[_Validity]], _Validity]] = {}
         self._selectors |= dict.fromkeys(authorities, max)
-        self._selectors |= dict.fromkeys(chains, min)
+        self._selectors |= dict.fromkeys(chains, min)  # a file that is both counts as a chain
         self._now_s = now_s
         self._signatures: dict[Path, object] = {}
         self._validities: dict[Path, _Validity] = {}

@@ -11,7 +11,7 @@ class Newcomers(Generic[T]):
     """Groups newcomers by client address, and chooses which to evict: the oldest of the address that has the most.
 
     So a program that opens many connections evicts its own, and not those of other machines. Clients behind one proxy
-    share an address, and therefore evict each other.
+    share an address, and therefore evict each other. IPv6 addresses in one /64 network count as one address.
     """
 
     def __init__(self) -> None:
@@ -31,7 +31,9 @@ class Newcomers(Generic[T]):
         self._count += 1
 
     def remove(self, item: T, address: str) -> None:
-        network = _network_of(address)
+        self._remove_from(_network_of(address), item)
+
+    def _remove_from(self, network: str, item: T) -> None:
         items = self._by_network.get(network, {})
         if item in items:
             del items[item]
@@ -43,7 +45,7 @@ class Newcomers(Generic[T]):
         """Remove and return the newcomer to evict. Raises ``ValueError`` if there is none."""
         network, items = max(self._by_network.items(), key=lambda pair: len(pair[1]))
         oldest = next(iter(items))
-        self.remove(oldest, network)  # _network_of returns a network as it is
+        self._remove_from(network, oldest)
         return oldest
 
 

@@ -161,6 +161,7 @@ class Node:
         watching = asyncio.create_task(self._watch_files())
         stack.callback(watching.cancel)
         if self._tokens is not None:
+            # Keeps the public keys up to date with which the node checks signed tokens.
             refreshing_keys = asyncio.create_task(self._tokens.signed.run())
             stack.callback(refreshing_keys.cancel)
         on_ready(facts)

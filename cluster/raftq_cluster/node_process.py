@@ -112,7 +112,7 @@ async def _serve(settings: Settings, report_error: Callable[[str, int], int]) ->
         group.create_task(announce_stop())
         try:
             node = Node(settings, stopping)
-            reload_on_hangup(node.reload, has_files=settings.has_files)
+            reload_on_hangup(node.reload, has_reloadable_files=settings.has_reloadable_files)
             await node.run(ready)
         except StartError as error:
             exit_code = report_error(error.sentence, error.exit_code)

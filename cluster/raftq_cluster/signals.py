@@ -29,8 +29,8 @@ class StopSignals:
         self._stopping = stopping
         self._monotonic = monotonic
         self._exit_process = exit_process
-        # Long ago: if the node is already stopping for another reason, the first signal ends the process.
-        self._first_signal_s = -SAME_REQUEST_S
+        # If the node is already stopping for another reason, the first signal ends the process.
+        self._first_signal_s = float("-inf")
 
     def listen(self) -> None:
         """Install the signal handlers. Call it in the running event loop."""
@@ -47,11 +47,11 @@ class StopSignals:
             self._exit_process(SIGNAL_EXIT_BASE + number)
 
 
-def reload_on_hangup(reload: Callable[[], None], *, has_files: bool) -> None:
+def reload_on_hangup(reload: Callable[[], None], *, has_reloadable_files: bool) -> None:
     """Call ``reload`` at each SIGHUP.
 
     The exception is a node that runs in a terminal and has no files to reload. It keeps the default action of SIGHUP,
     so that it exits when the terminal is closed.
     """
-    if has_files or not (sys.stdin and sys.stdin.isatty()):
+    if has_reloadable_files or not (sys.stdin and sys.stdin.isatty()):
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, reload)

@@ -102,7 +102,7 @@ class TlsListener:
         """Do the TLS handshake, and pass the connection to a new protocol."""
         try:
             async with asyncio.timeout(HANDSHAKE_S):
-                if not await self._begins_with_tls(sock):
+                if not await self._admit_if_tls(sock):
                     return
                 # From here on, the transport owns the socket and closes it.
                 await self._loop.connect_accepted_socket(
@@ -115,8 +115,11 @@ class TlsListener:
         except (OSError, TimeoutError) as error:
             self._log_throttled("a TLS handshake failed", error, client=client)
 
-    async def _begins_with_tls(self, sock: socket.socket) -> bool:
-        """Return whether the connection's first byte begins a TLS handshake. If it does not, close the socket."""
+    async def _admit_if_tls(self, sock: socket.socket) -> bool:
+        """Set the socket's options, and return whether its first byte begins a TLS handshake.
+
+        If it does not, tell the client so, and close the socket.
+        """
         is_tls = False
         try:
             sock.setblocking(False)

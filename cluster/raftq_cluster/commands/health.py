@@ -23,6 +23,7 @@ def probe(settings: Settings, path: str) -> str:
 
     Raises:
         StartError: the HTTP port in the settings is 0, so the real port is unknown.
+        OSError: a certificate or key file cannot be used.
     """
     if settings.http.port == 0:
         raise StartError("--http: with port 0, the node's address is unknown", exit_code=EXIT_USAGE)

@@ -1,6 +1,7 @@
 """``raftqd pg``: create, upgrade and inspect the tables of the PostgreSQL backend, or move from an earlier version.
 
-Each action returns the text to print. Only ``backends.postgres`` imports the database driver.
+Each action returns the text to print; :func:`script` returns the SQL for those who apply it themselves. Connections
+have the type ``Any``, because only ``backends.postgres`` may import the database driver.
 """
 
 import asyncio

@@ -67,7 +67,7 @@ def load(
     """Load and validate the settings from the file, the environment and the flags.
 
     Args:
-        flags: the command line's values by option name; None means that the flag was not given.
+        flags: the command line's values by ``Option.public_name``; None means that the flag was not given.
         environ: the process's environment; an empty variable counts as unset.
         config: the file that ``--config`` named.
         directory: where to look for ``raftq.toml`` if neither a flag nor a variable names a file.
@@ -82,7 +82,7 @@ def load(
         values[option.name] = _parse_value(option, raw, origin, strict=is_typed)
         origins[option.name] = origin
         if option.is_deprecated:
-            successor = OPTIONS[option.name]
+            successor = OPTIONS[option.name]  # a deprecated option has the name of its successor
             warnings.append(f"{origin} is now {successor.key}, a duration such as 10s")
     settings = Settings(**values)
     _check_combinations(settings, origins)
@@ -145,7 +145,7 @@ def _parse_value(option: Option, raw: Any, origin: str, *, strict: bool) -> Any:
         if option.metavar == "DURATION":
             return msgspec.convert(duration_ms(raw), option.type)
         if option.metavar == "SIZE" and isinstance(raw, str):
-            raw = _parse_size(raw)
+            return msgspec.convert(_parse_size(raw), option.type, strict=strict)
         return msgspec.convert(raw, option.type, strict=strict)
     except (msgspec.ValidationError, ValueError, AttributeError):
         # Address.parse raises the AttributeError, for a TOML value that is not a string.

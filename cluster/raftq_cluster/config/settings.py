@@ -312,7 +312,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     ] = "auto"
 
     @property
-    def has_files(self) -> bool:
+    def has_reloadable_files(self) -> bool:
         """Whether any setting names a file that the node reloads. Key and CA files come only with a certificate."""
         return bool(
             self.tokens

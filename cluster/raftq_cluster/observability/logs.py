@@ -35,7 +35,7 @@ def configure(level: str, fmt: Format = "auto", stream: TextIO | None = None) ->
         structlog.processors.StackInfoRenderer(),
         structlog.processors.format_exc_info,
     ]
-    handler = logging.StreamHandler(non_blocking(out))
+    handler = logging.StreamHandler(non_blocking(out))  # drops lines while the reader stalls
     handler.setFormatter(
         structlog.stdlib.ProcessorFormatter(
             foreign_pre_chain=shared,

@@ -17,7 +17,7 @@ INTERVAL_S: Final = 0.05
 LOGGED_DELAY_S_MIN: Final = 0.1
 # Minimum time between two such log lines.
 LOG_INTERVAL_S: Final = 1.0
-# Nothing is logged for this long after the start, while the node imports modules and reads its log.
+# Nothing is logged for this long after construction, while the node imports modules and reads its log.
 STARTUP_S: Final = 5.0
 
 

@@ -1,7 +1,7 @@
 """The metrics of a node for Prometheus: counters of requests, and the state at the moment of a scrape.
 
-The number of series is limited: only the ``QUEUES_SHOWN_MAX`` largest queues get their own label, and the others are
-added up under ``OTHER_QUEUES``. Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
+The number of series is limited: in each metric, only the ``QUEUES_SHOWN_MAX`` largest queues get their own label, and the
+others are added up under ``OTHER_QUEUES``. Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
 """
 
 import re
@@ -72,7 +72,7 @@ class Reading(NamedTuple):
     sweeps: Sweeps = Sweeps()
     # Queue name -> the values of its ``Counts``.
     work: Mapping[str, Sequence[int]] = MappingProxyType({})
-    durations: bytes = b""  # the result of ``Metrics.write_durations``
+    durations: bytes = b""  # the result of ``Metrics.render_durations``
     is_full: bool = False
     needs: Sequence[Need] = ()  # what needs attention, as the web page shows it
 
@@ -102,7 +102,7 @@ class Metrics:
         """Set the function that each scrape calls to get, for each certificate file, the seconds until it expires."""
         self._state.certificates = seconds_left
 
-    def write_durations(
+    def render_durations(
         self, waits: Mapping[str, Sequence[int]], runs: Mapping[str, Sequence[int]]
     ) -> bytes:
         """Render the histograms of wait time and run time by queue.
@@ -191,8 +191,8 @@ class _QueueCounters:
     def rows_to_export(self, queues: Mapping[str, Sequence[int]]) -> dict[str, Sequence[int]]:
         """Return the rows of counters to export, by label.
 
-        The queues with the largest first counter get their own label. That counter is the number of inserted tasks,
-        or the sum of a histogram's durations.
+        A row is either a queue's ``Counts``, which begin with the inserted tasks, or a ``TimeHistogram``, which begins
+        with the sum of the durations. The queues with the largest first counter get their own label.
         """
         # The row ``OTHERS`` of the input is already a sum of queues, so it always goes into ``OTHER_QUEUES``.
         names = nlargest(QUEUES_SHOWN_MAX, queues.keys() - {OTHERS}, lambda name: queues[name][0])
@@ -216,7 +216,7 @@ class _StateCollector(Collector):
     def __init__(self, version: str) -> None:
         self._version = version
         self.reading: Reading | None = None
-        self.certificates: Callable[[], Mapping[str, float]] = dict
+        self.certificates: Callable[[], Mapping[str, float]] = dict  # none at first
         self._work = _QueueCounters()
 
     def collect(self) -> Iterator[_Family]:

@@ -168,7 +168,7 @@ def measured(durations: dict[str, tuple[TimeHistogram, TimeHistogram]]) -> dict[
         waiting=0,
         connections=0,
         now_ms=0,
-        durations=metrics.write_durations(waits, runs),
+        durations=metrics.render_durations(waits, runs),
     )
     plain = metrics.render(reading, "")[0].decode()
     text = metrics.render(reading, "application/openmetrics-text")[0].decode()

@@ -106,13 +106,14 @@ def reserve_ports(options: DevOptions, folder: Path) -> Iterator[list[NodeLayout
     """
     requested = _requested_addresses(options)
     previous_peers = _previous_peers(folder)
-    for addresses, peer in zip(requested, previous_peers, strict=False):
+    for addresses, peer in zip(requested, previous_peers, strict=False):  # none in the first run
         addresses["peer"] = peer
     with ExitStack() as sockets:
         layouts = []
         for number, addresses in enumerate(requested):
             bound = {}
             for name, address in addresses.items():
+                # Errors name the flag that has chosen the address.
                 flag = "--data-dir" if address in previous_peers else f"--{name}"
                 sock = sockets.enter_context(_reserve(address, flag))
                 bound[name] = Address(address.host, sock.getsockname()[1])

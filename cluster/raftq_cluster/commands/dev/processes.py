@@ -19,7 +19,7 @@ from raftq_cluster.commands.dev.die_with_parent import wrap_command
 from raftq_cluster.config import EXIT_ERROR, StartError
 
 READY: Final = b"raftq ready "
-START_TIMEOUT_S: Final = 60.0  # timeout for a node to get ready; a busy machine needs a tenth of it
+START_TIMEOUT_S: Final = 60.0  # for a node to get ready; even a busy machine needs only about 6 s
 STOP_TIMEOUT_S: Final = 20.0  # time from SIGTERM to SIGKILL; longer than a node needs to drain
 LINE_BYTES_MAX: Final = 64 * 1024  # longer log lines of a child are split
 

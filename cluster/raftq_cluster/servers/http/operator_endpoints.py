@@ -76,7 +76,7 @@ async def metrics(
     largest = await _read_or_default(context, query, default=(None, []))
     _totals, queues = largest.value
     await asyncio.sleep(0)  # let other requests run, because reading queues and durations is slow
-    durations = context.metrics.write_durations(*service.durations())
+    durations = context.metrics.render_durations(*service.durations())
     await asyncio.sleep(0)
     gc = service.collector
     reading = Reading(
