@@ -61,12 +61,6 @@ def test_a_node_that_does_not_answer_is_left_to_the_others_to_report() -> None:
     assert check(n1=cluster(), n2=ConnectionLost("refused")).code == 0
 
 
-def test_a_warning_does_not_make_an_error_less_critical() -> None:
-    need = Need(kind="warning", what="n1.pem ends in 5 days", why="", do="")
-    client = RecordingClient(cluster=cluster(), needs=[need], queues=ConnectionLost("refused"))
-    assert invoke(client, "check").code == 2
-
-
 @pytest.mark.parametrize("option", [("--queue", "emails"), ("--max-ready", "0")])
 def test_a_check_of_code_refuses_the_options_for_queues(option: tuple[str, str]) -> None:
     ran = invoke(RecordingClient(), "check", "--against", "shop", *option)

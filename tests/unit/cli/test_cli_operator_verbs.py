@@ -497,5 +497,4 @@ def test_tail_goes_on_after_a_gap_that_comes_before_the_first_matching_event():
 def test_top_shows_no_growth_of_a_queue_that_did_not_fit_into_the_previous_list(monkeypatch):
     monkeypatch.setattr(top_verb, "_QUEUES_MAX", 1)
     before, now = Mock(now_ms=0, queues=[queue("a")]), Mock(now_ms=1_000, queues=[queue("b")])
-    _name, _header, show, *_ = top_verb._rate_column(now, before)
-    assert show(queue("b"), 0) == ""
+    assert top_verb._rate_column(now, before).show(queue("b"), 0) == ""

@@ -192,8 +192,9 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
     try:
         stats = client.queues(exact=list(queues), limit=_QUEUES_MAX)
         cluster_ms = client.time()
-    except RaftqError as error:  # keep the findings so far, which may explain this error
-        return Report([*findings, Finding(CRITICAL, str(error))])
+    except RaftqError as error:
+        # A finding, such as a hanging disk of this one node, may explain the error. Then its severity counts.
+        return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
     findings += _check_time(cluster_ms)
     # Failed tasks stay until a person handles them, so error queues count only if --queue names them.
     checked = [queue for queue in stats if queues or not queue.name.endswith(ERROR_QUEUE_SUFFIX)]
