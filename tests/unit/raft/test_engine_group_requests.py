@@ -11,6 +11,7 @@ from raftq_cluster.backends.raft.messages import (
     AppendEntries,
     ForwardProposals,
     HeartbeatAck,
+    ProposalsRejected,
     SnapshotChunk,
 )
 from raftq_cluster.core.outcomes import Modified
@@ -80,6 +81,22 @@ async def test_what_a_follower_forwarded_to_a_leader_that_died_is_done_once(thre
     assert [type(outcome) for outcome in told.outcomes] == [Modified, Modified]
     assert len(told.calls) == 1
     assert three["n3"].applier.machine.usage()[0] == 2
+
+
+async def test_a_late_rejection_by_the_old_leader_does_not_fail_what_the_new_one_has(three):
+    follower = three["n3"].engine
+    old_term = follower.consensus.term
+    three["n1"].engine.transfer("n2")
+    await three.pass_s(0.1)
+    assert follower.consensus.leader == "n2"
+    three.hold("n3", "n2")
+    told = three.submit("n3", put("a"))
+    await three.settle()
+    three.inject("n1", "n3", ProposalsRejected(old_term, follower.process, (1,), "unavailable", ""))
+    three.link("n3", "n2").is_held = False
+    await three.pass_s(0.1)
+    assert three["n3"].applier.machine.usage()[0] == 1
+    assert isinstance(told.outcomes[0], Modified)
 
 
 async def test_what_the_next_leader_has_already_is_not_sent_again(three):

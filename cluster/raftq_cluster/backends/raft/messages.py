@@ -152,7 +152,7 @@ class ClaimWaits(NamedTuple):
 
 
 class ProposalsRejected(NamedTuple):
-    """These proposals are not in the log and never will be. ``code`` is one of ``raftq.wire.codes``."""
+    """The leader of ``term`` will never log these proposals. ``code`` is one of ``raftq.wire.codes``."""
 
     term: int
     process: int  # as in ``ForwardProposals``

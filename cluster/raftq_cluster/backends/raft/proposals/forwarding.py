@@ -227,15 +227,15 @@ class ProposalForwarding:
                 self._forwarded_proposals.take(proposal.origin)
                 rejected.setdefault((proposal.forwarded_by, process), []).append(number)
             else:
-                self._fail_rejected([number], code, detail)
+                self._fail_rejected([number], proposal.sent_term, code, detail)
         term = self._consensus.term
         for (node, process), numbers in rejected.items():
             self._send(node, ProposalsRejected(term, process, tuple(numbers), code, detail))
 
-    def _fail_rejected(self, numbers: Sequence[int], code: str, detail: str) -> None:
+    def _fail_rejected(self, numbers: Sequence[int], term: int, code: str, detail: str) -> None:
         outcome: Outcome
         outcome = NotDone(code, detail) if code == UNAVAILABLE else Refused(code, detail)
-        for proposal in self._local_proposals.reject(numbers):
+        for proposal in self._local_proposals.reject(numbers, term):
             call_sink(proposal.sink, self._applier.index, [outcome] * len(proposal.operations))
 
     def abandon_sent(self, detail: str) -> None:
@@ -278,4 +278,4 @@ class ProposalForwarding:
 
     def _on_rejected(self, _peer: str, rejection: ProposalsRejected) -> None:
         if rejection.process == self._local_proposals.process:
-            self._fail_rejected(rejection.numbers, rejection.code, rejection.detail)
+            self._fail_rejected(rejection.numbers, rejection.term, rejection.code, rejection.detail)

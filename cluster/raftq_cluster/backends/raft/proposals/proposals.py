@@ -309,9 +309,13 @@ class LocalProposals:
             [proposal for proposal in self._sent.values() if proposal.submitted_s <= cutoff_s]
         )
 
-    def reject(self, numbers: Sequence[int]) -> list[Proposal]:
-        """Remove and return the sent proposals with these numbers, which the leader has rejected."""
-        return self._remove([self._sent[number] for number in numbers if number in self._sent])
+    def reject(self, numbers: Sequence[int], term: int) -> list[Proposal]:
+        """Remove and return the sent proposals with these numbers, which the leader of ``term`` has rejected.
+
+        A proposal that has been sent to a later leader since then stays, because that leader may log it.
+        """
+        sent = [self._sent[number] for number in numbers if number in self._sent]
+        return self._remove([proposal for proposal in sent if proposal.sent_term == term])
 
     def _remove(self, proposals: list[Proposal]) -> list[Proposal]:
         if not proposals:
