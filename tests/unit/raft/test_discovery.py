@@ -59,6 +59,13 @@ async def test_a_committed_list_replaces_an_older_one() -> None:
     assert node.searching.uncommitted.members == ()
 
 
+async def test_a_member_list_that_cannot_be_read_does_not_end_the_search() -> None:
+    node = Asking()
+    node.lists = {"n2:1": ((), 9, True), "n3:1": (members("n1", "n4"), 8, True)}
+    await node.search()
+    assert ids(node.searching.known.members) == ["n1", "n4"]
+
+
 async def test_lists_that_may_not_be_committed_are_rumours_and_all_count() -> None:
     node = Asking()
     node.lists = {

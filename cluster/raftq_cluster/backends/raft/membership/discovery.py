@@ -9,6 +9,7 @@ members. A wrong address does no harm, because the handshake checks which node a
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 
@@ -25,6 +26,7 @@ from raftq_cluster.backends.raft.membership.join_messages import (
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster, Plan
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
+from raftq_cluster.codec.errors import CodecError
 
 # Seconds without a leader before the first search, and between searches.
 LEADERLESS_S: Final = 3
@@ -96,14 +98,14 @@ class PeerDiscovery:
         uncommitted_lists: list[Configuration] = []
         try:
             for address in self._addresses_to_ask(members):
-                answer = await self._identify(address)
-                if answer is None:
+                identified = await self._identify(address)
+                if identified is None:
                     continue
+                answer, listed = identified
                 if is_removed(answer, self._identity, config_index):
                     self._fail(removed_message(self._identity.node_id, self._identity.cluster_id))
                     return
                 if answer.index > config_index:
-                    listed = Configuration(decode_members(answer.members), answer.index)
                     self._record_newer_list(listed, is_committed=answer.is_committed)
                     if not answer.is_committed:
                         uncommitted_lists.append(listed)
@@ -124,14 +126,12 @@ class PeerDiscovery:
             self._uses_hints = not self._uses_hints
             self._on_peers_changed()
 
-    async def _identify(self, address: str) -> FormedNode | None:
-        """Return the answer of the node at ``address``; None if it does not answer or is not in this cluster."""
-        try:
+    async def _identify(self, address: str) -> tuple[FormedNode, Configuration] | None:
+        """Return the answer of a node and its member list; None without a readable answer from this cluster."""
+        with suppress(PeerRequestError, PeerError, CodecError):
             answer = decode_answer(await self._ask(address, encode(IdentifyRequest()), ASK_S))
-        except (PeerRequestError, PeerError):
-            return None
-        if isinstance(answer, FormedNode) and answer.cluster_id == self._identity.cluster_id:
-            return answer
+            if isinstance(answer, FormedNode) and answer.cluster_id == self._identity.cluster_id:
+                return answer, Configuration(decode_members(answer.members), answer.index)
         return None
 
     def _record_newer_list(self, listed: Configuration, *, is_committed: bool) -> None:
