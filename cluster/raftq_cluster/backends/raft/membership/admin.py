@@ -6,6 +6,7 @@ node. Every step is idempotent, so an operator can repeat an interrupted command
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, Final, Literal
 
 from raftq_cluster.backends.api import (
@@ -37,6 +38,7 @@ from raftq_cluster.backends.raft.membership.join_messages import (
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import Network, PeerError, PeerRequestError
+from raftq_cluster.config import StartError
 
 ASK_S: Final = 3.0  # timeout of one request to another node
 # How long one replace command waits for the new node to catch up. It is less than the client's timeout of ten seconds;
@@ -98,8 +100,7 @@ class ClusterAdmin:
         removed = asyncio.ensure_future(self._wait_until_removed())
         try:
             await asyncio.wait([removing, removed], return_when=asyncio.FIRST_COMPLETED)
-            if not removed.done():
-                removing.result()
+            (removed if removed.done() else removing).result()  # raises the error, if any
         finally:
             removing.cancel()
             removed.cancel()
@@ -111,12 +112,10 @@ class ClusterAdmin:
         while True:
             await asyncio.sleep(_REMOVAL_POLL_S)
             for peer in others:
-                try:
+                with suppress(RpcError, StartError):  # no answer, or an unreadable member list
                     answer = await self._request(peer, IdentifyRequest())
-                except RpcError:
-                    continue
-                if is_removed(answer, self._identity, engine.config_index):
-                    return
+                    if is_removed(answer, self._identity, engine.config_index):
+                        return
 
     async def _add(self, change: AddMember) -> None:
         # Every node begins as a learner. The leader promotes one that ``is_joining`` when it has caught up.
