@@ -1,6 +1,13 @@
-"""The *plan* of a node: how its flags tell it to find its cluster. ``bootstrap`` carries the plan out. Pure."""
+"""The *plan* of a node: how its flags tell it to find its cluster. Pure.
 
-from collections.abc import Iterable, Mapping
+    neither flag                         ``Standalone``
+    --initial-cluster, perhaps --join    ``InitialCluster``
+    only --join                          ``JoinCluster``
+
+``bootstrap`` carries the plan out if the data directory is new. A directory that has a member list keeps that list.
+"""
+
+from collections.abc import Mapping
 from typing import NamedTuple, TypeAlias
 
 from raftq_cluster.backends.raft.log_entries import Members
@@ -40,45 +47,49 @@ def may_join(plan: Plan) -> bool:
 
 
 def choose_node_id(plan: Plan, configured_id: str, peer: str, generated_id: str) -> str:
-    """Return the id of a new node whose address is ``peer``: ``configured_id`` if it is set.
+    """Return the id of a new node: ``configured_id``, else its name in ``--initial-cluster``, else ``generated_id``.
 
-    Otherwise an initial cluster must list that address, and gives the id. With any other plan it is ``generated_id``.
+    ``peer`` is the node's address, by which that name is found.
 
     Raises:
-        StartError: an initial cluster has no node of that name or address.
+        StartError: ``--initial-cluster`` does not list this node. With a configured id and ``--join``, it need not.
     """
     if not isinstance(plan, InitialCluster):
         return configured_id or generated_id
-    names = [name for name, address in plan.addresses.items() if address == peer]
-    if not configured_id and not names:
-        raise StartError(
-            f"--initial-cluster has no node at {peer}, where this one is reached:"
-            " give its name with --node-id, or its address with --peer-advertise"
-        )
-    if configured_id and configured_id not in plan.addresses and not plan.join:
+    if configured_id:
+        if configured_id in plan.addresses or plan.join:
+            return configured_id
         known = ", ".join(sorted(plan.addresses))
         raise StartError(
             f"--node-id: {configured_id} is not a node of --initial-cluster, which has {known}"
         )
-    return configured_id or names[0]
+    for name, address in plan.addresses.items():
+        if address == peer:
+            return name
+    raise StartError(
+        f"--initial-cluster has no node at {peer}, where this one is reached:"
+        " give its name with --node-id, or its address with --peer-advertise"
+    )
 
 
 def check_plan(plan: Plan, node_id: str, members: Members) -> None:
-    """Check the plan against the members stored in the directory, which otherwise take precedence over the plan.
+    """Raise ``StartError`` if the plan names other nodes, but the stored ``members`` are only this node.
 
-    Raises:
-        StartError: the plan names other nodes, but the directory already holds a cluster of only this node.
+    The node would ignore the flag and serve alone, while the operator takes it for a part of the other cluster.
+
+    Both flags together are allowed, because then all nodes can share their flags, as on Kubernetes. If this node is the
+    last one left, for example after ``force-new-cluster``, the others start empty and join it.
     """
-    stored_others = [member.id for member in members if member.id != node_id]
-    planned_others: Iterable[str] = ()
-    # With join addresses, being alone is valid: the others find this cluster and join it, as after losing their data.
-    if isinstance(plan, InitialCluster) and not plan.join:
-        planned_others = [name for name in plan.addresses if name != node_id]
-    elif isinstance(plan, JoinCluster):
-        planned_others = plan.addresses
-    if planned_others and not stored_others:
-        flag = "--initial-cluster" if isinstance(plan, InitialCluster) else "--join"
-        raise StartError(
-            f"{flag}: this data directory is a cluster of its own already, with node {node_id} as"
-            " its only member; start it without this flag, and add new nodes with --join"
-        )
+    if any(member.id != node_id for member in members):
+        return
+    if isinstance(plan, JoinCluster) and plan.addresses:
+        raise _already_a_cluster("--join", node_id)
+    if isinstance(plan, InitialCluster) and not plan.join and set(plan.addresses) - {node_id}:
+        raise _already_a_cluster("--initial-cluster", node_id)
+
+
+def _already_a_cluster(flag: str, node_id: str) -> StartError:
+    return StartError(
+        f"{flag}: this data directory is a cluster of its own already, with node {node_id} as"
+        " its only member; start it without this flag, and add new nodes with --join"
+    )
