@@ -206,7 +206,7 @@ class Probes:
 def probing() -> Iterator[None]:
     """Have a probe in each node that starts in this simulation. Saves looking at the library anew."""
     library = pysyncobj_overrides.installed_library()
-    serve = RaftNode._serve
+    serve = RaftNode._start
 
     async def watched(running: RaftNode) -> None:
         node: Any = running._network.process.node  # type: ignore[attr-defined]
@@ -215,7 +215,7 @@ def probing() -> Iterator[None]:
 
     with ExitStack() as stack:
         patch = mock.patch.object
-        stack.enter_context(patch(RaftNode, "_serve", watched))
+        stack.enter_context(patch(RaftNode, "_start", watched))
         stack.enter_context(patch(pysyncobj_overrides, "installed_library", return_value=library))
         stack.enter_context(patch(young_collector, "gc"))  # the garbage is the simulation's
         stack.enter_context(patch(digest, "canonical_bytes", Packing().pack))

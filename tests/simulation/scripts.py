@@ -143,9 +143,9 @@ async def members_change_one_at_a_time() -> str:
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
     group.isolate("n1")
-    engine.propose(_list_of(group.members[:2]))
+    engine.append_config(_list_of(group.members[:2]))
     try:
-        engine.propose(_list_of(group.members[:1]))
+        engine.append_config(_list_of(group.members[:1]))
     except ConfigChangeRefusedError:
         return ""
     finally:
@@ -157,7 +157,7 @@ async def members_are_those_of_the_log() -> str:
     """A node restarts with a member list in its log that is not applied yet."""
     group = EngineGroup(3)
     engine = (await group.elect("n1")).engine
-    engine.propose(_list_of((*group.members, _LEARNER)))
+    engine.append_config(_list_of((*group.members, _LEARNER)))
     await group.settle()
     again = group.add("n1", await group.kill("n1"))
     names = [member.id for member in again.engine.members]
@@ -325,7 +325,9 @@ def _snapshot_of_a_leader_that_is_cut_off() -> list[str]:
     engine, upkeep = leader.engine, leader.running._compactor
     upkeep._limits = upkeep._limits._replace(bytes_between_min=0)
     upkeep._last_bytes = 0
-    leader.process.deliver(lambda: engine.propose(_list_of((*engine.members, _LEARNER))) and None)
+    leader.process.deliver(
+        lambda: engine.append_config(_list_of((*engine.members, _LEARNER))) and None
+    )
     leader.process.deliver(upkeep.consider)
     world.run_until(3.3)
     leader.kill("killed")

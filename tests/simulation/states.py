@@ -41,7 +41,7 @@ _RUNNING: Final[dict[str, Callable[[Any], bool]]] = {
     "snapshotting": _is_snapshotting,
     "sending": _is_sending,
     "installing": _is_installing,
-    "transferring": lambda node: node.engine.is_transferring,
+    "transferring": lambda node: bool(node.engine.transfer.transferee),
     "changing": _is_changing,
     "forwarding": lambda node: not node.engine._forwarding.is_idle,
 }

@@ -17,7 +17,7 @@ DIRECTORY: Final = Path("/node")
 IDENTITY: Final = b"c1/n1"
 NAMES: Final = (None, "n1", "n2", "n" * 64, "\u00e9" * 32)
 WITNESS: Final = DIRECTORY / "witness"
-VOTES: Final = DIRECTORY / hard_state.FILE_NAME
+VOTES: Final = DIRECTORY / hard_state.HARD_STATE_NAME
 
 
 def fuzz(data: bytes) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from raftq_cluster.backends.raft.storage.data_dir import COPY_REPORT_NAME
+from raftq_cluster.backends.raft.storage.data_dir import OLDER_COPY_REPORT_NAME
 from tests.simulation.faults.scene import Scene
 from tests.simulation.node import SimNode
 from tests.simulation.states import states_of
@@ -122,7 +122,7 @@ def put_back(scene: Scene, chance: Random) -> None:
         node.kill("killed, to be damaged")
         node.disk._directories = kept
         node.disk.cut_power(chance.choice(_LOSSES))  # the copy was made of a running node
-        node.may_run = lambda: COPY_REPORT_NAME in _names(node) or do_remember()
+        node.may_run = lambda: OLDER_COPY_REPORT_NAME in _names(node) or do_remember()
         _damaged(scene, chance, node, "an older copy was put back")
 
     scene.later(chance.uniform(2.0, 15.0), restore)
@@ -134,7 +134,7 @@ def _run_while_remembered(scene: Scene, node: SimNode, running: Any) -> None:
 
     def may_run() -> bool:
         others = [other for other in scene.members() if other is not node]
-        return COPY_REPORT_NAME in _names(node) or all(
+        return OLDER_COPY_REPORT_NAME in _names(node) or all(
             _remembers(other, data_dir_id, end) for other in others
         )
 

@@ -32,16 +32,16 @@ class OneOfThree:
         self.watch.engine = SimpleNamespace(
             members=members,
             consensus=self.consensus,
-            is_leader=False,
-            hand_over=self.hand_over,
+            is_established_leader=False,
+            transfer=SimpleNamespace(hand_over=self.hand_over),
         )
 
     def lead(self):
-        self.consensus.is_leader = self.watch.engine.is_leader = True
+        self.consensus.is_leader = self.watch.engine.is_established_leader = True
 
     def hand_over(self, fits, lag_max):
-        transfer = LeaderTransfer(self.consensus, None, None, None)
-        self.transfers += filter(None, [transfer.candidate(fits, lag_max)])
+        transfer = LeaderTransfer(self.consensus, None, None, lambda: None, lambda: 0.0)
+        self.transfers += filter(None, [transfer.hand_over(fits, lag_max)])
 
     def pass_s(self, seconds):
         self.seconds += seconds

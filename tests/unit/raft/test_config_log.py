@@ -88,11 +88,13 @@ def test_what_is_forgotten_of_the_past_changes_nothing(disk):
 
 def test_lists_that_a_cut_may_put_in_force_again_are_told_until_the_last_one_is_applied(disk):
     told = []
-    log = ConfigLog(disk, TWO, lambda: told.append([listed.log_index for listed in log.lists]))
+    log = ConfigLog(
+        disk, TWO, lambda: told.append([listed.log_index for listed in log.member_lists])
+    )
     log.append(1, NOOP)
     log.append(1, config_command(ME))
-    assert [listed.members for listed in log.lists] == [TWO, ME]
+    assert [listed.members for listed in log.member_lists] == [TWO, ME]
     log.forget_before(1)
     log.forget_before(2)
-    assert [listed.members for listed in log.lists] == [ME]
+    assert [listed.members for listed in log.member_lists] == [ME]
     assert told == [[0, 2], [2]]

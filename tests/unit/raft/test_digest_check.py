@@ -20,7 +20,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.backends.raft.checks import digest_check
 from raftq_cluster.backends.raft.messages import StateDigest, StateDigestRequest
-from raftq_cluster.backends.raft.storage.data_dir import REPORT_NAME
+from raftq_cluster.backends.raft.storage.data_dir import DIVERGED_REPORT_NAME
 from raftq_cluster.core.operations import Verify
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots import digest
@@ -83,7 +83,7 @@ async def test_a_state_that_only_a_digest_can_tell_apart_stops_its_node(three):
     assert states(found) == {**dict.fromkeys(three.backends, SAME), odd: DIFFERENT}
     await three.until(lambda: bool(three.fatal[odd]))
     assert f"differs from that of a majority at entry {found.entry}" in three.fatal[odd][0]
-    report = three.disks[odd].content(DIRECTORY / REPORT_NAME).decode()
+    report = three.disks[odd].content(DIRECTORY / DIVERGED_REPORT_NAME).decode()
     assert "digest of the whole state" in report
     assert not any(three.fatal[node_id] for node_id in three.backends if node_id != odd)
 

@@ -52,18 +52,21 @@ async def test_a_committed_list_replaces_an_older_one() -> None:
     node = Asking()
     node.lists = {"n2:1": (members("n1", "n2", "n4"), 9, True), "n3:1": (members("n1"), 8, True)}
     await node.search()
-    assert (ids(node.searching.known.members), node.searching.known.log_index) == (
+    assert (
+        ids(node.searching.committed_list.members),
+        node.searching.committed_list.log_index,
+    ) == (
         ["n1", "n2", "n4"],
         9,
     )
-    assert node.searching.uncommitted.members == ()
+    assert node.searching.uncommitted_members.members == ()
 
 
 async def test_a_member_list_that_cannot_be_read_does_not_end_the_search() -> None:
     node = Asking()
     node.lists = {"n2:1": ((), 9, True), "n3:1": (members("n1", "n4"), 8, True)}
     await node.search()
-    assert ids(node.searching.known.members) == ["n1", "n4"]
+    assert ids(node.searching.committed_list.members) == ["n1", "n4"]
 
 
 async def test_lists_that_may_not_be_committed_are_rumours_and_all_count() -> None:
@@ -73,9 +76,9 @@ async def test_lists_that_may_not_be_committed_are_rumours_and_all_count() -> No
         "n3:1": (members("n1", "n3", "n5"), 7, False),
     }
     await node.search()
-    uncommitted = node.searching.uncommitted
+    uncommitted = node.searching.uncommitted_members
     assert (ids(uncommitted.members), uncommitted.log_index) == (["n1", "n2", "n3", "n4", "n5"], 9)
-    assert node.searching.known.log_index == 0
+    assert node.searching.committed_list.log_index == 0
 
 
 async def test_silence_ends_no_rumour_and_other_lists_do() -> None:
@@ -84,15 +87,15 @@ async def test_silence_ends_no_rumour_and_other_lists_do() -> None:
     await node.search()
     node.lists = {}
     await node.search()
-    assert ids(node.searching.uncommitted.members) == ["n1", "n2", "n4"]
+    assert ids(node.searching.uncommitted_members.members) == ["n1", "n2", "n4"]
     node.lists = {"n2:1": (members("n1", "n2", "n5"), 8, False)}
     await node.search()
-    assert ids(node.searching.uncommitted.members) == ["n1", "n2", "n5"]
+    assert ids(node.searching.uncommitted_members.members) == ["n1", "n2", "n5"]
 
 
 async def test_what_the_log_has_already_is_no_rumour() -> None:
     node = Asking()
     node.lists = {"n2:1": (members("n1", "n2", "n4"), 5, False)}
     await node.search()
-    assert node.searching.uncommitted.members == ()
+    assert node.searching.uncommitted_members.members == ()
     assert not node.failed

@@ -6,7 +6,7 @@ from tests.support.raft_cluster import RaftCluster
 from tests.support.raft_node import DIRECTORY
 from tests.support.raft_operations import put
 
-from raftq_cluster.backends.raft.storage.data_dir import REPORT_NAME
+from raftq_cluster.backends.raft.storage.data_dir import DIVERGED_REPORT_NAME
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Modified
 
@@ -20,14 +20,14 @@ async def test_the_odd_one_leaves_a_report_and_stops_and_the_others_go_on(three)
     await three.until(lambda: bool(three.fatal[odd]))
     (sentence,) = three.fatal[odd]
     assert f"the state of node {odd} differs" in sentence
-    assert str(DIRECTORY / REPORT_NAME) in sentence
-    report = three.disks[odd].content(DIRECTORY / REPORT_NAME).decode()
+    assert str(DIRECTORY / DIVERGED_REPORT_NAME) in sentence
+    report = three.disks[odd].content(DIRECTORY / DIVERGED_REPORT_NAME).decode()
     assert all(f"  {node_id}  " in report for node_id in three.backends)
     await three.end(odd)
     assert isinstance((await three.do(three.leader(), put("b")))[0], Modified)
     with pytest.raises(StartError, match="its state differed"):
         await three.start(odd)
-    three.disks[odd].unlink(DIRECTORY / REPORT_NAME)  # told so by hand
+    three.disks[odd].unlink(DIRECTORY / DIVERGED_REPORT_NAME)  # told so by hand
     await three.backends.pop(odd).stop()
     await three.start(odd)  # what was planted was in memory only
     await three.until(lambda: three.running(odd).hash_check.verified_index > 0)
@@ -38,7 +38,7 @@ async def test_a_report_that_cannot_be_written_keeps_nobody_from_stopping(three)
     odd = three.follower()
     plant(three.running(odd).applier, "does not modify")
     three.running(odd)._files.data_dir.close()
-    three.disks[odd].make_directory(DIRECTORY / f"{REPORT_NAME}.new")
+    three.disks[odd].make_directory(DIRECTORY / f"{DIVERGED_REPORT_NAME}.new")
     await three.do(three.leader(), put("a"))
     await three.until(lambda: bool(three.fatal[odd]))
     assert f"the state of node {odd} differs" in three.fatal[odd][0]

@@ -366,7 +366,7 @@ async def test_a_new_leader_leads_only_when_its_vote_is_on_disk(three):
 
 async def test_the_leadership_moves_to_the_heir_without_a_pause(three):
     told = three.submit("n1", put("a"))
-    three["n1"].engine.transfer("n2")
+    three["n1"].engine.transfer.begin("n2")
     await three.settle()
     await three.pass_s(0.1)
     assert three.leader.id == "n2"
@@ -416,7 +416,7 @@ async def test_who_lacks_too_much_of_the_log_is_no_heir_for_whom_appending_stops
 
 async def test_a_transfer_to_a_node_that_is_gone_is_given_up(three):
     three.hold("n1", "n2")
-    three["n1"].engine.transfer("n2")
+    three["n1"].engine.transfer.begin("n2")
     told = three.submit("n1", put("a"))
     await three.settle()
     assert told.calls == []

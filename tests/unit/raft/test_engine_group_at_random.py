@@ -118,10 +118,10 @@ class Life:
 
     async def transfer(self):
         leader = self.group.leader
-        if leader is not None and leader.engine.is_leader:
+        if leader is not None and leader.engine.is_established_leader:
             transferee = leader.engine.consensus.best_transferee()
             if transferee:
-                leader.engine.transfer(transferee)
+                leader.engine.transfer.begin(transferee)
 
     async def step(self):
         work = (self.insert, self.insert, self.claim, self.delete, self.read)

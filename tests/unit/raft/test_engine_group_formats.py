@@ -16,7 +16,7 @@ NEW = {"n1": LATER_FORMATS, "n2": LATER_FORMATS}
 async def raised(group, leader="n1"):
     """Have the leader write the later format, whoever reads it."""
     await group.elect(leader)
-    group[leader].engine.propose(format_command(LATER))
+    group[leader].engine.append_config(format_command(LATER))
     await group.pass_s(0.3)
 
 
@@ -51,7 +51,7 @@ async def test_behind_the_entry_that_says_so_all_is_written_and_read_in_the_late
 async def test_the_next_leader_goes_on_in_the_format_of_the_log():
     group = EngineGroup(3, formats={**NEW, "n3": LATER_FORMATS})
     await raised(group)
-    group["n1"].engine.transfer("n2")
+    group["n1"].engine.transfer.begin("n2")
     await group.pass_s(0.3)
     assert group.leader.id == "n2"
     await put_one(group, "n2", "a")
@@ -80,7 +80,7 @@ async def test_a_format_of_which_only_a_lost_leader_knew_is_not_in_force():
     group = EngineGroup(3, formats=NEW)
     await group.elect("n1")
     group.isolate("n1")
-    group["n1"].engine.propose(format_command(LATER))
+    group["n1"].engine.append_config(format_command(LATER))
     group.submit("n1", put("lost"))
     await group.until(lambda: group.leader.id != "n1")
     group.heal()

@@ -86,7 +86,7 @@ async def test_what_a_follower_forwarded_to_a_leader_that_died_is_done_once(thre
 async def test_a_late_rejection_by_the_old_leader_does_not_fail_what_the_new_one_has(three):
     follower = three["n3"].engine
     old_term = follower.consensus.term
-    three["n1"].engine.transfer("n2")
+    three["n1"].engine.transfer.begin("n2")
     await three.pass_s(0.1)
     assert follower.consensus.leader == "n2"
     three.hold("n3", "n2")

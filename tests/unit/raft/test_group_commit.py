@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from tests.support.raft_operations import put
 
-from raftq_cluster.backends.raft.pacing import PAUSE_MAX, GroupCommit
+from raftq_cluster.backends.raft.pacing import BACKOFF_ENTRIES_MAX, GroupCommit
 from raftq_cluster.backends.raft.proposals.proposals import (
     ENTRY_OPERATIONS_MAX,
     ProposalQueue,
@@ -39,14 +39,14 @@ class Leader:
         self.ask(4)
         self.commit()
         self.ask(1)
-        assert self.group.is_waiting()
+        assert self.group.keep_waiting()
         self.now_s += 0.001
-        assert not self.group.is_waiting()
+        assert not self.group.keep_waiting()
         self.queue.take_all()
 
     def entries_that_do_not_wait(self):
         count = 0
-        while not self.group.answers_first:
+        while not self.group.waits_for_clients:
             self.group.note_appended(1)
             count += 1
         return count
@@ -57,16 +57,16 @@ async def test_an_entry_waits_for_most_of_the_clients_that_were_just_answered():
     leader.ask(8)
     leader.commit()
     leader.ask(6)
-    assert leader.group.is_waiting()
+    assert leader.group.keep_waiting()
     leader.ask(1)
-    assert not leader.group.is_waiting()
+    assert not leader.group.keep_waiting()
 
 
 async def test_a_client_that_is_alone_never_waits():
     leader = Leader()
     for _ in range(3):
         leader.ask(1)
-        assert not leader.group.is_waiting()
+        assert not leader.group.keep_waiting()
         leader.commit()
 
 
@@ -75,11 +75,11 @@ async def test_an_entry_waits_no_longer_than_the_last_one_took():
     leader.ask(8)
     leader.commit()
     leader.ask(1)
-    assert leader.group.is_waiting()
+    assert leader.group.keep_waiting()
     await asyncio.wait_for(leader.rung.wait(), 10.0)
-    assert leader.group.is_waiting()  # the timer was early
+    assert leader.group.keep_waiting()  # the timer was early
     leader.now_s += 0.001
-    assert not leader.group.is_waiting()
+    assert not leader.group.keep_waiting()
 
 
 async def test_a_full_entry_does_not_wait():
@@ -87,7 +87,7 @@ async def test_a_full_entry_does_not_wait():
     leader.ask(8)
     leader.commit()
     leader.ask(1, ENTRY_OPERATIONS_MAX)
-    assert not leader.group.is_waiting()
+    assert not leader.group.keep_waiting()
 
 
 async def test_entries_soon_stop_to_wait_for_clients_that_do_not_ask_again():
@@ -99,7 +99,7 @@ async def test_entries_soon_stop_to_wait_for_clients_that_do_not_ask_again():
     for _ in range(9):
         leader.wait_in_vain()
         count = leader.entries_that_do_not_wait()
-    assert count == PAUSE_MAX
+    assert count == BACKOFF_ENTRIES_MAX
 
 
 async def test_an_insert_soon_stops_to_wait_for_a_worker_that_waits_for_its_task():
@@ -107,9 +107,9 @@ async def test_an_insert_soon_stops_to_wait_for_a_worker_that_waits_for_its_task
     leader.ask(2)  # the end of a task, and a claim that finds no other one
     leader.commit()
     leader.ask(1)
-    assert leader.group.is_waiting()
+    assert leader.group.keep_waiting()
     leader.now_s += 0.001
-    assert not leader.group.is_waiting()
+    assert not leader.group.keep_waiting()
     assert leader.entries_that_do_not_wait() == 1
 
 
@@ -117,12 +117,12 @@ async def test_entries_wait_again_once_clients_ask_again_at_once():
     leader = Leader()
     for _ in range(5):
         leader.wait_in_vain()
-    while not leader.group.answers_first:
+    while not leader.group.waits_for_clients:
         leader.ask(8)
         leader.group.note_appended(len(leader.queue.take_entry()))
     leader.now_s += 0.001
     leader.group.note_answered()
     for _ in range(5):
         leader.ask(8)
-        assert not leader.group.is_waiting()
+        assert not leader.group.keep_waiting()
         leader.commit()

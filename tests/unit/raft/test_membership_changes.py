@@ -61,7 +61,7 @@ async def test_a_change_that_the_next_leader_keeps_is_reported_as_done(
     three: EngineGroup, polls: asyncio.Event
 ) -> None:
     change = await add_at_n1(three)
-    three["n1"].engine.transfer("n2")
+    three["n1"].engine.transfer.begin("n2")
     await three.until(lambda: three["n1"].engine.consensus.leader == "n2")
     polls.set()
     await change

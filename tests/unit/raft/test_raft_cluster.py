@@ -274,7 +274,7 @@ async def test_a_leader_that_an_uncommitted_list_has_removed_cuts_it(three):
     engine._config_log.append(engine.core.term, config_command(others))
     await three.end(follower)
     await three.running(leader).membership.request_change("transfer", transferee)
-    await three.until(lambda: three.running(transferee).engine.is_leader)
+    await three.until(lambda: three.running(transferee).engine.is_established_leader)
     await three.start(follower)
     await three.until(lambda: three.backends[follower].status().ready)
     assert transferee in three.running(follower).engine.consensus.voters
@@ -292,7 +292,7 @@ async def test_the_leadership_is_moved_on_request_through_any_node(three):
     leader = three.leader()
     transferee, other = [node_id for node_id in three.backends if node_id != leader]
     await three.running(other).membership.request_change("transfer", transferee)
-    await three.until(lambda: three.running(transferee).engine.is_leader)
+    await three.until(lambda: three.running(transferee).engine.is_established_leader)
 
 
 async def test_a_change_that_would_lose_the_majority_is_refused(three):
@@ -442,7 +442,7 @@ async def test_a_leader_goes_on_if_all_disks_hang(three):
         three.hanging[node_id] = []
     written = asyncio.create_task(three.do(leader, put("a")))
     await three.until(lambda: three.running(leader).statuses.disk_hangs)
-    assert not three.running(leader).engine.is_transferring
+    assert not three.running(leader).engine.transfer.transferee
     for node_id in three.backends:
         three.mend_disk(node_id)
     await written
@@ -458,7 +458,7 @@ async def test_a_leader_goes_on_where_nobody_has_room(three):
     await three.until(lambda: not any(map(running.statuses.has_room, others)))
     three.disks[leader].room_bytes = 1_000
     await three.until(lambda: running.statuses.is_full)
-    assert not running.engine.is_transferring
+    assert not running.engine.transfer.transferee
     await three.do(leader, put("a"))
     assert three.leader() == leader
 
@@ -470,7 +470,7 @@ async def test_a_full_leader_does_not_stop_appending_for_an_heir_that_is_far_beh
     leader = three.leader()
     three.disks[leader].room_bytes = 1_000
     await three.until(lambda: three.running(leader).statuses.is_full)
-    assert not three.running(leader).engine.is_transferring
+    assert not three.running(leader).engine.transfer.transferee
     await three.do(leader, put("a"))
     assert three.leader() == leader
 

@@ -10,9 +10,9 @@ import pytest
 from tests.support.virtual_disk import Fault, Loss, PowerCut, VirtualDisk
 
 from raftq_cluster.backends.raft.storage.data_dir import (
+    DIVERGED_REPORT_NAME,
     IDENTITY_NAME,
     LOCK_NAME,
-    REPORT_NAME,
     DataDir,
     NodeIdentity,
 )
@@ -274,13 +274,13 @@ def test_an_identity_that_cannot_be_written_leaves_the_directory_new(
 @pytest.mark.parametrize("loss", list(Loss))
 def test_nobody_starts_on_a_condemned_directory_until_the_report_is_removed(loss: Loss) -> None:
     disk = established()
-    assert DataDir.open(disk, DATA).mark_unusable("why") == DATA / REPORT_NAME
+    assert DataDir.open(disk, DATA).mark_unusable("why") == DATA / DIVERGED_REPORT_NAME
     disk.cut_power(loss)
     for _ in range(2):  # and the refusal keeps no lock
-        with pytest.raises(DivergedError, match=REPORT_NAME):
+        with pytest.raises(DivergedError, match=DIVERGED_REPORT_NAME):
             DataDir.open(disk, DATA)
-    assert disk.content(DATA / REPORT_NAME) == b"why"
-    disk.unlink(DATA / REPORT_NAME)
+    assert disk.content(DATA / DIVERGED_REPORT_NAME) == b"why"
+    disk.unlink(DATA / DIVERGED_REPORT_NAME)
     assert DataDir.open(disk, DATA).identity == N1
 
 
@@ -296,6 +296,6 @@ def test_a_report_is_there_whole_or_not_at_all(loss: Loss) -> None:
         try:
             DataDir.open(disk, DATA).mark_unusable("again")
         except DivergedError:
-            assert disk.content(DATA / REPORT_NAME) == b"why"
+            assert disk.content(DATA / DIVERGED_REPORT_NAME) == b"why"
         else:
-            assert disk.content(DATA / REPORT_NAME) == b"again"
+            assert disk.content(DATA / DIVERGED_REPORT_NAME) == b"again"

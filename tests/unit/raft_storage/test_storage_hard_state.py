@@ -15,13 +15,17 @@ from raftq_cluster.backends.raft.storage.errors import (
     StorageFailedError,
     StorageFullError,
 )
-from raftq_cluster.backends.raft.storage.hard_state import FILE_NAME, NAME_BYTES_MAX, HardStateFile
+from raftq_cluster.backends.raft.storage.hard_state import (
+    HARD_STATE_NAME,
+    NAME_BYTES_MAX,
+    HardStateFile,
+)
 
 VECTORS = json.loads(
     (Path(__file__).parents[2] / "vectors" / "raft_storage.json").read_text("utf-8")
 )
 DATA = Path("/data")
-PATH = DATA / FILE_NAME
+PATH = DATA / HARD_STATE_NAME
 BLOCK_BYTES = 4096
 STATE_BYTES = 93
 
@@ -217,10 +221,10 @@ def test_a_vote_file_of_the_first_version_can_be_read() -> None:
 def test_a_creation_that_was_cut_off_is_repeated() -> None:
     disk = VirtualDisk()
     disk.make_directory(DATA)
-    disk.replace(DATA / f"{FILE_NAME}.new", b"half")
+    disk.replace(DATA / f"{HARD_STATE_NAME}.new", b"half")
     hard_state = HardStateFile.create(disk, DATA, b"c1/n1", count(1).__next__)
     assert state(hard_state) == (0, None)
-    assert disk.names(DATA) == [FILE_NAME]
+    assert disk.names(DATA) == [HARD_STATE_NAME]
 
 
 def test_a_vote_that_finds_the_disk_full_is_written_later() -> None:

@@ -105,8 +105,9 @@ class RaftBackend:
         """Finish the submitted operations and close the node. Idempotent."""
         if self._node is not None and not self._is_stopped:
             self._is_stopped = True
-            if self._node.engine.claims.have_waited:
-                # Entries on their way may hand tasks to claims that waited here. A tick is applied after all of them.
+            if self._node.engine.claims.has_ever_waited:
+                # The leader may have logged claims that waited here. Apply those entries first, so that the service
+                # gets their tasks and can release them. A tick is applied after all of them.
                 with suppress(TimeoutError, StoppedError):
                     async with asyncio.timeout(LAST_ENTRY_S):
                         await self._tick()
@@ -222,7 +223,7 @@ class RaftBackend:
             await self._tick()
 
     async def _tick(self) -> None:
-        """Log a ``Tick``, which advances the machine's time. Raise ``StoppedError`` unless it is applied in time."""
+        """Log a ``Tick``, which advances the machine's time. Raise ``StoppedError`` if it fails for any reason."""
         _, (outcome,) = await submitted(self.submit, [Tick()])
         if not isinstance(outcome, Done):
             raise StoppedError(f"no entry could be logged: {outcome}")
@@ -287,6 +288,7 @@ class RaftBackend:
             raise BackendError(error.code, error.detail) from error
 
     async def verify(self, entry: int) -> Verification:
+        """Report the digests at the log index ``entry``. With 0, log a new ``Verify`` and use its index."""
         return await self._started_node().digests.report(entry or await self._log_verify())
 
     async def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:

@@ -52,9 +52,9 @@ class DiskWatch:
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
         still_hangs = hung_before and self._disk.sync_s() > SEND_AWAY_S
         if is_started and still_hangs and self._is_follower():
-            self._engine.reject_clients("the disk of this node does not finish writing")
+            self._engine.on_disk_hang("the disk of this node does not finish writing")
         self._statuses.is_full, self._statuses.disk_hangs = is_full, hangs
-        if is_full or hangs:  # at the first check, because a transfer only delays requests
+        if is_full or hangs:  # one check is enough, because a needless transfer is cheap
             self._hand_over(hangs=hangs)
 
     def _is_follower(self) -> bool:
@@ -66,6 +66,6 @@ class DiskWatch:
         # If all disks hang, for example on shared storage, another leader would be no better. So the new leader must
         # have synced the whole log, including the entries on which this disk hangs.
         lag_max = 0 if hangs else TRANSFEREE_LAG_MAX
-        if transferee := self._engine.hand_over(self._is_fit_to_lead, lag_max):
+        if transferee := self._engine.transfer.hand_over(self._is_fit_to_lead, lag_max):
             problem = "does not finish writing" if hangs else "is full"
             _log.warning("the disk of this leader %s: handing over to %s", problem, transferee)

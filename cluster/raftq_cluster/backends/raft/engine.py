@@ -1,22 +1,27 @@
-"""Run the rounds of one node: append operations to the log, sync the disk, send, apply and answer.
+"""Drive one Raft node: turn proposals into log entries, and committed entries into answers.
 
-A round runs when operations or messages arrive, when a sync is complete, and on a timer; no request ever waits for the
-timer. The engine knows nothing about files or the meaning of operations. "A round" in ``DESIGN.md`` beside this file
-explains the steps. ``Engine.core`` is the Raft core (``RaftCore``); the state machine is ``applier.machine``.
+Callers and peers only leave work behind: ``submit`` queues a proposal, ``send`` buffers a message, ``on_frame`` notes a
+peer's reply. Then they wake the engine, which does all waiting work in one *round* on the event loop:
 
-    submit -> own proposals -> leader's queue -> log entry -> sync on a majority -> commit -> apply -> sinks
+    1. count    which entries are on a majority of the disks; these are committed
+    2. append   the queued proposals as a log entry, if this node leads
+    3. send     entries, acknowledgements and forwarded proposals
+    4. sync     the disk in the background; when that is complete, another round runs
+    5. apply    committed entries to the state machine, and answer their clients
+
+So on a single node a claim takes two rounds: one appends it and begins the sync, the next commits and applies it. A
+timer also starts rounds, for heartbeats, elections and timeouts. ``pacing`` says when steps 2 and 5 wait a moment.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
 from typing import Any, Final
 
 from raftq_cluster.backends.raft import pacing
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
-from raftq_cluster.backends.raft.consensus.environment import Environment, always_fit
+from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.consensus.leader_transfer import LeaderTransfer
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.consensus.replication import SnapshotTransfer
@@ -43,12 +48,19 @@ from raftq_cluster.core.machine import Machine
 
 _log: Final = logging.getLogger(__name__)
 
-TICK_WAITING_S: Final = 0.1  # longest pause between rounds while a reply may have been lost
+RETRY_S: Final = 0.1  # longest pause between rounds while a reply may have been lost
 APPLY_S: Final = 0.002  # time for applying entries in one round, before other callbacks get to run
+# If proposals have waited longer than this for a commit, workers could not renew their leases. The leader then logs the
+# entry with which each term begins, a ``NOOP``. The state machine takes that for an outage (``tables/lease_grace``).
+STALL_S: Final = 1.0
 
 
 class Engine:
-    """Runs member ``node_id`` of a Raft group. ``applier`` holds the state of the snapshot that the log continues."""
+    """Runs member ``node_id`` of a Raft group. ``applier`` holds the state of the snapshot that the log continues.
+
+    ``consensus`` speaks Raft with the peers. Its ``leading_term`` is the current term if ``is_leader``, else 0. Its part
+    ``core`` holds the commit index and the election timer. The state machine is ``applier.machine``.
+    """
 
     def __init__(
         self,
@@ -70,32 +82,33 @@ class Engine:
         self._loop = asyncio.get_running_loop()
         self._round_timer = pacing.RoundTimer(self._loop, lambda: self._guard(self._round))
         self._will_send_soon = False  # a round is scheduled, or is running and has yet to send
-        self._needs_flush = False  # buffered messages must be flushed at the end of the round
+        self._needs_flush = False  # ``send`` has buffered messages for step 3
         self._is_syncing = False
-        self._is_disk_full = False
+        self._is_disk_full = False  # only so that the error is logged once
+        self._blocked_since_s: float | None = None  # since when proposals wait for a commit
 
-        self._refusal = ""  # why clients are sent to other nodes until a sync is complete
+        # Three reasons to fail new proposals.
+        self._disk_hang_reason = ""  # set by ``on_disk_hang``; "" while the disk works
         self._drained: asyncio.Event | None = None  # what ``drain`` waits for; None before its call
         self._stop_reason = ""  # why the engine has stopped; "" while it runs
 
         self._formats = environment.formats
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
         formats = {"log_format": applier.machine.rules, "max_format": self.max_log_format}
-        self._config_log = ConfigLog(disk, applier.members, self._on_members_changed, **formats)
-        self.consensus = Consensus(node_id, self._config_log, self.send, snapshots, environment)
-        self.process = self._random.getrandbits(63)  # tells this process from earlier ones
-        self.consensus.reads.number_from(self.process)
-        self._forwarding = ProposalForwarding(
-            self.process, self.consensus, applier, self.send, self._monotonic
-        )
+        log = ConfigLog(disk, applier.members, self._on_members_changed, **formats)
+        self._config_log = log  # ``disk``, and the member list and format that its entries set
+        self.consensus = consensus = Consensus(node_id, log, self.send, snapshots, environment)
+        self.core = consensus.core
+        self.process = process = self._random.getrandbits(63)  # differs at each start of the node
+        consensus.reads.number_from(process)
+        self._forwarding = ProposalForwarding(process, consensus, applier, self.send, monotonic)
         self.claims = self._forwarding.claims  # claims that wait for tasks
-        self._group_commit = pacing.GroupCommit(self._forwarding.queue, self._monotonic, self._wake)
-        self._transfer = LeaderTransfer(self.consensus, self._config_log, self.send, monotonic)
-        self.core = self.consensus.core
-        self._apply_delay = pacing.ApplyDelay(self.core, self._forwarding.has_waiters, monotonic)
+        self._group_commit = pacing.GroupCommit(self._forwarding.queue, monotonic, self._wake)
+        self.transfer = LeaderTransfer(consensus, log, self.send, self._wake, monotonic)
+        self._apply_delay = pacing.ApplyDelay(self.core, self._forwarding.has_requests, monotonic)
         self.core.restore_to(applier.index)
-        self._applied_term = self._config_log.memory.term_at(applier.index)
-        self._handlers = self.consensus.handlers | self._forwarding.handlers
+        self._applied_term = log.memory.term_at(applier.index)
+        self._handlers = consensus.handlers | self._forwarding.handlers
 
     # --- for the backend ----------------------------------------------------------------------
 
@@ -108,26 +121,25 @@ class Engine:
 
     def submit(self, proposal: Proposal) -> None:
         """Queue a proposal. If the engine cannot accept it, its sink is called with ``unavailable``."""
-        refusal = self._stop_reason or ("the node is stopping" if self._drained is not None else "")
-        if self._forwarding.submit(proposal, refusal or self._refusal):
+        reason = self._stop_reason or ("the node is stopping" if self._drained is not None else "")
+        if self._forwarding.submit(proposal, reason or self._disk_hang_reason):
             self._wake()
 
-    def reject_clients(self, reason: str) -> None:
-        """Fail all waiting requests, and refuse new ones until a sync completes, so that clients try another node."""
-        self._refusal = reason
+    def on_disk_hang(self, reason: str) -> None:
+        """Fail waiting and new requests until the hanging sync completes, so that clients try another node."""
+        self._disk_hang_reason = reason
         self._forwarding.stop(reason)
         self.consensus.reads.fail(StoppedError(reason))
-        self.claims.fail(reason)  # the node stays up, so they would go on waiting here
+        self.claims.fail_all(reason)  # the node stays up, so they would go on waiting here
 
     @property
     def is_serving(self) -> bool:
         """Whether a leader is known and this node has applied an entry of the leader's term."""
-        core, consensus = self.core, self.consensus
-        if self._stop_reason or self._refusal:
+        if self._stop_reason or self._disk_hang_reason:
             return False
-        if consensus.is_leader:
-            return core.last_applied >= core.noop_index
-        return bool(consensus.leader) and self._applied_term == consensus.term
+        if self.consensus.is_leader:
+            return self.core.last_applied >= self.core.noop_index  # the first entry of its term
+        return bool(self.consensus.leader) and self._applied_term == self.consensus.term
 
     @property
     def is_settled(self) -> bool:
@@ -147,7 +159,7 @@ class Engine:
     async def read_barrier(self) -> None:
         """Wait until everything that was committed before the call is applied here.
 
-        Raises ``StoppedError`` if the engine has stopped, or is sending its clients away.
+        Raises ``StoppedError`` if the engine has stopped, or its disk hangs.
         """
         if not self.can_read_locally:
             await self.confirm()
@@ -155,7 +167,7 @@ class Engine:
     def confirm(self) -> asyncio.Future[None]:
         """Return a future that completes when this node has applied all entries that are committed now."""
         done: asyncio.Future[None] = self._loop.create_future()
-        if reason := self._stop_reason or self._refusal:
+        if reason := self._stop_reason or self._disk_hang_reason:
             done.set_exception(StoppedError(reason))
         else:
             self.consensus.reads.add(done)
@@ -165,7 +177,7 @@ class Engine:
     async def drain(self, seconds: float) -> bool:
         """Refuse new proposals, hand over the leadership, and return whether all work finished within ``seconds``."""
         drained = self._drained = self._drained or asyncio.Event()
-        self.hand_over()
+        self.transfer.hand_over()
         self._check_drained()
         with suppress(TimeoutError):
             await asyncio.wait_for(drained.wait(), seconds)
@@ -174,7 +186,7 @@ class Engine:
     def _check_drained(self) -> None:
         if self._drained is None:
             return
-        if self._stop_reason or (self._forwarding.is_idle and not self.is_transferring):
+        if self._stop_reason or (self._forwarding.is_idle and not self.transfer.transferee):
             self._drained.set()
 
     def stop(self, reason: str) -> None:
@@ -204,11 +216,8 @@ class Engine:
         return self._config_log.config_index
 
     @property
-    def is_leader(self) -> bool:
-        """Whether this node leads and has committed an entry of its own term, so that it may change the members.
-
-        ``consensus.is_leader`` is true from the election on, and ``consensus.leading_term`` is then the term, else 0.
-        """
+    def is_established_leader(self) -> bool:
+        """Whether this node leads and has committed an entry of its own term, so that it may change the members."""
         return self.consensus.is_leader and self.core.commit_index >= self.core.noop_index
 
     @property
@@ -236,12 +245,12 @@ class Engine:
         self._wake()
         return True
 
-    def propose(self, command: bytes) -> int:
+    def append_config(self, command: bytes) -> int:
         """Append a ``CONFIG`` or ``FORMAT`` entry, which takes effect at once, and return its index.
 
         Raises ``ConfigChangeRefusedError`` if this node does not lead, the disk is full, or a change is pending.
         """
-        if not self.is_leader or self._transfer.transferee or self._stop_reason:
+        if not self.is_established_leader or self.transfer.transferee or self._stop_reason:
             raise ConfigChangeRefusedError("this node does not lead")
         if command[0] == CONFIG and self.config_index > self.core.commit_index:
             raise ConfigChangeRefusedError("another change of the members is under way")
@@ -252,23 +261,6 @@ class Engine:
             raise ConfigChangeRefusedError(f"the disk is full: {error}") from error
         self._wake()
         return index
-
-    def transfer(self, transferee: str) -> None:
-        """Begin to transfer the leadership to a voter. Nothing is appended until the transfer ends or times out."""
-        self._transfer.begin(transferee)
-        self._wake()
-
-    def hand_over(self, fits: Callable[[str], bool] = always_fit, lag_max: float = inf) -> str:
-        """Transfer the leadership to the best voter if it ``fits``. Return its id, or "" if no transfer begins."""
-        transferee = self._transfer.candidate(fits, lag_max)
-        if transferee:
-            self.transfer(transferee)
-        return transferee
-
-    @property
-    def is_transferring(self) -> bool:
-        """Whether a leadership transfer is in progress."""
-        return bool(self._transfer.transferee)
 
     def holds(self, index: int, term: int) -> bool:
         """Return whether this entry is committed or in the log, so that a snapshot up to it is not needed."""
@@ -306,8 +298,9 @@ class Engine:
         if handler is None:
             return
         self._guard(handler, peer, message)
-        # Every message needs a round, except an AppendAck: for that its handler has decided.
-        if kind is not AppendAck or self._transfer.transferee:
+        # Many AppendAcks leave nothing to do, so ``Consensus`` sets ``needs_round`` for those that do. But during a
+        # transfer, any of them may show that the next leader now has the whole log.
+        if kind is not AppendAck or self.transfer.transferee:
             self.consensus.needs_round = True
 
     def on_received(self) -> None:
@@ -330,13 +323,14 @@ class Engine:
     # --- the round ----------------------------------------------------------------------------
 
     def _wake(self) -> None:
+        """Schedule a round, unless one is about to append and send anyway."""
         if not self._will_send_soon and not self._stop_reason:
             self._will_send_soon = True
             self._loop.call_soon(self._guard, self._round)
 
     def _on_synced(self, error: Exception | None) -> None:
         self._is_syncing = False
-        self._refusal = ""  # ``reject_clients`` lasts only until a sync is complete
+        self._disk_hang_reason = ""
         if error is not None:
             self.fail(str(error))
         self._guard(self._after_sync)
@@ -344,42 +338,43 @@ class Engine:
     def _after_sync(self) -> None:
         """Run a round, unless this leader has nothing left to sync and can only wait for acknowledgements of peers."""
         if not self.consensus.leading_term:
-            self.consensus.finish_election()  # a won election may have waited for this sync
-        if not self.consensus.needs_peer_acks or self._disk.is_dirty or self._transfer.transferee:
-            self._round(synced=True)
+            self.consensus.finish_election()  # a winner leads only once its vote is on disk
+        if not self.consensus.needs_peer_acks or self._disk.is_dirty:
+            # A follower delays applying while it syncs. But a busy one always syncs, so it must apply now.
+            self._round(may_delay_applying=False)
 
-    def _round(self, *, synced: bool = False) -> None:
-        """Count commits, append, send, begin a sync, and apply. ``synced`` says that a sync has just completed."""
-        self._will_send_soon = True
-        self.consensus.tick()  # step 1: count commits
-        # A leader usually does step 5 early, so that the clients that it answers can join the next entry.
-        answers_first = bool(self.consensus.leading_term) and self._group_commit.answers_first
-        has_applied = answers_first and self._apply()
+    def _round(self, *, may_delay_applying: bool = True) -> None:
+        """Run the five steps. Step 5 runs at most once: last, or on a leader usually before step 2.
+
+        The leader answers its clients first, so that their next requests can get into the entry of step 2.
+        """
+        self._will_send_soon = True  # so ``_wake`` schedules nothing for what this round will send
+        self.consensus.tick()  # step 1
+        has_applied = False
+        if self.consensus.leading_term and self._group_commit.waits_for_clients:
+            has_applied = self._apply()  # step 5, early
         if self._stop_reason:
             return
-        self._forwarding.update_leadership()
+        self._forwarding.update_leadership()  # on the leader, this queues its clients' proposals
         if has_applied:
             self._group_commit.note_answered()
-        self._append_and_send()  # steps 2 and 3
-        self._begin_sync()  # step 4, before applying, so that the disk works meanwhile
-        self._will_send_soon = False  # messages sent from here on need another round
-        # Step 5. A follower may delay it during a sync, but not right after one, because a busy follower always syncs.
-        if not self._apply_delay.is_waiting(is_syncing=self._is_syncing and not synced):
-            has_applied = has_applied or self._apply()
-            if self.core.last_applied < self.core.commit_index:
-                self._wake()  # apply the rest after other callbacks have run
-        self._end_round(has_applied=has_applied)
-
-    def _append_and_send(self) -> None:
-        if self._transfer.transferee:
-            self._transfer.advance()  # this can end the transfer
-        if self.consensus.leading_term and not self._transfer.transferee:
-            self._propose()
-        self._forwarding.send_round()
+        if self.transfer.transferee:
+            self.transfer.advance()  # this can end the transfer
+        if self.consensus.leading_term and not self.transfer.transferee:
+            self._append_queued()  # step 2
+        self._forwarding.send_round()  # step 3
         self.consensus.send_round()
         if self._needs_flush:
             self._needs_flush = False
             self._network.flush()
+        self._begin_sync()  # step 4
+        self._will_send_soon = False  # what step 5 submits or sends needs another round
+        if not self._apply_delay.is_waiting(is_syncing=may_delay_applying and self._is_syncing):
+            if not has_applied:
+                has_applied = self._apply()  # step 5, while the disk works
+            if self.core.last_applied < self.core.commit_index:
+                self._wake()  # apply the rest after other callbacks have run
+        self._end_round(has_applied=has_applied)
 
     def _end_round(self, *, has_applied: bool) -> None:
         """Answer the reads that waited for the applied entries, fail overdue proposals, and set the timer."""
@@ -392,12 +387,12 @@ class Engine:
         self._set_timer()
 
     def _set_timer(self) -> None:
-        """Schedule the next round: for the Raft core's timers, retries, commit notices or delayed applying."""
+        """Schedule the next round: for Raft's timers, retries, telling followers of a commit, or delayed applying."""
         if self._stop_reason:
             return
         delay_s = max(pacing.STEP_S, self.core.due_in_s())
-        if delay_s > TICK_WAITING_S and (self.is_transferring or self._forwarding.has_waiters()):
-            delay_s = TICK_WAITING_S
+        if delay_s > RETRY_S and (self.transfer.transferee or self._forwarding.has_requests()):
+            delay_s = RETRY_S
         notice_in_s = self.consensus.replication.notice_due_s - self._monotonic()
         delay_s = min(delay_s, max(notice_in_s, 0.001))
         if self.core.last_applied < self.core.commit_index:
@@ -421,27 +416,29 @@ class Engine:
             self._is_disk_full = True
             _log.error("the disk is full: operations wait or are refused: %s", error)
 
-    def _propose(self) -> None:
+    def _append_queued(self) -> None:
         """Append the queued proposals, unless they should wait for more to share their entry (group commit)."""
         queue, log = self._forwarding.queue, self._config_log.memory
         while queue.operations and not self._stop_reason:
             if log.last_index > self.core.commit_index and not queue.is_entry_full():
-                self._group_commit.note_blocked()  # until the previous entry is committed
+                if self._blocked_since_s is None:
+                    self._blocked_since_s = self._monotonic()
+                return  # until the previous entry is committed
+            if self._apply_delay.is_behind(log.last_index) or self._group_commit.keep_waiting():
                 return
-            if self._apply_delay.is_behind(log.last_index) or self._group_commit.is_waiting():
-                return
-            self._append(queue.take_entry())
+            self._append_entry(queue.take_entry())
 
-    def _append(self, proposals: list[Proposal]) -> None:
+    def _append_entry(self, proposals: list[Proposal]) -> None:
         """Append one entry with these proposals and the waiting claims that can take their tasks."""
         now_ms, seed = self.now_ms(), self._random.getrandbits(64)
         encode_entry = self._formats[self._config_log.log_format].encode_entry
-        is_after_stall = self._group_commit.note_appended(len(proposals))
+        self._group_commit.note_appended(len(proposals))
+        blocked_since_s, self._blocked_since_s = self._blocked_since_s, None
         with_claims = proposals + self.claims.take_claims_for(proposals)
         entry = encode_entry(now_ms, seed, [proposal.data for proposal in with_claims])
         command = proposals_command([proposal.origin for proposal in with_claims], entry)
         try:
-            if is_after_stall:  # renewals were held up; the NOOP makes the machine extend leases
+            if blocked_since_s is not None and self._monotonic() - blocked_since_s > STALL_S:
                 self._config_log.append(self.core.term, bytes((NOOP,)))
             index = self._config_log.append(self.core.term, command)
         except StorageFullError as error:
@@ -450,8 +447,9 @@ class Engine:
             self._forwarding.reject(proposals, "store_full", f"the disk is full: {error}")
         else:
             self._applier.note_appended(index, Appended(command, now_ms, seed, with_claims))
+            # Followers whose clients wait for this entry are told of its commit without delay.
             for node in {proposal.forwarded_by for proposal in with_claims}:
-                self.consensus.replication.await_commit(node, index)  # tell it of the commit early
+                self.consensus.replication.await_commit(node, index)
 
     def _apply(self) -> bool:
         """Apply committed entries for up to ``APPLY_S``, and return whether any were applied."""

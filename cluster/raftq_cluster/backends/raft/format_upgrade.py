@@ -52,10 +52,10 @@ class FormatUpgrade:
 
     def propose(self, log_format: int) -> None:
         """Append a ``FORMAT`` entry for the result of ``checked_target``, if it is new. Raises ``RpcError``."""
-        if log_format <= self._engine.log_format:
+        if log_format <= self._engine.log_format:  # appended already, though perhaps not applied
             return
         try:
-            index = self._engine.propose(format_command(log_format))
+            index = self._engine.append_config(format_command(log_format))
         except ConfigChangeRefusedError as error:
             raise RpcError("unavailable", str(error)) from error
         _log.info("an operator allowed log format %d: it begins after entry %d", log_format, index)

@@ -2,8 +2,8 @@
 
 Leases and delays are counted in log time, so it must run evenly. It starts at the wall clock, and then advances with the
 monotonic clock. If the wall clock shows another time, log time approaches it (*slews*) by at most 1 % of the time that
-passes: a lease of 30 s ends at most 0.3 s early or late, whatever happens to the wall clock. The engine keeps it from
-lying before the last applied entry (``advance_to``). A follower adopts the leader's log time, so a change of leader
+passes: a lease of 30 s ends at most 0.3 s early or late, whatever happens to the wall clock. It is never earlier than the
+last applied entry (``advance_to``). A follower adopts the leader's log time, so a change of leader
 does not make time jump.
 """
 
@@ -57,7 +57,7 @@ class LogClock:
     def follow(self, log_ns: int, uncertainty_ns: int) -> None:
         """Adopt another node's log time, even if it is earlier. The leader never calls this.
 
-        A difference of at most ``uncertainty_ns`` is ignored.
+        A difference of at most ``uncertainty_ns`` is ignored, because the delay of the message can explain it.
         """
         if abs(self.now_ns() - log_ns) > uncertainty_ns:
             self._log_ns = log_ns

@@ -1,6 +1,6 @@
 """Encode and decode log entries, and the metadata of snapshots: the member list and the log format.
 
-The first byte of an entry is its kind. Numbers below 16 are reserved for PySyncObj. An entry's bytes are its *command*.
+The first byte of an entry is its kind. Kinds below 16 belong to the Raft library. An entry's bytes are its *command*.
 
     0x01                                    NOOP: a new leader has started, or the leader could not write for a while
     0x10 | member list                      CONFIG
@@ -17,7 +17,7 @@ import msgspec
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.rules import FIRST
 
-NOOP: Final = 0x01  # no payload; clients may have been unable to renew leases before this entry
+NOOP: Final = 0x01  # no payload; the state machine takes it for an outage, and extends leases
 CONFIG: Final = 0x10  # the whole member list follows
 PROPOSALS: Final = 0x11  # the origin of each proposal follows, then the encoded operations
 FORMAT: Final = 0x12  # a number follows; later entries have that format
@@ -96,7 +96,7 @@ def config_command(members: Sequence[Member]) -> bytes:
     return bytes((CONFIG,)) + encode_members(members)
 
 
-def decode_members(data: bytes) -> tuple[Member, ...]:
+def decode_members(data: bytes) -> Members:
     """Decode a member list.
 
     Raises:
@@ -114,7 +114,7 @@ def decode_members(data: bytes) -> tuple[Member, ...]:
     return members
 
 
-def _members_from_rows(rows: Sequence[Sequence[object]]) -> tuple[Member, ...]:
+def _members_from_rows(rows: Sequence[Sequence[object]]) -> Members:
     """Convert rows to members. Raises ``TypeError`` if a row is malformed."""
     members = tuple(Member(*row) for row in rows)  # type: ignore[arg-type] # checked below
     if any(tuple(map(type, member)) != _MEMBER_TYPES for member in members):

@@ -120,7 +120,7 @@ class VoteRequest(NamedTuple):
 
 
 class VoteReply(NamedTuple):
-    """The sender votes for the candidate in ``term``."""
+    """The sender votes for the candidate in ``term``. There is no message for a refused vote."""
 
     term: int
 
@@ -143,7 +143,7 @@ class ForwardProposals(NamedTuple):
 
 
 class ClaimWaits(NamedTuple):
-    """Claim ``number`` of ``process`` waits for a task, or has stopped waiting."""
+    """Claim ``number`` of ``process`` waits for a task, or has stopped waiting. See ``proposals/claim_sharing``."""
 
     term: int
     process: int

@@ -50,8 +50,8 @@ from raftq_cluster.backends.raft.snapshots.receiver import SnapshotReceiver
 from raftq_cluster.backends.raft.snapshots.sender import SnapshotSender
 from raftq_cluster.backends.raft.status_log import StatusLog
 from raftq_cluster.backends.raft.storage.data_dir import (
-    COPY_REPORT_NAME,
-    REPORT_NAME,
+    DIVERGED_REPORT_NAME,
+    OLDER_COPY_REPORT_NAME,
 )
 from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.store import DurableLog
@@ -119,8 +119,10 @@ class RaftNode:
         # Disk space, updated once a second by ``_check_disk_space``.
         self._disk_free_bytes = sys.maxsize
         self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
-        # The disk counts as full when new tasks are refused, or else when a new log segment would not fit.
-        self._full_bytes = max(env.compaction_limits.disk_free_bytes_min, env.segment_bytes)
+        # With less than this left, the disk counts as full: new tasks are refused, or a new log segment would not fit.
+        self._disk_left_bytes_min = max(
+            env.compaction_limits.disk_free_bytes_min, env.segment_bytes
+        )
 
         # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
         # reaches it through methods of this class, and the monitor gets it afterwards.
@@ -238,13 +240,13 @@ class RaftNode:
             raise StartError(str(error)) from error
         node = cls(files, env, peer_handler, on_fatal)
         try:
-            await node._serve()
+            await node._start()
         except BaseException:
             await node.close(0.0)
             raise
         return node
 
-    async def _serve(self) -> None:
+    async def _start(self) -> None:
         """Accept peers, start the engine, and wait until the node has caught up or ``LEADER_WAIT_S`` has passed."""
         peer_handler, me = self._peer_handler, self.identity
         peer_handler.me = api.PeerIdentity(me.cluster_id, me.node_id, me.data_dir_id)
@@ -294,7 +296,7 @@ class RaftNode:
             self._compactor.consider()
         if len(self.engine.members) > 1:  # ``_has_peers``, without the call
             self.hash_check.applied()
-        if self.engine.is_leader and self.applier.machine.is_behind():
+        if self.engine.is_established_leader and self.applier.machine.is_behind():
             self._continue_due_work()
 
     def _continue_due_work(self) -> None:
@@ -322,7 +324,8 @@ class RaftNode:
 
     def _known_peers(self) -> tuple[Member, ...]:
         in_log = self.engine.consensus.member_lists
-        return known_peers(in_log, self._discovery.known, self._discovery.uncommitted)
+        found = self._discovery
+        return known_peers(in_log, found.committed_list, found.uncommitted_members)
 
     def _check_admission(self, peer: api.PeerIdentity) -> str:
         return check_peer(self.identity.cluster_id, self._known_peers(), peer)
@@ -353,6 +356,7 @@ class RaftNode:
 
     def _on_snapshot_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         consensus = self.engine.consensus
+        # Unlike ``consensus.leader``, ``core.leader`` still names a leader whose heartbeats are late.
         is_from_leader = chunk.term == consensus.term and peer == consensus.core.leader
         # Installing may shorten the log, which must wait until the term is on disk (``Consensus._may_truncate``).
         if is_from_leader and consensus.is_term_durable:
@@ -381,7 +385,7 @@ class RaftNode:
         self._mark_idle_log()
         self._receiver.tick()
         self.membership.tick()
-        is_full = self.disk_left_bytes < self._full_bytes
+        is_full = self.disk_left_bytes < self._disk_left_bytes_min
         self._disk_watch.tick(is_full=is_full, is_started=self._is_started)
         self.statuses.tick()
         self._clocks.tick()
@@ -396,7 +400,7 @@ class RaftNode:
             engine.core.term,
             self.statuses.members(),
             self.disk_left_bytes,
-            self._full_bytes,
+            self._disk_left_bytes_min,
         )
 
     def _mark_idle_log(self) -> None:
@@ -419,8 +423,8 @@ class RaftNode:
     def _on_diverged(self, divergence: Divergence) -> None:
         """Stop this diverged node and mark its directory unusable. Blocks, so that no request is served meanwhile."""
         identity = self.identity
-        self._network.flush()  # send buffered messages now, because no further round will run
-        report = f"{self._files.data_dir.path / REPORT_NAME}"
+        self._network.flush()  # send buffered messages now, because the engine is about to stop
+        report = f"{self._files.data_dir.path / DIVERGED_REPORT_NAME}"
         try:
             self._files.data_dir.mark_unusable(
                 divergence_report(identity.node_id, identity.cluster_id, divergence)
@@ -432,7 +436,7 @@ class RaftNode:
     def _mark_rolled_back(self, reason: str) -> None:
         """Mark the directory as an old copy, because the peers that noticed may be gone at the next start. Blocks."""
         try:
-            self._files.data_dir.mark_unusable(rollback_report(reason), COPY_REPORT_NAME)
+            self._files.data_dir.mark_unusable(rollback_report(reason), OLDER_COPY_REPORT_NAME)
         except StorageError as error:
             _log.error("the report could not be written: %s", error)
 

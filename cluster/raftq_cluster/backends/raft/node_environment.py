@@ -40,18 +40,18 @@ class NodeEnvironment:
     """The settings of a node, and its disk, threads, time, random numbers and network, which tests replace.
 
     ``try_ports`` is called before a new data directory gets an identity. It raises ``StartError`` if the node's servers
-    cannot listen on their ports.
+    cannot listen on their ports, so that such a start leaves no identity behind.
     """
 
     files: Files = field(default_factory=DiskFiles)
-    runner: Callable[[], Runner] = system_runner
+    runner: Callable[[], Runner] = system_runner  # makes what runs the disk syncs
     in_thread: InThread = asyncio.to_thread
     try_ports: Callable[[], Awaitable[None]] = _no_ports
     clock: LogClock = field(default_factory=LogClock)
     clock_skew_ms_max: int = SKEW_MS_MAX
     random: Random = field(default_factory=_random)
     monotonic: Callable[[], float] = time.monotonic
-    timing: Timing = field(default_factory=Timing)
+    timing: Timing = field(default_factory=Timing)  # of elections and heartbeats
     network: Network = field(default_factory=NullNetwork)
     # How a new node finds its cluster.
     plan: Plan = Standalone()  # noqa: RUF009 - an immutable tuple
@@ -59,4 +59,4 @@ class NodeEnvironment:
     segment_bytes: int = SEGMENT_BYTES
     formats: Formats = field(default_factory=lambda: FORMATS)  # the log formats that it can read
     new_log_format: int = NEWEST  # the log format that a new cluster starts with
-    events: EventListener | None = None
+    events: EventListener | None = None  # gets the events of applied entries

@@ -31,7 +31,10 @@ class NodeFiles(NamedTuple):
 async def open_files(
     directory: Path, node_id: str, env: NodeEnvironment, peer_handler: PeerHandler
 ) -> NodeFiles:
-    """Start ``env.network``, determine the node's identity, and load its files. An error closes everything again."""
+    """Start ``env.network``, determine the node's identity, and load its files.
+
+    An error closes everything again. After success, the caller must close the files and stop the network.
+    """
     async with AsyncExitStack() as opened:
         data_dir = await env.in_thread(lambda: DataDir.open(env.files, directory))
         opened.callback(data_dir.close)
@@ -43,9 +46,9 @@ async def open_files(
             data_dir, env.plan, node_id, env.network, peer_handler, env.random, env.in_thread
         )
         identity = await identity_setup.settle()
-        loaded = opened.enter_context(ExitStack())  # closes what the thread has opened
+        store_cleanup = opened.enter_context(ExitStack())
         loading = asyncio.ensure_future(
-            env.in_thread(lambda: _load(data_dir, identity, env, loaded))
+            env.in_thread(lambda: _load(data_dir, identity, env, store_cleanup))
         )
         # On an error, wait for the thread before its store and the directory are closed.
         opened.push_async_callback(asyncio.wait, [loading])
@@ -55,11 +58,11 @@ async def open_files(
 
 
 def _load(
-    data_dir: DataDir, identity: NodeIdentity, env: NodeEnvironment, opened: ExitStack
+    data_dir: DataDir, identity: NodeIdentity, env: NodeEnvironment, store_cleanup: ExitStack
 ) -> NodeFiles:
-    """Open the store, leave its closing to ``opened``, and load the state. Blocks."""
+    """Open the store, leave its closing to ``store_cleanup``, and load the state. Blocks."""
     store = Store.open(env.files, data_dir.path, identity.seed, segment_bytes=env.segment_bytes)
-    opened.callback(store.close)
+    store_cleanup.callback(store.close)
     recovered = recover(store, initial_members_of(identity), env.formats)
     check_plan(env.plan, identity.node_id, recovered.members)
     peer_positions = PeerPositionsFile.open(env.files, data_dir.path)

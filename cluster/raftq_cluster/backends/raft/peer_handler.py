@@ -29,7 +29,7 @@ class PeerHandler:
         # ``IdentitySetup.settle``.
         self.was_member = False
         self.me = PeerIdentity(cluster_id="", node_id="", data_dir_id="")
-        self.answer: RequestHandler = _refuse_request  # answers the requests of ``join_messages``
+        self.answer: RequestHandler = _refuse_request  # see ``membership/join_messages``
         self.engine: Engine | None = None
         # Each check returns why the peer is refused, or "" if it is not.
         self.admit: Callable[[PeerIdentity], str] = _refuse_peer
@@ -44,6 +44,7 @@ class PeerHandler:
         return self.me._replace(end=end, reads=self.max_format)
 
     def requires_proof(self) -> bool:
+        """Return True, unless this node was a member at its start and its log format predates the proofs."""
         engine = self.engine
         return engine is None or not self.was_member or engine.log_format >= PROOFS_FROM_FORMAT
 

@@ -14,7 +14,7 @@ CALLS_MAX: Final = 64  # requests from other members that this node handles at t
 
 
 class RpcError(Exception):
-    """The other member refused a request or did not answer. ``code`` is one of ``raftq.wire.codes``.
+    """A request was refused, here or by another member, or got no answer. ``code`` is one of ``raftq.wire.codes``.
 
     ``is_retryable`` tells ``join_handler`` that a later attempt may succeed although the code does not say so. It is
     not sent to the calling member.

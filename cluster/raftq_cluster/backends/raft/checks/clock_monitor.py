@@ -114,7 +114,9 @@ class ClockMonitor:
             self._log_state_change(verdict, previous_state)
         self._check_log_time()
         if state == OFF:
-            self.engine.hand_over(lambda voter: verdict.state_of(voter) == OK, TRANSFEREE_LAG_MAX)
+            self.engine.transfer.hand_over(
+                lambda voter: verdict.state_of(voter) == OK, TRANSFEREE_LAG_MAX
+            )
 
     def _log_state_change(self, verdict: ClockStates, previous_state: str) -> None:
         state = verdict.state_of(self._me)
@@ -137,7 +139,7 @@ class ClockMonitor:
         Such an error lasts long, because log time corrects itself by only 1 % of the elapsed time.
         """
         ahead_ms = self._clock.ahead_of_wall_ms()
-        is_wrong = self.engine.is_leader and abs(ahead_ms) > LOG_TIME_OFF_MS_MAX
+        is_wrong = self.engine.is_established_leader and abs(ahead_ms) > LOG_TIME_OFF_MS_MAX
         if is_wrong and not self._is_log_time_wrong:
             if ahead_ms > 0:
                 direction, effect = "ahead of", "early"

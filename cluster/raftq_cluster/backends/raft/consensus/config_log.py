@@ -1,7 +1,7 @@
 """Track the current member list and log format while entries are appended and truncated.
 
-The last member list in the log is the current one, committed or not (Raft thesis 4.1). Every write to the log passes
-through this module, so the current list is always up to date. ``configuration`` has the rules for changes.
+The last member list in the log is the current one, committed or not (Raft thesis 4.1). Appends and truncations pass
+through this module, and ``reset`` follows a snapshot. ``configuration`` has the rules for changes.
 """
 
 from collections.abc import Callable
@@ -32,7 +32,7 @@ class ConfigLog:
 
     ``base`` and ``log_format`` are the member list and the format of the snapshot that precedes the log.
 
-    ``on_change`` is called when ``lists`` may have changed. The log refuses entries that switch to a format above
+    ``on_change`` is called when ``member_lists`` may have changed. The log refuses entries that switch to a format above
     ``max_format``, the highest format that this node can read.
     """
 
@@ -76,7 +76,7 @@ class ConfigLog:
         return self._lists[-1].log_index
 
     @property
-    def lists(self) -> tuple[Configuration, ...]:
+    def member_lists(self) -> tuple[Configuration, ...]:
         """The member lists that a truncation could make current again, oldest first, followed by the current list."""
         return tuple(self._lists)
 
@@ -122,7 +122,7 @@ class ConfigLog:
         if len(self._lists) < count_before:
             self._on_change()
 
-    def reset(self, index: int, members: tuple[Member, ...], log_format: int = FIRST) -> None:
+    def reset(self, index: int, members: tuple[Member, ...], log_format: int) -> None:
         """Adopt the member list and format of a snapshot at ``index``. Those of later entries in the log are kept.
 
         This does not change the wrapped log. If the snapshot replaces that log, the caller must have emptied it.

@@ -178,7 +178,7 @@ _CHANGES: Final[dict[type, Callable[..., Members | ChangeRefused]]] = {
 
 
 def check_change(current: Members, proposed: Members, view: ClusterView) -> ChangeRefused | None:
-    """Return why ``proposed`` must not replace ``current`` now, or None if the change is allowed."""
+    """Return why ``proposed`` must not replace ``current`` now, or None if it may. They must differ."""
     for rule in _RULES:
         refusal = rule(current, proposed, view)
         if refusal is not None:

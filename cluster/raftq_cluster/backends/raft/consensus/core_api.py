@@ -1,6 +1,6 @@
-"""The interface between the Raft core and its owner: a log, callbacks and timeouts.
+"""What the Raft core needs from its owner: a log, callbacks and timeouts.
 
-``pysyncobj_core`` implements the core behind this interface, ``member`` uses it. Another Raft core could replace it.
+The Raft core (``pysyncobj_core``) runs elections and timers. Its owner is ``member.Consensus``.
 """
 
 from typing import Final, NamedTuple, Protocol
@@ -42,6 +42,8 @@ class Log(Protocol):
 
     def reserve(self, data_bytes: int, entries: int) -> None:
         """Reserve disk space for one truncation and for ``entries`` entries of ``data_bytes`` bytes in total.
+
+        A truncation needs space because it is appended to the log's file as a record.
 
         Raises:
             StorageFullError: there is not enough space; nothing has changed.

@@ -163,6 +163,7 @@ class Elections:
             self._schedule_early_election(core)
 
     def _schedule_early_election(self, core: RaftCore) -> None:
+        """Stand for election as soon as after the loss of a leader, unless the timer expires that soon anyway."""
         if core.due_in_s() > SUSPICION_MAX_S:
             core.set_election_timer(self.leader_loss_delay_s())
 
@@ -181,14 +182,14 @@ class Elections:
         """Queue a vote for a candidate, to be sent when it is on disk."""
         self.unsent.append((candidate, VoteReply(term), term))
 
-    def send_queued(self, term: int) -> None:
+    def send_queued(self, current_term: int) -> None:
         """Send the queued messages if the term and vote are on disk. Messages of other terms are dropped."""
         if not self._log.vote_is_durable:
             return
         unsent, self.unsent = self.unsent, []
         # Sort by peer to keep runs repeatable, because the core iterates over a set.
         for peer, message, valid_term in sorted(unsent, key=itemgetter(0)):
-            if valid_term == term:
+            if valid_term == current_term:
                 self._send(peer, message)
 
     def leader_loss_delay_s(self) -> float:

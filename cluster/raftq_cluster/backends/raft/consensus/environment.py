@@ -35,5 +35,5 @@ class Environment:
     may_lead: Callable[[], bool] = _always_may_lead
     formats: Formats = field(default_factory=lambda: FORMATS)
     new_log_format: int = FIRST  # the log format that a new cluster starts with
-    # Whether another voter's clock is not off and its disk is not full. A leadership transfer prefers such voters.
+    # Whether another voter has a correct clock and free disk space. A leadership transfer prefers such voters.
     is_fit_to_lead: Callable[[str], bool] = always_fit

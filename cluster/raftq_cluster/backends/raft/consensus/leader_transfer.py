@@ -4,23 +4,26 @@ The leader appends nothing during a transfer. Source: Raft thesis 3.10.
 """
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
+from raftq_cluster.backends.raft.consensus.environment import always_fit
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 
 # A transfer is aborted if it has not succeeded after this long.
 TRANSFER_S: Final = 1.0
-# The ``lag_max`` of automatic transfers: the most entries that the voter may lack, some tenths of a second of a busy log.
-# With a slower voter, the leader would stop appending again and again for transfers that time out.
+# The most entries that a voter may lack for an automatic transfer. A busy leader appends this many in some tenths of a
+# second. With a slower voter, the leader would stop appending again and again for transfers that time out.
 TRANSFEREE_LAG_MAX: Final = 256
 
 
 class LeaderTransfer:
     """Runs one leadership transfer at a time.
 
-    ``send`` takes ``(peer, message)`` and returns false if the message cannot be sent.
+    ``send`` takes ``(peer, message)`` and returns false if the message cannot be sent. ``wake`` schedules a round of
+    the engine, which calls ``advance``.
     """
 
     def __init__(
@@ -28,28 +31,33 @@ class LeaderTransfer:
         consensus: Consensus,
         log: ConfigLog,
         send: Callable[[str, Message], bool],
+        wake: Callable[[], None],
         monotonic: Callable[[], float],
     ) -> None:
         self._consensus = consensus
         self._log = log
         self._send = send
+        self._wake = wake
         self._monotonic = monotonic
         self._deadline_s = 0.0
         self._is_timeout_now_sent = False
         self.transferee = ""  # the voter that is to lead next; "" if no transfer is in progress
 
-    def candidate(self, is_fit_to_lead: Callable[[str], bool], lag_max: float) -> str:
-        """Return the best voter within ``lag_max`` entries; "" if it is not fit, or no transfer can begin now."""
+    def hand_over(self, is_fit: Callable[[str], bool] = always_fit, lag_max: float = inf) -> str:
+        """Begin a transfer to the best voter within ``lag_max`` entries, if it is fit. Return its id; "" if none."""
         if self.transferee or not self._consensus.is_leader:
             return ""
         transferee = self._consensus.best_transferee(lag_max)
-        return transferee if transferee and is_fit_to_lead(transferee) else ""
+        if transferee and is_fit(transferee):
+            self.begin(transferee)
+        return self.transferee
 
     def begin(self, transferee: str) -> None:
         """Begin a transfer to this voter."""
         self.transferee = transferee
         self._deadline_s = self._monotonic() + TRANSFER_S
         self._is_timeout_now_sent = False
+        self._wake()
 
     def advance(self) -> None:
         """Send ``TimeoutNow`` once the transferee has the whole log. End the transfer on success or timeout."""

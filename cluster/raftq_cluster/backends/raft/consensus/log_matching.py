@@ -14,7 +14,7 @@ from raftq_cluster.backends.raft.transport.api import PeerError
 
 
 class AppendCheck(NamedTuple):
-    """The result of comparing an AppendEntries message with the log. Only ``next`` tells a mismatch."""
+    """The result of comparing an AppendEntries message with the log. They match if ``next`` is 0."""
 
     verified: int  # the log matches the leader's up to this index once ``rows`` are appended
     next: int  # on a mismatch, the index from which the leader should retry; otherwise 0

@@ -1,7 +1,7 @@
 """Raft between this node and its peers: the library's core, and what raftq adds to make it safe.
 
-``Consensus`` checks each message of a peer before the core (PySyncObj) gets it. The last table of ``../DESIGN.md`` lists
-the library's faults that are fixed here. Each pass of the engine, a *round*, calls ``tick`` and then ``send_round``.
+``Consensus`` checks each message of a peer before the core (PySyncObj) gets it. "The library's faults" in
+``../DESIGN.md`` lists what is fixed here. Each pass of the engine, a *round*, calls ``tick`` and then ``send_round``.
 Replies echo two numbers of the leader: ``epoch`` (see ``replication``) and ``round``, a *read round* (``read_index``).
 
     message --> check --> core --> to send --.--> entries, read rounds: at once
@@ -77,7 +77,7 @@ class Consensus:
         # As the leader.
         self.leading_term = 0  # the term for which the leader state is set up; 0 if there is none
         self._is_heartbeat_due = False
-        self.needs_round = False  # whether received messages give the engine something to do
+        self.needs_round = False  # set by ``_on_ack``, and by the engine, which also clears it
         # As a follower of the leader of ``_following_term``. An entry is first *verified* to match that leader's log,
         # then reaches the disk, and only then is *acked*. So ``_acked <= _verified``.
         self._leader_seen_s = -float("inf")  # when the leader's last AppendEntries arrived
@@ -338,7 +338,7 @@ class Consensus:
 
     @property
     def member_lists(self) -> tuple[Configuration, ...]:
-        return self._log.lists
+        return self._log.member_lists
 
     # --- messages: appends and their answers ----------------------------------------------------
 
@@ -356,7 +356,7 @@ class Consensus:
             self._log.memory, core.commit_index, append
         )
         if rows and not (self._may_truncate(append.term, prev_index) and self._try_reserve(rows)):
-            # Without rows the core truncates nothing. The leader's next heartbeat finds the gap, and it sends again.
+            # The term is not on disk yet, or the disk is full. Drop the rows: the next heartbeat finds the gap.
             rows, verified = (), 0
         core.receive_append(leader, append.term, prev_index, rows)
         self.update_leadership()

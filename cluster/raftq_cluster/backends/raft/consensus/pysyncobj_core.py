@@ -47,7 +47,7 @@ _set_state: Final = getattr(PatchedSyncObj, METHODS["set_state"])
 
 
 class RaftCore:
-    """One node's Raft core. Single-threaded; time passes only in ``tick``.
+    """One node's Raft core. Single-threaded; timers fire only in ``tick``.
 
     ``monotonic`` returns seconds, ``random`` a float in [0, 1). The core uses no other clock or randomness. If the
     node starts from a snapshot, call ``restore_to`` before the first ``tick``.
@@ -72,7 +72,7 @@ class RaftCore:
         self.commit_index = 0
         """The highest index that is known to be committed and is on this node's disk, in the log or in a snapshot."""
         self.last_applied = 0
-        """The index of the last applied entry. The engine advances it; the core only stores it."""
+        """The index of the last applied entry. ``Engine`` advances it; the core only stores it."""
         install_clock(self._monotonic)
         self._syncobj = PatchedSyncObj(node_id, callbacks, log, timing, self._election_timeout_s)
 
@@ -116,7 +116,7 @@ class RaftCore:
         if term == self.term and leader == self.leader and not _is_transferee(self._syncobj):
             self.set_election_timer()
         else:
-            # The library learns only the term and the leader. It requires a commit index, which raftq does not use.
+            # The library learns only the term and the leader. Its own commit index is not used, so pass 0.
             self._receive(leader, {"type": "append_entries", "term": term, "commit_index": 0})
         if rows and prev_index < self._log.memory.last_index:
             self._log.truncate_from(prev_index + 1)

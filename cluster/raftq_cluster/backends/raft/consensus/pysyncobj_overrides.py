@@ -101,12 +101,14 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         """Ignore the commit index that the library assigns."""
 
     def send_append_entries(self) -> None:
+        """Send no entries, because ``replication`` does. Only ask for a heartbeat, and set the timer for the next."""
         due = syncobj.monotonicTime() + self.conf.appendEntriesPeriod
         setattr(self, FIELDS["next_append_time"], due)
         self._callbacks.heartbeat()
 
     def may_elect(self) -> bool:
-        return not self._is_elected() and self._callbacks.may_elect()
+        """Replace the check for a connection that the library makes before it starts an election."""
+        return not self._awaits_durable_vote() and self._callbacks.may_elect()
 
     def on_become_leader(self) -> None:
         """Begin to lead after a won election. If the vote is not on disk yet, leave that to ``finish_election``."""
@@ -126,10 +128,10 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
 
     def finish_election(self) -> None:
         """Begin the deferred leadership, if this node is still a candidate in that term. Called after each sync."""
-        if self._is_elected():
+        if self._awaits_durable_vote():
             self.on_become_leader()
 
-    def _is_elected(self) -> bool:
+    def _awaits_durable_vote(self) -> bool:
         term, state = getattr(self, FIELDS["term"]), getattr(self, FIELDS["state"])
         return bool(self._elected_term == term and ROLES[state] == CANDIDATE)
 
@@ -147,6 +149,7 @@ class PatchedSyncObj(SyncObj):  # type: ignore[misc] # the library has no types
         return self._election_timeout_s()
 
 
+# The library's original method.
 _begin_leadership: Final = getattr(SyncObj, OVERRIDES["on_become_leader"])
 for _our_name, _library_name in OVERRIDES.items():
     setattr(PatchedSyncObj, _library_name, getattr(PatchedSyncObj, _our_name))

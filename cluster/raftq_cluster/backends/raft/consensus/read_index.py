@@ -139,7 +139,10 @@ class ReadIndex:
     # --- at a follower ------------------------------------------------------------------------
 
     def ask(self, leader: str, now_s: float) -> None:
-        """Send the leader one question for all new reads, and for those that have waited ``RETRY_S`` for an answer."""
+        """Send the leader one question for all new reads. Repeat older ones ``RETRY_S`` after the last question.
+
+        Steady new reads put off that retry. This is harmless, because an answer also covers all earlier questions.
+        """
         if self._asked and now_s - self._asked_s >= RETRY_S:
             for asked in self._asked:
                 self._new_reads.extend(asked.reads)
@@ -158,7 +161,7 @@ class ReadIndex:
     def on_answer(self, number: int, index: int) -> None:
         """Let the reads of all questions up to ``number`` go ahead once ``index`` is applied."""
         if number > self._last_number:
-            return  # an earlier process asked; if its numbers are lower, the loop below finds nothing
+            return  # the answer is for an earlier process of this node
         while self._asked and self._asked[0].number <= number:
             self._applying.append(_ConfirmedReads(index, self._asked.pop(0).reads))
 

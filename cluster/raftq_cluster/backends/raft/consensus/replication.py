@@ -1,6 +1,6 @@
 """Decide, on the leader, which log entries each follower gets next.
 
-This replaces PySyncObj's send loop, which resends entries after every reply. Each follower is in one of three states:
+Each follower is in one of three states:
 
     PROBE       the leader does not know whether the logs match before ``next``: it sends one append and waits
     REPLICATE   the leader sends entries without waiting, up to a limit on the entries and bytes in flight
@@ -22,7 +22,8 @@ from raftq_cluster.backends.raft.messages import AppendEntries, LogRow, Message
 # Limits of one AppendEntries message: as much as a follower can sync quickly. A single larger entry is sent alone.
 APPEND_BYTES_MAX: Final = 1 << 20
 APPEND_ENTRIES_MAX: Final = 64
-# Limits on the unacknowledged entries for one peer: enough for several round trips, and still cheap to resend.
+# Limits on the unacknowledged entries for one peer: enough for several round trips, and still cheap to resend. The
+# count of bytes is reset only when nothing is in flight, so a steady stream pauses once in each ``WINDOW_BYTES``.
 WINDOW_ENTRIES: Final = 1_024
 WINDOW_BYTES: Final = 8 << 20
 # The longest delay before a follower is told of a commit. The commit index normally travels with the next entries,
@@ -237,7 +238,7 @@ class Replication:
     ) -> None:
         """Send as many entries as the window allows. If none are sent and a heartbeat is due, send the heartbeat."""
         log = self._log
-        if progress.state == SNAPSHOT:  # the follower has installed the snapshot
+        if progress.state == SNAPSHOT:  # no longer needed, because the log has entry ``next``
             progress.state = PROBE
         while progress.next <= log.memory.last_index and self._is_window_open(progress):
             rows, size = self._next_batch(progress.next)

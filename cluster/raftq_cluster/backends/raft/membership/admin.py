@@ -1,7 +1,8 @@
-"""Carry out an operator's changes of the members: add, remove, promote, replace, transfer the leadership.
+"""Carry out an operator's commands that change the members, the leader or the log format.
 
 To add a node, this node contacts the new node at its address, asks the leader to add it, and then notifies the new
-node. Every step is idempotent, so an operator can repeat an interrupted command.
+node. An operator can repeat an interrupted command. If a replace had removed the old node already, its repetition fails
+with ``member_not_found``.
 """
 
 import asyncio
@@ -132,13 +133,14 @@ class ClusterAdmin:
                     f"node {answer.node_id} is not in the member list: if it was removed, it needs a new data directory",
                 )
             return answer.node_id
-        if not isinstance(answer, UnformedNode) or answer.initial:  # its ``--initial-cluster``
+        # ``answer.initial`` is set if the node was started with ``--initial-cluster``.
+        if not isinstance(answer, UnformedNode) or answer.initial:
             raise RpcError("change_refused", f"the node at {peer} was not started with --join")
         learner = Member(
             answer.node_id, peer, voter=False, data_dir_id=answer.data_dir_id, is_joining=is_joining
         )
         await self._membership.add(learner, answer.reads)
-        # After a timeout, the list in the notice lacks the new node, which then refuses the notice.
+        # Wait so that the notice below lists the new node. If that times out, the node refuses the notice.
         await self._wait_until_listed(learner.id)
         engine = self._engine
         notice = AdmitNotice(

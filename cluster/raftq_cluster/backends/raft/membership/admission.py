@@ -67,8 +67,8 @@ def is_removed(answer: Answer, identity: NodeIdentity, config_index: int) -> boo
     is_absent = member is None or bool(
         member.data_dir_id and member.data_dir_id != identity.data_dir_id
     )
-    is_newer = answer.index >= config_index and answer.index > identity.first_index
-    return answer.is_committed and is_newer and is_absent
+    is_recent_enough = answer.index >= config_index and answer.index > identity.first_index
+    return answer.is_committed and is_recent_enough and is_absent
 
 
 def removed_message(node_id: str, cluster_id: str) -> str:

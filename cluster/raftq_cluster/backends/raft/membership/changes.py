@@ -103,7 +103,7 @@ class MembershipChanges:
     def tick(self) -> None:
         """Correct this node's address in the member list, and on the leader promote learners that have caught up."""
         engine = self._engine
-        if not engine.is_leader:
+        if not engine.is_established_leader:
             self._report_new_address()
             return
         if engine.config_index > engine.core.commit_index:
@@ -179,7 +179,7 @@ class MembershipChanges:
 
     async def raise_format(self) -> None:
         """Upgrade the log to the newest format, and wait until this node has applied that. Raises ``RpcError``."""
-        # Check on this node too, because a leader of an older version does not know this request.
+        # Check on this node too, for a clear error: a leader of an older version does not know this request.
         target = self._upgrade.checked_target()
         await self._send_to_leader(ChangeRequest(what="upgrade"))
         await self._wait_for_format(target, self._monotonic() + _APPLY_FORMAT_S)
@@ -197,7 +197,7 @@ class MembershipChanges:
         while self._monotonic() < deadline_s:
             leader = self._engine.consensus.leader
             try:
-                if self._engine.is_leader:
+                if self._engine.is_established_leader:
                     await self._carry_out(request, deadline_s)
                     return
                 if leader and leader != self._member.id:
@@ -218,7 +218,7 @@ class MembershipChanges:
             request = self._decode(body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RpcError("invalid", f"the change request cannot be read: {error}") from None
-        if not self._engine.is_leader:
+        if not self._engine.is_established_leader:
             raise RpcError("unavailable", "this node does not lead")
         await self._carry_out(request, self._monotonic() + _FORWARDED_CHANGE_S)
         return b""
@@ -273,7 +273,7 @@ class MembershipChanges:
         if refusal is not None:
             return refusal
         try:
-            index = engine.propose(config_command(proposed))
+            index = engine.append_config(config_command(proposed))
         except ConfigChangeRefusedError as error:
             return ChangeRefused("unavailable", str(error))
         _log.info("members: %s, as entry %d", change, index)
@@ -293,7 +293,7 @@ class MembershipChanges:
         commit = engine.core.commit_index
         return configuration.ClusterView(
             me=self._member.id,
-            is_leader=engine.is_leader,
+            is_leader=engine.is_established_leader,
             is_settled=engine.config_index <= commit,
             live=frozenset(other for other in others if consensus.is_recently_active(other)),
             caught_up=frozenset(
@@ -325,9 +325,9 @@ class MembershipChanges:
         if not transferee or not consensus.is_recently_active(transferee):
             detail = f"node {transferee} cannot" if transferee else "no other node can"
             raise RpcError("unavailable", f"{detail} take over now")
-        engine.transfer(transferee)
-        while consensus.is_leader or not consensus.leader:  # until another node leads
-            has_given_up = consensus.is_leader and not engine.is_transferring
+        engine.transfer.begin(transferee)
+        while consensus.is_leader or not consensus.leader:  # until any other node leads
+            has_given_up = consensus.is_leader and not engine.transfer.transferee
             if has_given_up or self._monotonic() >= deadline_s:
                 raise RpcError("unavailable", f"node {transferee} did not take over in time")
             await asyncio.sleep(_POLL_S)

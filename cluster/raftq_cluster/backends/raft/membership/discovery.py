@@ -1,10 +1,14 @@
-"""Look for the cluster when this node has had no leader for some seconds.
+"""Search for the cluster when this node has had no leader for some seconds.
 
-The node may have been removed. It can learn that only by asking, because members do not connect to a removed node.
+A node that was offline has an old member list in its log, and that can keep it from ever hearing the leader. So it asks
+the nodes that it knows for their member lists. Three things may have happened:
 
-Or all members may have moved to new addresses at once. So the node alternates between the addresses in its log and its
-*hints*, because either may be out of date. Hints come from ``--initial-cluster``, ``--join`` and the answers of other
-members. A wrong address does no harm, because the handshake checks which node answers.
+1. This node was removed. Members do not connect to a removed node, so it learns that only by asking. It then stops.
+2. Nodes have joined, and one of them leads or needs this node's vote. This node must accept their connections, so it
+   keeps the newer lists for ``admission.known_peers``.
+3. Members have moved. A *hint* is a member's address from outside the log: from ``--initial-cluster``, ``--join`` or a
+   newer list. Hints can be out of date too, so each search ends by switching from the log's addresses to the hints, or
+   back. The last choice stays while there is a leader. The handshake checks which node answers at an address.
 """
 
 import asyncio
@@ -59,18 +63,14 @@ class PeerDiscovery:
         # Where to look.
         self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
         self._hints = dict(plan.addresses) if isinstance(plan, InitialCluster) else {}  # by node id
-        self._uses_hints = False  # whether hints override the log's addresses; each search flips it
-        # What the searches have found. ``admission.known_peers`` combines it with the lists in the log.
-        self.known = Configuration(initial_members_of(identity), identity.first_index)
-        """The newest committed member list that this node knows from outside its log.
+        self._uses_hints = False  # whether hints override the log's addresses
+        # What the searches have found. Each counts only while it is newer than the last list in the log.
+        self.committed_list = Configuration(initial_members_of(identity), identity.first_index)
+        """The newest committed list that a member has reported; at first, the list with which this node started."""
+        self.uncommitted_members = NO_CONFIGURATION
+        """All members of the lists that were reported as not committed, with the log index of the newest such list.
 
-        A member that joined while this node was offline may be the leader, so its connections must be accepted.
-        """
-        self.uncommitted = NO_CONFIGURATION
-        """The members of newer lists that are not known to be committed. Without a leader, perhaps no node knows.
-
-        One of these members may be the only node that can win an election, so its vote requests must be accepted.
-        The list stays until a search finds another; ``known_peers`` ignores it once the log has one as new.
+        They are from the last search that found any. One of them may be the only node that can win an election.
         """
 
     def addresses(self, members: Members) -> dict[str, str]:
@@ -109,8 +109,8 @@ class PeerDiscovery:
                     self._record_newer_list(listed, is_committed=answer.is_committed)
                     if not answer.is_committed:
                         uncommitted_lists.append(listed)
-                if address in self._join_addresses:
-                    self._hints[answer.node_id] = address  # ``--join`` does not name the node
+                if address in self._join_addresses:  # the answer tells whose address this is
+                    self._hints[answer.node_id] = address
             self._merge_uncommitted(uncommitted_lists)
             self._alternate_addresses()
         finally:
@@ -136,20 +136,20 @@ class PeerDiscovery:
 
     def _record_newer_list(self, listed: Configuration, *, is_committed: bool) -> None:
         """Take hints from a member list that is newer than the one in the log, and keep it if it is committed."""
-        if is_committed and listed.log_index > self.known.log_index:
-            self.known = listed
+        if is_committed and listed.log_index > self.committed_list.log_index:
+            self.committed_list = listed
             self._on_peers_changed()
         self._hints |= {member.id: member.peer for member in listed.members if member.peer}
 
     def _merge_uncommitted(self, uncommitted_lists: list[Configuration]) -> None:
-        """Merge the uncommitted lists of one search into ``uncommitted``. For each member, the newest list wins."""
+        """Set ``uncommitted_members`` from the lists of one search, if any. For each member, the newest list wins."""
         uncommitted_lists = sorted(uncommitted_lists, key=attrgetter("log_index"))
         if not uncommitted_lists:
             return
         by_id = {member.id: member for listed in uncommitted_lists for member in listed.members}
         uncommitted = Configuration(tuple(by_id.values()), uncommitted_lists[-1].log_index)
-        if uncommitted != self.uncommitted:
-            self.uncommitted = uncommitted
+        if uncommitted != self.uncommitted_members:
+            self.uncommitted_members = uncommitted
             self._on_peers_changed()
 
     def close(self) -> None:

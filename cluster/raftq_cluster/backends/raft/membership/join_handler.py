@@ -65,7 +65,7 @@ class JoinHandler:
 
     async def _join(self, asker: PeerIdentity, request: JoinRequest) -> Answer:
         engine = self._engine
-        if not engine.is_leader:
+        if not engine.is_established_leader:
             leader = configuration.find(engine.members, engine.consensus.leader)
             if leader is None or leader.id == self._identity.node_id or not leader.peer:
                 return RetryLater(why="no leader is known")

@@ -63,9 +63,9 @@ class FormedNode(_Message, frozen=True, tag="formed"):
     data_dir_id: str
     members: bytes  # the current member list, encoded
     index: int  # the log index of that list
-    is_committed: bool
-    first_members: bytes
-    first_index: int
+    is_committed: bool  # whether the answering node knows that list to be committed
+    first_members: bytes  # the member list with which the answering node started, encoded
+    first_index: int  # the log index of that list
 
 
 class JoinAccepted(_Message, frozen=True, tag="entered"):

@@ -88,7 +88,8 @@ def write_new_cluster(
     data_dir_id = f"{random.getrandbits(_ID_BITS):016x}"
     peer = "" if old_member is None else old_member.peer
     member = Member(survivor.identity.node_id, peer, voter=True, data_dir_id=data_dir_id)
-    banned = [row for row in survivor.state.members if row.is_banned]  # bans carry over
+    # Bans carry over. Only the state's list has them, not ``survivor.members``.
+    banned = [row for row in survivor.state.members if row.is_banned]
     identity = NodeIdentity(
         cluster_id=f"{random.getrandbits(_ID_BITS):016x}",
         node_id=member.id,

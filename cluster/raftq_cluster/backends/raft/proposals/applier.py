@@ -5,6 +5,7 @@ calls it. If a sink, or the listener for events or for claimable tasks, raises, 
 continues. After any exception that leaves ``apply``, such as :class:`ApplyError`, the node must stop.
 
 The applier also remembers the applied hash of recent entries. The code calls that hash the *chain*, as ``core`` does.
+A *digest* is something else: a hash of the whole state, computed only on request.
 """
 
 import logging
@@ -101,10 +102,10 @@ class Applier:
         self._digest_listener = listener
 
     def set_proposal_lookup(self, pop_proposal: PopProposal) -> None:
-        """Set the function that looks up a known proposal by origin and bytes. It is called once per proposal."""
+        """Set the function that removes an applied proposal from the pending ones and returns it, or else None."""
         self._pop_proposal = pop_proposal
 
-    def note_appended(self, index: int, appended: "Appended") -> None:
+    def note_appended(self, index: int, appended: Appended) -> None:
         """Cache the parts of an appended entry to avoid decoding it. Another leader may still overwrite the entry."""
         self._appended[index] = appended
 
@@ -179,7 +180,7 @@ class Applier:
         local: dict[int, Proposal] = {}  # this node's proposals, by position in the entry
         unread: set[int] = set()  # positions whose outcomes no client of this node reads
         for position, proposal in enumerate(known):
-            if proposal is None or proposal.forwarded_by:
+            if proposal is None or proposal.forwarded_by:  # if forwarded, another node answers
                 unread.add(position)
             else:
                 local[position] = proposal

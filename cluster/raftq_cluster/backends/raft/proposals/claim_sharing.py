@@ -1,12 +1,15 @@
 """Tell the leader which claims wait at each node, so that it can log a claim in the same entry as a task for it.
 
-    node       ClaimWaits --------> leader       the leader knows the waiting claims of all nodes
-    leader     log entry ---------> all nodes    a new task, followed by a claim that waits for it
-    node       outcome -----------> service      the claim's origin says at which node it waits
+For example, a worker waits at node B, and a task is inserted at the leader A:
 
-This is only an optimization (see ``backends/waiting_claims``). So a leader may forget claims: all of them when its
-leadership ends, and those of a node when a connection to that node is lost. Each node sends all its waiting claims to a
-new leader.
+    B    wait               sends the claim to A, in a ``ClaimWaits`` message
+    A    on_claim_waits     stores it among the waiting claims of all nodes
+    A    take_claims_for    adds it to the entry that inserts the task
+    B    pop_applied        finds it in that entry, and *hands* the outcome to the service (``on_handed``)
+
+This is only an optimization (see ``backends/waiting_claims``), so the leader's view may be wrong. If the leader lacks a
+claim, B submits that claim itself when it sees the task. If the leader has a claim that no longer waits, the service at
+B releases the task that the claim gets.
 """
 
 import logging
@@ -51,10 +54,11 @@ class ClaimSharing:
         self._consensus = consensus
         self._applier = applier
         self._send = send
+        self._term = 0  # the term at the last ``update_leadership``
         # The claims that wait at this node.
         self._local_claims: dict[int, Claim] = {}  # by number
-        self._announced_term = 0  # the term whose leader has this node's claims; 0 if none
-        self.have_waited = False  # if so, entries may still hand out tasks when the node stops
+        self._is_announced = False  # whether all of them were sent to the leader of ``_term``
+        self.has_ever_waited = False  # read by ``RaftBackend.stop``
         self.on_handed: HandedListener = _ignore_outcome  # gets each claim's outcome
         # The claims of all nodes, while this node leads.
         self._all_claims = WaitingClaims()
@@ -64,7 +68,7 @@ class ClaimSharing:
 
     def wait(self, number: int, claim: Claim) -> None:
         """Register a waiting claim and tell the leader."""
-        self.have_waited = True
+        self.has_ever_waited = True
         self._local_claims[number] = claim
         self._announce(number, claim)
 
@@ -73,14 +77,14 @@ class ClaimSharing:
         if self._local_claims.pop(number, None) is not None:
             self._announce(number, None)
 
-    def fail(self, reason: str) -> None:
-        """Fail all waiting claims with ``outcome_unknown``, because an entry that is not applied yet may hold them."""
+    def fail_all(self, reason: str) -> None:
+        """End this node's waiting claims. Their outcome is unknown, because the leader may have logged them already."""
         for number, claim in list(self._local_claims.items()):
             self.stop_waiting(number)
             self.on_handed(self._applier.index, number, claim, NotDone(UNKNOWN, reason))
 
     def pop_applied(self, origin: Origin, data: bytes) -> Proposal | None:
-        """Return the proposal for a waiting claim that is being applied; None if the claim waited at another node."""
+        """Forget a claim whose entry is being applied. If it waited at this node, return a proposal for its outcome."""
         process, negated_number = origin
         number = -negated_number
         # The leader took the claim out when it appended it, but the claim's node may have announced it again since.
@@ -100,42 +104,44 @@ class ClaimSharing:
         self.on_handed(index, number, claim, outcomes[0])
 
     def update_leadership(self) -> None:
-        """Once in each term, forget the claims of all nodes, and send this node's waiting claims to the leader."""
+        """Start afresh in a new term, and announce this node's claims if the leader lacks them. Called in each round."""
         term = self._consensus.term
-        if self._announced_term == term:
+        if term != self._term:
+            self._term, self._all_claims, self._is_announced = term, WaitingClaims(), False
+        if self._is_announced:
             return
         leader = self._consensus.leader
-        if not leader or not self._supports_sharing(leader):
-            return
-        self._announced_term, self._all_claims = term, WaitingClaims()
-        for number, claim in self._local_claims.items():
-            self._announce(number, claim)
+        if leader and self._supports_sharing(leader):
+            self._is_announced = True
+            for number, claim in self._local_claims.items():
+                self._announce(number, claim)
 
-    def schedule_resend(self) -> None:
-        """On a follower, arrange to send all waiting claims again, because the leader may have forgotten them."""
+    def note_messages_lost(self) -> None:
+        """Make the next ``update_leadership`` announce all claims again. A leader's own claims need no messages."""
         if not self._consensus.is_leader:
-            self._announced_term = 0
+            self._is_announced = False
 
     def _supports_sharing(self, leader: str) -> bool:
-        return leader == self._consensus.me or self._applier.machine.rules >= SHARING_FROM_FORMAT
+        log_format = self._applier.machine.rules  # each format has the rules of the same number
+        return leader == self._consensus.me or log_format >= SHARING_FROM_FORMAT
 
     def _announce(self, number: int, claim: Claim | None) -> None:
         """Tell the leader that a claim is waiting, or with None that it has stopped waiting."""
         term, leader = self._consensus.term, self._consensus.leader
-        if self._announced_term != term:
-            return  # ``update_leadership`` will send all claims
+        if term != self._term or not self._is_announced:
+            return  # ``update_leadership`` will announce the claims that still wait then
         if leader == self._consensus.me:
             self._update_claim(self._process, number, claim)
         else:
             data = b"" if claim is None else encode_segment((claim,))
             if not self._send(leader, ClaimWaits(term, self._process, number, data)):
-                self.schedule_resend()
+                self.note_messages_lost()
 
     # --- the leader -----------------------------------------------------------------------------
 
     def on_claim_waits(self, peer: str, message: ClaimWaits) -> None:
         """Record that a claim has started or stopped waiting at another node."""
-        self.update_leadership()
+        self.update_leadership()  # now, because in a new term it empties ``_all_claims``
         if not self._consensus.is_leader or message.term != self._consensus.term:
             return
         claim = None

@@ -8,6 +8,8 @@ logged twice, and what happens to proposals when the leader changes.
     update_leadership    on the leader, moves the waiting ones into ``queue``, from which the engine makes log entries
     send_round           on a follower, sends them to the leader, where ``_on_forward`` puts them into ``queue``
     _pop_proposal        gives a proposal to the applier when its entry is applied
+
+Claims that wait for a task take another way into the log: see ``claim_sharing``.
 """
 
 import logging
@@ -89,17 +91,17 @@ class ProposalForwarding:
         """Whether no proposal of this node's clients is pending."""
         return self._local_proposals.is_empty
 
-    def has_waiters(self) -> bool:
-        """Return whether a client of this node is waiting for a proposal or a read."""
+    def has_requests(self) -> bool:
+        """Return whether a client of this node has a proposal or a read in progress."""
         reads = self._consensus.reads
         return not self._local_proposals.is_empty or reads.is_waiting or reads.is_applying
 
-    def submit(self, proposal: Proposal, refusal: str) -> bool:
-        """Accept a proposal and return True. If ``refusal`` is set or too much is pending, fail it and return False."""
-        if not refusal and self._local_proposals.is_full:
-            refusal = _BACKLOG_FULL
-        if refusal:
-            fail_proposals([proposal], self._applier.index, UNAVAILABLE, refusal)
+    def submit(self, proposal: Proposal, why_not: str) -> bool:
+        """Accept a proposal and return True. If ``why_not`` is set or too much is pending, fail it and return False."""
+        if not why_not and self._local_proposals.is_full:
+            why_not = _BACKLOG_FULL
+        if why_not:
+            fail_proposals([proposal], self._applier.index, UNAVAILABLE, why_not)
             return False
         self._local_proposals.add(proposal, self._monotonic())
         return True
@@ -122,7 +124,7 @@ class ProposalForwarding:
     def _empty_queue(self) -> None:
         """Empty the leader's queue. Proposals of this node's clients wait again; other nodes resend theirs."""
         local = [proposal for proposal in self.queue.take_all() if not proposal.forwarded_by]
-        self._local_proposals.take_back_unproposed(local)
+        self._local_proposals.take_back_unsent(local)
 
     def send_round(self) -> None:
         """On a follower, forward the waiting proposals to the leader. After a reconnect, resend the pending ones."""
@@ -147,7 +149,7 @@ class ProposalForwarding:
             if not proposals:
                 return  # proposals of an earlier term are pending, and must not be overtaken
             if not self._forward(leader, term, proposals):
-                self._local_proposals.take_back_unproposed(proposals)
+                self._local_proposals.take_back_unsent(proposals)
                 return
 
     def _forward(self, leader: str, term: int, proposals: Sequence[Proposal]) -> bool:
@@ -176,7 +178,7 @@ class ProposalForwarding:
     def on_up(self, peer: str) -> None:
         """Arrange to resend proposals and claims, because messages on the old connection may have been lost."""
         self._reconnected.add(peer)
-        self.claims.schedule_resend()
+        self.claims.note_messages_lost()
 
     def expire(self) -> None:
         """Fail the proposals that have waited too long.

@@ -1,4 +1,4 @@
-"""Pack the operations of a call into proposals, and track each proposal until it is applied.
+"""Pack the operations of a call of ``submit`` into proposals, and track each proposal until it is applied.
 
 A call becomes one proposal, or several if it is too large for one log entry. Its *sink*, the callback for the outcomes,
 is called once in either case. An operation that cannot be encoded, or is too large to replicate, is refused here and
@@ -75,7 +75,7 @@ class Proposal:
         self.forwarded_by = ""  # a node id; "" if the proposal's client is connected to this node
         self.sent_term = 0  # the term of the leader that it was sent to; 0 while it waits
         self.submitted_s = 0.0
-        self.is_answered_first = False  # set for a waiting claim, so that its worker starts sooner
+        self.is_answered_first = False  # set by ``ClaimSharing``, so that a worker starts sooner
 
     @property
     def number(self) -> int:
@@ -286,7 +286,7 @@ class LocalProposals:
         lost = [proposal for proposal in self._sent.values() if proposal.sent_term < before_term]
         self._requeue(lost)
 
-    def take_back_unproposed(self, proposals: Sequence[Proposal]) -> None:
+    def take_back_unsent(self, proposals: Sequence[Proposal]) -> None:
         """Make proposals wait again that were marked as sent, but neither left this node nor entered its log."""
         self._requeue([proposal for proposal in proposals if proposal.number in self._sent])
 

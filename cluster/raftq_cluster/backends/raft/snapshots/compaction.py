@@ -207,9 +207,10 @@ class Compactor:
         """
         written_bytes = 0 if self._writer is None else self._writer.size
         unwritten_bytes = int(self._raw_estimate_bytes() * self._estimate_factor) - written_bytes
-        # New tasks leave ``disk_free_bytes_min`` free. The snapshot may use a quarter of that; the rest is for the log.
-        granted_bytes = self._limits.disk_free_bytes_min // 4
-        return disk_free_bytes - max(0, unwritten_bytes - granted_bytes)
+        # New tasks are refused once the result is below ``disk_free_bytes_min``, so that much stays free anyway. The
+        # snapshot may use a quarter of it; the rest is for the log.
+        reserved_anyway_bytes = self._limits.disk_free_bytes_min // 4
+        return disk_free_bytes - max(0, unwritten_bytes - reserved_anyway_bytes)
 
     def _raw_estimate_bytes(self) -> int:
         """Estimate the size of a snapshot from the state alone, without the correction by ``_estimate_factor``."""

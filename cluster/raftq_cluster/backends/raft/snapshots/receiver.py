@@ -140,7 +140,7 @@ class SnapshotReceiver:
         self._is_installing = False
         # Reasons to ignore all chunks.
         self._not_before_s = -float("inf")  # the end of a pause; see ``PAUSE_S``
-        self._is_closing = False  # also set after a fatal error
+        self._is_stopped = False  # after closing, or a fatal error
 
     def on_chunk(self, peer: str, chunk: SnapshotChunk) -> None:
         """Store a chunk from the current leader, and acknowledge the offset from which it should continue.
@@ -157,7 +157,7 @@ class SnapshotReceiver:
             self._ack(source, source.size)  # acknowledge it all, so that the leader stops sending
             if self._task is None:
                 self._discard_partial()
-        elif not self._is_closing and self._prepare_for(source):
+        elif not self._is_stopped and self._prepare_for(source):
             self._write_chunk(source, chunk)
 
     def _prepare_for(self, source: _Source) -> bool:
@@ -199,7 +199,7 @@ class SnapshotReceiver:
     def _advance(self) -> None:
         """Take the next step for the bytes received so far: acknowledge, sync or install them."""
         partial, source = self._partial, self._source
-        if partial is None or source is None or self._task is not None or self._is_closing:
+        if partial is None or source is None or self._task is not None or self._is_stopped:
             return
         if self._monotonic() < self._not_before_s:  # a write has found the disk full
             self._discard_partial()
@@ -224,7 +224,7 @@ class SnapshotReceiver:
 
     async def close(self) -> None:
         """Wait for the running background task, and delete a partial snapshot. Idempotent."""
-        self._is_closing = True
+        self._is_stopped = True
         await self._wait_for_task()
         self._discard_partial()
         await self._wait_for_task()
@@ -262,7 +262,7 @@ class SnapshotReceiver:
         self._advance()
 
     def _fail(self, reason: str) -> None:
-        self._is_closing = True  # prevents any retry
+        self._is_stopped = True  # prevents any retry
         self._node.fail(reason)
 
     async def _sync(self, partial: ReceivedSnapshot) -> None:

@@ -73,6 +73,7 @@ def recover(
 
 
 def _write_first_snapshot(store: Store, members: tuple[Member, ...]) -> None:
+    # Always the oldest format, so that nodes of all versions begin alike. The first leader raises it in the log.
     writer = store.snapshots.begin(0, 0, encode_snapshot_meta(members, FIRST))
     for records in Machine().snapshot():
         writer.write(encode_chunk(records))
@@ -88,14 +89,14 @@ def _load(reader: SnapshotReader, formats: Formats) -> Applier:
     return Applier(machine, reader.info.index, members, formats)
 
 
-def read_snapshot_meta(config: bytes, formats: Formats) -> tuple[tuple[Member, ...], int]:
+def read_snapshot_meta(meta: bytes, formats: Formats) -> tuple[tuple[Member, ...], int]:
     """Return the members and the log format of a snapshot, after checking that this version can read the format.
 
     Raises:
         CodecError: the metadata is malformed.
         FormatTooNewError: the snapshot is in a format of a later version.
     """
-    members, log_format = decode_snapshot_meta(config)
+    members, log_format = decode_snapshot_meta(meta)
     if log_format not in formats:
         raise FormatTooNewError(log_format, max(formats))
     return members, log_format

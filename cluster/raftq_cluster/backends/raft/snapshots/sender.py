@@ -75,7 +75,7 @@ class SnapshotSender:
         return min((stream.reader.info.index for stream in moving), default=None)
 
     def begin_or_continue(self, peer: str, term: int) -> None:
-        """Start a transfer to a peer, or probe the peer if its transfer is idle. Cheap enough for every round."""
+        """Start a transfer to a peer, or probe the peer if its transfer is idle. Cheap enough to call very often."""
         if self._monotonic() < self._not_before_s:
             return
         try:

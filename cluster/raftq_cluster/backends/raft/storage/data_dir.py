@@ -26,14 +26,16 @@ FORMAT: Final = 1
 IDENTITY_NAME: Final = "node.toml"
 LOCK_NAME: Final = "lock"
 # No node starts on a directory that contains one of these two reports.
-REPORT_NAME: Final = "diverged.txt"
-COPY_REPORT_NAME: Final = "older_copy.txt"
+DIVERGED_REPORT_NAME: Final = "diverged.txt"
+OLDER_COPY_REPORT_NAME: Final = "older_copy.txt"
 IDENTITY_BYTES_MAX: Final = 64 << 10  # five times the size of the largest member list
 
 _TEMPORARY_NAME: Final = f"{IDENTITY_NAME}.new"
 # Names that a directory without an identity may contain. "cluster-secret" is stored here if the user has no home
 # directory.
-_UNCLAIMED: Final = frozenset({LOCK_NAME, _TEMPORARY_NAME, "lost+found", "cluster-secret"})
+_ALLOWED_WITHOUT_IDENTITY: Final = frozenset(
+    {LOCK_NAME, _TEMPORARY_NAME, "lost+found", "cluster-secret"}
+)
 _ID: Final = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _DATA_DIR_ID: Final = re.compile(r"[0-9a-f]{16}")
 _FORMAT_LINE: Final = re.compile(rb"^format = ([0-9]{1,9})$", re.MULTILINE)
@@ -99,7 +101,8 @@ class DataDir:
         files.make_directory(path)
         lock = files.lock(path / LOCK_NAME)
         try:
-            identity = _read_identity(files, path) if _check_names(files, path) else None
+            has_identity = _check_names(files, path)
+            identity = _read_identity(files, path) if has_identity else None
             _check_no_report(files, path)
         except BaseException:
             lock.release()
@@ -126,7 +129,7 @@ class DataDir:
             write_atomically(self.files, self.path / IDENTITY_NAME, _render(identity))
             self.identity = identity
 
-    def mark_unusable(self, report: str, name: str = REPORT_NAME) -> Path:
+    def mark_unusable(self, report: str, name: str = DIVERGED_REPORT_NAME) -> Path:
         """Durably write a report that prevents any node from starting on this directory, and return its path.
 
         Raises:
@@ -155,7 +158,9 @@ def _check_names(files: Files, path: Path) -> bool:
     if IDENTITY_NAME in names:
         return True
     # The root of a new volume may have hidden names, such as .snapshot.
-    unknown_names = [name for name in names if name not in _UNCLAIMED and name[0] != "."]
+    unknown_names = [
+        name for name in names if name not in _ALLOWED_WITHOUT_IDENTITY and name[0] != "."
+    ]
     if unknown_names:
         raise WrongOwnerError(
             path, f"holds {unknown_names[0]!r} but no {IDENTITY_NAME}: no data directory"
@@ -165,10 +170,10 @@ def _check_names(files: Files, path: Path) -> bool:
 
 def _check_no_report(files: Files, path: Path) -> None:
     names = files.names(path)
-    if REPORT_NAME in names:
-        raise DivergedError(path / REPORT_NAME)
-    if COPY_REPORT_NAME in names:
-        raise RolledBackDirError(path / COPY_REPORT_NAME)
+    if DIVERGED_REPORT_NAME in names:
+        raise DivergedError(path / DIVERGED_REPORT_NAME)
+    if OLDER_COPY_REPORT_NAME in names:
+        raise RolledBackDirError(path / OLDER_COPY_REPORT_NAME)
 
 
 def _can_become(old: NodeIdentity, new: NodeIdentity) -> bool:

@@ -1,14 +1,15 @@
-"""The exceptions of storage. The node can go on only after ``StorageFullError``.
+"""The exceptions of storage. Each of them except ``StorageFullError`` stops the node.
 
 ``OSError`` is translated here and nowhere else. Every message is one sentence that names the file.
 """
 
 import errno
 from pathlib import Path
+from typing import Final
 
 # Running out of file descriptors is treated like a full disk, because it is temporary too: other programs may hold
 # them.
-_NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
+_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EMFILE, errno.ENFILE})
 
 
 class StorageError(Exception):

@@ -15,8 +15,8 @@ from raftq_cluster.backends.raft.storage.errors import LockedError, storage_erro
 
 DIRECTORY_MODE: Final = 0o700
 FILE_MODE: Final = 0o600
-# With fewer free inodes than this, the disk counts as full. The rest are reserved for the log, snapshots and hard
-# state, so that a full node can still be drained.
+# With fewer free inodes than this, the disk counts as full. These last inodes are kept for the log, snapshots and
+# hard state, so that a full node can still be drained.
 FREE_FILES_MIN: Final = 16
 
 
@@ -136,7 +136,7 @@ class DiskFile:
         return self._path
 
     def fileno(self) -> int:
-        """Return the file descriptor, or -1 if the file is closed."""
+        """Return the file descriptor, for ``AioRunner``; -1 if the file is closed."""
         return self._fd
 
     def write(self, data: bytes, offset: int) -> None:

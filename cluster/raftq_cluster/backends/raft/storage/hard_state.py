@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from raftq_cluster.backends.raft.storage.errors import CorruptError
 from raftq_cluster.backends.raft.storage.files import File, Files, write_atomically
 
-FILE_NAME: Final = "votes"
+HARD_STATE_NAME: Final = "votes"
 NAME_BYTES_MAX: Final = 64
 """Size limit of a node name in bytes. It is small enough that a whole state fits into one disk sector."""
 
@@ -42,12 +42,12 @@ class HardStateFile:
     """
 
     def __init__(
-        self, file: File, identity: bytes, state: _State, take_number: Callable[[], int]
+        self, file: File, identity: bytes, state: _State, take_write_number: Callable[[], int]
     ) -> None:
         self._file = file
         self._identity = identity
         self._durable = self._syncing = state
-        self._take_number = take_number
+        self._take_write_number = take_write_number
         self.number = 0
         """Write number (see ``store.Store``) of the last change; 0 if nothing has changed since the file was read."""
         self.term = state.term
@@ -57,17 +57,17 @@ class HardStateFile:
 
     @classmethod
     def create(
-        cls, files: Files, directory: Path, identity: bytes, take_number: Callable[[], int]
+        cls, files: Files, directory: Path, identity: bytes, take_write_number: Callable[[], int]
     ) -> "HardStateFile":
-        """Create the file with term 0 and no vote. The file is durable on return."""
+        """Create the file with term 0 and no vote. Both slots get it, because ``open`` needs both intact."""
         write_atomically(
-            files, directory / FILE_NAME, _encode_slot(_State(1, 0, None), identity) * _SLOTS
+            files, directory / HARD_STATE_NAME, _encode_slot(_State(1, 0, None), identity) * _SLOTS
         )
-        return cls.open(files, directory, identity, take_number)
+        return cls.open(files, directory, identity, take_write_number)
 
     @classmethod
     def open(
-        cls, files: Files, directory: Path, identity: bytes, take_number: Callable[[], int]
+        cls, files: Files, directory: Path, identity: bytes, take_write_number: Callable[[], int]
     ) -> "HardStateFile":
         """Open the file and read the newest state. That state is durable on return.
 
@@ -77,12 +77,12 @@ class HardStateFile:
         Raises:
             CorruptError: a slot has no intact copy, and it may have held the last vote.
         """
-        file = files.open(directory / FILE_NAME)
+        file = files.open(directory / HARD_STATE_NAME)
         slots = [_read_slot(file, slot, identity) for slot in range(_SLOTS)]
         state = _newest(slots)
         _write_slot(file, state, identity)
         file.sync_data()
-        return cls(file, identity, state, take_number)
+        return cls(file, identity, state, take_write_number)
 
     def set(self, term: int, voted_for: str | None) -> int:
         """Change the state in memory. Return the write number that must be durable before the node acts on it.
@@ -94,7 +94,7 @@ class HardStateFile:
             raise ValueError(f"no vote for {voted_for!r} in term {term} after term {self.term}")
         if (term, voted_for) != (self.term, self.voted_for):
             self.term, self.voted_for = term, voted_for
-            self.number = self._take_number()
+            self.number = self._take_write_number()
         return self.number
 
     def begin_sync(self) -> File | None:
@@ -114,7 +114,7 @@ class HardStateFile:
         return self._file
 
     def end_sync(self) -> None:
-        """Record that the state written by ``begin_sync`` is now durable."""
+        """Record that the state written by the last ``begin_sync`` is durable."""
         self._durable = self._syncing
 
     def close(self) -> None:

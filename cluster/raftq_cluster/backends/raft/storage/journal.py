@@ -57,14 +57,14 @@ class Journal:
         directory: LogDirectory,
         contents: SegmentedLog,
         writer: SegmentWriter,
-        take_number: Callable[[], int],
+        take_write_number: Callable[[], int],
     ) -> None:
         self._directory = directory
         self._contents = contents  # ``memory``, and which segment holds which entries
         self.memory = contents.log
         """The entries in memory. Other code may read them, but only the journal changes them."""
         self._writer = writer
-        self._take_number = take_number  # returns the next write number
+        self._take_write_number = take_write_number  # returns the next write number
         self.last_number = 0
         """Write number of the last change; 0: nothing has changed since the log was read."""
         self._obsolete_segments: list[int] = []  # numbers of segments below the floor, ascending
@@ -76,7 +76,7 @@ class Journal:
     def open(
         cls,
         directory: LogDirectory,
-        take_number: Callable[[], int],
+        take_write_number: Callable[[], int],
         *,
         may_create: bool,
         segment_bytes: int = SEGMENT_BYTES,
@@ -108,7 +108,7 @@ class Journal:
             floor=recovered.floor,
             segment_bytes=segment_bytes,
         )
-        return cls(directory, contents, writer, take_number)
+        return cls(directory, contents, writer, take_write_number)
 
     # --- changing ----------------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class Journal:
         if len(data) > ENTRY_BYTES_MAX:
             raise ValueError(f"an entry of {len(data)} bytes exceeds {ENTRY_BYTES_MAX}")
         self._writer.add(ENTRY, self.memory.last_index + 1, term, data)
-        number = self.last_number = self._take_number()
+        number = self.last_number = self._take_write_number()
         self._unsynced_numbers.append(number)
         return self._contents.append(term, data)
 
@@ -135,7 +135,7 @@ class Journal:
         """Remove the entries from ``index`` on. ``index`` is between ``first_index`` and ``last_index + 1``."""
         term = self.memory.term_at(index - 1)
         self._writer.add(END, index - 1, term, b"")
-        self.last_number = self._take_number()
+        self.last_number = self._take_write_number()
         self._contents.end_at(index - 1, term)
         self.durable_index = min(self.durable_index, index - 1)
         unsynced_entries_left = index - 1 - self.durable_index
@@ -144,7 +144,7 @@ class Journal:
     def reset_to(self, index: int, term: int) -> None:
         """Empty the log and continue after ``(index, term)``. A durable snapshot must cover that entry."""
         self._writer.add(RESET, index, term, b"")
-        self.last_number = self._take_number()
+        self.last_number = self._take_write_number()
         self._contents.reset(index, term)
         self.durable_index = index
         self._unsynced_numbers.clear()
@@ -197,7 +197,7 @@ class Journal:
     def mark(self) -> None:
         """Make the next flush write a MARK if synced records lack one. Call this after a second without writes.
 
-        Without a MARK, recovery could take damage in these records for a torn write.
+        Without a MARK, recovery could mistake damage in these records for a torn write.
         """
         self._writer.mark()
 

@@ -150,7 +150,7 @@ def _marks_of(scan: SegmentScan) -> Iterator[Record]:
 
 
 def _has_floor(record: Record) -> bool:
-    """Return whether a MARK's body has the size of a floor, as in every MARK that raftq has ever written."""
+    """Return whether a MARK's body has the size of a floor, so that ``floor_of`` can read it."""
     return len(record.body) == FLOOR_BYTES
 
 

@@ -1,4 +1,4 @@
-"""The in-memory copy of the log, which the Raft core reads, and which segment file holds which entries. No I/O.
+"""Keep the log in memory for the Raft core, and track the segment files that hold its entries. No I/O.
 
 Entries are ``(term, data)`` at consecutive indexes. The *base* is the index and term of the entry before the first one.
 The log does not hold that entry: it is in a snapshot, or it is index 0 of term 0, before any entry.
@@ -92,7 +92,7 @@ class MemoryLog:
 
 
 class SegmentInfo:
-    """A segment of the log. ``top_index`` is the highest log index in it, 0 if it has no entry."""
+    """A segment of the log. It has no entry above ``top_index``, which tells when the segment can be deleted."""
 
     __slots__ = ("number", "top_index")
 

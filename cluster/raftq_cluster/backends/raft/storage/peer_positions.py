@@ -21,7 +21,7 @@ from raftq_cluster.backends.raft.storage.files import File, Files
 
 _log: Final = logging.getLogger(__name__)
 
-FILE_NAME: Final = "witness"
+FILE_NAME: Final = "witness"  # unrelated to the witness members of other Raft systems
 # Enough for the largest cluster: 64 members, at about 40 bytes each.
 _SLOT_BYTES: Final = 8192
 _SLOTS: Final = 2
@@ -69,7 +69,7 @@ class PeerPositionsFile:
             StorageFailedError: the disk has failed.
         """
         body: bytes = msgpack.packb(dict(positions))
-        assert len(body) <= _SLOT_BYTES - _BODY_START, "more data directories than members"
+        assert len(body) <= _SLOT_BYTES - _BODY_START, "the positions do not fit into a slot"
         sequence = self._sequence + 1
         head = _HEAD.pack(_MAGIC, sequence, len(body))
         crc = _CRC.pack(zlib.crc32(body, zlib.crc32(head)))

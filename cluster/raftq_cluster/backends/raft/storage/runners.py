@@ -225,7 +225,7 @@ class AioRunner(ThreadRunner):
         loop.add_reader(syncs.descriptor, self._on_done)
 
     def submit(self, job: Job, done: Done, only_file: File | None = None) -> None:
-        is_free = self._syncing is None
+        is_free = self._syncing is None  # always, if the caller submits one job at a time
         if is_free and isinstance(only_file, DiskFile) and self._syncs.begin(only_file.fileno()):
             self._syncing = (only_file, done)
         else:

@@ -194,7 +194,7 @@ class SegmentWriter:
         self._end += size
 
     def reserve(self, size: int) -> None:
-        """Make sure that ``size`` bytes of records and MARKs fit. Raises as ``add`` does."""
+        """Make sure that ``size`` more bytes fit, in addition to one MARK. Raises as ``add`` does."""
         if self._write_error is not None:
             raise self._write_error
         if self._end + MARK_BYTES + size > self._size - _SPARE_BYTES:
@@ -218,7 +218,7 @@ class SegmentWriter:
             self._end += MARK_BYTES
 
     def mark(self) -> None:
-        """Make the next ``flush`` write a MARK, if there are synced records that no MARK covers yet.
+        """Make the next ``flush`` write a MARK, if all records are synced, no MARK says so yet, and one fits.
 
         Until a MARK covers them, recovery can mistake damage in these records for a torn write.
         """

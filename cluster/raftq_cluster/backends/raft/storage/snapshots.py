@@ -96,7 +96,7 @@ class SnapshotWriter:
         self._chunk_count += 1
 
     def _append(self, data: bytes, digested: bytes) -> None:
-        """Write ``data``, and add ``digested`` to the digest. For a chunk that is only its frame, which has its CRC."""
+        """Write ``data``, and add ``digested`` to the digest. Of a chunk, only the frame with its CRC is digested."""
         self._file.write(data, self._offset)
         self._digest.update(digested)
         self._offset += len(data)

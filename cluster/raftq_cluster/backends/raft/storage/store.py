@@ -1,8 +1,13 @@
-"""Everything that a node keeps on disk: vote, log and snapshots, synced together outside of the event loop.
+"""Everything that a node keeps on disk: its hard state (term and vote), its log (the *journal*) and its snapshots.
 
-At startup the store checks that the three are consistent. A log without a vote file, or a vote without a log, is
-corruption. A log that does not contain the last entry of the newest snapshot is emptied, unless it begins after that
-snapshot, which is corruption too. In each sync, the vote is written before the log.
+``Store`` opens the three, checks that they fit together, and makes changes of hard state and log durable. A sync would
+block the event loop, so it has three steps:
+
+    begin_sync    writes the buffered changes, and returns a plan: the files to sync
+    plan.run      syncs them in another thread, while the node makes further changes
+    end_sync      declares durable what ``begin_sync`` wrote, and nothing later
+
+``DurableLog`` runs these steps for the engine.
 """
 
 from collections.abc import Callable
@@ -12,7 +17,6 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftq_cluster.backends.raft.storage import hard_state as vote_files
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,
     StorageError,
@@ -20,7 +24,7 @@ from raftq_cluster.backends.raft.storage.errors import (
     StorageFullError,
 )
 from raftq_cluster.backends.raft.storage.files import File, Files
-from raftq_cluster.backends.raft.storage.hard_state import HardStateFile
+from raftq_cluster.backends.raft.storage.hard_state import HARD_STATE_NAME, HardStateFile
 from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.runners import Runner
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES, LogDirectory
@@ -34,7 +38,7 @@ class SyncPlan(NamedTuple):
     """The files and directories to sync, in this order, and the last write number that is durable afterwards."""
 
     number: int
-    files: tuple[File, ...]
+    files: tuple[File, ...]  # never empty; the last is the active segment of the log
     directories: tuple[Path, ...]
     file_system: Files
 
@@ -52,8 +56,6 @@ class Store:
     Every append, truncation, reset and vote gets the next *write number*. Before the node acts on a write (acknowledges
     an entry, sends a vote, counts itself), ``durable_number`` must reach the number of that write. A log index would not
     do, because a truncation during the sync can put another entry at the same index.
-
-    Between ``begin_sync`` and ``end_sync``, the plan can run in another thread while the owner makes further changes.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class Store:
         self.hard_state = hard_state
         self.journal = journal
         self.snapshots = snapshots
+        self._syncs_hard_state = False  # whether the current sync includes the hard state
         self.durable_number = 0
         """All writes up to this number are on disk."""
 
@@ -84,12 +87,12 @@ class Store:
         """
         for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY):
             files.make_directory(directory / name)
-        take_number = count(1).__next__
-        hard_state = _open_votes(files, directory, identity, take_number)
+        take_write_number = count(1).__next__
+        hard_state = _open_hard_state(files, directory, identity, take_write_number)
         journal = Journal.open(
             LogDirectory(files, directory / JOURNAL_DIRECTORY, identity),
-            take_number,
-            may_create=hard_state.term == 0,
+            take_write_number,
+            may_create=hard_state.term == 0,  # a node that has had a term has had a log
             segment_bytes=segment_bytes,
         )
         snapshots = SnapshotStore(files, directory / SNAPSHOT_DIRECTORY)
@@ -98,7 +101,10 @@ class Store:
         return store
 
     def _reconcile(self, directory: Path) -> None:
-        """Make the log consistent with the newest snapshot. ``DESIGN.md`` has the rules."""
+        """Make the log continue the newest snapshot, by emptying it if it lacks the snapshot's last entry.
+
+        A crash while a leader's snapshot is installed leaves such a log. A gap between the two is corruption.
+        """
         journal = self.journal
         index = term = 0
         if reader := self.snapshots.latest():
@@ -123,37 +129,36 @@ class Store:
         return self.last_number > self.durable_number or self.journal.dirty
 
     def begin_sync(self) -> SyncPlan:
-        """Write all buffered changes and return the plan for syncing them, vote file first. One sync at a time.
+        """Write all buffered changes and return the plan for syncing them, hard state first. One sync at a time.
 
         Raises:
             StorageFullError: there is no space; nothing is lost, the next call tries again.
             StorageFailedError: the disk has failed.
         """
-        vote_file = self.hard_state.begin_sync() if self._has_new_vote() else None
+        self._syncs_hard_state = self.hard_state.number > self.durable_number
+        hard_state_file = self.hard_state.begin_sync() if self._syncs_hard_state else None
         files, directories = self.journal.begin_sync()
-        if vote_file is not None:
-            files = (vote_file, *files)
+        if hard_state_file is not None:
+            files = (hard_state_file, *files)
         return SyncPlan(self.last_number, files, directories, self._files)
 
     def end_sync(self, plan: SyncPlan) -> None:
-        """Record that ``plan`` has run, so that its writes count as durable."""
-        if self._has_new_vote():  # one that was set during the sync is not taken for durable
+        """Record that ``plan`` has run, so that its writes count as durable. Changes since ``begin_sync`` do not."""
+        if self._syncs_hard_state:
             self.hard_state.end_sync()
         self.journal.end_sync(plan.number)
         self.durable_number = plan.number
-
-    def _has_new_vote(self) -> bool:
-        return self.hard_state.number > self.durable_number
 
     def fail(self, error: StorageFailedError) -> None:
         """Record that a sync has failed. The journal refuses every change from now on."""
         self.journal.fail(error)
 
     def close(self) -> None:
-        """Sync everything, then sync a MARK record that says so, and close the files. No sync may be running."""
+        """Sync everything and close the files. No sync may be running."""
         with suppress(StorageFullError, StorageFailedError):
             # Errors can be ignored, because the node has not acknowledged any of these writes.
             self._sync()
+            # Record that the log is synced up to here, so that the next start can tell damage from a torn write.
             self.journal.mark()
             self._sync()
         self.hard_state.close()
@@ -214,6 +219,7 @@ class DurableLog:
         except StorageError:
             self._sync_began_s = None
             raise
+        # The kernel can sync a single file in the background, which saves the switch to a thread.
         only_file = plan.files[0] if len(plan.files) == 1 and not plan.directories else None
         self._runner.submit(plan.run, partial(self._end_sync, plan, done), only_file)
 
@@ -224,7 +230,7 @@ class DurableLog:
             self._sync_began_s = None
             self._store.end_sync(plan)
         else:
-            if not isinstance(error, StorageFailedError):
+            if not isinstance(error, StorageFailedError):  # the failed file is unknown
                 error = StorageFailedError(plan.files[-1].path, f"syncing failed: {error!r}")
             self._store.fail(error)
         done(error)
@@ -234,14 +240,14 @@ class DurableLog:
         return 0.0 if self._sync_began_s is None else self._monotonic() - self._sync_began_s
 
 
-def _open_votes(
-    files: Files, directory: Path, identity: bytes, take_number: Callable[[], int]
+def _open_hard_state(
+    files: Files, directory: Path, identity: bytes, take_write_number: Callable[[], int]
 ) -> HardStateFile:
-    """Open the vote file. Create it only if the directory has no log and no snapshots."""
-    if vote_files.FILE_NAME in files.names(directory):
-        return HardStateFile.open(files, directory, identity, take_number)
+    """Open the hard state. Create it only if the directory has no log and no snapshots."""
+    if HARD_STATE_NAME in files.names(directory):
+        return HardStateFile.open(files, directory, identity, take_write_number)
     for name in (JOURNAL_DIRECTORY, SNAPSHOT_DIRECTORY):
         if files.names(directory / name):
             reason = f"the term and vote are gone, although the {name} directory is not empty"
-            raise CorruptError(directory / vote_files.FILE_NAME, 0, reason)
-    return HardStateFile.create(files, directory, identity, take_number)
+            raise CorruptError(directory / HARD_STATE_NAME, 0, reason)
+    return HardStateFile.create(files, directory, identity, take_write_number)
