@@ -25,7 +25,7 @@ from msgspec import UNSET, UnsetType
 from raftq.backoff import Backoff
 from raftq.client import AsyncClient
 from raftq.clock import Clock
-from raftq.errors import OutcomeUnknown, RaftqError
+from raftq.errors import Denied, OutcomeUnknown, RaftqError
 from raftq.tasks import Renewed, Task
 from raftq.values import encode_value
 from raftq.worker.handlers import Context
@@ -51,6 +51,7 @@ _LOSS_REASONS: Final = {
     "missing": "deleted",
     "version": "cancelled or changed",
     "claimed": "claimed by another worker",
+    "forbidden": "denied to the worker's token",
 }
 
 _log = logging.getLogger("raftq.worker")
@@ -283,9 +284,22 @@ class LeaseRenewer:
             now = self._clock.monotonic()
             if renew_at <= now:
                 batch = [lease for lease in self._active() if lease.due_at(RENEW_EARLIEST) <= now]
-                await self._send_batch(batch[:BATCH_MAX], self._renew_request)
+                await self._renew(batch[:BATCH_MAX])
             elif batch := [lease for lease in self._active() if lease.write_at() <= now]:
                 await self._write(batch)
+
+    async def _renew(self, batch: list[Lease]) -> None:
+        """Renew leases. Those of a queue on which the token has lost its right are lost."""
+        try:
+            await self._send_batch(batch, self._renew_request)
+        except Denied:
+            queues = {lease.task.queue for lease in batch}
+            if len(queues) == 1:
+                for lease in batch:
+                    self._mark_lost(lease, "forbidden")
+                return
+            for queue in queues:  # one such queue makes the node refuse the whole batch
+                await self._renew([x for x in batch if x.task.queue == queue and x.is_active()])
 
     async def _write(self, leases: Sequence[Lease]) -> None:
         """Write the values that handlers have set, or as many as fit into one request."""
@@ -366,7 +380,10 @@ class LeaseRenewer:
         def read(_key: str) -> Awaitable[list[Task]]:
             return self._client.tasks(id=ids, claimant=claimant, limit=len(ids))
 
-        tasks, _ = await self._retry(read, len(ids))
+        try:
+            tasks, _ = await self._retry(read, len(ids))
+        except Denied:
+            tasks = []  # without its version, a task can be neither renewed nor committed
         held = {task.id: task for task in tasks}
         for lease in changed:
             task = held.get(lease.task.id)
@@ -383,9 +400,9 @@ class LeaseRenewer:
     async def _retry(self, request: Callable[[str], Awaitable[T]], count: int) -> tuple[T, float]:
         """Retry a request until it succeeds. Return the response and the earliest time at which it may have been done.
 
-        Every error is retried, even a refused token or a missing right, because an operator can restore both. Meanwhile
-        handlers keep running, but the loop sends nothing else and ``freeze`` waits. If another worker has claimed a
-        task by then, the response says so. After an unknown outcome, the retry uses the same idempotency key.
+        Only a missing right ends the retries: it raises Denied. An unknown token does not, because a rotated token will
+        soon be in its file. Meanwhile the handlers keep running, and ``freeze`` waits. If another worker has claimed a
+        task by then, the response says so.
         """
         key = ""
         began_s = self._clock.monotonic()
@@ -394,6 +411,8 @@ class LeaseRenewer:
             try:
                 return await request(key), began_s
             except RaftqError as error:
+                if error.code == "forbidden":
+                    raise
                 if isinstance(error, OutcomeUnknown):
                     key = error.idempotency_key
                 self._counts.failed_renewals += 1  # writes and reads count as renewals here

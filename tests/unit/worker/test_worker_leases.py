@@ -282,3 +282,24 @@ async def test_a_lease_that_a_rescue_has_not_renewed_is_renewed_at_once(client, 
     renewing.cancel()
     await asyncio.wait({renewing})
     assert counts.renewed == 1
+
+
+@pytest.mark.asyncio
+async def test_a_forbidden_renewal_stops_the_handlers_of_that_queue_only(client, clock):
+    handler, renew = Held(), client.renew
+
+    async def without_the_right(tasks, **options):
+        if any(task.queue == "taken" for task in tasks):
+            raise raftq.Denied("this needs the right claim on queue taken")
+        return await renew(tasks, **options)
+
+    client.renew = without_the_right
+    await client.put_many([Insert("kept"), Insert("taken")])
+    worker = Worker(client, "kept", "taken", handler=handler, concurrency=2, lease=LEASE_MS / 1_000)
+    async with serving(worker):
+        await until(lambda: len(handler.started) == 2)
+        await clock.advance(LEASE_MS // 2)
+        assert [task.queue for task in handler.cancelled] == ["taken"]
+        handler.go_on.set()
+        await until(lambda: worker.counts.done)
+    assert (worker.counts.renewed, worker.counts.lost) == (1, 1)
