@@ -361,6 +361,10 @@ class LeaseRenewer:
         versions = {lease.task.id: lease.task.version for lease in batch}
         try:
             renewed, began_s = await self._retry(build_request(batch), len(batch))
+            if build_request == self._renew_request:
+                leases = {lease.task.id: lease for lease in batch}
+                for task in renewed.renewed:  # the queue's settings may have changed the length
+                    leases[task.id].granted_s = max(0.001, (task.at - task.modified) / 1_000)
             if changed := self._apply_reply(batch, versions, renewed, began_s):
                 await self.read_again(changed)
         finally:

@@ -303,3 +303,26 @@ async def test_a_forbidden_renewal_stops_the_handlers_of_that_queue_only(client,
         handler.go_on.set()
         await until(lambda: worker.counts.done)
     assert (worker.counts.renewed, worker.counts.lost) == (1, 1)
+
+
+@pytest.mark.asyncio
+async def test_a_lease_that_its_queue_has_shortened_is_renewed_at_half_its_new_length(
+    client, clock
+):
+    handler, renew, times = Held(), client.renew, []
+
+    async def timed(tasks, **options):
+        times.append(clock.monotonic())
+        await clock.sleep(0.5)
+        return await renew(tasks, **options)
+
+    client.renew = timed
+    await client.put("q")
+    async with serving(Worker(client, "q", handler=handler, lease="60s")):
+        await until(lambda: handler.started)
+        await client.configure("q", lease_max="10s")
+        await clock.advance(36_000)
+        seen = list(times)
+        handler.go_on.set()
+        await clock.advance(1_000)
+    assert [round(time - seen[0]) for time in seen] == [0, 5]
