@@ -4,6 +4,7 @@
 transport chooses a node and retries.
 """
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Final, Self, TypeVar, Unpack
 
@@ -430,12 +431,12 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
     async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - uses self.clock
         """Wait until none of the queues has a task. Return False if ``timeout`` has passed before."""
         await enter_loop()  # the pauses below need an event loop
-        deadline = None if timeout is None else self.clock.monotonic() + duration_s(timeout)
+        deadline = math.inf if timeout is None else self.clock.monotonic() + duration_s(timeout)
         pause_s = POLL_S_FIRST
         while any(queue.tasks for queue in await self.queues(exact=queues)):
-            if deadline is not None and self.clock.monotonic() >= deadline:
+            if (left_s := deadline - self.clock.monotonic()) <= 0:
                 return False
-            await self.clock.sleep(pause_s)
+            await self.clock.sleep(min(pause_s, left_s))
             pause_s = min(2 * pause_s, POLL_S_MAX)
         return True
 

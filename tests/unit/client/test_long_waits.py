@@ -16,3 +16,12 @@ async def test_events_are_waited_for_as_long_as_the_caller_says(client, clock):
     waiting = asyncio.create_task(client.events(wait="1m"))
     await clock.advance(60_000)
     assert (await waiting).events == []
+
+
+@pytest.mark.asyncio
+async def test_waiting_for_an_empty_queue_ends_at_its_timeout(client, clock):
+    await client.put("q")
+    waiting = asyncio.create_task(client.wait_empty("q", timeout=3.2))
+    await clock.advance(3_300)
+    assert waiting.done()
+    assert not waiting.result()
