@@ -171,9 +171,9 @@ class Client:
         with self._lock:
             if self._is_closed:
                 closed = MisuseError("the client is closed")
-                # The call may have begun in this thread. Let it choose the error: it raises OutcomeUnknown instead if it
-                # may have been done.
-                coroutine.throw(closed)
+                # Let the coroutine choose the error. If it has already sent a change, it may raise OutcomeUnknown.
+                with contextlib.suppress(StopIteration):
+                    coroutine.throw(closed)
                 raise closed  # the coroutine has caught the error
             if self._loop_thread is None:
                 self._loop_thread = _LoopThread(self._client)

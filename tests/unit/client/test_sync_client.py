@@ -1,6 +1,7 @@
 """The synchronous face: threads, interrupts, forks, and an end that leaves nothing behind."""
 
 import asyncio
+import contextlib
 import gc
 import inspect
 import os
@@ -253,3 +254,16 @@ def test_a_program_that_forgets_to_close_ends_all_the_same():
     )
     run = run_python(script)
     assert (run.stdout, run.stderr, run.returncode) == ("1\n", "", 0)
+
+
+def test_a_closed_client_says_so_even_if_the_coroutine_catches_the_error():
+    async def forgiving(async_client: raftq.AsyncClient) -> None:
+        with contextlib.suppress(raftq.MisuseError):
+            await async_client.wait_empty("q")
+
+    client = MemoryQueue().client()
+    client.close()
+    started = forgiving(raftq.AsyncClient())
+    started.send(None)  # up to where it needs the event loop
+    with pytest.raises(raftq.MisuseError):
+        client.run(lambda _: started)
