@@ -166,6 +166,7 @@ class TaskRun:
 
         def on_done(waited: asyncio.Future[None]) -> None:
             if not waited.cancelled():
+                self._run_step(waited.result)  # raises the error of ``waiting``, if there is one
                 self._run_step(then)
 
         self._waiting.add_done_callback(on_done)

@@ -326,3 +326,18 @@ async def test_a_lease_that_its_queue_has_shortened_is_renewed_at_half_its_new_l
         handler.go_on.set()
         await clock.advance(1_000)
     assert [round(time - seen[0]) for time in seen] == [0, 5]
+
+
+@pytest.mark.asyncio
+async def test_a_replacement_rule_that_raises_before_a_commit_stops_the_worker(client):
+    def broken(_task):
+        raise ZeroDivisionError
+
+    async def work(task):
+        await client.renew([task])  # a version that the worker does not know
+
+    await client.put("q")
+    worker = Worker(client, "q", max_tasks=1)
+    worker.handle("q", work, replacement=broken)
+    with pytest.raises(ZeroDivisionError):
+        await worker.serve()
