@@ -1,26 +1,32 @@
-"""Renew the leases of all tasks of a worker together, when half of the earliest lease has passed.
+"""Keep the leases of a worker's tasks alive, and know the current version of each task.
 
-The same loop writes the values that handlers set while they run, such as progress notes and job steps. A *store* is a
-write for which the handler waits, with a callback in ``context.stores``. If a lease is lost, the handler has to stop.
+Every request about a held task must name its current version, and raises that version. So only one of these four may
+use a task at a time:
 
-Every renewal and write changes a task's version, and the next request must name the current one. So the loop sends one
-at a time. Before a commit, the worker *freezes* the lease: it waits for the request in progress and starts no new one.
+    a renewal   once half of any lease has passed, for all leases of which a third has passed
+    a write     of a value that the running handler has set, such as its progress (:mod:`raftq.worker.value_writes`)
+    a rescue    a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.blocked_loop`)
+    the commit  which first *freezes* the lease: it waits for the other three, and keeps them from starting
 
-While a handler blocks the event loop, a thread *rescues* the leases (:mod:`raftq.worker.blocked_loop`). A rescue skips
-frozen leases, but it cannot wait for a request of the blocked loop. So the two can overlap; the higher version wins.
+The one exception is that a rescue cannot wait for a request of the blocked event loop. Then both may get a new version,
+and the higher one counts.
+
+For example, a task is claimed for 30 s at version 1. After 15 s, a renewal makes that version 2. If the handler returns
+during this renewal, the commit waits for the response, and then deletes version 2. If the response says instead that
+another worker has the task, the lease is *lost*: the handler is told to stop, and nothing is committed.
 """
 
 import asyncio
 import logging
 import math
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
-from itertools import accumulate
-from typing import Final, Literal, TypeVar
+from functools import partial
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from raftq.backoff import Backoff
 from raftq.client import AsyncClient
@@ -28,18 +34,16 @@ from raftq.clock import Clock
 from raftq.errors import Denied, OutcomeUnknown, RaftqError
 from raftq.tasks import Renewed, Task
 from raftq.values import encode_value
+from raftq.worker.alarm import Alarm
 from raftq.worker.handlers import Context
 from raftq.worker.stats import WorkerStats
-from raftq.worker.value_writes import ValueWrites
+from raftq.worker.value_writes import ValueWrites, write_at
 
 T = TypeVar("T")
 
 RENEW_EARLIEST: Final = 1 / 3  # a task joins a renewal once this fraction of its lease has passed
 RENEW_LATEST: Final = 1 / 2  # a renewal starts once this fraction of any lease has passed
 BATCH_MAX: Final = 1_000  # the most tasks that a node accepts in one renewal
-BATCH_BYTES_MAX: Final = 2**20  # the total size of the values that one request writes
-WRITE_S: Final = 1.0  # the interval between writes of a task's value, unless a handler waits
-WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
 # The pauses between failed renewals: short, so that several retries fit into the second half of a lease.
 RETRY: Final = Backoff(0.05, 1.0)
 
@@ -83,17 +87,17 @@ class Lease:
         self.context = Context(task, wake_writer)
         self.ending: Ending | None = None
 
-        # The times of the lease, by the worker's monotonic clock. Each renewal moves ``expires_at``.
+        # The length of the lease at the claim or the last renewal, and times by the worker's monotonic clock.
         self.granted_s = max(0.001, (task.at - task.modified) / 1_000)
         self.held_since = now
         self.expires_at = now + self.granted_s
 
-        # A commit is sent only if the lease is frozen and the other two are false.
+        # Who uses the task. If nobody does, the lease is *idle*.
         self.is_frozen = False  # a commit waits or is in progress
-        self.is_in_request = False  # the event loop is renewing, writing or reading the task
+        self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_rescue = False  # the rescue thread is renewing the lease
 
-        # The writes of the handler's values.
+        # Set and explained by ``value_writes``.
         self.written: object = UNSET  # the last value from the handler that was written or refused
         self.written_at = -math.inf
         self.next_store_at = -math.inf  # at once, unless a full cluster has just refused a write
@@ -101,7 +105,7 @@ class Lease:
         # Set by the task's ``TaskRun``.
         self.on_end: Callable[[], None] | None = None  # called by ``end``
         self.on_task_changed: Callable[[Task], None] | None = None
-        """Called when another client has changed the held task. If None, such a change ends the lease."""
+        """Gets a version that another client may have changed. If None, such a change means that the lease is lost."""
         self.is_replaced = False
         """Whether another client has cancelled the task or replaced its value. If so, no more values are written."""
 
@@ -114,26 +118,13 @@ class Lease:
             if self.on_end is not None:
                 self.on_end()
 
-    def is_active(self) -> bool:
-        """Return whether the event loop may renew the lease or write the task's value now."""
-        return not (self.is_frozen or self.is_in_rescue or self.ending)
+    def is_idle(self) -> bool:
+        """Return whether a renewal or a write may start now."""
+        return not (self.is_frozen or self.is_in_request or self.is_in_rescue or self.ending)
 
     def due_at(self, fraction: float) -> float:
         """Return the time at which ``fraction`` of the lease has passed."""
         return self.expires_at - self.granted_s * (1 - fraction)
-
-    def write_at(self) -> float:
-        """Return when to write the value that the handler has set, or infinity if there is no new value."""
-        if self.context.stores:  # the handler waits
-            return self.next_store_at
-        if self.unwritten_value() is UNSET:
-            return math.inf
-        return self.written_at + max(WRITE_S, self.value_bytes() / WRITE_BYTES_PER_S)
-
-    def value_bytes(self) -> int:
-        """Return the size of the task's stored value, as an estimate for the size of the next one."""
-        value = self.task.value_json
-        return 0 if isinstance(value, UnsetType) else len(value)
 
     def newest_task(self) -> Task:
         """Return the task with the last value that its handler has set, unless that value cannot be encoded."""
@@ -172,14 +163,14 @@ class LeaseRenewer:
         self._lock = threading.Lock()
         """Keeps ``begin_rescue`` from taking a lease that is being frozen, and two ``_extend`` from overlapping."""
 
-        # The renewal loop sleeps on ``_wakeup``. Whatever makes a renewal or write due before the alarm must set it.
-        self._wakeup = asyncio.Event()
-        self._alarm: asyncio.Future[None] | None = None  # sets ``_wakeup`` at ``_alarm_at``
-        self._alarm_at = math.inf  # infinity while no alarm is pending
-        self._is_wakeup_scheduled = False
-        """Whether a handler's thread has already scheduled a wake-up of the renewal loop."""
+        # The two loops sleep on these alarms.
+        self._renewal_alarm = Alarm(clock)
+        self._write_alarm = Alarm(clock)
+        self._is_wakeup_scheduled = False  # by a handler's thread, for the write loop
         self._loop = asyncio.get_running_loop()
         self._thread = threading.get_ident()  # the thread of the event loop
+        self._running: set[asyncio.Task[None]] = set()  # see ``_spawn``
+        self._crashed: asyncio.Future[None] = self._loop.create_future()
 
     def __iter__(self) -> Iterator[Lease]:
         return iter(list(self._leases.values()))
@@ -189,8 +180,8 @@ class LeaseRenewer:
         now = self._clock.monotonic() if claimed_s is None else claimed_s
         lease = Lease(task, now, self._wake_for_value)
         self._leases[task.id] = lease
-        if lease.due_at(RENEW_LATEST) < self._alarm_at:
-            self._wakeup.set()
+        if lease.due_at(RENEW_LATEST) < self._renewal_alarm.at:
+            self._renewal_alarm.set()
         return lease
 
     def drop(self, lease: Lease) -> None:
@@ -216,12 +207,12 @@ class LeaseRenewer:
     def unfreeze(self, lease: Lease) -> None:
         """Resume the renewals of a frozen lease."""
         lease.is_frozen = False
-        self._wakeup.set()
+        self._wake_for_idle([lease])
 
     # --- rescue -------------------------------------------------------------------------------
 
     def overdue(self, fraction: float) -> list[Lease]:
-        """Return the leases that should have been renewed: ``fraction`` of them has passed."""
+        """Return the leases that a rescue may take: those that have used up ``fraction`` of their time."""
         now = self._clock.monotonic()
         return [
             lease
@@ -251,130 +242,149 @@ class LeaseRenewer:
     def resume_after_rescue(self) -> None:
         """Resume after a rescue. Called in the event loop."""
         for lease in self:
+            # A rescue reads the tasks before it renews them, so any of them may now show another client's change.
             if lease.on_task_changed is not None and lease.ending is None:
-                lease.on_task_changed(
-                    lease.task
-                )  # the thread may have read another client's change
+                lease.on_task_changed(lease.task)
         self._request_done.set()
-        self._wakeup.set()
+        self._wake_for_idle(self)
 
-    # --- the renewal loop ---------------------------------------------------------------------
+    # --- the renewal loop and the write loop --------------------------------------------------
 
     async def run(self) -> None:
         """Renew leases and write values until cancelled."""
+        self._spawn(self._renew_forever())
+        self._spawn(self._write_forever())
         try:
-            await self._renew_forever()
+            await self._crashed
         finally:
-            if self._alarm is not None:
-                self._alarm.cancel()
+            for running in self._running:
+                running.cancel()
+            self._renewal_alarm.cancel()
+            self._write_alarm.cancel()
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run a coroutine in the background, until ``run`` ends. If it raises, ``run`` raises its error."""
+
+        def on_done(ended: asyncio.Task[None]) -> None:
+            self._running.discard(ended)
+            error = None if ended.cancelled() else ended.exception()
+            if error is not None and not self._crashed.done():
+                self._crashed.set_exception(error)
+
+        running = asyncio.create_task(work)
+        self._running.add(running)
+        running.add_done_callback(on_done)
+        return running
 
     async def _renew_forever(self) -> None:
         while True:
-            # Reset the flag first, so that a value set from now on wakes the loop.
-            self._is_wakeup_scheduled = False
-            self._wakeup.clear()
-            active = self._active()
-            if not active:
-                await self._wakeup.wait()
+            idle, now = self._idle_leases(), self._clock.monotonic()
+            renew_at = min([lease.due_at(RENEW_LATEST) for lease in idle], default=math.inf)
+            if now < renew_at:
+                await self._renewal_alarm.sleep_until(renew_at)
                 continue
-            renew_at = min(lease.due_at(RENEW_LATEST) for lease in active)
-            write_at = min(lease.write_at() for lease in active)
-            await self._wait_until(min(renew_at, write_at))
-            # Leases and values may have changed during the wait. If nothing is due, the loop just starts over.
-            now = self._clock.monotonic()
-            if renew_at <= now:
-                batch = [lease for lease in self._active() if lease.due_at(RENEW_EARLIEST) <= now]
-                await self._renew(batch[:BATCH_MAX])
-            elif batch := [lease for lease in self._active() if lease.write_at() <= now]:
-                await self._write(batch)
+            batch = [lease for lease in idle if lease.due_at(RENEW_EARLIEST) <= now][:BATCH_MAX]
+            self._begin_request(batch)
+            # In the background, so that a renewal that waits for an unavailable shard holds up no other lease.
+            renewing = self._spawn(self._renew(batch))
+            renewing.add_done_callback(partial(self._end_request, batch))
 
     async def _renew(self, batch: list[Lease]) -> None:
-        """Renew leases. Those of a queue on which the token has lost its right are lost."""
+        """Renew leases. If the token no longer has the right to claim from a queue, the leases there are lost."""
+        tasks = [lease.task for lease in batch]
+
+        def renew(key: str) -> Awaitable[Renewed]:
+            return self._client.renew(tasks, lease=self._lease_s, idempotency_key=key)
+
         try:
-            await self._send_batch(batch, self._renew_request)
+            await self._send(batch, renew, is_renewal=True)
         except Denied:
-            queues = {lease.task.queue for lease in batch}
+            queues = {task.queue for task in tasks}
             if len(queues) == 1:
                 for lease in batch:
                     self._mark_lost(lease, "forbidden")
-                return
-            for queue in queues:  # one such queue makes the node refuse the whole batch
-                await self._renew([x for x in batch if x.task.queue == queue and x.is_active()])
+            else:  # one such queue makes the node refuse the whole batch, so try each queue alone
+                for queue in queues:
+                    await self._renew([lease for lease in batch if lease.task.queue == queue])
 
-    async def _write(self, leases: Sequence[Lease]) -> None:
-        """Write the values that handlers have set, or as many as fit into one request."""
-        batch = []
-        for lease in leases[:BATCH_MAX]:
-            store_count = len(lease.context.stores)
-            if lease.unwritten_value() is UNSET:  # already written, or replaced by another client
-                lease.context.resolve_stores(store_count)
+    async def _write_forever(self) -> None:
+        while True:
+            # Reset the flag first, so that a value that is set from now on wakes this loop.
+            self._is_wakeup_scheduled = False
+            idle, now = self._idle_leases(), self._clock.monotonic()
+            next_write_at = min([write_at(lease) for lease in idle], default=math.inf)
+            if now < next_write_at:
+                await self._write_alarm.sleep_until(next_write_at)
             else:
-                batch.append(lease)
-        batch = _first_batch(batch)
-        writes = ValueWrites(self._client, self._clock, self._lease_s, retry_s=WRITE_S)
-        await self._send_batch(batch, writes.prepare)
-        # If several values were refused, retry them one by one, so that a bad value does not block the others.
-        for lease in writes.refused_together:
-            if lease.is_active():
-                await self._write([lease])
+                await self._write([lease for lease in idle if write_at(lease) <= now][:BATCH_MAX])
 
-    async def _wait_until(self, at: float) -> None:
-        """Wait until ``at``, or until ``_wakeup`` is set. An alarm that is pending for an earlier time is kept."""
-        if at <= self._clock.monotonic():
+    async def _write(self, due: list[Lease]) -> None:
+        """Write the new values of these tasks, or as many as fit into one request."""
+        writes = ValueWrites(self._client, self._clock, self._lease_s, due)
+        if not writes.batch:
             return
-
-        def wake(alarm: asyncio.Future[None]) -> None:
-            if not alarm.cancelled():
-                self._alarm_at = math.inf
-                self._wakeup.set()
-
-        if at < self._alarm_at:
-            if self._alarm is not None:
-                self._alarm.cancel()
-            self._alarm, self._alarm_at = asyncio.ensure_future(self._clock.sleep_until(at)), at
-            self._alarm.add_done_callback(wake)
-        await self._wakeup.wait()
+        self._begin_request(writes.batch)
+        try:
+            await self._send(writes.batch, writes.send, is_renewal=False)
+        finally:
+            self._end_request(writes.batch)
+        if writes.needs_splitting:
+            for lease in writes.batch:
+                if lease.is_idle():
+                    await self._write([lease])
 
     def _wake_for_value(self) -> None:
-        """Wake the renewal loop, because a handler has set a value. Thread-safe."""
+        """Wake the write loop, because a handler has set a value. Thread-safe."""
         if threading.get_ident() == self._thread:
-            self._wakeup.set()
+            self._write_alarm.set()
         elif not self._is_wakeup_scheduled:
             self._is_wakeup_scheduled = True
             with suppress(RuntimeError):  # the event loop is closed: the worker has stopped
-                self._loop.call_soon_threadsafe(self._wakeup.set)
+                self._loop.call_soon_threadsafe(self._write_alarm.set)
 
-    def _active(self) -> list[Lease]:
-        return [lease for lease in self._leases.values() if lease.is_active()]
+    def _wake_for_idle(self, leases: Iterable[Lease]) -> None:
+        """Wake the loops for leases that have become idle, because the loops have planned their sleep without them."""
+        self._write_alarm.set()
+        for lease in leases:
+            if lease.due_at(RENEW_LATEST) < self._renewal_alarm.at:
+                self._renewal_alarm.set()
+
+    def _idle_leases(self) -> list[Lease]:
+        return [lease for lease in self._leases.values() if lease.is_idle()]
 
     # --- requests -----------------------------------------------------------------------------
 
-    async def _send_batch(
-        self, batch: list[Lease], build_request: Callable[[list[Lease]], _Request]
-    ) -> None:
-        """Send one renewal or write for a batch of tasks, and record their new versions."""
-        if not batch:
-            return
+    def _begin_request(self, batch: list[Lease]) -> None:
         for lease in batch:
             lease.is_in_request = True
-        self._request_done.clear()
-        versions = {lease.task.id: lease.task.version for lease in batch}
-        try:
-            renewed, began_s = await self._retry(build_request(batch), len(batch))
-            if build_request == self._renew_request:
-                leases = {lease.task.id: lease for lease in batch}
-                for task in renewed.renewed:  # the queue's settings may have changed the length
-                    leases[task.id].granted_s = max(0.001, (task.at - task.modified) / 1_000)
-            if changed := self._apply_reply(batch, versions, renewed, began_s):
-                await self.read_again(changed)
-        finally:
-            for lease in batch:
-                lease.is_in_request = False
-            self._request_done.set()
 
-    def _renew_request(self, batch: list[Lease]) -> _Request:
-        tasks = [lease.task for lease in batch]
-        return lambda key: self._client.renew(tasks, lease=self._lease_s, idempotency_key=key)
+    def _end_request(self, batch: list[Lease], _renewing: object = None) -> None:
+        for lease in batch:
+            lease.is_in_request = False
+        self._request_done.set()
+        self._wake_for_idle(batch)
+
+    async def _send(self, batch: list[Lease], request: _Request, *, is_renewal: bool) -> None:
+        """Send a renewal or a write. Record the new versions, and end the leases that are lost."""
+        leases = {lease.task.id: lease for lease in batch}
+        sent_versions = {lease.task.id: lease.task.version for lease in batch}
+        reply, began_s = await self._retry(request, len(batch))
+        with self._lock:
+            for task in reply.renewed:
+                self._extend(leases[task.id], task, began_s)
+                if is_renewal:  # the settings of the queue may have changed the length
+                    leases[task.id].granted_s = _remaining_s(task)
+        changed = []
+        for lost in reply.lost:
+            lease = leases[lost.id]
+            if lease.is_in_rescue or lease.task.version != sent_versions[lost.id]:
+                continue  # a rescue may have caused the conflict; if not, the next renewal reports it again
+            if lost.reason == "version" and lease.on_task_changed is not None:
+                changed.append(lease)
+            else:
+                self._mark_lost(lease, lost.reason)
+        if changed:
+            await self.read_again(changed)
 
     async def read_again(self, changed: Sequence[Lease]) -> None:
         """Read tasks that other clients have changed, and end the leases that the worker no longer holds."""
@@ -408,7 +418,7 @@ class LeaseRenewer:
         soon be in its file. Meanwhile the handlers keep running, and ``freeze`` waits. If another worker has claimed a
         task by then, the response says so.
         """
-        key = ""
+        key = ""  # set after an unknown outcome; all further attempts must use it
         began_s = self._clock.monotonic()
         tries = 0
         while True:
@@ -426,28 +436,6 @@ class LeaseRenewer:
                 if not key:  # nothing was done yet
                     began_s = self._clock.monotonic()
 
-    def _apply_reply(
-        self, batch: list[Lease], versions: dict[str, int], renewed: Renewed, began_s: float
-    ) -> list[Lease]:
-        """Record new versions and end lost leases. Return the leases whose tasks changed but may still be held.
-
-        ``versions`` has the version of each task, by id, at the time when the request was sent.
-        """
-        leases = {lease.task.id: lease for lease in batch}
-        with self._lock:
-            for task in renewed.renewed:
-                self._extend(leases[task.id], task, began_s)
-        changed = []
-        for lost in renewed.lost:
-            lease = leases[lost.id]
-            if lease.is_in_rescue or lease.task.version != versions[lost.id]:
-                continue  # the rescue thread has taken over this lease, or renewed it already
-            if lost.reason == "version" and lease.on_task_changed is not None:
-                changed.append(lease)
-            else:
-                self._mark_lost(lease, lost.reason)
-        return changed
-
     def _mark_lost(self, lease: Lease, reason: str) -> None:
         if lease.ending is None:
             task, cause = lease.task, _LOSS_REASONS[reason]
@@ -460,14 +448,10 @@ class LeaseRenewer:
         """Record a renewed version, unless the rescue thread or the event loop has already recorded a newer one."""
         if task.version > lease.task.version:
             lease.task = task
-            lease.expires_at = began_s + (task.at - task.modified) / 1_000
+            lease.expires_at = began_s + _remaining_s(task)
             self._counts.renewed += 1
 
 
-def _first_batch(batch: list[Lease]) -> list[Lease]:
-    """Return the first leases whose values fit into one request; always at least one."""
-    totals = accumulate([lease.value_bytes() for lease in batch])
-    fitting = [
-        lease for lease, total in zip(batch, totals, strict=True) if total <= BATCH_BYTES_MAX
-    ]
-    return fitting or batch[:1]
+def _remaining_s(task: Task) -> float:
+    """Return how much of its lease a task had left when it got this version."""
+    return max(0.001, (task.at - task.modified) / 1_000)

@@ -106,7 +106,7 @@ async def test_the_loop_takes_no_loss_for_true_that_comes_of_a_faster_thread():
         leases, lease = await held_lease(client, clock)
         rescued = leases.begin_rescue(0)
         newer = (await client.renew([lease.task], lease=LEASE_MS / 1_000)).renewed
-        renewing = asyncio.create_task(leases._send_batch([lease], leases._renew_request))
+        renewing = asyncio.create_task(leases._renew([lease]))
         await until(renewing.done)
         leases.end_rescue(rescued, newer)
         assert lease.ending is None

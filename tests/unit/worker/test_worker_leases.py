@@ -341,3 +341,25 @@ async def test_a_replacement_rule_that_raises_before_a_commit_stops_the_worker(c
     worker.handle("q", work, replacement=broken)
     with pytest.raises(ZeroDivisionError):
         await worker.serve()
+
+
+@pytest.mark.asyncio
+async def test_a_shard_that_is_down_holds_up_no_renewal_in_another(client, clock):
+    renew = client.renew
+
+    async def as_the_router(tasks, **options):
+        if available := [task for task in tasks if task.queue == "up"]:
+            return await renew(available, **options)
+        return await asyncio.Event().wait()
+
+    client.renew = as_the_router
+    await client.put_many([Insert("up"), Insert("down")])
+    counts = WorkerStats()
+    leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, counts)
+    for name in ("up", "down"):
+        leases.hold(*await client.claim(name, lease=LEASE_MS / 1_000))
+    renewing = asyncio.create_task(leases.run())
+    await clock.advance(LEASE_MS + 100)
+    renewing.cancel()
+    await asyncio.wait({renewing})
+    assert counts.renewed == 2

@@ -1,0 +1,36 @@
+"""Let a loop sleep until a given time, or until it is woken, without a new timer for each sleep."""
+
+import asyncio
+import math
+
+from raftq.clock import Clock
+
+
+class Alarm(asyncio.Event):
+    """An event that also sets itself at a given time. ``set`` wakes the sleeper earlier."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__()
+        self.at = math.inf  # when the timer fires; infinity if there is none
+        self._clock = clock
+        self._timer: asyncio.Future[None] | None = None
+
+    async def sleep_until(self, at: float) -> None:
+        """Sleep until ``at`` at the latest. The timer of an earlier sleep is kept if it fires sooner."""
+        self.clear()
+        if at < self.at:
+            self.cancel()
+            self._timer, self.at = asyncio.ensure_future(self._clock.sleep_until(at)), at
+            self._timer.add_done_callback(self._on_timer)
+        await self.wait()
+
+    def cancel(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self.at = math.inf
+
+    def _on_timer(self, timer: asyncio.Future[None]) -> None:
+        if not timer.cancelled():
+            self.at = math.inf
+            self.set()
