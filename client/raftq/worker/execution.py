@@ -1,18 +1,20 @@
 """Handle one task from its claim to its commit: run the handler while the lease is renewed, then commit the result.
 
-A *run* (:class:`TaskRun`) has two phases. In the *work phase*, it waits for the handler's result or for the end of the
-lease, whichever comes first. In the *commit phase*, it *freezes* the lease, which pauses the renewals, and commits a
-``Settlement``. If that fails on another task or a doc, the dependency handler gets a second work phase. The run is
-*settled* when it will commit nothing more, because its task is committed, lost or abandoned.
+A *run* (:class:`TaskRun`) has a *work phase*, in which the handler runs, and a *commit phase*, which commits a
+``Settlement``. If that commit fails on another task or a doc, the user's dependency handler gets a second work phase.
+The run is *settled* when it will commit nothing more.
 
-A lease ends if it is lost, or after the *drain*: the time that a stopping worker gives its handlers to finish. A
-*replacement* is another client's change of the running task, such as a cancellation; it overrides the settlement.
+Four events make the worker *interrupt* a handler. They decide what is committed; the first line that applies wins:
 
-    usual        _begin > _start > _on_work_done > _commit_result > _commit > _send > _on_commit_outcome > _settle
-    timeout      _on_timeout > _stop_work; the work phase goes on until _on_work_done
-    cancelled    _on_task_changed > _stop_work; the same
-    lease ends   _on_lease_end > _interrupt_after_lease_end > _commit_after_lease_end > _commit, or _settle if lost
-    refused      _on_commit_error > _commit or _send again, _start with the dependency handler, or _settle if lost
+    event                       the worker waits      and commits
+    the lease is lost           up to CANCEL_S        nothing
+    another client cancels      until it has ended    that client's ``Replacement`` for the task
+    the timeout                 until it has ended    a complete result, or else a failure
+    the end of the drain        up to CANCEL_S        a complete result, or else a release
+
+The *drain* is the time that a stopping worker gives its handlers; its end cuts any longer wait short. A result is
+*complete* if the handler has returned it without noticing the interruption. For example, a ``def`` handler that returns
+just as its time is over has done all its work, so its task is done.
 """
 
 import asyncio
@@ -56,7 +58,7 @@ STUCK_S: Final = 10.0
 # The delay before a task runs again if a full queue has refused its commit. Other tasks may make room meanwhile.
 FULL_QUEUE_DELAY_MS: Final = 1_000
 
-_StopCause = Literal["timeout", "cancellation"]
+_StopCause = Literal["timeout", "task_cancelled"]
 
 
 class WorkTimeoutError(Exception):
@@ -67,7 +69,7 @@ class WorkTimeoutError(Exception):
 
 
 class HandlerCancelledError(Exception):
-    """The handler was cancelled: by its own code, or for a cancellation of its task that was undone later."""
+    """The handler has raised ``CancelledError`` itself, or was interrupted for a cancellation that was undone."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -91,7 +93,7 @@ class WorkerServices:
     on_stop: Callable[[Exception | None], None]
     """Stops the worker: as a handler has asked, or with an error, which is a FatalWorker or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
-    """Frees the slot of a run that is settled, and whose handler has ended or outlasted the drain."""
+    """Frees the slot of a run that is settled, and whose handler has ended or is given up. Idempotent."""
 
 
 class TaskRun:
@@ -108,7 +110,7 @@ class TaskRun:
         """Whether the handler has ended and the commit is on its way: the next task can be claimed."""
         self.is_settled = False
         self.delays_shutdown = True
-        """Whether a stopping worker waits for this run. False once the run is settled or its handler is stuck."""
+        """Whether a stopping worker waits for this run. It does not while the run only waits for a stuck handler."""
         self._services = services
         self._rules = services.rules(task.queue)
         # The function that runs now: the handler, or later the dependency handler. ``_start`` sets these fields.
@@ -140,7 +142,7 @@ class TaskRun:
         self._run_step(self._commit, release(self.lease.task, was_started=False))
 
     def abandon(self) -> None:
-        """Cancel the handler without committing anything. The task is ready again when its lease expires."""
+        """Commit nothing, and free the slot even if the handler still runs. The task is ready when its lease expires."""
         for future in (self._work, self._waiting):
             if future is not None:
                 future.cancel()
@@ -188,9 +190,8 @@ class TaskRun:
 
     def _begin(self) -> None:
         settlement = self._rules.policy.before_work(self.lease.task)
-        if self._replacement is not None:
-            # Another client has changed the task while this run waited for its turn.
-            self._commit(release(self.lease.task))
+        if self._replacement is not None:  # the task was changed between its claim and its start
+            self._commit_replacement()
         elif settlement is None:
             self._start(self._handler, self.lease.context)
         else:
@@ -209,7 +210,7 @@ class TaskRun:
                 self._services.threads,
                 context.task,
                 second_argument,
-                run_interruptibly=context.call,
+                run_interruptibly=context.call,  # unused for an ``async def``
                 variables=self._context_vars,
                 name=f"{context.task.queue} {context.task.id}",
             )
@@ -245,7 +246,7 @@ class TaskRun:
         self._replacement = self._rules.replacement(task)
         self.lease.is_replaced = self._replacement is not None
         if self._replacement is not None and self._replacement.is_cancelled:
-            self._stop_work("cancellation", FunctionStopped("the task was cancelled"))
+            self._stop_work("task_cancelled", FunctionStopped("the task was cancelled"))
 
     def _stop_work(self, cause: _StopCause, reason: BaseException) -> None:
         """Interrupt the handler. Its lease is renewed until it has ended, so that runs of a task never overlap."""
@@ -254,7 +255,7 @@ class TaskRun:
         if self._timer is not None:
             self._timer.cancel()
         self._deadline_s = math.inf
-        self.lease.context.lost.set()  # to the handler this only means "stop"
+        self.lease.context.lost.set()  # despite its name, this flag only means "stop"
         self._interrupt(self._work, reason)
         self._stopped_by = cause
         self._timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
@@ -280,45 +281,29 @@ class TaskRun:
         self.delays_shutdown = False
         self._services.notify()
 
-    def _interruption_error(self) -> Exception:
-        """Return the error to record for a handler that was interrupted or has cancelled itself."""
-        if self._stopped_by != "timeout":
-            return HandlerCancelledError()
-        assert self._rules.timeout_s is not None
-        return WorkTimeoutError(self._rules.timeout_s)
-
     def _on_work_done(self, work: asyncio.Future[Any]) -> None:
         if self._is_in_work_phase and self.lease.ending != "lost":
-            self._run_step(self._commit_result, work)
+            self._run_step(self._commit_work, work)
         else:
-            _ignore_result(work)  # too late: the run is abandoned, or the lease has ended first
-
-    def _commit_result(self, work: asyncio.Future[Any]) -> None:
-        self._leave_work_phase()
-        self.delays_shutdown = True  # also if the handler was considered stuck
-        if self._is_cancelled():
-            _ignore_result(work)
-            self._commit(release(self.lease.task))  # its replacement is committed instead
-        else:
-            self._commit(self._settlement_of_result(work))
+            _ignore_result(work)  # the run is abandoned, or ``_on_lease_end`` has taken over
 
     def _on_lease_end(self) -> None:
-        self.delays_shutdown = True
+        self.delays_shutdown = True  # even a stuck run now settles soon, and a stop waits for that
         # Deferred, because the caller may be iterating over the leases.
-        asyncio.get_running_loop().call_soon(self._run_step, self._interrupt_after_lease_end)
+        asyncio.get_running_loop().call_soon(self._run_step, self._cut_work_short)
 
-    def _interrupt_after_lease_end(self) -> None:
-        """Interrupt the handler, because its lease is lost or the drain is over."""
-        assert self._work is not None
-        has_usable_result = self._work.done() and self.lease.ending != "lost"
-        if not self._is_in_work_phase or has_usable_result:
-            return  # _on_work_done has handled the result, or is about to
+    def _cut_work_short(self) -> None:
+        """End the work phase, because the lease is lost or the drain is over."""
+        work = self._work
+        assert work is not None
+        if not self._is_in_work_phase or (work.done() and self.lease.ending != "lost"):
+            return  # the handler has ended first, so ``_on_work_done`` commits its result
         self._leave_work_phase()
-        if self._work.done():
-            self._commit_after_lease_end()
+        if work.done():
+            self._settle_as_lost()
             return
-        self._interrupt(self._work, FunctionStopped("the task is not held any more"))
-        self._wait_for(self._wait_for_interrupted(self._work), self._commit_after_lease_end)
+        self._interrupt(work, FunctionStopped("the task is not held any more"))
+        self._wait_for(self._wait_for_interrupted(work), partial(self._commit_work, work, True))
 
     async def _wait_for_interrupted(self, work: asyncio.Future[Any]) -> None:
         """Wait up to ``CANCEL_S`` for an interrupted handler to end, and log a warning if it does not."""
@@ -328,37 +313,43 @@ class TaskRun:
             text = "the handler of task %s is still running although it was cancelled"
             self._log(logging.WARNING, text, id_)
 
-    def _commit_after_lease_end(self) -> None:
-        """Give up a lost task. After the drain, commit a complete result, or else retry or release the task."""
-        task, work = self.lease.newest_task(), self._work
-        assert work is not None
-        has_returned = work.done() and not work.cancelled() and work.exception() is None
+    # --- what to commit -----------------------------------------------------------------------
+
+    def _commit_work(self, work: asyncio.Future[Any], was_cut_short: bool = False) -> None:
+        """Go from the work phase to the commit phase, by the table at the top of this module."""
+        self._leave_work_phase()
+        self.delays_shutdown = True  # also if the handler was considered stuck
         if self.lease.ending == "lost":
             self._settle_as_lost()
-        elif self._is_cancelled():
-            self._commit(release(task))  # its replacement is committed instead
-        elif has_returned and not self._has_noticed_interruption():
-            self._commit(self._settlement_of_result(work))
-        elif self._stopped_by:
-            self._commit(self._rules.policy.retry_or_move(task, self._interruption_error()))
+        elif self._replacement is not None and self._replacement.is_cancelled:
+            _ignore_result(work)
+            self._commit_replacement()
+        elif was_cut_short:
+            self._commit(self._settlement_after_drain(work))
         else:
-            self._commit(release(task))
+            self._commit(self._settlement_of_result(work))
 
-    def _is_cancelled(self) -> bool:
-        return self._replacement is not None and self._replacement.is_cancelled
+    def _settlement_after_drain(self, work: asyncio.Future[Any]) -> Settlement:
+        """Return what to commit for a handler that the end of the drain has interrupted. It may still be running."""
+        task = self.lease.newest_task()
+        has_returned = work.done() and not work.cancelled() and work.exception() is None
+        if has_returned and not self._has_noticed_interruption():
+            return self._rules.policy.after_result(task, work.result())
+        if self._stopped_by:  # it was interrupted before, for a reason that counts as a failure
+            return self._rules.policy.retry_or_move(task, self._interruption_error())
+        return release(task)
 
     def _has_noticed_interruption(self) -> bool:
         """Return whether an interrupted handler may have skipped work, so that its result must not be committed.
 
-        An ``async def`` handler has noticed its cancellation. A ``def`` handler has noticed only if it has found
-        ``context.lost`` set.
+        An ``async def`` handler always has, by a ``CancelledError``. A ``def`` handler has if it saw ``context.lost``.
         """
         return self._handler.is_async or self.lease.context.lost.was_seen
 
     def _settlement_of_result(self, work: asyncio.Future[Any]) -> Settlement:
         """Return what to commit for the handler's result or exception. Raises a FatalWorker from the handler."""
         task = self.lease.newest_task()
-        if work.cancelled():
+        if work.cancelled():  # the handler has raised CancelledError
             return self._rules.policy.retry_or_move(task, self._interruption_error())
         error = work.exception()
         if error is not None:
@@ -378,6 +369,13 @@ class TaskRun:
             return self._rules.policy.retry_or_move(task, error)
         return self._rules.policy.after_raise(task, error)
 
+    def _interruption_error(self) -> Exception:
+        """Return the error to record for a handler that did not finish, but has raised no error of its own."""
+        if self._stopped_by != "timeout":
+            return HandlerCancelledError()
+        assert self._rules.timeout_s is not None
+        return WorkTimeoutError(self._rules.timeout_s)
+
     # --- commit -------------------------------------------------------------------------------
 
     def _commit(self, settlement: Settlement) -> None:
@@ -394,6 +392,10 @@ class TaskRun:
             self._wait_for(
                 self._services.leases.freeze(self.lease), partial(self._send, settlement)
             )
+
+    def _commit_replacement(self) -> None:
+        """Commit only another client's change: ``_send`` puts it in place of this release, unless it is undone."""
+        self._commit(release(self.lease.task))
 
     def _send(self, settlement: Settlement) -> None:
         """Submit the settlement for the task's current version. The lease must be frozen."""
@@ -483,5 +485,5 @@ class TaskRun:
 
 def _ignore_result(work: asyncio.Future[Any]) -> None:
     """Read the handler's exception, so that asyncio does not log it as never retrieved."""
-    if not work.cancelled():
+    if work.done() and not work.cancelled():
         work.exception()
