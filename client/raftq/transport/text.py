@@ -1,8 +1,12 @@
 """Carry calls over the text protocol.
 
-Many calls share one connection, and replies are matched to requests by their request id (rid). Requests from the same
-turn of the event loop are sent with one write. One timer for each connection, the *sweep*, expires overdue calls and
-pings a silent node.
+A :class:`TextChannel` opens one ``_Connection`` to its node, which many calls share. Replies are matched to requests by
+their request id (rid). Requests from the same turn of the event loop are sent with one write.
+
+A dead node may never close its connections. So one timer for each connection, the *sweep*, watches the calls in flight.
+If nothing arrives for ``QUIET_S``, it pings the node, and if nothing arrives for another ``PONG_S``, it aborts the
+connection. A call with a shorter timeout would be over before that, and the next call would use the dead connection
+again. So the sweep also aborts the connection if a call times out and nothing has arrived since it was sent.
 
 :mod:`raftq.wire.text` has the format. Retries and other nodes are left to :mod:`raftq.transport.failover`.
 """
@@ -62,8 +66,8 @@ _PendingCall: TypeAlias = tuple[asyncio.Future[Reply], float, float]
 class TextChannel:
     """A :class:`~raftq.transport.api.Channel` to the text port of one node.
 
-    It opens a ``_Connection`` when one is needed. A caller without an event loop first tries that connection's
-    ``blocking`` sockets, and moves into the client's loop only if they cannot take the call.
+    The synchronous client starts ``send`` in the caller's thread, without an event loop (``Client.call``). Such a call
+    first tries the ``BlockingConnections``, and moves into the client's loop only if they cannot take it.
     """
 
     def __init__(
@@ -102,7 +106,7 @@ class TextChannel:
             self._connection.cluster_id = cluster_id
 
     async def send(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:
-        """Try a call once; see :class:`~raftq.transport.api.Channel`."""
+        """Try a call once; see :class:`~raftq.transport.api.Channel`. The log index is 0, because the body has it."""
         if running_loop() is None:
             deadline = monotonic() + timeout_s
             if (answer := self._send_without_loop(verb, body, timeout_s)) is not None:
@@ -114,7 +118,7 @@ class TextChannel:
             connection, timeout_s = await self._wait_until_writable(timeout_s)
         reply = await connection.request(verb, body, timeout_s)
         if reply.word == "ok":
-            return 0, reply.body  # the log index is in the document
+            return 0, reply.body
         error = reply_error(reply)
         if error.code == UNAUTHENTICATED:
             # Reconnecting reads the token again, which may have been renewed.
@@ -181,15 +185,16 @@ class TextChannel:
                 sock = await _connect_socket(self._address)
                 connection = await self._start_protocol(sock)
                 await self._authenticate(connection)
-                if self._tls is None:
+                if self._tls is None:  # these have no TLS; they take only the address from ``sock``
                     connection.blocking = BlockingConnections(
                         self.name, sock, self._credentials.secret(), self._quiet_s, self._pong_s
                     )
         except TimeoutError as error:
             raise ConnectionLost(f"{self._address} did not accept a connection in time") from error
+        except ConnectionLost as error:  # from ``_authenticate``
+            raise ConnectionLost(str(error)) from error  # not ``maybe_done``: no call was sent yet
         except OSError as error:
-            has_address = isinstance(error, ConnectionLost)  # in its message
-            reason = str(error) if has_address else f"{self._address}: {connect_error_text(error)}"
+            reason = f"{self._address}: {connect_error_text(error)}"
             raise explain_tls_error(error, self.name) or ConnectionLost(reason) from error
         finally:
             self._connecting = None
@@ -259,12 +264,11 @@ class _Connection(asyncio.Protocol):
         self._pinged_at = 0.0  # when the unanswered ping was sent; 0 if there is none
         self._upload: UploadProgress  # set by connection_made
 
-        # The end of the connection. ``_fail_pending`` chooses the error of the calls from these fields.
+        # The end of the connection.
         self._ended = self._loop.create_future()
         self._close_reason = "the connection ended"
-        self._tls_error: RaftqError | None = None  # the TLS error that ended the connection
-        self._reply_count = 0  # while 0, the server may not speak this protocol at all
-        self._first_bytes = b""  # the first bytes received; they show whether a node has answered
+        self._has_replied = False  # until then, the server may not be a node's text port at all
+        self._first_bytes = b""  # for ``_unreadable_error``
 
     def request(self, verb: str, body: bytes, timeout_s: float) -> asyncio.Future[Reply]:
         """Send a call. The returned future gets the reply, or an error such as ConnectionLost."""
@@ -324,21 +328,22 @@ class _Connection(asyncio.Protocol):
         try:
             replies = self._parser.feed(data)
         except FramingError as error:
-            is_http = not self._reply_count and data.startswith(_HTTP_START)
-            self._abort(_SPEAKS_HTTP if is_http else str(error), is_unreadable=True)
+            is_http = not self._has_replied and data.startswith(_HTTP_START)
+            reason = _SPEAKS_HTTP if is_http else str(error)
+            self._abort(reason, self._unreadable_error(reason))
             return
         pending = self._pending
         for reply in replies:
             call = pending.pop(reply.rid, None)
             if call is not None:
-                self._reply_count += 1
+                self._has_replied = True
                 future, _, _ = call
                 if not future.done():
                     future.set_result(reply)
-            elif reply.rid == CONNECTION_RID:
+            elif reply.rid == CONNECTION_RID:  # the node says why it closes the connection
                 self._close_reason = reply.text
-                if reply.text.startswith(_BAD_REQUEST_PREFIX):  # a retry would be refused, too
-                    self._abort(reply.text, is_unreadable=True)
+                if reply.text.startswith(_BAD_REQUEST_PREFIX):  # it could not parse a request
+                    self._abort(reply.text, self._unreadable_error(reply.text))
 
     def pause_writing(self) -> None:
         """Make new calls wait, because the write buffer is full."""
@@ -354,10 +359,9 @@ class _Connection(asyncio.Protocol):
         """Fail the calls in flight. Those that were not written yet are reported as certainly not done."""
         if exc is not None:
             self._close_reason = str(exc)
-            self._tls_error = explain_tls_error(exc, self._name)
-        if self._tls is not None and not self._reply_count:
+        if self._tls is not None and not self._has_replied:
             self._close_reason += self._tls.client_certificate_hint()
-        self._fail_pending(is_unreadable=False)
+        self._fail_pending(None if exc is None else explain_tls_error(exc, self._name))
         if not self._ended.done():
             self._ended.set_result(None)
 
@@ -368,17 +372,23 @@ class _Connection(asyncio.Protocol):
         if outbox and not self._transport.is_closing():
             self._upload.write(b"".join(outbox))
 
-    def _abort(self, reason: str, *, is_unreadable: bool = False) -> None:
+    def _abort(self, reason: str, setup_error: RaftqError | None = None) -> None:
         self._close_reason = reason
-        self._fail_pending(is_unreadable=is_unreadable)
+        self._fail_pending(setup_error)
         self._transport.abort()
 
-    def _fail_pending(self, *, is_unreadable: bool) -> None:
-        """Fail all calls in flight. Idempotent.
+    def _unreadable_error(self, reason: str) -> ProtocolError:
+        """Return the error for data that one side could not parse."""
+        # If the received data began like a reply to a call in flight, a node may have done the calls.
+        rid_match = _REPLY_START.match(self._first_bytes)
+        was_reply = rid_match is not None and int(rid_match[0]) in self._pending
+        return ProtocolError(f"{self._name}: {reason}", maybe_done=was_reply)
 
-        ``is_unreadable`` says that one side could not parse what the other sent. Before the first reply, that or a TLS
-        error suggests a wrong port or certificate, and the calls get that error. In all other cases they get
-        ConnectionLost, with ``maybe_done`` unless the request is still in the outbox.
+    def _fail_pending(self, setup_error: RaftqError | None) -> None:
+        """Fail all calls in flight with ConnectionLost, so that they are retried. Idempotent.
+
+        ``setup_error`` suggests a wrong port or certificate, which a retry at this address would not mend. The calls get
+        it instead, unless an earlier reply has shown that port and certificate are right.
         """
         self.is_closed = True
         if self.blocking is not None:
@@ -389,16 +399,11 @@ class _Connection(asyncio.Protocol):
         detail = f"{self._name}: {self._close_reason}"
         unsent_from = self._first_unsent_rid if self._outbox else self._next_rid
         pending, self._pending = self._pending, {}
-        # If the unreadable data began like a reply to one of these calls, a node may have done them.
-        rid_match = _REPLY_START.match(self._first_bytes)
-        was_reply = rid_match is not None and int(rid_match[0]) in pending
         for rid, (future, _, _) in pending.items():
             if future.done():
                 continue
-            if self._tls_error is not None and not self._reply_count:
-                future.set_exception(self._tls_error)
-            elif is_unreadable and not self._reply_count:
-                future.set_exception(ProtocolError(detail, maybe_done=was_reply))
+            if setup_error is not None and not self._has_replied:
+                future.set_exception(setup_error)
             else:
                 future.set_exception(ConnectionLost(detail, maybe_done=rid < unsent_from))
 
@@ -419,7 +424,7 @@ class _Connection(asyncio.Protocol):
                 error = ConnectionLost(f"{self._name}: no answer in time", maybe_done=True)
                 error.__cause__ = TimeoutError()  # by this, ``verdicts.py`` recognizes a timeout
                 future.set_exception(error)
-            if self._last_heard_at < sent_at:  # nothing at all has arrived since this call was sent
+            if self._last_heard_at < sent_at:  # see the top of this module
                 self._abort("the node has gone silent")  # this ends all other calls, too
                 return
         if self._pending and not self.is_closed:
