@@ -47,7 +47,7 @@ def http_addresses(url: str, cluster: "Callable[[], ClusterReply]") -> list[Addr
     addresses = []
     for host_port in filter(None, (*answering, *others)):
         address = parse_urls(f"{scheme}://{host_port}")[0]
-        if address.host in _WILDCARD_HOSTS:
+        if address.host in _WILDCARD_HOSTS:  # a guess: the node is on the URL's first host
             address = address._replace(host=url_addresses[0].host)
         addresses.append(address)
     if not addresses:

@@ -143,7 +143,7 @@ class Calls:
         if not matches_request(answer.reply):
             reason = "it is not known whether the call was done: the answer does not match it"
             raise OutcomeUnknown(reason, idempotency_key=key)
-        # The caller may repeat a key of its own, and after a retry the first attempt may still be on its way.
+        # Let the cluster forget the key only if no copy can arrive: the caller cannot repeat it, and it was sent once.
         if not idempotency_key and answer.is_first_try:
             self._answered_keys.add(key, _count_rows(answer.reply))
         return answer.reply

@@ -27,7 +27,7 @@ from raftq.failed_tasks import (
 from raftq.identity import default_claimant
 from raftq.old_names import renamed
 from raftq.page_calls import PageCalls
-from raftq.requests import as_list, change_document, check_ids, consistency, insert_document
+from raftq.requests import as_list, change_document, check_unique_ids, consistency, insert_document
 from raftq.tasks import (
     Change,
     Insert,
@@ -271,7 +271,7 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
         """
         ids = as_list(id)
         tasks: list[Task] = []
-        for start in range(0, max(1, len(ids)), IDS_PER_REQUEST):
+        for start in range(0, max(1, len(ids)), IDS_PER_REQUEST):  # once, without ids
             request = documents.TasksRequest(
                 queue=queue,
                 claimant=claimant,
@@ -349,7 +349,7 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
             InvalidRequest: two of the tasks have the same id. No task was inserted.
         """
         wire_inserts = [insert_document(insert, self._value_bytes_max) for insert in inserts]
-        check_ids(wire_inserts)
+        check_unique_ids(wire_inserts)
         inserted: list[Task] = []
         while len(inserted) < len(wire_inserts):
             batch = _next_batch(wire_inserts, len(inserted))
@@ -429,7 +429,7 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
 
     @renamed(timeout_ms="timeout")
     async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - uses self.clock
-        """Wait until none of the queues has a task. Return False if ``timeout`` has passed before."""
+        """Wait until these queues, or without names all queues, are empty. Return False after ``timeout``."""
         await enter_loop()  # the pauses below need an event loop
         deadline = math.inf if timeout is None else self.clock.monotonic() + duration_s(timeout)
         pause_s = POLL_S_FIRST

@@ -52,7 +52,7 @@ class ClusterCalls:
         return await self._calls.reply("promote_member", request, ClusterReply)
 
     async def replace_member(self, id: str, by: str) -> ClusterReply:  # noqa: A002 - the field's name
-        """Replace a node by another one.
+        """Let the node ``by`` vote in place of the node ``id``, which leaves the cluster.
 
         ``by`` is a node of the cluster, or the ``--peer`` address of a node that was started with
         ``--join wait``.

@@ -23,7 +23,7 @@ KEY_VARIABLE: Final = "RAFTQ_KEY"
 class Credentials:
     """A token and certificate files. A client fills empty fields from their environment variables.
 
-    It ignores the environment's token if you give ``token`` or ``token_file``, and its key if you give ``cert``.
+    ``token`` or ``token_file`` overrides the environment's token. With ``cert``, the environment's key is ignored.
 
     Args:
         token: the secret; ``RAFTQ_TOKEN``. It can also be in the URL: ``raftqs://TOKEN@HOST``.

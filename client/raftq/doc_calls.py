@@ -82,7 +82,7 @@ class DocCalls:
         omit_values: bool = False,
         stale: bool = False,
     ) -> list[Doc]:
-        """List docs of a namespace.
+        """List up to ``limit`` docs of a namespace.
 
         Select them by ids, by one key, or by the range from ``key_start`` (inclusive) to ``key_end`` (exclusive).
         """

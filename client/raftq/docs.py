@@ -53,7 +53,7 @@ class DocSet(Struct, frozen=True, kw_only=True):
         return documents.DocDepend(namespace=self.namespace, key=self.key, version=self.version)
 
 
-class Doc(Struct, frozen=True, kw_only=True, dict=True):
+class Doc(Struct, frozen=True, kw_only=True, dict=True):  # ``cached_value`` needs the dict
     """A doc. ``version``, ``claimant`` and ``at`` (the end of the lease) belong to its set."""
 
     namespace: str
@@ -105,6 +105,7 @@ class DocInsert:
     lease: Duration = 0
 
 
+# The dataclass generates ``__init__``, so it cannot be decorated in place.
 DocInsert.__init__ = renamed(lease_ms="lease")(DocInsert.__init__)  # type: ignore[method-assign]
 
 

@@ -19,7 +19,7 @@ class RaftqError(Exception):
 
     code: str = "internal"
     retryable: bool = False
-    # Whether this error proves that no attempt was done, not even one of unknown outcome (see ``verdicts``).
+    # Whether this error proves that no earlier attempt of the call was done either (see ``transport/verdicts.py``).
     # It does if the node has checked the idempotency key, or would have refused every attempt alike. ``Denied`` does
     # not, because the token may have been valid for an earlier attempt.
     decisive: ClassVar[bool] = False

@@ -53,7 +53,8 @@ class EventCalls:
         """Return one task.
 
         With ``wait``, wait until the task has a version above ``newer_than``, and is not in the
-        queue ``while_in``. If that does not happen in time, return the task as it is.
+        queue ``while_in``. If that does not happen in time, return the task as it is. With ``stale``, the node does
+        not ask the leader.
 
         Raises:
             NotFound: there is no task with this id, or it was deleted while you waited.
@@ -97,11 +98,13 @@ class EventCalls:
             limit=limit,
         )
 
-        def has_events(reply: EventsReply) -> bool:
+        def advance_and_check(reply: EventsReply) -> bool:
             request.after = reply.cursor  # the next poll continues from here
             return bool(reply.events)
 
-        return await self._calls.wait("events", request, EventsReply, duration_ms(wait), has_events)
+        return await self._calls.wait(
+            "events", request, EventsReply, duration_ms(wait), advance_and_check
+        )
 
     async def history(self, id: str) -> HistoryReply:  # noqa: A002 - the field's name
         """Return the recent events of a task, even if it was deleted."""

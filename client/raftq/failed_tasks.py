@@ -71,7 +71,7 @@ async def retry_now(client: "AsyncClient", queue: str, errors: ErrorFilter, to: 
 
 
 def awaits_retry(task: "Task", errors: ErrorFilter = _ANY_ERROR) -> bool:
-    """Return whether a delayed task waits for a retry and matches ``errors``."""
+    """Return whether a delayed task waits for a retry, not for other tasks, and matches ``errors``."""
     return bool(task.err) and errors.matches(task) and not task.after
 
 

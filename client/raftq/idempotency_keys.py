@@ -60,7 +60,7 @@ class AnsweredKeys:
             while self._is_due():
                 batch = self._keys[:BATCH_KEYS]
                 del self._keys[:BATCH_KEYS]  # in place, because other threads append to this list
-                self._rows = 0
+                self._rows = 0  # an estimate: the rows of the remaining keys are not counted
                 await self._forget(batch)
         except RaftqError:
             pass  # the keys will expire

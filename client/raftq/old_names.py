@@ -36,11 +36,12 @@ def translate_keywords(keywords: dict[str, Any], names: dict[str, str]) -> dict[
         message = f"{old}= is now {new}="
         if new in keywords:
             raise TypeError(f"{message}; pass only {new}=")
-        if "_ms" in old or old.endswith("_s"):
+        is_ms = "_ms" in old  # also in the middle, as in ``lease_ms_min``
+        if is_ms or old.endswith("_s"):  # a duration
             message += ', such as "30s" or 30'
         warnings.warn(message, DeprecationWarning, stacklevel=_caller_stacklevel())
         keywords = {name: argument for name, argument in keywords.items() if name != old}
-        keywords[new] = value / 1_000 if "_ms" in old and value is not None else value
+        keywords[new] = value / 1_000 if is_ms and value is not None else value
     return keywords
 
 

@@ -52,7 +52,7 @@ def insert_document(insert: Insert, value_bytes_max: int) -> documents.Insert:
     )
 
 
-def check_ids(inserts: Sequence[documents.Insert]) -> None:
+def check_unique_ids(inserts: Sequence[documents.Insert]) -> None:
     """Check that no two inserts have the same id.
 
     Raises:

@@ -1,7 +1,8 @@
 """The synchronous client. Each method wraps the method of the same name in :class:`~raftq.client.AsyncClient`.
 
-A call starts in the caller's thread. If it has to wait, for example before a retry, it continues in the event loop of a
-background thread. Any number of threads can share a client.
+A call starts in the caller's thread. If it has to wait, for example before a retry, it awaits ``event_loop.enter_loop``.
+That yields once, and the call continues in the event loop of a background thread. Any number of threads can share a
+client.
 """
 
 import asyncio
@@ -136,9 +137,9 @@ class Client:
         return self._run_in_loop(start(self._client))
 
     def call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`run`, but without a switch of threads. Only for a coroutine that makes one call at a time.
+        """Like :meth:`run`, but start in the caller's thread. Only for a coroutine that makes one call at a time.
 
-        The coroutine runs in the caller's thread until it needs the event loop, for example to retry a call.
+        When the coroutine needs the event loop, for example to retry a call, it moves to the background thread.
         """
         coroutine = start(self._client)
         # If the caller has a running loop, ``event_loop.enter_loop`` would take it for the client's and not yield.

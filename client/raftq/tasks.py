@@ -211,6 +211,7 @@ class Insert:
         return None if self.keep is None else duration_ms(self.keep)
 
 
+# The dataclass generates ``__init__``, so it cannot be decorated in place.
 Insert.__init__ = renamed(delay_ms="delay")(Insert.__init__)  # type: ignore[method-assign]
 
 
@@ -308,7 +309,7 @@ def with_value(task: Task, source: documents.Insert | documents.Change | Task) -
 
 
 def with_err(task: Task, err: str | UnsetType) -> Task:
-    """Return ``task`` with ``err`` if it has no error. Needed because the reply to a retry leaves errors out."""
+    """Return ``task`` with ``err`` if it has no error, because the reply to a repeated request leaves errors out."""
     return msgspec.structs.replace(task, err=err) if err and not task.err else task
 
 
@@ -328,7 +329,7 @@ def complete_reply(
     changed = []
     for answered, before, change in zip(modified.changed, known, request.changes, strict=True):
         # The task keeps its old value and error, unless the change has new ones.
-        old = before or answered
+        old = before or answered  # ``before`` is None for a change that was not made from a task
         task = with_value(answered, old)
         task = with_value(task, change)
         changed.append(with_err(task, old.err if change.err is UNSET else change.err))

@@ -35,8 +35,9 @@ def to_plain(value: object) -> object:
     if isinstance(value, Real) and not isinstance(value, Rational):
         return float(value)
     django: Any = sys.modules.get("django.utils.functional")
-    if isinstance(value, (Decimal, django.Promise) if django else Decimal):
-        return str(value)  # gettext_lazy returns a Promise
+    is_lazy_text = django and isinstance(value, django.Promise)  # from gettext_lazy
+    if is_lazy_text or isinstance(value, Decimal):  # as a float, a Decimal would lose precision
+        return str(value)
     kind: Any
     for kind in (datetime, date, time):
         if isinstance(value, kind):
@@ -74,7 +75,7 @@ def encode_value(
 class cached_value(cached_property[Any]):  # noqa: N801 - a decorator
     """A ``cached_property`` without a lock, only for a property named ``value``. Two threads may both compute it.
 
-    In Python 3.11, the original takes one lock for all objects of a class.
+    In Python 3.11, the original takes one lock for all objects of a class, so threads would wait for each other.
     """
 
     def __get__(self, instance: object, owner: type[Any] | None = None) -> Any:

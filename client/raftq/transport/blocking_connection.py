@@ -21,9 +21,10 @@ CONNECT_S: Final = 1.0
 # After a failed connect, this path is skipped for this time, because the node may have too many connections.
 PAUSE_S: Final = 5.0
 # The request id of the greeting and of pings. No call has it, so a call skips the reply to a ping.
-_SERVICE_RID: Final = 0
+_NO_CALL_RID: Final = 0
 _READ_BYTES: Final = 64 * 1024
 _EARLY_S: Final = 0.01  # how early a socket timeout may fire, for example with gevent
+_TIMEOUT_S_MIN: Final = 0.01  # a timeout of 0 would make the socket non-blocking
 
 
 class BlockingConnections:
@@ -92,7 +93,7 @@ class BlockingConnections:
         return len(body) <= BODY_BYTES_MAX and not self._is_closed and not is_paused
 
     def _connect(self, timeout_s: float) -> "_BlockingConnection | None":
-        """Open a connection. On failure, return None and skip this path for ``PAUSE_S``."""
+        """Open a connection. Other calls skip this path meanwhile, and for ``PAUSE_S`` if it fails and returns None."""
         self._pause_until = monotonic() + PAUSE_S  # reset below on success
         try:
             sock = socket.socket(self._family, socket.SOCK_STREAM)
@@ -115,7 +116,7 @@ class _BlockingConnection:
         self._quiet_s = quiet_s
         self._pong_s = pong_s
         self._parser = ReplyParser()
-        self._rid = _SERVICE_RID  # of the request that awaits its reply; calls count from 1
+        self._rid = _NO_CALL_RID  # of the request that awaits its reply; calls count from 1
         self._timeout_at = 0.0  # when the socket raises a TimeoutError
         self._timeout_s = 0.0  # the socket's current timeout; cached to save a system call
         self._socket = sock
@@ -123,7 +124,7 @@ class _BlockingConnection:
     def open(self, peer: Any, hello: tuple[str, ...], timeout_s: float) -> bool:
         """Connect and send ``hello``, an ``auth`` or a ``ping``. Return whether the node accepted it."""
         reply = self._exchange(
-            request(_SERVICE_RID, *hello), monotonic() + timeout_s, connect_to=peer
+            request(_NO_CALL_RID, *hello), monotonic() + timeout_s, connect_to=peer
         )
         if reply.word not in {"authed", "pong"}:
             self.close()
@@ -165,7 +166,7 @@ class _BlockingConnection:
         except TimeoutError as error:
             if monotonic() >= deadline or not self._is_socket_error(error):
                 raise
-            self._socket.sendall(request(_SERVICE_RID, "ping"))
+            self._socket.sendall(request(_NO_CALL_RID, "ping"))
             data = self._read(deadline, self._pong_s)
         if not data:
             raise EOFError("the connection ended")
@@ -178,7 +179,7 @@ class _BlockingConnection:
     def _set_timeout(self, deadline: float, timeout_s: float) -> None:
         """Set the socket's timeout to ``timeout_s``, or to the time until ``deadline`` if that is shorter."""
         now = monotonic()
-        timeout_s = max(_EARLY_S, min(timeout_s, deadline - now))  # 0 would mean non-blocking
+        timeout_s = max(_TIMEOUT_S_MIN, min(timeout_s, deadline - now))
         self._timeout_at = now + timeout_s
         if timeout_s != self._timeout_s:
             self._timeout_s = timeout_s

@@ -13,6 +13,8 @@ def resolve_target(
 ) -> tuple[tuple[Address, ...], Credentials]:
     """Return the addresses and credentials that a client with these arguments uses.
 
+    Without ``urls``, it uses ``RAFTQ_URL``, or a node on this machine.
+
     Raises:
         InvalidRequest: the URLs are invalid.
     """

@@ -32,7 +32,7 @@ R = TypeVar("R")
 BODY_BYTES_MAX: Final = 4 * 2**20  # a node's default limit for one request
 
 # How many calls of unknown outcome are remembered, in case they are repeated.
-UNKNOWN_MAX: Final = 1_000
+UNKNOWN_CALLS_MAX: Final = 1_000
 KEY_LIFETIME_S: Final = 300.0  # how long a cluster remembers an idempotency key
 
 # The pause after each round in which all nodes failed. It starts short, because an election takes only about a second.
@@ -89,7 +89,7 @@ class Failover:
         while True:
             position = self._current
             try:
-                # A retry must stay in its cluster. A first attempt only has to learn the cluster of a new connection.
+                # Learn the cluster of a new connection. For a retry, ``check`` also raises if that is another cluster.
                 if self._clusters is not None and (
                     failures is not None or self._needs_cluster_id(position)
                 ):
@@ -112,7 +112,7 @@ class Failover:
             if not self._is_worth_retrying(last_error, failures):
                 raise self._verdict(failures, last_error)
             try:
-                await enter_loop()  # a first attempt may run without an event loop; a retry cannot
+                await enter_loop()  # the synchronous client makes its first attempt without a loop
             except MisuseError:  # the client was closed during the call
                 raise self._verdict(failures, last_error) from None
             if self._current == position:  # unless another call has already switched nodes
@@ -143,7 +143,7 @@ class Failover:
         first_node = None if failures.was_never_sent else failures.first_node
         if isinstance(verdict, OutcomeUnknown) and failures.key and first_node is not None:
             self._unknown_calls[failures.key] = first_node, monotonic() + KEY_LIFETIME_S
-            if len(self._unknown_calls) > UNKNOWN_MAX:
+            if len(self._unknown_calls) > UNKNOWN_CALLS_MAX:
                 self._unknown_calls.popitem(last=False)
         return verdict
 

@@ -37,12 +37,13 @@ CONNECT_S: Final = 3.0  # the connect timeout; a node on the same continent need
 _STREAM_READ_S: Final = 600.0
 _OK: Final = 200
 _KEEPALIVE_S: Final = 15.0  # an idle connection is closed after this time
-CONNECTIONS_MAX: Final = 100  # the pool size for one node; further calls wait for a connection
+# The pool size for one node. A further attempt waits up to CONNECT_S for a connection; then it fails and is retried.
+CONNECTIONS_MAX: Final = 100
 # How a text port answers an HTTP request, as aiohttp quotes it in its error message.
 _TEXT_PORT_REPLY: Final = "'- error "
 _JSON_HEADERS: Final = {"Content-Type": "application/json", "Accept": "application/json"}
 _LARGE_BODY_BYTES: Final = 2**20  # aiohttp wants bodies above this many bytes as a file object
-_INDEX: Final = re.compile("[0-9]{1,20}")
+_INDEX: Final = re.compile("[0-9]{1,20}")  # a log index in a header
 _GATEWAY_STATUSES: Final = frozenset({502, 503, 504})  # a proxy got no answer from a node
 
 
@@ -69,6 +70,7 @@ def _id_suffix(fields: dict[str, Any]) -> str:
     return f"/{quote(id_, safe='')}{_query_suffix(fields)}"
 
 
+# The next three are for requests whose only field is ``id``, because a query string would come before their suffix.
 def _promote_suffix(fields: dict[str, Any]) -> str:
     return f"{_id_suffix(fields)}/promote"
 
@@ -147,7 +149,7 @@ class HttpChannel:
         return self._cluster_id if monotonic() < self._answered_at + _KEEPALIVE_S else None
 
     @cluster_id.setter
-    def cluster_id(self, cluster_id: str | None) -> None:
+    def cluster_id(self, cluster_id: str | None) -> None:  # called by ``ClusterIds``
         self._cluster_id = cluster_id
 
     async def send(self, verb: str, body: bytes, timeout_s: float) -> tuple[int, bytes]:

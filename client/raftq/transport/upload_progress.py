@@ -8,7 +8,8 @@ There are two measures of progress, and either is enough:
 1. The bytes before the ping that the peer has received: those written, minus those still in the buffers of asyncio and
    of the kernel.
 2. The kernel's count of all acknowledged bytes. TLS needs it, because asyncio's buffer size leaves out bytes that are
-   already encrypted. It counts only while much is unacknowledged, because small requests after the ping raise it too.
+   already encrypted. It is used only while a large request is unacknowledged, because small requests after the ping
+   raise it too.
 """
 
 import asyncio
@@ -60,8 +61,10 @@ class UploadProgress:
 
     def _measure(self) -> None:
         unacknowledged_bytes, self._acknowledged_bytes = self._read_socket_counters()
-        unsent_bytes = self._transport.get_write_buffer_size() + unacknowledged_bytes
-        self._delivered_bytes = min(self._before_ping_bytes, self._written_bytes - unsent_bytes)
+        undelivered_bytes = self._transport.get_write_buffer_size() + unacknowledged_bytes
+        self._delivered_bytes = min(
+            self._before_ping_bytes, self._written_bytes - undelivered_bytes
+        )
 
     def _read_socket_counters(self) -> tuple[int, int]:
         """Return the socket's unacknowledged bytes and, if there are many, its acknowledged bytes (otherwise 0).

@@ -81,9 +81,8 @@ def parse_urls(text: str) -> list[Address]:
 def _parse_address(scheme: str, host_port: str, text: str) -> Address:
     if scheme not in _DEFAULT_PORTS:
         raise _invalid_url(text, "it must begin with raftq://, raftqs://, http:// or https://")
-    if (
-        "@" in text
-    ):  # in any address, because the error about a port could quote a part of the token
+    # Check the whole text, because the error about an earlier address could quote a part of a misplaced token.
+    if "@" in text:
         raise _invalid_url(text, "a token goes before the first host, and an address is HOST:PORT")
     if "/" in host_port:
         raise _invalid_url(text, "an address is HOST:PORT, without a path")

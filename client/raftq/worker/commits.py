@@ -23,11 +23,11 @@ from raftq.transport.api import WAITS_FOR_ROOM
 from raftq.worker.retry_policy import Parts
 from raftq.worker.stats import WorkerStats
 
-# The most commits that are merged into one request, unless all of them only delete their tasks. Then it is PARTS_MAX.
+# The most commits that are merged into one request. If all of them only delete their tasks, the limit is PARTS_MAX.
 MERGED_COMMITS_MAX: Final = 200
 RETRY: Final = Backoff(0.1, 5.0)  # the pauses between retries of a commit
-# If a queue is full, a commit is retried until an attempt fails after this fraction of the remaining lease. Because the
-# pauses double, that attempt can come twice as late.
+# If a queue is full, a commit is retried for this fraction of the remaining lease. The last pause can double that time,
+# which still ends before the lease does.
 FULL_QUEUE_LEASE_FRACTION: Final = 1 / 3
 _MERGEABLE: Final = ("inserts", "changes", "deletes")
 _unmergeable_fields = attrgetter(

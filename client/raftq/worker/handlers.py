@@ -106,8 +106,8 @@ class Context:
         self.call: Callable[..., Any] = call_directly
         """Calls a function in the handler's thread. The worker can interrupt the thread only during this call."""
 
-        # New values of the task, on their way to the *writer*: the loop in :mod:`raftq.worker.leases`. They
-        # need no lock, because handlers only append to ``stores``, and until ``is_over`` only the writer removes.
+        # New values of the task, on their way to the *writer*: the write loop in :mod:`raftq.worker.leases`.
+        # They need no lock, because handlers only append to ``stores``, and until ``is_over`` only the writer removes.
         self.latest_value: object = UNSET  # the last value passed to change_value or store_value
         self.stores: list[Stored] = []
         """Callbacks that wait until the value is written."""
@@ -147,7 +147,7 @@ class Context:
     def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
         """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
         if self.is_over:
-            return  # ``fail_stores`` has called them; any in the list wait for later values
+            return  # ``fail_stores`` has removed these callbacks; any that are left belong to later values
         answered = self.stores[:count]
         del self.stores[:count]
         for on_stored in answered:

@@ -54,8 +54,8 @@ class InterruptibleCall:
         if self._reason is not None:
             _release_log_handlers()
         if result is _NO_RESULT:
-            # There is no reason if the function itself has raised FunctionStopped.
-            reason, self._reason = self._reason or FunctionStopped(), None
+            reason = self._reason or FunctionStopped()  # None if the function has raised it itself
+            self._reason = None  # part of the reference cycle below
             try:
                 raise reason.with_traceback(traceback) from None
             finally:
@@ -79,7 +79,7 @@ def call_directly(function: Callable[..., Any], /, *args: Any, **kwargs: Any) ->
 
 
 def _discard_pending(thread: int) -> None:
-    """Discard a pending exception of this thread, by replacing it with a new one that is caught here.
+    """Discard a pending exception of this thread, by replacing it with a new one that arrives within this ``try``.
 
     Clearing it with NULL would not do: CPython 3.11 then keeps looking for it, and hangs in the next traced function.
     """

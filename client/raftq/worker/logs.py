@@ -54,9 +54,9 @@ class TaskLog:
             )
 
     def committed(self, settlement: Settlement, took_s: float) -> None:
-        """Log a successful commit that has retried, moved, released or cancelled the task."""
+        """Log a successful commit that has retried, released or cancelled the task, or moved it after an error."""
         name = f"task {self.task.id} of {self.task.queue}"
-        if settlement.kind == "lost":  # the kind that ``replaced_by`` gives a cancellation
+        if settlement.kind == "lost":  # ``Settlement.replaced_by`` counts a cancelled task as lost
             text = "%s was cancelled, and its function has ended"
             self(logging.INFO, text, name, seconds=took_s)
             return
@@ -110,9 +110,8 @@ class DoneLog:
         self._clock = clock
         self._since_s = -math.inf
         self._lines = 0  # lines logged since _since_s
-        self._omitted = (
-            0  # tasks without a line; once there is one, all are omitted until ``log_omitted``
-        )
+        # Tasks without a line. Once there is one, all are omitted until ``log_omitted``.
+        self._omitted = 0
         self._summary_task: asyncio.Task[None] | None = None
 
     def add(self, log: TaskLog, began_s: float) -> None:

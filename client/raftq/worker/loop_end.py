@@ -16,7 +16,10 @@ def close(runner: asyncio.Runner) -> None:
 
 
 def _keep_alive(_stuck: object) -> None:
-    """Keep stuck tasks referenced, even at exit, when globals are freed. Freeing one could hang in its coroutine."""
+    """Keep stuck tasks referenced from a daemon thread's frame, which Python does not free even at exit.
+
+    Freeing a task throws GeneratorExit into its coroutine, which could ignore that too, and hang.
+    """
     threading.Event().wait()
 
 

@@ -22,7 +22,10 @@ _log = logging.getLogger("raftq.worker")
 async def log_outages(
     client: AsyncClient, on_success: Callable[[], None], clock: Clock = SYSTEM_CLOCK
 ) -> None:
-    """Probe the cluster until cancelled, by asking for its time. That succeeds only while a majority of nodes runs."""
+    """Probe the cluster until cancelled, by asking for its time. That succeeds only while a majority of nodes runs.
+
+    ``on_success`` is called after each successful probe. It tells the worker that its token was accepted.
+    """
     is_outage = False
     while True:
         probe = asyncio.create_task(_probe(client, on_success, clock))

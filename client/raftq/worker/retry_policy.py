@@ -155,6 +155,7 @@ class Settlement:
 
     def replaced_by(self, replacement: Replacement, id_: str) -> "Settlement":
         """Return the settlement to commit instead, because another client has changed the handler's task."""
+        # Without a change of its own, the task is deleted.
         own_changes = [] if replacement.change is None else [replacement.change]
         if replacement.is_cancelled:
             return Settlement(kind="lost", modification=Modification(changes=own_changes))
@@ -320,7 +321,7 @@ class QueueRules:
     policy: RetryPolicy
     timeout_s: float | None
     replacement: Callable[[Task], Replacement | None] | None = None
-    """Returns what to commit if another client changes a running task. If None, such a task counts as lost."""
+    """Returns what to commit if another client changes a running task. Without this rule, the task counts as lost."""
 
 
 def postpone(task: Task, later: Later) -> Settlement:

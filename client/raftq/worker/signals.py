@@ -49,7 +49,8 @@ def restoring_signal_handlers() -> Iterator[None]:
 def call_on_stop_signals(on_signal: Callable[[], None]) -> Iterator[None]:
     """Call ``on_signal`` on SIGTERM and SIGINT until the running event loop closes. Enter it in the main thread.
 
-    A child that is forked inside the ``with`` block has the default actions, also for ``install_signal_handlers``.
+    A child that is forked inside the ``with`` block has the default actions for these signals, and for those that were
+    given to ``install_signal_handlers``.
     """
     loop = asyncio.get_running_loop()
     on_each_signal = debounced(on_signal, loop.time)

@@ -54,7 +54,7 @@ class Slots:
             run.abandon()
 
     def notify(self) -> None:
-        """Wake those that wait for a change: a run is committing, is settled, has got stuck, or has ended."""
+        """Wake those that wait for a change: a run is committing, has finished, or has a handler that does not stop."""
         if self._change is not None:
             self._change.set()
             self._change = None

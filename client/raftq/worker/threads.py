@@ -51,7 +51,8 @@ class DaemonThreads:
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.unawaited: set[asyncio.Future[Any]] = set()  # by ``wait_for_threads``
+        # The unfinished calls that ``wait_for_threads`` has not waited for yet.
+        self.unawaited: set[asyncio.Future[Any]] = set()
         self.has_new_results = False  # since the last ``wait_for_threads``
 
         # Calls on their way to the threads. The lock guards this group.
@@ -59,7 +60,7 @@ class DaemonThreads:
         self._queued: deque[_QueuedCall] = deque()
         self._thread_count = 0
         self._idle_count = 0
-        self._seeking = 0
+        self._seeking_count = 0
         self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True wakes an idle thread, False ends it
 
         # Results on their way to the event loop. They need no lock: a race only wakes the loop once too often.
@@ -80,7 +81,7 @@ class DaemonThreads:
         future: asyncio.Future[Any] = self.loop.create_future()
         run_context = contextvars.copy_context() if context is None else context
         with self._lock:
-            if not self._seeking:
+            if not self._seeking_count:
                 self._wake()
             self._queued.append((lambda: run_context.run(function), future, name))
         self.unawaited.add(future)
@@ -108,17 +109,17 @@ class DaemonThreads:
                     return  # the existing threads will run the call
                 raise
             self._thread_count += 1
-        self._seeking += 1
+        self._seeking_count += 1
 
     def _work(self) -> None:
         """Run queued calls, and sleep while there are none, until the pool stops."""
         while True:
             with self._lock:
-                self._seeking -= 1
+                self._seeking_count -= 1
                 call = self._queued.popleft() if self._queued else None
                 if call is None:
                     self._idle_count += 1
-                elif self._queued and not self._seeking:
+                elif self._queued and not self._seeking_count:
                     self._wake()  # this call may block, so another thread takes the next one
             if call is not None:
                 self._run(*call)
@@ -140,7 +141,7 @@ class DaemonThreads:
             error = raised
         # Count as seeking before the result is posted, so that a call which follows from it wakes no other thread.
         with self._lock:
-            self._seeking += 1
+            self._seeking_count += 1
         self._post_result(future, result, error)
         # Break the reference cycle between the error's traceback and this frame. Otherwise the handler's locals would
         # stay alive until the next garbage collection.

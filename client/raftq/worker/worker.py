@@ -1,4 +1,4 @@
-"""The worker: claims as many tasks as it can start, and stops without losing or repeating one.
+"""The worker: claims as many tasks as it can start, and gives back the unfinished ones when it stops.
 
 :mod:`raftq.worker.execution` handles each task, as a *run*. A run is *settled* when its task is committed or lost, and
 has *ended* when its handler has ended too. The worker claims the next task as soon as a commit is on its way, but
@@ -410,7 +410,7 @@ class Worker:
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
         for run in self.active_runs:
             if run.is_settled:
-                run.abandon()
+                run.abandon()  # only its handler still runs: stop waiting for it
             else:
                 run.lease.end("drain")
         await self._wait_for_runs(services.clock.sleep(GRACE_S))
