@@ -254,7 +254,9 @@ class RaftqBackend(BaseTaskBackend):
         close_old_connections()  # Django does the same around each request
         job = current_job()
         run = (self.app.client.clock.time_ms(), job.task.claimant[-WORKER_CHARS_MAX:])
-        runs = [*job.header.get(RUNS, []), run][-RUNS_MAX:]
+        runs = [*job.header.get(RUNS, []), run]
+        if len(runs) > RUNS_MAX:
+            del runs[1]  # the first run stays, because it gives ``started_at``
         job.store(RUNS, runs)
         result = self._build_result(
             job.id, (task, args, kwargs), runs=runs, status=TaskResultStatus.RUNNING

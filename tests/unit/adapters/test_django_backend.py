@@ -209,3 +209,21 @@ def test_a_full_node_takes_the_longest_note_with_the_first_run() -> None:
 def test_a_text_that_django_translates_later_is_translated_now() -> None:
     text = lazy(lambda text: text.upper(), str)("welcome")
     assert bytes(encode_value({"subject": text})[0]) == b'{"subject":"WELCOME"}'
+
+
+@task
+def put_off() -> None:
+    raise raftq.Later("1m")
+
+
+def test_the_first_start_is_kept_however_often_a_task_runs(
+    jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftq.django.backend.RUNS_MAX", 2)
+    first_ms = jobs.queue.clock.time_ms()
+    result = put_off.enqueue()
+    jobs.advance("3m")
+    result.refresh()
+    assert round(result.started_at.timestamp() * 1_000) == first_ms
+    assert (result.last_attempted_at - result.started_at).total_seconds() == 180
+    assert result.attempts == 2
