@@ -26,7 +26,6 @@ Zones: TypeAlias = dict[str, list[list[str | int]]]
 
 CLASSES_CACHED_MAX: Final = 1_000  # how many classes each of the caches below holds
 _IGNORED_ZONES: Final = frozenset({"", "UTC"})
-_ABSENT: Final = object()
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -140,18 +139,24 @@ def _compare_mappings(
     if not isinstance(decoded, Mapping):
         _compare_mapping_with_record(original, decoded, path, zones)
         return
-    # JSON or the type hint may change the type of a key, such as 1 to "1" or back. Such keys are matched by their text.
-    keys_by_text = {} if original.keys() == decoded.keys() else {str(key): key for key in decoded}
-    for key, value in original.items():
-        decoded_key = key if key in decoded else keys_by_text.get(str(key), _ABSENT)
-        if decoded_key is not _ABSENT:
-            compare(value, decoded[decoded_key], [*path, decoded_key], zones)
-        elif isinstance(
-            key, str
-        ):  # other keys can have another text in JSON; the lengths show a loss
-            raise TypeError(
-                f"{_format_path(path)}: its type hint has no {key}, which would be lost"
-            )
+    if original.keys() != decoded.keys():
+        _check_no_key_is_lost(original, decoded, path)
+    for key, key_at_same_position in zip(original, decoded, strict=True):
+        # JSON or the type hint may convert a key, such as 1 to "1" or back. The order of the keys stays.
+        decoded_key = key if key in decoded else key_at_same_position
+        compare(original[key], decoded[decoded_key], [*path, decoded_key], zones)
+
+
+def _check_no_key_is_lost(
+    original: Mapping[Any, Any], decoded: Mapping[Any, Any], path: list[str | int]
+) -> None:
+    """Refuse a string key that is missing among strings, as in a ``TypedDict``. Converted keys are only counted."""
+    has_string_keys = all(isinstance(key, str) for key in decoded)
+    lost = [key for key in original if isinstance(key, str) and key not in decoded]
+    if has_string_keys and lost:
+        raise TypeError(
+            f"{_format_path(path)}: its type hint has no {lost[0]}, which would be lost"
+        )
     if len(original) != len(decoded):
         raise _changed_error(original, decoded, path)
 

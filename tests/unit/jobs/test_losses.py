@@ -259,3 +259,10 @@ def test_a_type_hint_may_convert_the_keys_of_a_dict() -> None:
 def test_the_key_none_is_no_field_of_a_record() -> None:
     with pytest.raises(TypeError, match="Shape has no field None"):
         sent(Shape, {"width": 1, "None": 2})
+
+
+def test_a_converted_key_may_be_written_in_another_way() -> None:
+    text = "2024-01-01T00:00:00Z"
+    assert sent(dict[datetime, int], {text: 1}) == {datetime(2024, 1, 1, tzinfo=UTC): 1}
+    with pytest.raises(TypeError, match="this Box would arrive as Shape"):
+        sent(dict[datetime, Shape], {text: Box(1)})
