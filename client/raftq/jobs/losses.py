@@ -84,15 +84,18 @@ def _compare_lists(original: Any, decoded: Any, path: list[str | int], zones: Zo
 
 
 def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zones) -> None:
-    if not isinstance(decoded, set | frozenset):
+    """Check that each item is in the copy, unless the type hint has converted it to another class."""
+    if not isinstance(decoded, set | frozenset) or original == decoded:
         return
     if len(original) != len(decoded):
         raise _changed_error(original, decoded, path)
     decoded_classes = set(map(type, decoded))
-    for item in original:
-        # The type hint may convert items on purpose, such as strings to UUIDs. A record has to keep its class.
-        is_converted = type(item) not in decoded_classes and not _fields_of(item)
-        if not is_converted and item not in decoded:
+    decoded_times = {_comparison_key(item) for item in decoded if isinstance(item, datetime)}
+    for item in original - decoded:
+        if isinstance(item, datetime) and _comparison_key(item) in decoded_times:
+            continue
+        has_changed = type(item) in decoded_classes  # as opposed to converted
+        if has_changed or _is_record(item):  # a record of another class may lack fields
             raise TypeError(f"{_format_path(path)}: {item!r} would arrive as something else")
 
 
@@ -210,6 +213,10 @@ def _format_path(path: list[str | int]) -> str:
 
 
 # --- the fields of records ----------------------------------------------------------------------
+
+
+def _is_record(value: Any) -> bool:
+    return _fields_of(value) is not None
 
 
 def _fields_of(value: Any) -> dict[str, Any] | None:

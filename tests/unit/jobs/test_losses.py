@@ -266,3 +266,8 @@ def test_a_converted_key_may_be_written_in_another_way() -> None:
     assert sent(dict[datetime, int], {text: 1}) == {datetime(2024, 1, 1, tzinfo=UTC): 1}
     with pytest.raises(TypeError, match="this Box would arrive as Shape"):
         sent(dict[datetime, Shape], {text: Box(1)})
+
+
+def test_a_set_may_have_a_time_of_the_repeated_hour() -> None:
+    moment = datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN)
+    assert sent(set[datetime], {moment}) == {moment.astimezone(UTC)}
