@@ -153,9 +153,6 @@ class Arguments(Result):
                 decoded = encoded
             else:
                 decoded = decode(encoded, self._types[name], name, decode_hook)
-                if isinstance(decoded, bytes) and isinstance(original, str):
-                    # The worker would read the text as Base64.
-                    raise TypeError(f"{name}: Expected `bytes`, got `str`")
             if decoded is not original and not _is_unchanged(original, encoded, decoded):
                 compare(original, decoded, [name], zones)
         return zones

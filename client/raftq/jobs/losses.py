@@ -60,10 +60,12 @@ def _comparison_of(cls: Any) -> Callable[[Any, Any, list[str | int], Zones], Non
 
 
 def _compare_scalars(original: Any, decoded: Any, path: list[str | int], _zones: Zones) -> None:
-    """Compare two numbers, or two values of a class that defines ``==``. Accept any other pair."""
+    """Compare two numbers, or two values of a class that defines ``==``. Accept a conversion, except str to bytes."""
     has_equals = getattr(type(original), "__eq__", None) is not object.__eq__
     are_numbers = isinstance(original, int | float) and isinstance(decoded, int | float)
     if not (are_numbers or (type(original) is type(decoded) and has_equals)):
+        if isinstance(decoded, bytes) and isinstance(original, str):  # it was read as Base64
+            raise TypeError(f"{_format_path(path)}: Expected `bytes`, got `str`")
         return
     try:
         differs = bool(original != decoded and original == original)  # noqa: PLR0124 - NaN differs from itself

@@ -271,3 +271,11 @@ def test_a_converted_key_may_be_written_in_another_way() -> None:
 def test_a_set_may_have_a_time_of_the_repeated_hour() -> None:
     moment = datetime(2024, 10, 27, 2, 30, tzinfo=BERLIN)
     assert sent(set[datetime], {moment}) == {moment.astimezone(UTC)}
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"), [(list[bytes], ["abcd"]), (dict[str, bytes], {"a": "abcd"})]
+)
+def test_text_is_not_read_as_base64(hint: Any, value: object) -> None:
+    with pytest.raises(TypeError, match="Expected `bytes`, got `str`"):
+        sent(hint, value)
