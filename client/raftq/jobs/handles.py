@@ -52,6 +52,9 @@ S = TypeVar("S", bound="Job[Any]")
 R_co = TypeVar("R_co", covariant=True)
 
 WAIT_S: Final = 20  # how long one request waits for a job to change
+FIRST_READ_S: Final = (
+    1.0  # the least time for the first read of ``result``, so that timeout=0 works
+)
 KEEP_HINT: Final = 'to keep finished jobs, write @app.job(keep="1h")'
 # Matches QUEUE:KEY if the key looks like a random id. Then someone has probably written job(ID) for job(id=ID).
 _KEY_LIKE_AN_ID: Final = re.compile(r"/.*:[0-9a-f]{20}$")
@@ -165,26 +168,16 @@ class Job(HintsForeignNames, Generic[R_co]):
             Reject: you call this inside another job, which must not wait. Pass this job to it as an argument instead.
             NotKept: the result was not stored: the function needs ``keep=``.
         """
-        app, queue = self.function.app, self.function.queue
-        task = None
-        if app.inline_runner is not None:
+        app = self.function.app
+        if app.inline_runner is None:
+            timeout_s = min(duration_s(timeout), app.patience_s)  # only tests lower patience_s
+            task = await self._wait_until_over(client, timeout_s)
+        else:
             app.inline_runner.refuse_own_job(self)
             task = await self._fetch_task(client)
-            self._check_result_possible(task)
-            if not job_state.is_over(task, queue):  # inline, waiting would change nothing
+            if self._must_wait(task):  # inline, waiting would change nothing
                 raise await self._timeout_error(client, task)
-            return self._decode_result(job_state.header_of(task))
-        try:
-            async with asyncio.timeout(min(duration_s(timeout), app.patience_s)):
-                while True:
-                    task = await self._wait_for_change(client, task)  # the first call does not wait
-                    self._check_result_possible(task)
-                    is_over = job_state.is_over(task, queue)
-                    app.check_may_wait(self, is_over=is_over)
-                    if is_over:
-                        return self._decode_result(job_state.header_of(task))
-        except TimeoutError:
-            raise await self._timeout_error(client, task) from None
+        return self._decode_result(job_state.header_of(task))
 
     async def _status(self, client: AsyncClient) -> Status:
         """Return the state of the job.
@@ -272,18 +265,36 @@ class Job(HintsForeignNames, Generic[R_co]):
     arequeue = _awaitable(_requeue)
     requeue = _blocking(_requeue)
 
-    def _check_result_possible(self, task: Task) -> None:
-        """Check that waiting for the job can yield a result.
+    async def _wait_until_over(self, client: AsyncClient, timeout_s: float) -> Task:
+        """Return the job's task once the job is over. Raise the errors of :meth:`result`."""
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        task = None
+        try:
+            async with asyncio.timeout(max(timeout_s, FIRST_READ_S)):
+                task = await self._wait_for_change(client, None)  # any version will do
+            async with asyncio.timeout_at(deadline):
+                while self._must_wait(task):
+                    task = await self._wait_for_change(client, task)
+        except TimeoutError:
+            raise await self._timeout_error(client, task) from None
+        return task
+
+    def _must_wait(self, task: Task) -> bool:
+        """Return whether the job is not over yet. Raise if waiting is useless or not allowed.
 
         Raises:
             JobFailed: the job is in the error queue.
             NotKept: the job's result is not kept.
+            Reject: the caller is a job that may not wait for this one.
         """
         if task.queue == self.function.error_queue:
             raise JobFailed(task.err)
         header = job_state.header_of(task)
         if header.get(job_state.KEEP_MS, self.function.rules.keep_ms) is None:
             raise NotKept(f"the result of {self} is not kept; {KEEP_HINT}")
+        is_over = job_state.is_over(task, self.function.queue)
+        self.function.app.check_may_wait(self, is_over=is_over)
+        return not is_over
 
     def _decode_result(self, header: Mapping[str, Any]) -> R_co:
         if header.get(job_state.CANCELLED):

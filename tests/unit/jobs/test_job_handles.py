@@ -1,5 +1,6 @@
 """What a handle of a job answers when something is wrong: no node, no such job, nobody to run it."""
 
+import asyncio
 import inspect
 from typing import Any
 from unittest.mock import AsyncMock
@@ -145,3 +146,18 @@ def test_the_signature_of_a_method_has_only_what_callers_pass() -> None:
     job = App("/shop").job(name="a")(lambda: None).job("key")
     assert list(inspect.signature(job.result).parameters) == ["timeout"]
     assert list(inspect.signature(job.asend).parameters) == ["name", "value"]
+
+
+def test_a_result_that_is_there_needs_no_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    find = AsyncClient.task
+
+    async def over_a_network(client: AsyncClient, id_: str, **options: Any) -> Any:
+        await asyncio.sleep(0)
+        return await find(client, id_, **options)
+
+    app = App("/shop")
+    with AppInMemory(app) as jobs:
+        job = app.job(name="count", keep="1h")(lambda: 7).enqueue()
+        jobs.advance()
+        monkeypatch.setattr(AsyncClient, "task", over_a_network)
+        assert job.result(timeout=0) == 7
