@@ -326,6 +326,8 @@ class Job(HintsForeignNames, Generic[R_co]):
         if last_seen is not None:
             try:
                 status = await self._status(client)
+                if status.state in {"finished", "cancelled"}:
+                    return TimeoutError(f"{self} has ended just after the timeout")
                 why = status.why or "it runs"
                 if error_line := status.error.partition("\n")[0]:
                     why += f"; last error: {error_line}"

@@ -161,3 +161,21 @@ def test_a_result_that_is_there_needs_no_timeout(monkeypatch: pytest.MonkeyPatch
         jobs.advance()
         monkeypatch.setattr(AsyncClient, "task", over_a_network)
         assert job.result(timeout=0) == 7
+
+
+def test_a_job_that_ends_at_the_timeout_is_not_said_to_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    find = AsyncClient.task
+
+    async def task(client: AsyncClient, id_: str, **options: Any) -> Any:
+        found = await find(client, id_)
+        if options.get("newer_than", -1) >= 0:
+            await client.modify(changes=[job_state.move_to_done(found, found.queue, 1_000)])
+            raise TimeoutError
+        return found
+
+    app = App("/shop")
+    with AppInMemory(app):
+        job = app.job(keep="1h")(print).enqueue()
+        monkeypatch.setattr(AsyncClient, "task", task)
+        with pytest.raises(TimeoutError, match="has ended just after the timeout"):
+            job.result()
