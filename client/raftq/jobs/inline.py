@@ -158,10 +158,10 @@ class InlineRunner:
         """Insert jobs without delay, expiry, priority and group. Return the ids of those whose keys were not taken."""
         new_ids = []
         for job, insert in jobs:
-            self._enqueued_in[job.id] = current_job_or_none()
             undelayed = Insert(insert.queue, insert.value, id=job.id, after=insert.after)
             self.request(partial(send, job=job, insert=undelayed))
             if job.is_new:
+                self._enqueued_in[job.id] = current_job_or_none()
                 new_ids.append(job.id)
         return new_ids
 

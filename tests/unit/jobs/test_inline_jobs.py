@@ -242,3 +242,15 @@ def test_an_inline_batch_leaves_the_jobs_of_other_apps_to_their_nodes() -> None:
     show = other.job(name="show")(lambda: None)
     with app.batch(), pytest.raises(raftq.ConnectionLost):
         show.enqueue()
+
+
+def test_a_job_may_read_the_result_of_a_finished_job_whose_key_it_uses() -> None:
+    other = App("/reports")
+
+    @other.job(keep="1h")
+    def report() -> int:
+        return add.options(key="sum").enqueue(2).result()
+
+    add.options(key="sum").enqueue(1)
+    with other.inline():
+        assert report.enqueue().result() == 1
