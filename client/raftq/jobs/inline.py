@@ -24,6 +24,7 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import handler_of
 from raftq.jobs.handles import Job
 from raftq.jobs.job_state import replacement
+from raftq.page_calls import FIRST
 from raftq.tasks import Change, Insert, Modification, Task
 from raftq.worker.contexts import with_own_sentry_scopes
 from raftq.worker.execution import WorkTimeoutError
@@ -148,7 +149,13 @@ class InlineRunner:
 
     def dependents(self, id_: str) -> list[str]:
         """Return the ids of the jobs that wait for this job to end."""
-        return [task.id for task in self.request(lambda client: client.page(after=id_)).tasks]
+        ids: list[str] = []
+        cursor = FIRST
+        while cursor:
+            page = self.request(partial(AsyncClient.page, cursor=cursor, after=id_))
+            ids += [task.id for task in page.tasks]
+            cursor = page.next
+        return ids
 
     def change(self, change: Change) -> Task:
         """Change the task of a job."""

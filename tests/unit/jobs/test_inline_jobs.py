@@ -1,6 +1,7 @@
 """Jobs that run where they are enqueued, for tests: their handles answer as those of real jobs, and ask no node."""
 
 import asyncio
+from functools import partialmethod
 from typing import Any
 
 import pytest
@@ -254,3 +255,14 @@ def test_a_job_may_read_the_result_of_a_finished_job_whose_key_it_uses() -> None
     add.options(key="sum").enqueue(1)
     with other.inline():
         assert report.enqueue().result() == 1
+
+
+def test_all_jobs_that_wait_for_a_job_run_however_many_pages_they_fill(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(raftq.AsyncClient, "page", partialmethod(raftq.AsyncClient.page, limit=1))
+    approval = approve.enqueue(7)
+    for number in range(3):
+        forget.options(after=[approval]).enqueue(number)
+    approval.finish(1)
+    assert set(ran) == {0, 1, 2}
