@@ -141,9 +141,7 @@ class ScheduleRunner:
         tasks = {task.id: task for task in await client.tasks(id=by_id, limit=len(by_id))}
         now_ms = await client.time()
         for id_, function in by_id.items():
-            task = tasks.get(id_)
-            if may_create or task is not None:
-                await _store_schedule(client, function, id_, task, now_ms)
+            await _store_schedule(client, function, tasks.get(id_), now_ms, may_create=may_create)
 
     async def run_due(self, task: Task) -> Modification:
         """Handle a due schedule: return the modification that inserts its job and sets the time of the next run.
@@ -250,15 +248,17 @@ def _merge_with_code(
 async def _store_schedule(
     client: AsyncClient,
     function: "JobFunction[..., Any]",
-    id_: str,
     task: Task | None,
     now_ms: int,
+    *,
+    may_create: bool,
 ) -> None:
     """Store a function's schedule as the code defines it.
 
     While other workers change the same task, retry, and in the end give up silently: if the function has a schedule,
     ``StoredCode`` writes it again a minute later.
     """
+    id_ = function.schedule_id()
     for _ in range(TRIES_MAX):
         stored = None
         with suppress(InvalidRequest):  # the stored value is not a valid schedule
@@ -274,7 +274,7 @@ async def _store_schedule(
                 # Let ``claims`` count only the runs of the changed schedule.
                 change = task.change(value=updated.value(), at=updated.due, reset_claims=True)
                 await client.modify(changes=[change])
-            elif updated.due is not None:
+            elif may_create and updated.due is not None:
                 queue = schedules_queue(function.app.path)
                 await client.put(queue, updated.value(), id=id_, at=updated.due)
         except DependencyError:

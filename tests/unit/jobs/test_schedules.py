@@ -9,6 +9,7 @@ import pytest
 from tests.support.raftq_command import Opened, invoke
 
 import raftq
+from raftq.jobs.schedule_tasks import ScheduleRunner
 from raftq.jobs.schedules import Schedule
 from raftq.testing import AppInMemory, ManualClock, MemoryQueue
 from raftq.testing.clock import settle
@@ -324,3 +325,21 @@ async def test_a_missed_run_is_made_up_for_by_code_with_other_options() -> None:
     hourly.clock.jump(HOUR_MS)
     await hourly.work(0, hourly.app(expires="1d"))
     assert len(hourly.runs) == 1
+
+
+@pytest.mark.asyncio
+async def test_an_update_does_not_create_a_schedule_that_was_just_deleted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    hourly, runner = Hourly(), ScheduleRunner({})
+    monkeypatch.setattr("raftq.jobs.schedule_tasks.RETRY_PAUSE_S", 0)
+    async with hourly.queue.async_client() as client:
+        await runner.write(client, hourly.app().functions.values(), may_create=True)
+
+        async def delete_and_tell_time() -> int:
+            await client.delete(*await client.tasks("/shop/schedules"))
+            return hourly.clock.time_ms()
+
+        monkeypatch.setattr(client, "time", delete_and_tell_time)
+        await runner.write(client, hourly.app("5m").functions.values(), may_create=False)
+        assert not await client.tasks("/shop/schedules")
