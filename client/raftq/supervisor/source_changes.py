@@ -21,7 +21,9 @@ class Sources:
     def add_traceback_files(self, error: BaseException) -> None:
         """Also watch the files in an error's traceback, because a module that failed to import is not loaded."""
         cause: BaseException | None = error
-        while cause is not None:
+        seen_ids = set()  # ``raise error from error`` makes a cycle
+        while cause is not None and id(cause) not in seen_ids:
+            seen_ids.add(id(cause))
             self._traceback_files |= {
                 frame.filename for frame in traceback.extract_tb(cause.__traceback__)
             }

@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from tests.support.process_end import pidfd_open
@@ -189,3 +190,15 @@ def test_a_source_in_or_beside_the_folders_of_python_is_watched(tmp_path, monkey
     assert not sources.have_changed()
     os.utime(source, (2, 2))
     assert sources.have_changed()
+
+
+def test_an_error_that_is_its_own_cause_is_read_once(monkeypatch):
+    tracebacks = [[]]
+    monkeypatch.setattr(
+        "raftq.supervisor.source_changes.traceback",
+        SimpleNamespace(extract_tb=lambda _: tracebacks.pop()),
+    )
+    error = ValueError()
+    error.__cause__ = error
+    Sources().add_traceback_files(error)
+    assert not tracebacks
