@@ -388,6 +388,11 @@ class App(HintsForeignNames):
             if self._client is None and self.nodes is None:
                 self._client = client
 
+    def swap_client(self, client: Client | None) -> Client | None:
+        """Set the client, and return the former one. None means that it is created on first use. For ``AppInMemory``."""
+        former, self._client = self._client, client
+        return former
+
     def new_id(self) -> str:
         """Return a random id, for a job without a key."""
         return os.urandom(_ID_BYTES).hex()

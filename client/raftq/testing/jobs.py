@@ -30,8 +30,11 @@ PATIENCE_S: Final = 1.0
 class AnyApp(Protocol):
     """What this module needs from a :class:`raftq.App`."""
 
-    client: Client
     patience_s: float  # limits the wait for a job's result
+
+    def swap_client(self, client: Client | None) -> Client | None:
+        """Set the app's client, and return the one that it had."""
+        ...
 
     def worker(self, *others: Any, **options: Any) -> Worker:
         """Return a worker for the jobs of this app and of the apps ``others``."""
@@ -58,24 +61,23 @@ class AppInMemory:
         # Rate-limited claims are woken at multiples of WAKE_MS. Start at such a multiple, so that they are not delayed.
         now_ms -= now_ms % WAKE_MS
         self.queue = MemoryQueue(clock=ManualClock(now_ms))
-        self._apps = (app, *others)
-        self._original_clients: list[Client] = []
+        self._apps = list(dict.fromkeys([app, *others]))  # without duplicates
+        self._original_clients: list[Client | None] = []
         self._runner: asyncio.Runner
+        self._client: Client
 
     def __enter__(self) -> Self:
         self._runner = asyncio.Runner()
-        self._original_clients = [app.client for app in self._apps]
-        client = self.queue.client()
-        for app in self._apps:
-            app.client = client
+        self._client = self.queue.client()
+        self._original_clients = [app.swap_client(self._client) for app in self._apps]
         self._set_patience(PATIENCE_S)
         return self
 
     def __exit__(self, *_: object) -> None:
         self._runner.close()  # also ends what jobs have left running in the event loop
+        self._client.close()
         for app, original in zip(self._apps, self._original_clients, strict=True):
-            app.client.close()
-            app.client = original
+            app.swap_client(original)
         self._set_patience(inf)
 
     def _set_patience(self, patience_s: float) -> None:

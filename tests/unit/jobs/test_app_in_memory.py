@@ -277,3 +277,12 @@ def test_a_wrong_duration_leaves_the_wait_for_results_limited():
         with pytest.raises(ValueError, match="nonsense"):
             in_memory.advance("nonsense")
         assert app.patience_s == jobs.PATIENCE_S
+
+
+def test_an_app_that_had_no_client_has_none_afterwards():
+    other = App("/films")
+    with AppInMemory(other) as tested:
+        pass
+    with tested.queue.client() as client:
+        other.follow(client)
+        assert other.client is client
