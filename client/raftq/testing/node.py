@@ -11,6 +11,7 @@ loop again. Another call wakes it earlier, if that call has finished the waiting
 import asyncio
 import threading
 from collections.abc import Coroutine
+from contextlib import suppress
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
@@ -91,7 +92,8 @@ class Node:
         next_s = self._loop.next_timer_s()
         for wakeup, (task, until_s) in list(self._waiting.items()):
             if task.is_done or next_s < until_s:
-                wakeup.get_loop().call_soon_threadsafe(_wake, wakeup)
+                with suppress(RuntimeError):  # that caller's event loop is closed
+                    wakeup.get_loop().call_soon_threadsafe(_wake, wakeup)
 
     def _sweep_if_due(self) -> None:
         """Sweep the queues with ``gc=`` in their names if that is due. Real nodes do this in the background."""

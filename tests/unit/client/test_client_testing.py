@@ -13,6 +13,7 @@ from tests.support.node_process import child_environment
 import raftq
 from raftq import clock as clock_module
 from raftq.testing import ManualClock, MemoryQueue
+from raftq.testing.clock import settle
 from raftq.wire.documents import ClaimRequest
 
 
@@ -194,3 +195,17 @@ async def test_the_clock_does_not_run_backwards_if_two_tasks_advance_it():
     clock = ManualClock(0)
     await asyncio.gather(clock.advance(1_000), clock.advance(10))
     assert clock.time_ms() == 1_000
+
+
+def test_a_claim_that_waits_in_a_closed_event_loop_does_not_disturb_others(monkeypatch):
+    queue = MemoryQueue(clock=ManualClock())
+    with asyncio.Runner() as runner, queue.client() as client:
+        loop = runner.get_loop()
+        claiming = loop.create_task(queue.async_client().claim("/mail", wait=20))
+        runner.run(settle())
+        with monkeypatch.context() as patch:
+            patch.setattr(loop, "_closed", True)
+            put = client.put("/mail", 7)
+        runner.run(settle())
+        claiming.cancel()
+    assert put.value == 7
