@@ -58,6 +58,7 @@ class NodeTask(Generic[T]):
             if awaited is None:  # a bare yield, as in asyncio.sleep(0)
                 self._loop.call_soon(self._step)
             else:
+                awaited._asyncio_future_blocking = False  # noqa: SLF001 - as asyncio.Task does, so that others can await it
                 self._awaited = awaited
                 awaited.add_done_callback(self._step)
 

@@ -14,6 +14,7 @@ import raftq
 from raftq import clock as clock_module
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
+from raftq.testing.node_loop import NodeLoop, NodeTask
 from raftq.wire.documents import ClaimRequest
 
 
@@ -209,3 +210,17 @@ def test_a_claim_that_waits_in_a_closed_event_loop_does_not_disturb_others(monke
         runner.run(settle())
         claiming.cancel()
     assert put.value == 7
+
+
+def test_two_tasks_of_the_node_can_wait_for_the_same_future():
+    loop = NodeLoop()
+    shared = loop.create_future()
+
+    async def wait() -> object:
+        return await shared
+
+    tasks = [NodeTask(loop, wait()) for _ in range(2)]
+    loop.run(0)
+    shared.set_result(7)
+    loop.run(0)
+    assert [task.result() for task in tasks] == [7, 7]
