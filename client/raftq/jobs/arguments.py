@@ -21,8 +21,9 @@ from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from raftq.jobs.losses import Zones, compare, with_zones
+from raftq.jobs.losses import compare
 from raftq.jobs.migration_hints import hint_for_call
+from raftq.jobs.time_zones import Zones, with_zones
 from raftq.signatures import annotations_of, signature_of
 from raftq.values import to_plain
 

@@ -1,12 +1,12 @@
-"""Detect data that a value would lose in JSON, by comparing the original with its decoded copy.
+"""Refuse an argument or a result of a job that would lose data on its way through JSON.
 
-Values are decoded by their type hints, so a ``Dog`` passed as ``animal: Animal`` would lose the fields that only dogs
-have. A model can also omit fields, or format them for display. Such values are refused. JSON stores only the UTC offset
-of a time, so the names of time zones are recorded separately and restored after decoding. Only the offset is
-kept for a time in a set, in a dict's key, or in a dict that the type hint turns into a record.
+A worker decodes the arguments by the type hints of the job's function. So a ``Dog`` that is passed as ``animal: Animal``
+would arrive without the fields that only dogs have. To find such losses before the job is stored,
+:mod:`raftq.jobs.arguments` encodes the *original*, decodes it again, and calls :func:`compare` with this copy. That
+walks through both values side by side. Results are checked in the same way.
 
-A type hint may also convert a value on purpose, such as a string to a ``UUID``. So if the copy is of another kind than
-the original, and the two cannot be compared part by part, the value is accepted.
+A type hint may also *convert* a value on purpose, such as a string to a ``UUID``. So a copy of another kind is accepted
+if the two have no items or fields to compare.
 
 A *record* is an object with named fields: a dataclass, an attrs class, a msgspec struct or a pydantic model. Records
 are recognised by the attributes of their classes, because attrs and pydantic may not be installed.
@@ -16,24 +16,22 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, time
 from functools import lru_cache
-from typing import Any, Final, TypeAlias
-from zoneinfo import ZoneInfo
+from typing import Any, Final
 
-import msgspec
-
-Zones: TypeAlias = dict[str, list[list[str | int]]]
-"""Maps a time zone's name to the paths of its times. A path is an argument name, then fields, keys and indexes."""
+from raftq.jobs.time_zones import Zones, record_zone
 
 CLASSES_CACHED_MAX: Final = 1_000  # how many classes each of the caches below holds
-_IGNORED_ZONES: Final = frozenset({"", "UTC"})
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def compare(original: Any, decoded: Any, path: list[str | int], zones: Zones) -> None:
-    """Check that the decoded value ``decoded`` has all data of ``original``, and add missing time zones to ``zones``.
+    """Check that the copy ``decoded`` has all data of ``original``.
+
+    One loss is not refused, because it can be undone: the name of a time zone is added to ``zones`` instead
+    (:mod:`raftq.jobs.time_zones`).
 
     Raises:
-        TypeError: a part is missing or has changed. The message names it by its path, which begins with ``path``.
+        TypeError: something is missing or has changed. The message gives its path, such as ``trip.stops[0]``.
     """
     if original is decoded:
         return
@@ -102,20 +100,12 @@ def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zo
 
 
 def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: Zones) -> None:
-    """Compare a record with its copy: a record of the same class, or a dict if there is no type hint."""
-    fields = _fields_of(original) or {}
+    """Compare a record with its copy, field by field. The copy must have the same class."""
     if isinstance(decoded, dict):
-        # A pydantic model can omit or reformat any field, so it is compared with the model that the function could make
-        # of the dict. For other records, only check the private fields, which the encoder may leave out.
-        if not hasattr(original, "model_validate"):
-            _check_private_fields(original, decoded, path)
-            return
-        with suppress(ValueError):
-            decoded = type(original).model_validate(decoded)
-    decoded_fields = _fields_of(decoded)
-    if (
-        decoded_fields is None
-    ):  # no record, such as a dict that the model refuses: nothing to compare
+        _compare_record_with_dict(original, decoded, path, zones)
+        return
+    fields, decoded_fields = _fields_of(original) or {}, _fields_of(decoded)
+    if decoded_fields is None:  # converted to something that is no record
         return
     if _class_of(original) is not _class_of(decoded):
         lost = [name for name in fields if name not in decoded_fields]
@@ -129,8 +119,19 @@ def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: 
         compare(value, decoded_fields.get(name), [*path, name], zones)
 
 
-def _check_private_fields(original: Any, decoded: dict[str, Any], path: list[str | int]) -> None:
-    """Refuse a record whose private fields were left out when it was encoded."""
+def _compare_record_with_dict(
+    original: Any, decoded: dict[str, Any], path: list[str | int], zones: Zones
+) -> None:
+    """Compare a record with the dict as which it arrives under a type hint such as ``Any``.
+
+    The dict holds JSON types, such as a string for a date, so its values cannot be compared with the fields. A pydantic
+    model can rebuild itself from them, and is compared with that. Of other records, only the fields whose names begin
+    with ``_`` are looked for, because the encoder may leave them out; losses in nested values go unnoticed.
+    """
+    if hasattr(original, "model_validate"):
+        with suppress(ValueError):  # the model refuses the dict, so there is nothing to compare
+            _compare_records(original, type(original).model_validate(decoded), path, zones)
+        return
     for name in _fields_of(original) or ():
         if name.startswith("_") and name not in decoded:
             class_name = _class_of(original).__name__
@@ -140,7 +141,7 @@ def _check_private_fields(original: Any, decoded: dict[str, Any], path: list[str
 def _compare_mappings(
     original: Mapping[Any, Any], decoded: Any, path: list[str | int], zones: Zones
 ) -> None:
-    """Compare a mapping with what it was decoded as: another mapping, or an object with fields."""
+    """Compare a mapping with what it was decoded as: another mapping, or a record."""
     if not isinstance(decoded, Mapping):
         _compare_mapping_with_record(original, decoded, path, zones)
         return
@@ -177,9 +178,9 @@ def _compare_mapping_with_record(
         if key not in _accepted_keys(decoded):
             class_name = _class_of(decoded).__name__
             raise TypeError(f"{_format_path(path)}: {class_name} has no field {key}")
-    # Compare only values that have fields, because the record's validators may change plain values on purpose.
+    # Compare only nested records, because the record's validators may change plain values on purpose.
     for key, value in original.items():
-        if _fields_of(decoded_fields.get(key)):
+        if _is_record(decoded_fields.get(key)):
             compare(value, decoded_fields[key], [*path, key], zones)
 
 
@@ -191,14 +192,12 @@ def _compare_times(
         return
     if _comparison_key(original) != _comparison_key(decoded):
         raise _changed_error(original, decoded, path)
-    # zoneinfo has the name in ``key``, pytz in ``zone``.
-    name = getattr(original.tzinfo, "key", None) or getattr(original.tzinfo, "zone", None) or ""
-    if name not in _IGNORED_ZONES and original.tzinfo is not decoded.tzinfo:
-        zones.setdefault(name, []).append(path)
+    if original.tzinfo is not decoded.tzinfo:
+        record_zone(original, path, zones)
 
 
 def _comparison_key(moment: datetime | time) -> object:
-    """Return a comparison key for a time. In the repeated hour at the end of DST, ``==`` across zones is false."""
+    """Return what to compare of a time. ``==`` will not do: across zones, it is false in the repeated hour of DST."""
     if isinstance(moment, time):
         return moment.replace(tzinfo=None)
     return moment if moment.utcoffset() is None else moment - _EPOCH
@@ -273,40 +272,3 @@ def _class_of(value: Any) -> type[Any]:
     generic = getattr(type(value), "__pydantic_generic_metadata__", None) or {}
     cls: type[Any] = generic.get("origin") or type(value)
     return cls
-
-
-# --- restore time zones -------------------------------------------------------------------------
-
-
-def with_zones(value: Any, name: str, zones: Zones) -> Any:
-    """Return the argument or result called ``name``, with the time zones of its times restored."""
-    for zone, paths in zones.items():
-        for first, *rest in paths:
-            if first == name:
-                # The path may no longer exist, if the type hint has changed or another program wrote the value.
-                with suppress(LookupError, ValueError, AttributeError, TypeError):
-                    value = _with_zone(value, rest, ZoneInfo(zone))
-    return value
-
-
-def _with_zone(value: Any, path: list[Any], zone: ZoneInfo) -> Any:
-    """Return ``value`` with the time at ``path`` in ``zone``. Mutable containers are changed in place."""
-    if isinstance(value, datetime):
-        return value.astimezone(zone)
-    if isinstance(value, time):
-        return value.replace(tzinfo=zone)
-    if not path:
-        return value
-    step, *rest = path
-    if isinstance(value, tuple):
-        items = [*value[:step], _with_zone(value[step], rest, zone), *value[step + 1 :]]
-        return value._make(items) if hasattr(value, "_make") else tuple(items)
-    if isinstance(value, list | dict):
-        value[step] = _with_zone(value[step], rest, zone)
-        return value
-    changed = _with_zone(getattr(value, step), rest, zone)
-    if isinstance(value, msgspec.Struct):
-        msgspec.structs.force_setattr(value, step, changed)
-    else:
-        object.__setattr__(value, step, changed)  # it may be frozen
-    return value

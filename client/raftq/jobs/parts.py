@@ -17,7 +17,7 @@ from raftq.errors import DependencyError, NotFound, TooLarge
 from raftq.failed_tasks import modify_skipping_conflicts
 from raftq.jobs import job_state
 from raftq.jobs.held_tasks import DELETE, Decision, change_held
-from raftq.jobs.losses import Zones
+from raftq.jobs.time_zones import Zones
 from raftq.tasks import Insert, Task
 
 if TYPE_CHECKING:

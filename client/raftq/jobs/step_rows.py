@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.jobs.losses import Zones
+from raftq.jobs.time_zones import Zones
 from raftq.values import decode_json
 
 CANCELLED_ERROR: Final = "the function has cancelled it"  # the ``error`` of a cancelled step

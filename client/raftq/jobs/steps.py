@@ -39,10 +39,10 @@ from raftq.jobs.calls import format_call
 from raftq.jobs.changed_code import unfit_error
 from raftq.jobs.current import Reject
 from raftq.jobs.functions import AsyncFunction, JobFunction
-from raftq.jobs.losses import with_zones
 from raftq.jobs.questions import KEPT_MS
 from raftq.jobs.step_rows import CANCELLED_ERROR, Step, StepRows
 from raftq.jobs.step_waits import collect_answer, collect_results, combine_reasons, is_wait
+from raftq.jobs.time_zones import with_zones
 from raftq.wire.durations import Duration, duration_ms
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped
