@@ -56,7 +56,7 @@ class CurrentJob(HintsForeignNames):
     _kind: ClassVar[str] = "the current job"
     _foreign_names: ClassVar[Equivalents] = CURRENT_JOB_EQUIVALENTS
     steps: "Steps"
-    """Implements :meth:`step`, :meth:`sleep`, :meth:`map` and :meth:`wait_for`. ``Run.job`` sets it."""
+    """Implements :meth:`step`, :meth:`sleep`, :meth:`map` and :meth:`wait_for`. ``Run.current_job`` sets it."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """The handler with which a worker runs the jobs of a function: it calls the middlewares and the function.
 
 Everything here exists twice, for ``def`` and for ``async def``. What both share is in :mod:`raftq.jobs.runs`,
-which describes each call of a ``Run``. Without middlewares, ``run.job()`` is not called, because making the job takes time.
+which describes the methods of ``Run``. The ``async`` twin of a function has the prefix ``a``, as in ``aask``.
 """
 
 import asyncio
@@ -26,14 +26,14 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
 
     async def run_async(task: Task, context: Context) -> Modification | None:
         run = Run(function, task, context)
-        if commit := run.commit_instead():
+        if commit := run.commit_instead():  # the job has expired, or is not due yet
             return commit
-        token = set_job_getter(run.job)
+        token = set_job_getter(run.current_job)
         try:
             if middlewares:
-                async with _around_async(run.job(), middlewares):
+                async with _around_async(run.current_job(), middlewares):
                     await _call_async(function, run)
-            else:
+            else:  # saves the time to make a ``CurrentJob``
                 await _call_async(function, run)
         finally:
             reset_job_getter(token)
@@ -42,12 +42,12 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
     @uses_context_call
     def run_sync(task: Task, context: Context) -> Modification | None:
         run = Run(function, task, context)
-        if commit := run.commit_instead():
+        if commit := run.commit_instead():  # the job has expired, or is not due yet
             return commit
-        token = set_job_getter(run.job)
+        token = set_job_getter(run.current_job)
         try:
             if middlewares:
-                with _around(run.job(), middlewares):
+                with _around(run.current_job(), middlewares):
                     _call(function, run, context)
             else:
                 _call(function, run, context)
@@ -61,7 +61,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
 async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
     """Decode the arguments, call the function, and encode its result. Middlewares see each error of this."""
     ids = run.parent_ids
-    args, kwargs = run.arguments(await aended_jobs(function.app, ids) if ids else {})
+    args, kwargs = run.decode_arguments(await aended_jobs(function.app, ids) if ids else {})
     result = None
     with run:  # suppresses the exception if a step has ended the run early
         try:
@@ -75,7 +75,7 @@ async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
 
 def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
     ids = run.parent_ids
-    args, kwargs = run.arguments(ended_jobs(function.app, ids) if ids else {})
+    args, kwargs = run.decode_arguments(ended_jobs(function.app, ids) if ids else {})
     result = None
     with run:
         result = context.call(function.function, *args, **kwargs)

@@ -13,8 +13,8 @@ from raftq.jobs import job_state
 from raftq.jobs.arguments import decode_custom
 from raftq.jobs.dependencies import is_job
 from raftq.jobs.handler import handler_of
+from raftq.jobs.steps import ReplayContext
 from raftq.tasks import Task
-from raftq.worker.handlers import Context
 from raftq.worker.retry_policy import Later, OtherCodeNeeded, headline
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ def why_cannot_continue(function: "JobFunction[..., Any]", task: Task) -> str:
     try:
         if job_state.STEPS in job_state.header_of(task):
             _replay(function, task)
-        else:
+        else:  # without steps, only the arguments have to fit
             function.arguments.decode(task.value, _decode_hook)
     except OtherCodeNeeded as error:
         return str(error)
@@ -38,9 +38,8 @@ def why_cannot_continue(function: "JobFunction[..., Any]", task: Task) -> str:
 
 
 def _replay(function: "JobFunction[..., Any]", task: Task) -> None:
-    context = Context(replace(task, claims=task.claims + 1))  # as the next worker would claim it
-    context.is_worker_stopping = True
-    run: Any = handler_of(function, ())
+    context = ReplayContext(replace(task, claims=task.claims + 1))  # as if it were claimed again
+    run: Any = handler_of(function, middlewares=())
     outcome = run(context.task, context)
     if asyncio.iscoroutine(outcome):
         asyncio.run(outcome)

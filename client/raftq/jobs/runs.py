@@ -1,10 +1,14 @@
 """The stages of one run of a job, before and after its function. :mod:`raftq.jobs.handler` puts them in order.
 
 1. ``commit_instead`` ends the run at once if the job has expired, or is not due yet.
-2. ``arguments`` decodes the arguments.
+2. ``decode_arguments`` decodes the arguments.
 3. The function runs inside ``with run``. Only then can it have steps.
 4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
 5. ``final_commit`` returns the modification that the worker sends to finish the job.
+
+The *header* is the part of the task's value that holds raftq's own fields (:mod:`raftq.jobs.job_state`). They are typed
+``Any`` here, because this module can be compiled with mypyc, which raises if a value does not match its type, and other
+programs may write 1000.0 for 1000.
 """
 
 import logging
@@ -31,48 +35,53 @@ _LAZY_TYPES: Final = (Awaitable, Generator, AsyncGenerator)
 
 
 class Run:
-    """One run of a function."""
+    """One run of a job, from the claim of its task to the commit."""
 
     def __init__(self, function: JobFunction[..., Any], task: Task, context: Context) -> None:
         self._function = function
-        self._task = task
+        self._task = task  # as it was claimed, so ``task.modified`` is the time of the claim
         self._context = context
         self._header = job_state.header_of(task)
         # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
-        # ``Any``, because other programs can write a header, and the compiled build would check a type.
         self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.rules.keep_ms)
         self._caller: object = None  # the asyncio task or thread that is in the function now
-        # Empty until ``job`` is called. A list, so that two threads that both make a job agree on the first one.
-        self._job_if_made: list[CurrentJob] = []
+        self._current_if_made: list[CurrentJob] = []  # see ``current_job``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self.parent_ids: Any = self._header.get(job_state.JOBS)
-        """The ids of the jobs among the arguments."""
+        """The ids of the *parents*, or None: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
         self.is_large = False
         """Whether the result is larger than the default limit of nodes."""
 
-    def job(self) -> CurrentJob:
-        """Return what ``current_job`` gives. It is made at the first call, because most functions never ask for it."""
-        if not self._job_if_made:
-            job = CurrentJob(self._function, self._task, self._context, self._header)
-            job.steps = Steps(job, self._function, self._context)
-            if self._caller is not None:
-                job.steps.open(job, self._caller)
-            self._job_if_made.append(job)
-        return self._job_if_made[0]
+    def current_job(self) -> CurrentJob:
+        """Return the object that ``raftq.current_job()`` gives. It is made on demand, because few functions need it.
+
+        Threads that the function has started can call this too. If two make the object at once, both append it and then
+        use the first one, so no lock is needed.
+        """
+        if not self._current_if_made:
+            current = CurrentJob(self._function, self._task, self._context, self._header)
+            current.steps = Steps(self._function, self._task, self._context, self._header)
+            if self._caller is not None:  # ``__enter__`` has found no steps to open
+                current.steps.open(current, self._caller)
+            self._current_if_made.append(current)
+        return self._current_if_made[0]
 
     def commit_instead(self) -> Modification | None:
         """Return what to commit instead of running the job, or None if it should run now."""
+        # ``options(rerun=True, delay=…)`` on a running job stores when its next run is due. Usually the worker of the
+        # running job then delays the task. If that worker has died, this claim comes too early.
         run_at = self._header.get(job_state.RUN_AT, 0)
-        # The worker of the last run should have delayed this rerun (``job_state.replacement``), but it has died.
         if run_at > self._task.modified:
             return Modification(changes=[self._task.change(at=run_at)])
         return self._commit_if_expired()
 
     def _commit_if_expired(self) -> Modification | None:
-        """Return the commit that ends a job which missed its start deadline, or was cancelled and lost its worker."""
+        """Return the commit that ends a job which has missed its start deadline, or None if it has not.
+
+        This also ends a job that was cancelled while it ran, and whose worker has died. ``job_state.cancel_running``
+        makes such a job look as if it had never begun and missed its deadline.
+        """
         function, task = self._function, self._task
-        # task.modified is the time of this claim. A job that was cancelled while it ran is ended here too, because
-        # job_state.cancel_running gives it a deadline that has passed and marks it as not begun.
         begin_by_ms = self._header.get(job_state.BEGIN_BY)
         if begin_by_ms is None or job_state.has_begun(task) or task.modified <= begin_by_ms:
             return None
@@ -86,43 +95,45 @@ class Run:
             changes=[job_state.move_to_done(task, function.queue, self._keep_ms, cancelled=True)]
         )
 
-    def arguments(self, ended: Headers) -> tuple[list[Any], dict[str, Any]]:
-        """Decode the positional and keyword arguments. ``ended`` has the headers of the jobs among them."""
+    def decode_arguments(self, parents: Headers) -> tuple[list[Any], dict[str, Any]]:
+        """Return the positional and keyword arguments. ``parents`` has the headers, and so the results, of the parents.
+
+        If the arguments do not fit this worker's code, the job is marked as unfit, and waits for another worker
+        (:mod:`raftq.jobs.changed_code`). If they fit, such a mark is removed.
+        """
         function = self._function
         try:
-            arguments = function.arguments.decode(self._task.value, partial(self._decode, ended))
+            arguments = function.arguments.decode(self._task.value, partial(self._decode, parents))
         except TypeError as error:
             if function.app.inline_runner is not None:
                 raise
-            raise unfit_error(self.job(), function, error) from error
-        # The arguments fit this worker's code, so remove the mark that an earlier worker has left.
-        if job_state.UNFIT_SINCE in self._header:
+            raise unfit_error(self.current_job(), function, error) from error
+        if job_state.UNFIT_SINCE in self._header:  # ``base_value`` leaves this field out
             self._context.change_value(job_state.base_value(self._task))
         return arguments
 
-    def _decode(self, ended: Headers, type_: Any, value: Any) -> Any:
+    def _decode(self, parents: Headers, type_: Any, value: Any) -> Any:
+        """Decode an argument of a type that msgspec does not know."""
         if is_job(type_):
-            return referred_job(self._function, value, type_, ended)
+            return referred_job(self._function, value, type_, parents)
         return decode_custom(type_, value)
 
     def __enter__(self) -> None:
         """Allow steps."""
         self._caller = current_caller(self._function)
-        if self._job_if_made:
-            self.job().steps.open(self.job(), self._caller)
+        if self._current_if_made:
+            self.current_job().steps.open(self.current_job(), self._caller)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         """Allow no more steps. If a step has ended the run, suppress the error: ``set_result`` raises the reason."""
-        # Look before clearing ``_caller``: a job that another thread makes after that has no open steps to close.
-        has_job = bool(self._job_if_made)
         # Keeping an asyncio task here would be a reference cycle: it has the error, whose traceback has this object.
         self._caller = None
-        return has_job and self.job().steps.close(error)
+        return bool(self._current_if_made) and self.current_job().steps.close(error)
 
     def set_result(self, result: object) -> None:
         """Check and encode the function's result. This runs inside the middlewares, so that they see an error."""
-        if self._job_if_made:
-            self.job().steps.raise_end_reason()
+        if self._current_if_made:
+            self.current_job().steps.raise_end_reason()
         if result is not None and isinstance(result, _LAZY_TYPES):
             raise TypeError(
                 f"the function returned a {type(result).__name__}, and nothing runs that: a job cannot yield, and a"
@@ -154,10 +165,10 @@ class Run:
     def final_commit(self) -> Modification | None:
         """Return the commit of a successful run. None tells the worker just to delete the task."""
         kept = None if self._keep_ms is None else self._move_to_done(self._keep_ms)
-        if kept is None and not self._job_if_made:
+        if kept is None and not self._current_if_made:
             return None
-        return self.job().final_commit(kept)
+        return self.current_job().final_commit(kept)
 
     def _move_to_done(self, keep_ms: Any) -> Change:
-        fields = {**self._result, **self.job().new_fields}
+        fields = {**self._result, **self.current_job().new_fields}
         return job_state.move_to_done(self._task, self._function.queue, keep_ms, **fields)

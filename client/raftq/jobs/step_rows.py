@@ -1,6 +1,6 @@
 """The stored steps of a job, and how a call in a later run is matched to one of them.
 
-A *row* is a ``Step`` in the list that is stored in the job's header. A step is *concurrent* if it is called from another
+A *row* is a ``Step`` in the list that is stored in the job's task. A step is *concurrent* if it is called from another
 asyncio task or thread than the job's function, and *sequential* otherwise.
 
 A row is *unreached* until a call of this run has matched it. Sequential rows must be reached in their stored order, so
@@ -36,7 +36,7 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     error: str = ""
     """The error of the last attempt, if the step has failed permanently."""
     until: int = 0
-    """When the pause or the wait ends, in ms since the epoch; 0 if the step is not waiting."""
+    """When the sleep ends or the wait times out, in ms since the epoch; 0 if the step is not waiting."""
     parts: str = ""
     """For ``map``: the random text from which the ids of the parts are derived."""
     count: int = 0
@@ -48,12 +48,11 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     overtakes: bool = False
     """Whether the function reached this sequential step while another step had no result yet.
 
-    That other step may have no row. So if a later run finds no row for a concurrent call before it reaches this row,
-    ``Steps`` does not conclude that the code has changed.
+    The other step may then have no row although the code is the same. ``Steps._is_new_in_code`` has an example.
     """
     is_alone: bool = False
-    """For ``sleep``: whether the job waits for nothing else. If it runs early all the same, someone has made its task
-    ready to skip the pause."""
+    """For ``sleep``: whether the job waits for nothing else. If such a job runs early, someone has made its task ready
+    to cut the sleep short."""
 
     def copy_result(self) -> Any:
         """Return a copy of the result, because the caller may mutate it and each later step stores this row again."""
@@ -61,7 +60,10 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
 
 
 class StepRows:
-    """The steps of one job. A ``def`` function can call steps in several threads, so changes take ``lock``."""
+    """The steps of one job. A ``def`` function can call steps in several threads, so changes need ``lock``.
+
+    The methods take it themselves, except ``add``.
+    """
 
     def __init__(self, stored: Sequence[object]) -> None:
         self.lock = Lock()
@@ -147,10 +149,9 @@ class StepRows:
         same path. So the cancellation becomes a row, which is stored together with that of ``refund()``.
         """
         with self.lock:
+            # A step that is cancelled during its write has a row, but the function never got that result.
             with suppress(ValueError):
-                self.all.remove(
-                    step
-                )  # cancelled during its write: the function never got the result
+                self.all.remove(step)
             self._numbers.discard((step.call, step.number))  # a repeated call gets the same number
             cancelled = Step(
                 call=step.call, number=step.number, error=CANCELLED_ERROR, beside=is_concurrent

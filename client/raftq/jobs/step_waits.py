@@ -3,7 +3,8 @@
 A waiting job is not running. Its task is blocked until other tasks have ended, and then the function runs again from
 the top. In each run, :mod:`raftq.jobs.steps` calls :func:`collect_results` or :func:`collect_answer`. If the wait is
 over, they store the result in the ``Step``, set its ``until`` to 0 to mark it as finished, and return it. Otherwise they
-return the exception that ends this run: ``Waits`` or ``Reject``.
+return the exception that ends this run: ``Waits`` or ``Reject``. Concurrent steps can each return one, and
+:func:`combine_reasons` makes one of them all.
 """
 
 from contextlib import suppress
@@ -43,7 +44,7 @@ async def collect_results(
                 f"{step.call}: {function.queue} is in another shard. Move the function into this app"
             )
     unfinished = [id_ for id_ in ids if id_ in missing or not parts.has_ended(tasks[id_])]
-    if unfinished:
+    if unfinished:  # if they are too many for one request, the next run waits for the rest
         return Waits(after=unfinished[: parts.IDS_PER_REQUEST_MAX])
     if cancelled := [id_ for id_ in ids if job_state.header_of(tasks[id_]).get("cancelled")]:
         return Reject(f"{step.call}: the part {cancelled[0]} was cancelled")
@@ -76,7 +77,7 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
         # The node deletes a task in ``open_queue`` at its arrival time. So the timeout unblocks the job, too.
         question = Insert(open_queue, value, id=id_, at=step.until)
         return Waits(after=[id_], inserts=[] if tasks else [question])
-    else:  # timed out
+    else:  # timed out. If an answer comes first, ``close`` raises, and the job runs again.
         asked = tasks[0] if tasks else None
         close = partial(questions.close, question=asked, id_=id_, answered=answered_queue)
         tasks = [await steps.request(close)]
@@ -93,7 +94,7 @@ def is_wait(reason: Exception) -> TypeGuard[Later]:
 
 
 def combine_reasons(reasons: list[Exception]) -> Exception:
-    """Combine several reasons to end a run: the first failure, else the shortest delay, else a wait for all tasks."""
+    """Combine several reasons to end a run: the first failure, else the shortest delay, else a wait for the tasks."""
     waits = [reason for reason in reasons if is_wait(reason)]
     if len(waits) < len(reasons):
         return next(reason for reason in reasons if reason not in waits)

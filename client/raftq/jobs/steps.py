@@ -1,26 +1,30 @@
-"""Run the steps of a job: store the result of each step in the job's task, and replay it in later runs.
+"""Run the steps of a job: store the result of each step in the job's task, and return it from there in later runs.
 
-Each run of a job starts at the top of its function. For each step that the function calls, this module looks for the
-*row* that an earlier run has stored, and returns the result from there. Sequential steps must come in the stored order;
-a different call means that the code has changed. A step is *concurrent* (``beside`` in its row) if it is called from
-another asyncio task or thread. Such steps can come in any order, so they are matched by their call, and equal calls by
-the order in which they start.
+    def order(number):
+        job = current_job()
+        job.step(charge, number)  # run 1 calls ``charge``, and stores the result; run 2 only reads it
+        job.sleep("3d")           # run 1 ends here; run 2 passes
+        job.step(ship, number)
+
+Each run starts at the top of the function. What is stored of a step is its *row*. A step is *concurrent* if it is called
+from another asyncio task or thread than the function, and *sequential* otherwise. :mod:`raftq.jobs.step_rows` says how
+each of the two finds its row.
 
 Every kind of step (``call``, ``sleep``, ``map``, ``wait_for``) does the same three things:
 
 1. ``_match_row`` looks for its row.
-2. If there is none, or the row still waits, ``_run_step`` runs an *action*, such as ``_call_and_store``. An action
+2. If there is none, or the row has no result yet, ``_run_step`` runs an *action*, such as ``_call_and_store``. An action
    returns the row, or else the reason to end the run, as an exception object.
 3. The step returns the result in the row.
 
-A run ends early if the job has to wait, or if a step has failed and can be retried. The reason is not raised in the
-function, because the function could catch it. Instead, ``_end_run`` records the reason and raises ``FunctionStopped``,
-which ``except Exception`` does not catch; so does each further step. Whatever the function then raises is
-suppressed, and ``raise_end_reason`` raises the actual reason for the worker.
+A run ends early for two kinds of reasons. A ``Later`` means that the job has to *wait* without a worker, for example for
+the end of a sleep or for an answer. Any other exception is a *failure*. The reason is not raised in the function, because
+the function could catch it. Instead, ``_end_run`` records it and raises ``FunctionStopped``, which ``except Exception``
+does not catch. When the function has ended, ``raise_end_reason`` raises the actual reason for the worker.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextvars import ContextVar
 from functools import partial
 from inspect import isawaitable, iscoroutine
@@ -43,6 +47,7 @@ from raftq.jobs.questions import KEPT_MS
 from raftq.jobs.step_rows import CANCELLED_ERROR, Step, StepRows
 from raftq.jobs.step_waits import collect_answer, collect_results, combine_reasons, is_wait
 from raftq.jobs.time_zones import with_zones
+from raftq.tasks import Task
 from raftq.wire.durations import Duration, duration_ms
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped
@@ -75,39 +80,56 @@ class StepFailed(Reject):
         self.step = step
 
 
-class Steps:
-    """The steps of one run of a job."""
+class ReplayContext(Context):
+    """The context of a trial run by :mod:`raftq.jobs.replay`, in which no new step starts and no sleep is cut short."""
 
-    job: "CurrentJob"  # set only from ``open`` to ``close``, because the job refers to this object too
+    def __init__(self, task: Task) -> None:
+        super().__init__(task)
+        self.is_worker_stopping = True
+
+
+class Steps:
+    """The steps of one run of a job.
+
+    :class:`raftq.jobs.runs.Run` calls ``open`` before the job's function, and ``close`` and ``raise_end_reason`` after it.
+    """
+
+    job: "CurrentJob"  # set only from ``open`` to ``close``, to avoid a lasting reference cycle
 
     def __init__(
-        self, job: "CurrentJob", function: JobFunction[..., Any], context: Context
+        self,
+        function: JobFunction[..., Any],
+        task: Task,
+        context: Context,
+        header: Mapping[str, Any],
     ) -> None:
         self.function = function
         self.context = context
         self._is_async = isinstance(function, AsyncFunction)
-        self._rows = StepRows(job.header.get(job_state.STEPS, ()))
+        self._rows = StepRows(header.get(job_state.STEPS, ()))
         self._rows_bytes = len(msgspec.json.encode(self._rows.all))  # grows with each ``store``
-        self.now_ms = job.task.modified
-        """The cluster's time, as of the claim or the last pause."""
+        self.now_ms = task.modified
+        """The cluster's time, as of the claim, or of the last new ``sleep`` or ``wait_for``."""
         self._main_caller: object = None
         """The asyncio task, or the id of the thread, that runs the job's function itself."""
         self._running: set[Any] = set()
         """One entry for each step in progress: a future in an ``async def`` job, otherwise a placeholder."""
         self._end_reasons: list[Exception] = []
         """The reasons to end this run early. Concurrent steps can each add one; ``close`` combines them."""
-        self._pause_row: Step | None = None  # the row of the latest sleep that ends this run
+        self._sleep_row: Step | None = None  # the row of the latest sleep that ends this run
         self._cached_codec: tuple[object, Result] | None = None
         self._is_open = False  # while it is false, a step raises FunctionStopped
 
     def open(self, job: "CurrentJob", main_caller: object) -> None:
-        """Allow steps, because the function runs."""
+        """Allow steps. ``main_caller`` is the :func:`current_caller` of the job's function."""
         self.job = job
         self._main_caller = main_caller
         self._is_open = True
 
     def close(self, error: BaseException | None) -> bool:
         """Record that the function has returned, or raised ``error``. Return whether a step has ended the run."""
+        if self._main_caller is None:  # never opened
+            return False
         self._is_open = False
         if isinstance(failure := only_error(error), StepFailed) and failure.step in self._rows.all:
             self._drop_failed_step(failure.step)
@@ -138,11 +160,11 @@ class Steps:
         self.job.store(job_state.STEPS, rows)
 
     def _final_reason(self) -> Exception:
-        """Combine the reasons to end the run. If the job only waits, attach the value with all rows."""
+        """Combine the reasons to end the run. If the job only waits, the worker stores all rows as it releases it."""
         reason = combine_reasons(self._end_reasons)
         if is_wait(reason) and self._rows.all:
-            if self._pause_row is not None:
-                self._pause_row.is_alone = len(self._end_reasons) == 1
+            if self._sleep_row is not None:
+                self._sleep_row.is_alone = len(self._end_reasons) == 1
             reason.value = self.job.set_field(job_state.STEPS, self._rows.all)
         return reason
 
@@ -166,7 +188,7 @@ class Steps:
     ) -> Any:
         """Call a function unless an earlier run has done so. Either way, return the result as decoded from JSON.
 
-        The function of the job can cancel a step, usually by a timeout. In later runs, a sequential step then times
+        The job's function can cancel a step, usually by a timeout. In later runs, a sequential step then times
         out at once, so that the function takes the same path. A concurrent one runs again, because the cause may not
         have been a timeout: a ``TaskGroup`` also cancels its tasks if one of them fails.
         """
@@ -197,23 +219,23 @@ class Steps:
         )
 
     async def sleep(self, duration: Duration) -> None:
-        """Suspend the job until the pause is over. Within ``app.inline()``, return at once."""
+        """Suspend the job for ``duration``. Within ``app.inline()``, return at once."""
         call = format_call(self.sleep, (duration,), {})
         step = await self._match_row(call)
         if step is None:
             step = await self._run_step(
-                partial(self._add_pause, Step(call=call), duration_ms(duration))
+                partial(self._add_waiting_row, Step(call=call), duration_ms(duration))
             )
-        elif step.is_alone and not self.context.is_worker_stopping:
-            # The job waited only for this pause and runs again, so the pause is over or was cut short on purpose. That
-            # is not so in :mod:`raftq.jobs.replay`, which runs jobs at any time, as a stopping worker.
+        elif step.is_alone and not isinstance(self.context, ReplayContext):
+            # The job waited for nothing else, and a worker has claimed it. So the sleep is over, or someone has made the
+            # task ready to cut it short.
             step.until = 0
         if step.until > self.now_ms and self.function.app.inline_runner is None:
-            self._pause_row = step
+            self._sleep_row = step
             await self._end_run(Later((step.until - self.now_ms) / 1_000))
 
     async def map(self, function: object, items: list[Any]) -> list[Any]:
-        """Enqueue a job for each item, suspend this job until all have ended, and return their results."""
+        """Enqueue a part for each item, suspend this job until all have ended, and return their results."""
         if not isinstance(function, JobFunction):
             name = getattr(function, "__name__", repr(function))
             raise Reject(f"map runs jobs: write @app.job above {name}")
@@ -224,6 +246,7 @@ class Steps:
                 await self._end_run(
                     Reject(f"map takes at most {parts.PARTS_MAX:,} items, not {len(items):,}")
                 )
+            # Store the row first, so that a run after a crash derives the same ids and enqueues no part twice.
             origin = token_hex(_ORIGIN_BYTES)
             new = Step(call=call, parts=origin, count=len(items), until=self.now_ms + KEPT_MS)
             step = await self._run_step(partial(self.store, new))
@@ -234,7 +257,7 @@ class Steps:
         zoned_results: list[Any] = with_zones(results, "result", step.zones)
         return zoned_results
 
-    async def wait_for(self, name: str, timeout: Duration | None) -> Any:  # noqa: ASYNC109 - days
+    async def wait_for(self, name: str, timeout: Duration | None) -> Any:  # noqa: ASYNC109 - it outlasts the run
         """Suspend the job until a question is answered or times out. Return the answer, or None."""
         call = questions.call_of(questions.check_name(name))
         step = await self._match_row(call)
@@ -244,20 +267,20 @@ class Steps:
                     Reject(f"{call} is called twice: give each question its own name")
                 )
             wait_ms = KEPT_MS if timeout is None else duration_ms(timeout)
-            step = await self._run_step(partial(self._add_pause, Step(call=call), wait_ms))
+            step = await self._run_step(partial(self._add_waiting_row, Step(call=call), wait_ms))
         if step.until:  # 0 once the answer is stored in the row
             await self._run_step(partial(collect_answer, self, step, name))
         return step.copy_result()
 
-    async def _add_pause(self, step: Step, pause_ms: int) -> Step:
-        """Add the row of a pause, with its end time. It is stored when the job is released, or with the next step."""
+    async def _add_waiting_row(self, step: Step, wait_ms: int) -> Step:
+        """Add the row of a sleep or a question. It is stored when the job is released, or with the next step."""
         self.now_ms = await self.request(lambda client: client.time())
-        step.until = self.now_ms + pause_ms
+        step.until = self.now_ms + wait_ms
         with self._rows.lock:
             self._add(step)
         return step
 
-    # --- replaying stored steps ---------------------------------------------------------------
+    # --- reading stored steps -----------------------------------------------------------------
 
     async def _match_row(self, call: str, number: int | None = None) -> Step | None:
         """Return the row that an earlier run has stored for this call, or None if the step has to run now."""
@@ -265,12 +288,9 @@ class Steps:
             raise FunctionStopped("a job has steps only while its function runs")
         if _is_in_step.get():
             raise Reject(f"{call} is called in another step: a step cannot have steps")
-        is_concurrent = self._is_concurrent()
-        if row := self._rows.pop_match(call, number, is_concurrent=is_concurrent):
+        if row := self._rows.pop_match(call, number, is_concurrent=self._is_concurrent()):
             return row
-        # An earlier run has stored a later step without making this call, so the code has changed. A concurrent call
-        # may just have had no result yet in that run.
-        if self._rows.next_sequential() and (not is_concurrent or await self._is_new_in_code()):
+        if self._rows.next_sequential() and await self._is_new_in_code():
             mismatch = TypeError(self._rows.describe_mismatch(call))
             await self._end_run(self._unfit_error(mismatch))
         if len(self._rows.all) >= STEPS_MAX:
@@ -289,17 +309,25 @@ class Steps:
         return cached[1]
 
     async def _is_new_in_code(self) -> bool:
-        """Return whether a concurrent call that has no row was added to the code since an earlier run.
+        """Return whether a call was added to the code: it has no row, although a later sequential step has one.
 
-        It was, if that run stored the next sequential row while no step was unfinished: the call would have a row then.
+        For a sequential call, that is proof enough. A concurrent call may just have been slow:
+
+            mail = create_task(job.astep(send_mail))
+            await read_prices()
+            await job.astep(charge)
+
+        If the worker dies after ``charge`` and during ``send_mail``, only ``charge`` has a row. That row then has
+        ``overtakes`` set, which says that another step was unfinished when it was stored.
         """
-        # The event loop may start this call before the function has reached rows that preceded the call in the earlier
-        # run. So let the function pass those rows first.
+        if not self._is_concurrent():
+            return True
+        # The next sequential row need not be a later step: the function may be about to reach it. Let it go first.
         if self._is_async:
             for _ in range(LOOP_ITERATIONS):
                 await asyncio.sleep(0)
-        following = self._rows.next_sequential()
-        return following is not None and not following.overtakes
+        later_row = self._rows.next_sequential()
+        return later_row is not None and not later_row.overtakes
 
     async def _decode_result(self, step: Step, read: Callable[[], Any]) -> Any:
         """Decode a stored result. If it no longer matches the type hint, end the run, because the code has changed."""
@@ -316,8 +344,8 @@ class Steps:
     # --- running and storing new steps --------------------------------------------------------
 
     async def _run_step(self, action: Callable[[], Coroutine[Any, Any, Step | Exception]]) -> Step:
-        """Run a new step, and end the run if it returns an exception. An async run waits for this step to finish."""
-        if self.context.is_worker_stopping:
+        """Run the action of a step, and return its row. If it returns an exception instead, end the run for that reason."""
+        if self.context.is_worker_stopping:  # leave the rest of the job to another worker
             await self._end_run(Later(0))
         if self.context.lost.is_set():  # the run was told to stop; start nothing new
             raise FunctionStopped("this run of the job is over")
@@ -325,8 +353,10 @@ class Steps:
         self._running.add(running)
         try:
             outcome = await action()
-        except RaftqError as error:  # the function must not mistake this for a failed step
-            # ``questions.close`` conflicts with an answer that arrives at the timeout. The next run reads that answer.
+        except (
+            RaftqError
+        ) as error:  # from ``request``; the function must not take it for a failed step
+            # A conflict means that an answer has arrived just as its question timed out. The next run reads that answer.
             is_race = isinstance(error, DependencyError)
             outcome = Later(1) if is_race or error.retryable else error
         finally:
@@ -382,10 +412,10 @@ class Steps:
             )
         self._rows_bytes += size_bytes
         error = await self._write(step)
-        if isinstance(error, RaftqError):
+        if isinstance(error, RaftqError):  # a final refusal, because the worker retries all others
             self._rows.all.remove(step)
             return Reject(f"{step.call} has run, but its result cannot be stored: {error}")
-        if error is not None:
+        if error is not None:  # ``FunctionStopped``: the worker no longer holds the task
             raise error
         self.job.reset_failures()
         return step
@@ -407,11 +437,13 @@ class Steps:
         return await written
 
     def _value_with(self, step: Step) -> dict[str, Any]:
+        """Add the row of a step, and return the task's value with all rows."""
         self._add(step)
         return self.job.set_field(job_state.STEPS, self._rows.all)
 
     def _add(self, step: Step) -> None:
-        """Append the row of a step. It *overtakes* if another step has no result yet: it runs, or has ended the run."""
+        """Append the row of a running step."""
+        # Another step is unfinished if it runs too, or has ended the run.
         overtakes = len(self._running) > 1 or bool(self._end_reasons)
         self._rows.add(step, is_concurrent=self._is_concurrent(), overtakes=overtakes)
 
@@ -423,16 +455,18 @@ class Steps:
     async def _end_run(self, reason: Exception) -> NoReturn:
         """Record a reason to end the run, and stop the caller with ``FunctionStopped``.
 
-        After a failure, no further step starts. After a pause, the other asyncio tasks or threads get as far as they
-        can: steps may start until no task has one running, or until the function's own thread pauses.
+        After a failure, no further step starts. If the job only has to wait, its other asyncio tasks or threads first
+        get as far as they can.
         """
         self._end_reasons.append(reason)
         if not isinstance(reason, Later):
             self._is_open = False
-        if self._is_async:  # wait, because the exception could cancel the running steps
+        if self._is_async:
+            # Let the other tasks finish their steps, because a ``TaskGroup`` cancels them when this one raises.
             await self._wait_for_concurrent_steps()
-        is_side_thread = not self._is_async and self._is_concurrent()
-        if not is_side_thread:
+            self._is_open = False
+        elif not self._is_concurrent():
+            # The function's own thread stops here. Another thread that has to wait stops only itself.
             self._is_open = False
         raise FunctionStopped("this run of the job is over")
 
