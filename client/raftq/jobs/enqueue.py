@@ -1,6 +1,14 @@
 """Enqueue a job, and handle an existing job with the same key.
 
-The id of a job's task is made from its key, so the insert fails if a job with this key exists.
+The id of a job's task is made from its key, so the insert fails if a job with this key exists. What happens then depends
+on that *old job*:
+
+- It is *replaced* if it has failed, waits for a retry or was cancelled, or if the new job has ``rerun=True``.
+- Otherwise it is kept, and the new job is not enqueued.
+
+A worker may still hold an old job that is to be replaced: with ``rerun=True``, or because the function of a cancelled
+job has not stopped yet. The new arguments are then written into the held task, and its worker makes that task ready
+again when the function has ended (``job_state.request_rerun``).
 """
 
 from typing import Any, Final
@@ -18,14 +26,11 @@ TRIES_MAX: Final = 50
 
 
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-    """Insert the task of a job. If a job with the same key exists, keep or replace that job.
-
-    It is replaced if it has failed, waits for a retry or was cancelled, or if ``job.is_rerun`` is true. If it is still
-    running then, the new job runs after it. In all other cases it is kept, and the new job is not enqueued.
+    """Insert the task of a job, or replace the old job with its key. If the old job is kept, clear ``job.is_new``.
 
     Raises:
         DependencyError: the id belongs to a task that is not a job of this function, or that the token may not read.
-            Or the job has ``after=``, and the job that it replaces is still running.
+            Or the job has ``after=``, and a worker still holds the old job.
     """
     for _ in range(TRIES_MAX):
         try:
@@ -41,63 +46,72 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
 
 async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) -> bool:
-    """Keep or replace the existing job with the key. Return False if the caller has to try the insert again.
-
-    If the existing job is kept, ``job.is_new`` becomes False.
-    """
+    """Keep or replace the old job. Return False if the caller has to try the insert again."""
     queue = job.function.queue
     try:
-        task = await client.task(job.id)
+        old = await client.task(job.id)
     except NotFound:
         return False
-    # A task whose id begins with the queue's name is a job of this function, even if it was moved to another queue. A
-    # hashed id, which long keys get, could also belong to an unrelated task.
-    is_same_function = task.id.startswith(f"{queue}:") or task.origin == queue
-    if not is_same_function and task.queue not in queues_for_state(queue, None):
-        raise DependencyError(f"{job} is not enqueued: a task in the queue {task.queue} has its id")
+    if not _is_job_of(old, queue):
+        raise DependencyError(f"{job} is not enqueued: a task in the queue {old.queue} has its id")
     now_ms = await client.time()
-    is_held = job_state.is_held(task, queue, now_ms)
-    state = job_state.state_of(task, queue, now_ms)
-    waits_for_retry = job_state.has_failed(task) and not is_held
-    is_replaceable = state in {"failed", "cancelled"} or waits_for_retry
-    if not is_replaceable and not job.is_rerun:
+    is_held = job_state.is_held(old, queue, now_ms)
+    state = job_state.state_of(old, queue, now_ms)
+    waits_for_retry = job_state.has_failed(old) and not is_held
+    is_replaced = state in {"failed", "cancelled"} or waits_for_retry or job.is_rerun
+    if not is_replaced:
         job.is_new = False
         return True
-    if is_held:
-        _check_can_run_afterwards(job, insert)
-    try:
-        if is_held:
-            await _rerun_afterwards(client, task, insert, now_ms)
-            return True
-        return await _replace(client, task, insert)
-    except DependencyError:  # the task has changed meanwhile
-        return False
-
-
-def _check_can_run_afterwards(job: Job[Any], insert: Insert) -> None:
-    """Refuse ``after=``, which a rerun would ignore. Jobs among the arguments are fine: the worker checks those."""
-    if set(insert.after).difference(
-        job_state.header_of_value(insert.value).get(job_state.JOBS, ())
-    ):
+    # A held task cannot be made to wait for other jobs. ``rerun=True`` excludes ``after=``, so the old job is cancelled.
+    if is_held and _has_after_option(insert):
         raise DependencyError(
             f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
         )
-
-
-async def _rerun_afterwards(client: AsyncClient, task: Task, insert: Insert, now_ms: int) -> None:
-    """Ask the worker of ``task`` to run the new job next. The task keeps its priority, group and expiry."""
-    at = insert.at or (now_ms + insert.delay_ms if insert.delay_ms else None)
-    change = job_state.request_rerun(task, job_state.value_for_reuse(task, insert.value), at)
-    if change is not None:
-        await client.modify(changes=[change], claimant=task.claimant)
-
-
-async def _replace(client: AsyncClient, task: Task, insert: Insert) -> bool:
-    """Turn ``task`` into the new job. If a change cannot do that, delete it and return False: the caller inserts."""
-    # Only an insert can set these fields. If the insert after the delete fails, neither job exists.
-    insert_only_fields = (insert.group, insert.expires_ms or 0, insert.keep_ms or 0)
-    if insert.after or insert_only_fields != (task.group, task.expires_ms, task.keep_ms):
-        await client.delete(task)
+    try:
+        if is_held:
+            await _replace_when_ended(client, old, insert, now_ms)
+        elif _can_reuse_task(old, insert):
+            await client.modify(changes=[job_state.reuse_for_new_job(old, insert)])
+        else:
+            await client.delete(old)  # if the caller's insert then fails, neither job exists
+            return False
+    except DependencyError:  # the old job has changed meanwhile
         return False
-    await client.modify(changes=[job_state.reuse_for_new_job(task, insert)])
     return True
+
+
+def _is_job_of(task: Task, queue: str) -> bool:
+    """Return whether a task is a job of the function with this queue, and not an unrelated task with the same id."""
+    return (
+        task.id.startswith(f"{queue}:")  # QUEUE:KEY; a long key gets a hashed id instead
+        or task.queue
+        in queues_for_state(queue, None)  # the queue, its error queue and its done queue
+        or task.origin == queue  # it has failed there, and was moved to another error queue
+    )
+
+
+def _has_after_option(insert: Insert) -> bool:
+    """Return whether the user has given ``after=``.
+
+    ``insert.after`` also has the jobs that are passed as arguments. Those need no help from the cluster, because a worker
+    delays a job until it can read their results.
+    """
+    argument_ids = job_state.header_of_value(insert.value).get(job_state.JOBS, ())
+    return not set(insert.after).issubset(argument_ids)
+
+
+async def _replace_when_ended(client: AsyncClient, old: Task, insert: Insert, now_ms: int) -> None:
+    """Ask the worker that holds ``old`` to turn it into the new job. The task keeps its priority, group and expiry."""
+    at = insert.at or (now_ms + insert.delay_ms if insert.delay_ms else None)
+    change = job_state.request_rerun(old, job_state.value_for_reuse(old, insert.value), at)
+    if change is not None:
+        await client.modify(changes=[change], claimant=old.claimant)
+
+
+def _can_reuse_task(old: Task, insert: Insert) -> bool:
+    """Return whether a single change can turn the task of the old job into that of the new one."""
+    if insert.after:  # a cluster with an older log format refuses ``after`` in a change
+        return False
+    # No change can set these fields.
+    wanted = (insert.group, insert.expires_ms or 0, insert.keep_ms or 0)
+    return wanted == (old.group, old.expires_ms, old.keep_ms)
