@@ -1,8 +1,10 @@
-"""The class ``RaftqBackend``, which runs each Django task as a raftq job whose function calls the task's function.
+"""The class ``RaftqBackend``, which runs each Django task as a raftq job.
 
-Each of Django's queues gets two job functions: ``NAME`` for ``def`` tasks, and ``NAME-async`` for ``async def`` tasks.
-The arguments of a job are a ``StoredTask``, which names the task, and the task's own ``args`` and ``kwargs``. Django's
-``TaskResult`` is not stored. It is built from the job whenever Django needs one.
+In this module, a *task* is always Django's: a function with ``@task``. Each of Django's queues gets two job functions,
+``NAME`` for ``def`` tasks and ``NAME-async`` for ``async def`` tasks, which import a task and call it. So
+``send_mail.enqueue("ada")`` becomes a job with the arguments ``TaskReference(path="shop.send_mail", …), ["ada"], {}``.
+
+Django's ``TaskResult`` is not stored. It is built from the job whenever Django needs one.
 
 The tasks framework is part of Django 6. For earlier versions, the package ``django-tasks`` has the same classes.
 """
@@ -21,12 +23,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
 from django.utils.module_loading import import_string
 
+import raftq.tasks
 from raftq.client import AsyncClient
 from raftq.errors import NotFound, NotKept
 from raftq.jobs import App, Job, JobFunction, Reject, current_job
 from raftq.jobs.arguments import decode_custom
 from raftq.jobs.job_state import RESULT, header_of, state_of
-from raftq.tasks import Task as StoredJob
 from raftq.worker.retry_policy import format_error
 
 try:
@@ -46,10 +48,12 @@ except ImportError:
 
 __all__ = ["RaftqBackend", "task_backends"]  # task_backends is that of django.tasks or django_tasks
 
-RUNS: Final = "runs"  # the header field with the start time and the worker of each run
+# The field of the job's header (:mod:`raftq.jobs.job_state`) that lists the start time and the worker of each run.
+RUNS: Final = "runs"
 # Only this many runs are recorded, because a task that keeps raising Later can run any number of times.
 RUNS_MAX: Final = 100
-# A worker's name is cut to its end, which identifies the process. CurrentJob.store explains the size limit.
+# Only the end of a worker's name is recorded, which identifies the process. Each run adds one name to the job, and a full
+# node lets a value grow by only 400 bytes in one write.
 WORKER_CHARS_MAX: Final = 40
 # Finds the class in an error that format_error has written: "CLASS: MESSAGE", an empty line, and the traceback.
 _EXCEPTION_NAME: Final = re.compile(
@@ -69,7 +73,7 @@ _apps: Final[dict[str, App]] = {}
 
 
 @dataclass(frozen=True, kw_only=True)
-class StoredTask:
+class TaskReference:
     """The reference to a Django task, and its options, as they are stored in a job.
 
     Raises:
@@ -98,8 +102,8 @@ class StoredTask:
         return task
 
 
-_Arguments: TypeAlias = tuple[StoredTask, list[Any], dict[str, Any]]
-"""The arguments of a job: the task, its ``args`` and its ``kwargs``."""
+_Arguments: TypeAlias = tuple[TaskReference, list[Any], dict[str, Any]]
+"""The arguments of a job: the reference to the task, and the task's own ``args`` and ``kwargs``."""
 _Run: TypeAlias = tuple[int, str]
 """An item of the header field ``RUNS``: the start time in ms since the epoch, and the worker."""
 
@@ -124,7 +128,8 @@ class RaftqBackend(BaseTaskBackend):
                 f"TASKS[{alias!r}]: list the queues in QUEUES, because workers claim only from those"
             )
         key = repr((alias, params))
-        # With setdefault, two threads get the same app. Its jobs run in the backend that has made it.
+        # With setdefault, two threads get the same app. The app calls ``_run`` and ``_arun`` of the first backend, in any
+        # thread, so these methods must use no state that belongs to a thread.
         self.app = _apps.get(key) or _apps.setdefault(key, self._new_app())
 
     def _new_app(self) -> App:
@@ -142,29 +147,36 @@ class RaftqBackend(BaseTaskBackend):
         Raises:
             InvalidTask: the backend does not run such a task.
             TypeError: the arguments cannot be encoded as JSON.
+            ValueError: the arguments contain NaN, infinity, or bytes that are not UTF-8.
             RaftqError: the task is not enqueued, or the outcome is unknown.
         """
         if self._is_async_inline(task):
-            return async_to_sync(self.aenqueue)(task, args, kwargs)
+            return async_to_sync(self._enqueue_in_this_loop)(task, args, kwargs)
         function, job_args = self._prepare(task, args, kwargs)
         return self._signal_enqueued(function.enqueue(*job_args), job_args)
 
     async def aenqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> TaskResult:
         """The same as :meth:`enqueue`, for ``async`` programs."""
-        if not self._is_async_inline(task):
-            return await super().aenqueue(task, args, kwargs)  # runs ``enqueue`` in a thread
-        function, job_args = self._prepare(task, args, kwargs)
-        return await sync_to_async(self._signal_enqueued)(
-            await function.aenqueue(*job_args), job_args
-        )
+        if self._is_async_inline(task):
+            return await self._enqueue_in_this_loop(task, args, kwargs)
+        return await super().aenqueue(task, args, kwargs)  # runs ``enqueue`` in a thread
 
     def _is_async_inline(self, task: Task) -> bool:
-        """Return whether this is an ``async def`` task that a test runs inline.
-
-        Such a task must run in an event loop that sends ORM calls to the test's thread, which holds the transaction of
-        the ``TestCase``. In the client's event loop, those calls would wait for that thread forever.
-        """
+        """Return whether this is an ``async def`` task that runs as it is enqueued, in a test with ``app.inline()``."""
         return self.app.inline_runner is not None and iscoroutinefunction(task.func)
+
+    async def _enqueue_in_this_loop(
+        self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> TaskResult:
+        """Enqueue an ``async def`` task inline, so that it runs in the caller's event loop.
+
+        Django sends the ORM calls of such a task to the test's thread, which holds the transaction of the ``TestCase``.
+        That thread serves them while it waits in ``async_to_sync``. The blocking ``function.enqueue`` would run the task
+        in the event loop of raftq's client while the test's thread serves nothing, so the task would wait forever.
+        """
+        function, job_args = self._prepare(task, args, kwargs)
+        job = await function.aenqueue(*job_args)
+        return await sync_to_async(self._signal_enqueued)(job, job_args)
 
     def _prepare(
         self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
@@ -174,14 +186,14 @@ class RaftqBackend(BaseTaskBackend):
         name = task.queue_name
         name = _async_name(name) if iscoroutinefunction(task.func) else name
         function = self.app.functions[f"{self.app.path}/{name}"]
-        stored = StoredTask(
+        reference = TaskReference(
             path=task.module_path,
             enqueued_at=self._now(),
             priority=task.priority,
             queue_name=task.queue_name,
             run_after=task.run_after,
         )
-        job_args = stored, _as_json([*args]), _as_json(kwargs)
+        job_args = reference, _as_json([*args]), _as_json(kwargs)
         function = function.options(at=task.run_after, priority=task.priority)
         if database := self.options.get("database"):
             connections[database].ensure_connection()
@@ -201,35 +213,36 @@ class RaftqBackend(BaseTaskBackend):
             TypeError: this code does not have the task.
         """
 
-        async def fetch(client: AsyncClient) -> tuple[StoredJob, int]:
+        async def fetch(client: AsyncClient) -> tuple[raftq.tasks.Task, int]:
             return await client.task(result_id), await client.time()
 
         try:
             function = self.app.find(result_id).function
-            job, now_ms = self.app.ask(fetch)
+            stored_job, now_ms = self.app.ask(fetch)
         except (NotKept, NotFound) as error:
             raise TaskResultDoesNotExist(result_id) from error
-        state = state_of(job, function.queue, now_ms)
+        state = state_of(stored_job, function.queue, now_ms)
         status = _STATUSES.get(state, TaskResultStatus.READY)
-        error_text = "the task was cancelled" if state == "cancelled" else job.err
-        header = header_of(job)
+        error_text = "the task was cancelled" if state == "cancelled" else stored_job.err
+        header = header_of(stored_job)
         runs = header.get(RUNS, [])
         if state == "running" and not runs:  # the worker has not written the run yet
-            runs = [(job.modified, job.claimant)]
-        (stored, args, kwargs), _ = function.arguments.decode(job.value, decode_custom)
+            runs = [(stored_job.modified, stored_job.claimant)]
+        positional, _keyword_only = function.arguments.decode(stored_job.value, decode_custom)
+        reference, args, kwargs = positional  # the parameters of ``_run``
         return self._build_result(
-            job.id,
-            (stored, args, kwargs),
+            stored_job.id,
+            (reference, args, kwargs),
             runs=runs,
             returned=header.get(RESULT),
             status=status,
-            finished_at=_to_datetime(job.modified) if status in _FINAL_STATUSES else None,
+            finished_at=_to_datetime(stored_job.modified) if status in _FINAL_STATUSES else None,
             errors=[_parse_error(error_text)] if error_text else [],
         )
 
-    def _run(self, task: StoredTask, args: list[Any], kwargs: dict[str, Any]) -> Any:
-        """Run a ``def`` task. This is the job's function."""
-        result = self._start_run(task, args, kwargs)
+    def _run(self, task: TaskReference, args: list[Any], kwargs: dict[str, Any]) -> Any:
+        """Run a ``def`` task. This is the job's function, so the names of its parameters are stored in each job."""
+        result = self._start_run((task, args, kwargs))
         try:
             returned = _encode_result(result.task.func(*_positional_args(result), **kwargs))
         except (Exception, SystemExit) as error:
@@ -238,9 +251,9 @@ class RaftqBackend(BaseTaskBackend):
         self._finish_run(result, returned=returned)
         return returned
 
-    async def _arun(self, task: StoredTask, args: list[Any], kwargs: dict[str, Any]) -> Any:
+    async def _arun(self, task: TaskReference, args: list[Any], kwargs: dict[str, Any]) -> Any:
         """Run an ``async def`` task in the worker's event loop. Signals are sent from Django's sync thread."""
-        result = await sync_to_async(self._start_run)(task, args, kwargs)
+        result = await sync_to_async(self._start_run)((task, args, kwargs))
         try:
             returned = _encode_result(await result.task.func(*_positional_args(result), **kwargs))
         except (Exception, SystemExit) as error:
@@ -249,17 +262,17 @@ class RaftqBackend(BaseTaskBackend):
         await sync_to_async(self._finish_run)(result, returned=returned)
         return returned
 
-    def _start_run(self, task: StoredTask, args: list[Any], kwargs: dict[str, Any]) -> TaskResult:
+    def _start_run(self, job_args: _Arguments) -> TaskResult:
         """Record this run in the job's header, and send ``task_started``."""
         close_old_connections()  # Django does the same around each request
-        job = current_job()
-        run = (self.app.client.clock.time_ms(), job.task.claimant[-WORKER_CHARS_MAX:])
-        runs = [*job.header.get(RUNS, []), run]
+        current = current_job()
+        worker = current.task.claimant[-WORKER_CHARS_MAX:]
+        runs = [*current.header.get(RUNS, []), (self.app.client.clock.time_ms(), worker)]
         if len(runs) > RUNS_MAX:
             del runs[1]  # the first run stays, because it gives ``started_at``
-        job.store(RUNS, runs)
+        current.store(RUNS, runs)
         result = self._build_result(
-            job.id, (task, args, kwargs), runs=runs, status=TaskResultStatus.RUNNING
+            current.id, job_args, runs=runs, status=TaskResultStatus.RUNNING
         )
         task_started.send_robust(type(self), task_result=result)
         return result
@@ -288,11 +301,11 @@ class RaftqBackend(BaseTaskBackend):
         errors: Sequence[TaskError] = (),
     ) -> TaskResult:
         """Build Django's ``TaskResult``, which describes a task in any state."""
-        stored, args, kwargs = job_args
-        task = stored.load().using(
-            priority=stored.priority,
-            queue_name=stored.queue_name,
-            run_after=stored.run_after,
+        reference, args, kwargs = job_args
+        task = reference.load().using(
+            priority=reference.priority,
+            queue_name=reference.queue_name,
+            run_after=reference.run_after,
             backend=self.alias,
         )
         times = [_to_datetime(started_ms) for started_ms, _ in runs]
@@ -302,7 +315,7 @@ class RaftqBackend(BaseTaskBackend):
             args=args,
             kwargs=kwargs,
             backend=self.alias,
-            enqueued_at=stored.enqueued_at,
+            enqueued_at=reference.enqueued_at,
             started_at=times[0] if times else None,
             last_attempted_at=times[-1] if times else None,
             worker_ids=[worker for _, worker in runs],
