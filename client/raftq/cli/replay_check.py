@@ -30,7 +30,9 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
     apps = load_apps(modules)
     with client_for_apps(apps, invocation) as client:
         for app in apps:
-            app.follow(client)  # as in a worker, an app that names no nodes sends its requests here
+            app.adopt_client(
+                client
+            )  # as in a worker, an app that names no nodes sends its requests here
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
         # Ask the cluster, because it may have jobs of functions that the new code lacks.
         queues = {queue for app in apps for queue in functions_under(client, app.path)}

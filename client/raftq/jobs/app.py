@@ -122,7 +122,7 @@ class App(HintsForeignNames):
         self.patience_s = inf
         """An upper limit for the timeout of ``Job.result``. Tests lower it, so that they fail fast."""
         self.check_may_wait = check_may_wait
-        """For ``Job.result``, whose module cannot import this function without a cycle."""
+        """No hook: it is here only because the module of ``Job.result`` cannot import it without a cycle."""
         self.nodes = url
         """The ``url`` argument. None means ``RAFTQ_URL``, or a node on this machine."""
         self._timeout_s = duration_s(timeout)
@@ -253,7 +253,7 @@ class App(HintsForeignNames):
             is_external=external,
         )
         job_function: JobFunction[..., Any] = function_class(self, function, queue, rules)
-        if keep is not None:
+        if keep is not None:  # otherwise results are dropped, so any type will do
             job_function.arguments.check_result()
         if rules.schedule is not None:
             _check_needs_no_arguments(job_function)
@@ -382,7 +382,7 @@ class App(HintsForeignNames):
 
     # --- for the other modules of this package --------------------------------------------------
 
-    def follow(self, client: Client) -> None:
+    def adopt_client(self, client: Client) -> None:
         """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
         with self._lock:
             if self._client is None and self.nodes is None:
@@ -404,15 +404,15 @@ class App(HintsForeignNames):
         batch = current_batch.get()
         return batch is not None and batch.add(job, insert)
 
-    def ask(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
-        """Run ``start(client)`` and return its result. Within :meth:`inline`, it uses the in-memory cluster."""
+    def ask(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+        """Run ``operation(client)`` and return its result. Within :meth:`inline`, it uses the in-memory cluster."""
         runner = self.inline_runner
-        return self.client.run(start) if runner is None else runner.request(start)
+        return self.client.run(operation) if runner is None else runner.request(operation)
 
-    async def aask(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
+    async def aask(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """The same as :meth:`ask`, for ``async`` programs."""
         runner = self.inline_runner
-        return await self.client.arun(start) if runner is None else runner.request(start)
+        return await self.client.arun(operation) if runner is None else runner.request(operation)
 
 
 def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:

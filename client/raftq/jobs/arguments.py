@@ -91,7 +91,9 @@ class Result:
 
 
 class Arguments(Result):
-    """Encodes and decodes the arguments and the results of one function.
+    """Encodes and decodes the arguments of one function, and inherits the same for its results.
+
+    Only arguments take hooks from the caller, because only they can contain other jobs.
 
     Raises:
         TypeError: workers cannot read an argument by its type hint.
@@ -163,7 +165,7 @@ class Arguments(Result):
         advice = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
         if next(iter(self._types), "") == "self":
             advice.append("; a method cannot be a job, because workers have no object for it")
-        return max(advice, default="")  # any text that is not empty, and always the same one
+        return next(filter(None, sorted(advice)), "")  # sorted, to be repeatable
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""

@@ -127,6 +127,8 @@ class PartlyEnqueued(RaftqError):  # noqa: N818 - the name describes a state
     def enqueue_rest(self) -> None:
         """Enqueue the other jobs. If this fails, you can call it again.
 
+        A job that is always refused, such as one that is too large, blocks the jobs behind it in ``rest``.
+
         If the outcome of the failed request is unknown, call this within five minutes. Then no job is enqueued twice,
         except one whose ``key`` was in use: for that job, this is like calling ``enqueue`` again. After five minutes,
         jobs that were enqueued and have finished meanwhile would run again.
@@ -162,7 +164,7 @@ class _Unsent:
 
         Raises:
             PartlyEnqueued: a request has failed, and some jobs of the batch are enqueued or may be.
-            RaftqError: the first request has failed. If its outcome is unknown, it had all jobs of the batch.
+            RaftqError: no job is enqueued. After ``OutcomeUnknown``, either all jobs are enqueued or none.
         """
         self._client().run(self._send)
 
@@ -203,7 +205,9 @@ class _Unsent:
         except OutcomeUnknown as error:
             self._idempotency_key = error.idempotency_key
             raise
-        except DependencyError as error:
+        except (
+            DependencyError
+        ) as error:  # the request has only inserts, so it names some of their ids
             conflicting_ids = {part.id for part in error.failed}
             self._conflicting = [
                 (job, insert) for job, insert in prepared if job.id in conflicting_ids

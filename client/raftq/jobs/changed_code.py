@@ -23,14 +23,13 @@ def unfit_error(
     job: "CurrentJob", function: "JobFunction[..., Any]", error: TypeError
 ) -> Exception:
     """Return the exception that releases an unfit job or moves it to the error queue. ``error`` is the mismatch."""
-    if not isinstance(
-        job.task.value, dict
-    ):  # no code takes such a value, so waiting would not help
+    # The arguments of a job are always a dict, so other code would not help.
+    if not isinstance(job.task.value, dict):
         return MoveError(str(error))
     unfit_ms = job_state.unfit_ms(job.task)
     if unfit_ms >= UNFIT_MS_MAX and function.rules.attempts != 0:
         return MoveError(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = min(max(unfit_ms, UNFIT_PAUSE_MS), UNFIT_PAUSE_MS_MAX)
     value = job_state.unfit_value(job.task, job.new_fields)
-    # OTHER_CODE is "waits for a worker whose code it fits". By this ending, nodes and clients tell it from a failure.
+    # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE.
     return OtherCodeNeeded(f"{error}; the job {OTHER_CODE}", pause_ms, value)

@@ -21,7 +21,7 @@ class JobCounts:
     """The name of the queue."""
     waiting: int = 0
     scheduled: int = 0
-    """Jobs that are due later. ``count_jobs`` includes retrying and blocked jobs, which it cannot tell apart."""
+    """Jobs that are due later. ``count_jobs`` also counts retrying and blocked jobs here, and leaves those fields 0."""
     retrying: int = 0
     """Jobs that have failed and will be retried. ``raftq jobs`` splits these and ``blocked`` off ``scheduled``."""
     blocked: int = 0

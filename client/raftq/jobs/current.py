@@ -215,7 +215,7 @@ class CurrentJob(HintsForeignNames):
         """
         return self.steps.run_sync(self.steps.wait_for(name, timeout))
 
-    async def await_for(self, name: str, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - days
+    async def await_for(self, name: str, timeout: Duration | None = None) -> Any:  # noqa: ASYNC109 - it outlasts the run
         """The same as :meth:`wait_for`, for ``async def`` jobs."""
         return await self.steps.wait_for(name, timeout)
 
@@ -247,7 +247,8 @@ class CurrentJob(HintsForeignNames):
     def store(self, name: str, value: object) -> None:
         """Store a field in the job's header, where the next run finds it. For adapters.
 
-        Together with the note, the field must fit into 400 bytes, because a full node refuses a larger change.
+        A full node refuses a write that makes the value grow by more than 400 bytes. The note may use
+        ``NOTE_BYTES_MAX`` of them, so let the field grow by less than the rest.
         """
         self._context.change_value(self.set_field(name, value))
 
@@ -262,7 +263,7 @@ class CurrentJob(HintsForeignNames):
         """Reset this object's counts of failures and expired leases, as storing a step has done in the cluster."""
         if self.attempt or self.task.expired_leases:
             self.attempt = 0
-            self._base_value = None  # its field SILENT_ENDS has the old count
+            self._base_value = None  # it has the old count of expired leases
             self.task = msgspec.structs.replace(self.task, attempt=0, expired_leases=0)
 
     def add(self, job: "Job[Any]", insert: Insert) -> None:
@@ -270,10 +271,10 @@ class CurrentJob(HintsForeignNames):
         self._add_to_size(Modification(inserts=[insert]))
         self._follow_ups.append((job, insert))
 
-    def _add_to_size(self, parts: Modification) -> None:
+    def _add_to_size(self, modification: Modification) -> None:
         """Refuse now what the node would refuse when the work is done."""
         try:
-            self._size.add(parts)
+            self._size.add(modification)
         except ValueError as error:
             raise Reject(str(error)) from error
 
@@ -293,9 +294,9 @@ class CurrentJob(HintsForeignNames):
                 inserts.append(insert)
         own = Modification(inserts=inserts, changes=[] if own_change is None else [own_change])
         modifications = [own, *self._modifications]
-        # Each field of a Modification is a list of parts. Concatenate the lists, field by field.
+        # Each field of a Modification is a list, such as ``inserts``. Concatenate the lists, field by field.
         merged_fields = {
-            field.name: [part for each in modifications for part in getattr(each, field.name)]
+            field.name: [item for each in modifications for item in getattr(each, field.name)]
             for field in fields(Modification)
         }
         commit = Modification(**merged_fields)
@@ -310,7 +311,7 @@ class CurrentJob(HintsForeignNames):
     ) -> Modification:
         """Enqueue the follow-ups whose keys are taken separately, like ``enqueue``. Return ``commit`` without them."""
         follow_up_ids = {job.id for job, _ in self._follow_ups}
-        conflicting_ids = {part.id for part in error.failed} & follow_up_ids
+        conflicting_ids = {failed.id for failed in error.failed} & follow_up_ids
         for job, insert in self._follow_ups:
             if job.id in conflicting_ids:
                 await job.function.app.client.arun(partial(send, job=job, insert=insert))

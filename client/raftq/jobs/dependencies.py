@@ -64,7 +64,8 @@ def referred_job(
     queue = document.get(QUEUE, function.queue)
     owner = function.app.functions.get(queue)
     if owner is None:  # the job belongs to another app
-        # A handle needs a function with the job's queue. This stand-in is never registered or run.
+        # A handle needs a function with the job's queue. This stand-in is never registered or run. Its class comes from
+        # ``type``, because importing ``JobFunction`` would be a cycle.
         rules = replace(function.rules, keep_ms=None, schedule=None, is_external=True)
         owner = type(function)(function.app, function.function, queue, rules)
     (result_type,) = get_args(type_) or (Any,)

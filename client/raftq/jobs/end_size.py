@@ -1,4 +1,4 @@
-"""Measure the parts, such as inserts, that a job adds to its final commit, and refuse more than fits into one request.
+"""Measure the inserts and other changes that a job adds to its final commit, and refuse more than fits into one request.
 
 Otherwise the node would refuse the commit after the work is done. An early error lets the function react.
 """
@@ -17,18 +17,18 @@ from raftq.wire.formats import encode
 
 # These limits leave room for the job's own task with its result, and for the rest of the request.
 ADDED_PARTS_MAX: Final = PARTS_MAX - 1
-BYTES_MAX: Final = BODY_BYTES_MAX - VALUE_BYTES_MAX - 4096
+ADDED_BYTES_MAX: Final = BODY_BYTES_MAX - VALUE_BYTES_MAX - 4096
 
 
 class FinalCommitSize:
-    """The size of the parts of a job's final commit, apart from the change of its own task."""
+    """The size of a job's final commit, apart from the change of its own task."""
 
     def __init__(self) -> None:
         self._parts = 0
         self._bytes = 0
 
     def add(self, parts: Modification) -> None:
-        """Add the parts of a modification to the total.
+        """Add a modification to the total.
 
         Raises:
             ValueError: the total would exceed a limit, or a value is too large.
@@ -36,9 +36,9 @@ class FinalCommitSize:
         """
         count = self._parts + sum(len(getattr(parts, field.name)) for field in fields(parts))
         size_bytes = self._bytes + _size_of(parts)
-        if count > ADDED_PARTS_MAX or size_bytes > BYTES_MAX:
+        if count > ADDED_PARTS_MAX or size_bytes > ADDED_BYTES_MAX:
             raise ValueError(
-                f"at its end, a job can enqueue or change {ADDED_PARTS_MAX} others at most, of {BYTES_MAX / 2**20:.0f} MiB together:"
+                f"at its end, a job can enqueue or change {ADDED_PARTS_MAX} others at most, of {ADDED_BYTES_MAX / 2**20:.0f} MiB together:"
                 " enqueue a few jobs that enqueue the others"
             )
         self._parts, self._bytes = count, size_bytes

@@ -55,6 +55,7 @@ _DIGEST_CHARS: Final = 20
 _NAME_CHARS: Final = 31
 _NAME_BYTES: Final = ID_BYTES_MAX - len(":") - _DIGEST_CHARS
 _SCHEDULE: Final = "schedule"  # the key of the task that stores a function's schedule
+_AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
 
 is_worker_loading: Final = ContextVar("raftq_is_worker_loading", default=False)
 """True while a worker imports the modules that define its jobs."""
@@ -146,9 +147,11 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
             raise ValueError("at= cannot be combined with delay= or after=")
         if not isinstance(at, datetime | None):
             raise TypeError(f"at= is a datetime, not {at!r}")
-        after = after if isinstance(after, Job) else list(after)  # a generator can be read once
-        if isinstance(after, Job) or not all(isinstance(job, Job) for job in after):
-            raise TypeError("after= is a list of jobs, as enqueue returns them")
+        if isinstance(after, Job):
+            raise TypeError(_AFTER_IS_A_LIST)
+        after = list(after)  # a generator can be read only once
+        if not all(isinstance(job, Job) for job in after):
+            raise TypeError(_AFTER_IS_A_LIST)
         options = {
             "key": key,
             "rerun": rerun or None,

@@ -1,7 +1,8 @@
 """The class ``Job``: read the state and the result of a job, cancel it, or run it again.
 
 Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``_blocking`` and
-``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users.
+``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a test
+with ``app.inline()``, they hand it to ``app.inline_runner``, which has a cluster in memory and runs jobs at once.
 
 The *header* of a job is the part of its task's value that holds raftq's own fields, such as the result and the mark that
 the job was cancelled (:mod:`raftq.jobs.job_state`).
@@ -152,7 +153,8 @@ class Job(HintsForeignNames, Generic[R_co]):
         self.id = id_
         self.is_new = is_new
         """False if the key was taken and this is the existing job. Always true with ``connection=``, which cannot tell."""
-        self.is_in_batch = False  # true while its batch is open, or if the block raised
+        # True within ``with app.batch()``, and after that block if it has raised.
+        self.is_in_batch = False
         self.is_rerun = is_rerun
         """Whether the job was enqueued with ``rerun=True``: it replaces the job with its key, or runs after it."""
 

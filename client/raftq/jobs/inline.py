@@ -105,7 +105,10 @@ class InlineRunner:
                 waiting += await execution.arun()
 
     def run_coroutine(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the client's event loop, or in a new one if the calling job is blocking that loop."""
+        """Run a coroutine in the client's event loop, or in a new one if the calling job is blocking that loop.
+
+        That happens if an ``async def`` job calls the blocking ``enqueue`` of another ``async def`` job.
+        """
 
         async def marked(_client: AsyncClient) -> T:
             _is_in_client_loop.set(True)
@@ -264,9 +267,8 @@ class _Execution:
         if self._timeout_s is None:
             return call(self._task, self._handler_context)
         interruptible = InterruptibleCall()
-        self._handler_context.call = (
-            interruptible.run
-        )  # the handler calls a def function through it
+        # The handler calls a def function through this attribute.
+        self._handler_context.call = interruptible.run
         timer = Timer(self._timeout_s, interruptible.interrupt, [WorkTimeoutError(self._timeout_s)])
         timer.start()
         try:
@@ -350,5 +352,5 @@ class _Execution:
 
 
 def _never_expiring(task: Task) -> Task:
-    """Return the task as if it were claimed at time 0, which is before any deadline that ``expires=`` sets."""
+    """Return the task as if it were claimed at time 0, before the deadline that ``expires=`` puts into its header."""
     return replace(task, modified=0)

@@ -123,6 +123,7 @@ def unique_id(task: Task) -> str:
 def header_of(task: Task) -> dict[str, Any]:
     """Return the header of a job. If the cluster has expired the job, the header marks it as cancelled."""
     header = header_of_value(task.value)
+    # A job that has finished always has RESULT, even if that is None.
     if task.expires_ms and task.queue.endswith(DONE_SUFFIX) and RESULT not in header:
         return {**header, CANCELLED: True}  # the cluster does not write into values
     return header
@@ -296,7 +297,7 @@ def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Ch
         value = _with_header(value, _requeued_header(task, step, has_ended=has_ended))
     if is_held(task, queue, now_ms):  # its function has not ended yet
         return request_rerun(task, value)
-    if value == task.value:  # omit an unchanged value, because writing steps needs a permission
+    if value == task.value:  # omit it, because a value with steps needs the right ``change``
         value = UNSET
     return task.change(queue=queue, delay=0, value=value, attempt=0, err="")
 

@@ -53,7 +53,7 @@ def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[
             queue,
             _format_options(extra),
             queue,
-            _format_options(dict.fromkeys(extra, 0)),
+            _format_options(dict.fromkeys(extra, 0)),  # 0 removes a limit
         )
 
 

@@ -52,10 +52,11 @@ async def page_of_jobs(
 ) -> JobPage:
     """Return one page of the jobs in ``state`` from ``queue``, a queue that :func:`queues_for_state` returns.
 
-    A page can be empty although more pages follow.
+    A page can be empty although more pages follow, because some states are filtered only here. Finished and cancelled
+    jobs always come with their values, because only the value tells the two apart.
     """
     if state in {"finished", "cancelled"}:
-        omit_values = False  # _is_in_state needs the value
+        omit_values = False
     page = await client.page(
         queue, cursor, state=_TASK_STATES.get(state, ""), limit=limit, omit_values=omit_values
     )

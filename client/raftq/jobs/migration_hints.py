@@ -185,6 +185,7 @@ def hint_for_call(unknown: str) -> str:
     )
     if equivalent is None:
         return ""
-    if equivalent.partition("=")[0] not in CALL_OPTION_NAMES:
+    is_call_option = equivalent.partition("=")[0] in CALL_OPTION_NAMES  # it begins like "delay="
+    if not is_call_option:
         return f"; in raftq it is {equivalent}"
     return f"; options go before the call, as options(…).enqueue(…): this one is {equivalent}"

@@ -103,6 +103,7 @@ async def _plan_updates(
     for function in functions:
         digest, id_ = digest_of(function), function.schedule_id()
         doc = docs.get(id_)
+        # A function that has never had a schedule or limits needs no doc.
         if doc is None and digest == _EMPTY_DIGEST:
             current_functions.append(function)
             continue
@@ -114,7 +115,8 @@ async def _plan_updates(
             continue
         value = msgspec.to_builtins(after)
         if doc is None:
-            inserts.append(DocInsert(schedules_queue(function.app.path), id_, value, id=id_))
+            namespace = schedules_queue(function.app.path)
+            inserts.append(DocInsert(namespace, key=id_, value=value, id=id_))
         else:
             changes.append(doc.change(value=value))
     return current_functions, Modification(doc_inserts=inserts, doc_changes=changes)

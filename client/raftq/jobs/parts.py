@@ -97,14 +97,15 @@ async def cancel_parts(client: AsyncClient, job: Task, first_step: int = 1) -> N
 
 
 async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
-    """Delete the parts that no worker has claimed, in a few requests. Then cancel the others one by one."""
+    """Delete the parts that are not claimed, also ended ones, in a few requests. Then cancel the others one by one."""
     parts = await read_parts(client, ids)
     deletes = [part for part in parts.values() if _cancellation(part) == DELETE]
     await modify_skipping_conflicts(client, deletes=deletes)
-    for id_ in await read_parts(client, list(parts)):
+    remaining = await read_parts(client, list(parts))
+    for id_ in remaining:
         with suppress(NotFound):
-            cancelled = await change_held(client, partial(client.task, id_), _cancellation)
-            parts[id_] = cancelled or parts[id_]  # it may have begun a map meanwhile
+            before = await change_held(client, partial(client.task, id_), _cancellation)
+            parts[id_] = before or parts[id_]  # it may have begun a map meanwhile
     for part in parts.values():
         await cancel_parts(client, part)
 

@@ -6,7 +6,7 @@ wait for an approval. The job is blocked until that task ends. An answer moves t
 an unanswered question at its timeout, or when no job waits for it any more.
 
 ``gc=`` is not a flag but a time, in seconds since 1970, from which the node deletes the queue's tasks when they become
-ready. Both times have passed, so in both queues a task's arrival time is the time of its deletion. The two differ because
+ready. The times 0 and 1 have passed, so in both queues a task is deleted at its arrival time. The two differ because
 only ``gc=0`` marks a task as ended.
 
 An answer that arrives before its question is inserted with the question's id. Task ids are unique, so whichever comes
@@ -107,23 +107,23 @@ async def send(
     raise DependencyError(f"the job {job.id} has changed during each of {TRIES_MAX} tries")
 
 
-async def close(client: AsyncClient, question: Task | None, id_: str, answered: str) -> Task:
+async def close(client: AsyncClient, question: Task | None, id_: str, queue: str) -> Task:
     """Store None as the answer to a timed-out question, so that a late answer is refused. Return the stored task.
 
     ``question`` is the open question, or None if it was never inserted or the node has deleted it at the timeout.
-    ``answered`` is its :func:`answered_queue`.
+    ``id_`` is its :func:`question_id`, and ``queue`` its :func:`answered_queue`.
 
     Raises:
         DependencyError: an answer has just arrived.
     """
     value, delay = {ANSWER: None}, KEPT_MS / 1_000
     if question is None:
-        return await client.put(answered, value, id=id_, delay=delay)
-    change = question.change(queue=answered, value=value, delay=delay)
+        return await client.put(queue, value, id=id_, delay=delay)
+    change = question.change(queue=queue, value=value, delay=delay)
     return (await client.modify(changes=[change])).changed[0]
 
 
 def step_of(job: Task, name: str) -> dict[str, Any] | None:
-    """Return the step of a question, or None if the job has not asked it. A step without ``until`` is answered."""
+    """Return the ``step_rows.Step`` of a question as a dict, or None if it was not asked. Without ``until``, it is over."""
     steps = job_state.header_of(job).get(job_state.STEPS, ())
     return next((step for step in steps if step["call"] == call_of(name)), None)

@@ -48,7 +48,10 @@ class JobRules:
 def check_limits(
     queue: str, running: Sequence[int | None], rates: Sequence[str | None], order: Order | None
 ) -> None:
-    """Raise ValueError if a setting of ``queue`` is invalid. ``running`` and ``rates`` are pairs: in all, per group."""
+    """Raise ValueError if a setting of ``queue`` is invalid.
+
+    ``running`` is ``(running_max, running_max_per_group)``, and ``rates`` is ``(rate, rate_per_group)``.
+    """
     if order is not None and order not in get_args(Order):
         raise ValueError(f"{queue}: order= is one of {', '.join(get_args(Order))}")
     for limit in running:
@@ -73,6 +76,6 @@ def schedule_of(schedule: Duration | Schedule, timezone: str | tzinfo) -> Schedu
     """Return the schedule that the options ``schedule`` and ``timezone`` describe, or None if there is none."""
     if not isinstance(schedule, Schedule):
         return None if schedule in ("", None) else Schedule(schedule, timezone)
-    if timezone != "UTC":
+    if timezone != "UTC":  # the default of ``@app.job``
         raise ValueError("give the time zone to raftq.Schedule(…), not to @app.job")
     return schedule

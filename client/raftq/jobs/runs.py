@@ -6,9 +6,9 @@
 4. ``set_result`` encodes the result. If that sets ``is_large``, ``check_result_size`` asks the node about its limit.
 5. ``final_commit`` returns the modification that the worker sends to finish the job.
 
-The *header* is the part of the task's value that holds raftq's own fields (:mod:`raftq.jobs.job_state`). They are typed
-``Any`` here, because this module can be compiled with mypyc, which raises if a value does not match its type, and other
-programs may write 1000.0 for 1000.
+The *header* is the part of the task's value that holds raftq's own fields (:mod:`raftq.jobs.job_state`). These fields
+are typed ``Any`` here, because the optional build with mypyc raises if a value does not match its type, and another
+program may write 1000.0 for 1000.
 """
 
 import logging

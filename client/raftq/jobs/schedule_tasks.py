@@ -1,8 +1,8 @@
 """Keep schedules as tasks, and enqueue their jobs when they are due.
 
 The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task becomes ready when the next run is due.
-The worker that claims it inserts the job and sets the time of the next run, in one modification. So each run has
-exactly one job, whatever fails. If runs were missed because no worker was there, one job makes up for all of them.
+The worker that claims it inserts the job and sets the time of the next run, in one modification. So no crash
+loses a run or doubles it. If runs were missed because no worker was there, one job makes up for all of them.
 
 A schedule that comes from ``@app.job`` is written by the workers whose code is current (:mod:`raftq.jobs.stored_code`).
 They keep its state, such as a pause. If the code no longer has the schedule, it is deleted after a week:
@@ -133,7 +133,7 @@ class ScheduleRunner:
         *,
         may_create: bool,
     ) -> None:
-        """Store the schedules that the code defines for ``functions``. Add new ones only if ``may_create``."""
+        """Store the schedules that the code defines. Without ``may_create``, deleted ones stay deleted."""
         self._client = client
         by_id = {function.schedule_id(): function for function in functions}
         if not by_id:
@@ -164,17 +164,20 @@ class ScheduleRunner:
         last = await self._last_job(schedule)
         if last is None:
             return _advance(task, schedule, enqueue=True)
-        return self._run_beside(task, schedule, last)
+        return self._advance_with_open_job(task, schedule, last)
 
-    def _run_beside(self, task: Task, schedule: ScheduleTask, last: Task) -> Modification:
+    def _advance_with_open_job(
+        self, task: Task, schedule: ScheduleTask, last: Task
+    ) -> Modification:
         """Return the modification for a due schedule whose last job, ``last``, is not over yet."""
+        now_ms = task.modified  # the time of the claim
         if schedule.queue in self._functions:
-            waits_for_retry = has_failed(last) and not is_held(last, last.queue, task.modified)
+            waits_for_retry = has_failed(last) and not is_held(last, last.queue, now_ms)
             if waits_for_retry:  # retry it now instead of adding a job that would run beside it
                 return _advance(task, schedule, enqueue=False, retry=last)
         elif not last.claims:
             # This worker does not have the function, and no other one seems to have it. So do not pile up jobs.
-            if schedule.in_code and task.modified - last.created > UNUSED_LIFETIME_MS:
+            if schedule.in_code and now_ms - last.created > UNUSED_LIFETIME_MS:
                 return Modification(deletes=[last])  # the worker adds the delete of ``task``
             return _advance(task, schedule, enqueue=False)
         return _advance(task, schedule, enqueue=schedule.overlap)

@@ -34,7 +34,7 @@ class Schedule:
 
     Args:
         text: the cron line, or the interval as a text, a timedelta or seconds.
-        timezone: the time zone of the cron line.
+        timezone: the time zone of the cron line: a name such as ``"Europe/Berlin"``, or a ``ZoneInfo``.
         jitter: delay each run by a different time of up to this length, so that not all schedules run at once.
             If it is longer than the time between two runs, some runs are skipped.
         start: no run before this time; a datetime without a time zone is local time.
@@ -69,9 +69,8 @@ class Schedule:
             self._line = _ALIASES.get(self.text, self.text)
             is_cron = " " in self._line
             self._interval_ms = 0 if is_cron else duration_ms(self._line)
-            if (
-                not self._interval_ms
-            ):  # refuse a line that is invalid or never comes; "0s" is no valid line
+            if not self._interval_ms:
+                # This raises for a cron line that is invalid or never comes, and for an interval of 0.
                 next(CronSim(self._line, datetime.now(self._zone)))
         except (ValueError, CronSimError, StopIteration) as error:
             raise ValueError(
@@ -81,7 +80,7 @@ class Schedule:
     def next_ms(self, after_ms: int, queue: str = "") -> int | None:
         """Return the first run after ``after_ms``, in ms since the epoch; None if there are no more runs.
 
-        The jitter of a run is always the same for the same ``queue``.
+        ``queue`` only seeds the jitter: all workers get the same delay for a run, and different queues different ones.
         """
         # Look back by the longest jitter, because a run that was planned before ``after_ms`` may be delayed past it.
         before_start_ms = (self.start_ms or 0) - 1  # so that a run exactly at the start counts

@@ -79,7 +79,7 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
         return Waits(after=[id_], inserts=[] if tasks else [question])
     else:  # timed out. If an answer comes first, ``close`` raises, and the job runs again.
         asked = tasks[0] if tasks else None
-        close = partial(questions.close, question=asked, id_=id_, answered=answered_queue)
+        close = partial(questions.close, question=asked, id_=id_, queue=answered_queue)
         tasks = [await steps.request(close)]
     step.until = 0
     stored = await steps.store(step)

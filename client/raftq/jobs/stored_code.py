@@ -56,14 +56,20 @@ class StoredCode:
 
     async def _write(self, client: AsyncClient) -> None:
         current = await update_current_versions(client, self._functions.values())
-        new = [function for function in current if function.queue not in self._current_queues]
-        old = [function for function in current if function.queue in self._current_queues]
+        newly_current = [
+            function for function in current if function.queue not in self._current_queues
+        ]
+        still_current = [function for function in current if function.queue in self._current_queues]
         # Write limits only when this code becomes current, because an operator may have changed them since.
-        await write_limits(client, [function for function in new if not function.rules.is_external])
-        await self._schedules.write(client, new, may_create=True)
+        await write_limits(
+            client, [function for function in newly_current if not function.rules.is_external]
+        )
+        await self._schedules.write(client, newly_current, may_create=True)
         # Write existing schedules again, in case a write has failed or was overwritten: workers of raftq 0.1 from before
         # December 2026 store their schedules even if their code is not current.
         await self._schedules.write(
-            client, [function for function in old if function.rules.schedule], may_create=False
+            client,
+            [function for function in still_current if function.rules.schedule],
+            may_create=False,
         )
         self._current_queues = {function.queue for function in current}

@@ -35,7 +35,7 @@ def worker_of(
     """
     if isinstance(client, Client):
         for app in apps:
-            app.follow(client)
+            app.adopt_client(client)
     all_functions = _functions_of(apps)
     schedules = ScheduleRunner(all_functions)
     runnable = [
@@ -61,7 +61,7 @@ def worker_of(
             backoff=function.rules.backoff_s,
             retry_on=function.rules.retry_on,
             failed_value=job_state.failed_value,
-            expired_leases=job_state.silent_ends,
+            expired_leases=job_state.silent_ends,  # a function; unlike the task's count, it survives writes
             replacement=partial(
                 job_state.replacement, queue=function.queue, keep_ms=function.rules.keep_ms
             ),

@@ -37,7 +37,7 @@ class SupervisedWorker:
         reload: exit when a source file changes.
     """
 
-    has_supervisor: Final = True  # ``raftq work`` uses this class or ``SignalledWorker``
+    has_supervisor: Final = True  # if so, ``raftq work`` shows the process in each log line
 
     def __init__(self, pipe: int, *, memory_bytes_max: int = 0, reload: bool = False) -> None:
         self._pipe = pipe
@@ -70,7 +70,7 @@ class SupervisedWorker:
             self._stopped.set()  # stops the heartbeats, so a process that fails to exit is killed
 
     def wait_for_change(self, error: BaseException) -> None:
-        """After an error at startup, wait until a loaded source file or a file in the traceback changes."""
+        """After an error at startup with ``reload``, wait until a loaded source file or one in the traceback changes."""
         assert self._sources is not None
         self._sources.add_traceback_files(error)
         while not self._sources.have_changed():

@@ -6,8 +6,8 @@ The guard runs this file with ``python -I -S``, so import only the standard libr
 
 Each line in the pipe names a group: ``+ID`` guards it, ``=ID`` guards it without SIGTERM, and ``-ID`` releases it.
 
-A worker may be killed just after it has started a command. So the new process writes its own line, before it becomes
-the command (``announcer``). Until then it has a copy of the pipe's write end, so the guard cannot miss that line.
+A worker may be killed just after it has started a command. So the new process writes its own line, before its
+``exec`` (``announcer``). Until then it has a copy of the pipe's write end, so the guard cannot miss that line.
 """
 
 import os
@@ -36,8 +36,8 @@ class Guard(NamedTuple):
 def start_session(command: list[str], **options: Any) -> int:
     """Start a process in a new session, and return its pid. ``options`` go to ``Popen``. The caller must reap it.
 
-    ``os.posix_spawn`` cannot create a session if Python was built for an old C library, as conda-forge's is. Like
-    that call, this one passes on the ignored signals and the inheritable descriptors, such as a worker's heartbeat pipe.
+    The process gets the ignored signals and the inheritable descriptors, such as a worker's heartbeat pipe. This does
+    not use ``os.posix_spawn``, which cannot create a session if Python was built for an old C library (conda-forge).
     """
     process = Popen(  # noqa: S603 - raftq's own commands
         command, start_new_session=True, close_fds=False, restore_signals=False, **options
@@ -78,7 +78,7 @@ def announcer() -> Callable[[], None]:
 
     Call ``guard`` afterwards all the same, so that the group is known to a guard that replaces this one.
     """
-    _send_line(_line(_RELEASE, 0))  # names no group, but replaces a guard that was killed
+    _send_line(_line(_RELEASE, 0))  # a line without effect: sending it restarts a dead guard
     write_end = open_guard(os.getpid()).write_end
 
     def announce() -> None:  # runs between fork and exec, so it must take no lock

@@ -28,7 +28,7 @@ class Ending(IntEnum):
 
 
 class SignalEscalation:
-    """The signals that stop one worker: a request that ``SupervisedWorker.run`` handles, then SIGABRT, then SIGKILL."""
+    """The signals that stop one worker: SIGUSR1 for ``FINISH`` or SIGQUIT for ``HAND_BACK``, then SIGABRT and SIGKILL."""
 
     def __init__(self, drain_s: float) -> None:
         self.ending = Ending.NONE
@@ -36,7 +36,7 @@ class SignalEscalation:
         self._steps: list[tuple[float, Signals]] = []
 
     def begin(self, ending: Ending, now: float) -> None:
-        """Schedule the signals for ``ending``, unless the same or a more forceful ending has already begun."""
+        """Replace the planned signals by those of ``ending``, unless the same or a more forceful ending has begun."""
         if ending <= self.ending:
             return
         self.ending = ending
@@ -86,7 +86,7 @@ class SilenceTimer:
 
 
 class RestartBackoff:
-    """The restart backoff of one slot. ``next_at`` is the earliest time for the next start."""
+    """The pauses between a worker and its successors. ``next_at`` is the earliest time for the next start."""
 
     def __init__(self) -> None:
         self.next_at = -math.inf

@@ -1,4 +1,7 @@
-"""Start one worker process in its own session, with a pipe for its heartbeats, and clean up after it exits."""
+"""Start one worker process in its own session, with a pipe for its heartbeats, and clean up after it exits.
+
+If the supervisor itself is killed, the *guard*, a process of :mod:`raftq.supervisor.orphan_guard`, kills the worker.
+"""
 
 import os
 import signal
@@ -46,6 +49,7 @@ class WorkerProcess:
             os.close(write_end)
         orphan_guard.guard(self.pid, send_sigterm=False)  # a worker notices the broken pipe itself
         self._exit_code: int | None = None
+        # Set once the worker has exited: when the processes that it has left behind get SIGKILL.
         self._kill_at: float | None = None
 
     def beats(self) -> bytes:

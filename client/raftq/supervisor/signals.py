@@ -88,7 +88,7 @@ class SignalledSupervisor:
             if now < self._ignore_stop_until:  # the same request has arrived twice
                 return
             self._ignore_stop_until = now + SAME_REQUEST_S
-            if self._is_stop_requested:  # a second request to stop ends the drain
+            if self._is_stop_requested:  # a second request to stop releases the running tasks
                 ending = Ending.HAND_BACK
         self._is_stop_requested = self._is_stop_requested or action == "stop"
         # The action is "stop" or "replace". If both were requested, in either order, "stop" wins.
@@ -99,7 +99,7 @@ class SignalledSupervisor:
 class SignalledWorker:
     """Runs a worker without a supervisor, and handles the same signals as a supervisor does."""
 
-    has_supervisor: Final = False
+    has_supervisor: Final = False  # as in ``SupervisedWorker``
 
     def __init__(self) -> None:
         self._folder = working_folder()  # saved now, because a job may change directory
@@ -176,8 +176,8 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
 def reexec(folder: str) -> NoReturn:
     """Replace this program by a new run of its command line (``execv``).
 
-    Signals other than SIGTERM and SIGINT are blocked first, so that they stay pending until the new program handles
-    them.
+    The signals of ``raftq work`` are blocked first, so that they stay pending until the new program handles them.
+    SIGTERM and SIGINT are left as they are, which under :func:`supervise` is blocked too.
     """
     change_folder(folder)
     atexit._run_exitfuncs()  # noqa: SLF001 - execv would skip the exit hooks

@@ -1,8 +1,9 @@
 """Keep a given number of worker processes running: replace those that exit, and kill those that are frozen.
 
 Each worker writes a *heartbeat* to a pipe once a second. The supervisor has N *slots* (:class:`Slot`). Each slot holds
-one worker that claims tasks, and at most one predecessor that *drains*: it claims no more tasks, but finishes its last
-ones. ``processes`` starts the processes, and ``signals`` runs the main loop.
+one worker that claims tasks, and at most one predecessor that is *leaving*: it claims no more tasks, but finishes
+its last ones. During a restart, the predecessor is first *outdated*: it goes on claiming until its successor does.
+``processes`` starts the processes, and ``signals`` runs the main loop.
 """
 
 import logging
@@ -85,8 +86,9 @@ class WatchedWorker:
         self._send_due_signals(now)
 
     def has_failed(self, code: int) -> bool:
-        """Return whether the exit code is a failure: not 0, unless the worker was asked to stop and did not freeze."""
-        return code != 0 and self._escalation.ending not in {Ending.FINISH, Ending.HAND_BACK}
+        """Return whether the worker has failed. If it was asked to stop, any exit code is fine."""
+        was_asked_to_stop = self._escalation.ending in {Ending.FINISH, Ending.HAND_BACK}
+        return code != 0 and not was_asked_to_stop
 
     def _send_due_signals(self, now: float) -> None:
         for number in self._escalation.pop_due(now):
@@ -96,7 +98,7 @@ class WatchedWorker:
 
 
 class Slot:
-    """One of the N slots. It holds the worker that claims tasks, and possibly its draining predecessor."""
+    """One of the N slots. It holds the worker that claims tasks, and possibly its predecessor."""
 
     def __init__(self) -> None:
         self.workers: list[WatchedWorker] = []
@@ -118,7 +120,7 @@ class Slot:
             self.outdated.stop(Ending.FINISH, now)
             self.outdated = None
 
-    def on_exit(self, worker: WatchedWorker, code: int, now: float) -> None:
+    def plan_successor(self, worker: WatchedWorker, code: int, now: float) -> None:
         """Schedule the replacement of a worker that has exited, and log the exit if it was a failure."""
         has_failed = worker.has_failed(code)
         lived_s = now - worker.started_at
@@ -228,4 +230,4 @@ class Supervisor:
             self.exit_code = code
             self.stop(Ending.HAND_BACK, now)
         elif not self._is_stopping:
-            slot.on_exit(worker, code, now)
+            slot.plan_successor(worker, code, now)

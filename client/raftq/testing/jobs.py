@@ -20,9 +20,10 @@ from raftq.worker.worker import Worker
 from raftq_cluster.core.tables.rate_tokens import WAKE_MS
 
 JOBS_TIMEOUT_S: Final = 10.0  # how long advance() waits for running jobs, in real time
-PAUSE_S: Final = 0.001  # between checks of the queues, from the second on: most jobs need none
-# Event loop iterations between two checks of the queues. Most jobs have ended by then.
-TURNS: Final = 40
+PAUSE_S: Final = (
+    0.001  # between two checks of the queues, except after the first, when most jobs end at once
+)
+LOOP_TURNS_PER_CHECK: Final = 40  # most jobs have ended by then
 # Limits the wait for a job's result outside of advance(), in real time, because no job runs then.
 PATIENCE_S: Final = 1.0
 
@@ -111,7 +112,7 @@ class AppInMemory:
             try:
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)
-                while (next_ms := self.queue.next_arrival_ms() or until_ms) < until_ms:
+                while (next_ms := self.queue.next_arrival_ms()) and next_ms < until_ms:
                     clock.jump(next_ms - clock.time_ms())
                     await self._wait_until_idle(client, worker)
                 clock.jump(until_ms - clock.time_ms())
@@ -134,7 +135,7 @@ class AppInMemory:
                 pause_s = 0.0
                 while await busy_queues():
                     await asyncio.sleep(pause_s)
-                    await settle(TURNS)
+                    await settle(LOOP_TURNS_PER_CHECK)
                     pause_s = PAUSE_S
         except TimeoutError:
             names = ", ".join(await busy_queues())

@@ -1,7 +1,7 @@
 """A cluster in memory: real clients that call a node in this process.
 
-Requests and answers are encoded and checked as for a real node, so what works here can also be sent. Any number of
-clients, threads and event loops can use it.
+``Node`` encodes and checks each request, and ``_MemoryTransport`` each answer, so what works here can also be sent to a
+real node. Any number of clients, threads and event loops can use it.
 """
 
 from collections import deque

@@ -24,7 +24,8 @@ from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.service import queue_gc
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal, refusal_of_document
-from raftq_cluster.service.verbs import VERBS, Result, call
+from raftq_cluster.service.verbs import VERBS, Result
+from raftq_cluster.service.verbs import call as call_verb
 
 T = TypeVar("T")
 
@@ -59,7 +60,7 @@ class Node:
         try:
             # Validate and copy the document, as a server does when it parses a request.
             checked = decode(encode(document, "json"), type(document), "json")
-            return await self._run(call(self._service, VERBS[verb], checked, "json"))
+            return await self._run(call_verb(self._service, VERBS[verb], checked, "json"))
         except MalformedError as error:
             raise error_of(refusal_of_document(error).problem()) from error
         except Refusal as refusal:
@@ -100,7 +101,7 @@ class Node:
         now_s = self._clock.monotonic()
         if now_s - self._swept_s >= queue_gc.PAUSE_S:
             self._swept_s = now_s
-            NodeTask(self._loop, self._service.collector.sweep())
+            NodeTask(self._loop, self._service.collector.sweep())  # schedules itself
             self._run_until_idle()
 
     async def _wait(self, task: NodeTask[Any]) -> None:

@@ -23,9 +23,9 @@ def raftq_jobs() -> Iterator[Callable[..., AppInMemory]]:
 
     Call it with the arguments of ``AppInMemory``: ``jobs = raftq_jobs(app)``, and then ``jobs.advance("3d")``.
     """
-
-    def enter(*apps: Any, **options: Any) -> AppInMemory:
-        return stack.enter_context(AppInMemory(*apps, **options))
-
     with ExitStack() as stack:
+
+        def enter(*apps: Any, **options: Any) -> AppInMemory:
+            return stack.enter_context(AppInMemory(*apps, **options))
+
         yield enter

@@ -53,12 +53,12 @@ def test_nobody_answers_in_time(jobs):
 def test_an_answer_that_comes_just_as_the_time_ends_is_not_lost(jobs, monkeypatch):
     close = questions.close
 
-    async def close_too_late(client, question, id_, answered):
+    async def close_too_late(client, question, id_, queue):
         monkeypatch.setattr(questions, "close", close)
         if question is not None:
             await client.delete(question)
-        await client.put(answered, {questions.ANSWER: "yes"}, id=id_)
-        return await close(client, None, id_, answered)
+        await client.put(queue, {questions.ANSWER: "yes"}, id=id_)
+        return await close(client, None, id_, queue)
 
     monkeypatch.setattr(questions, "close", close_too_late)
     job = order.enqueue(7)

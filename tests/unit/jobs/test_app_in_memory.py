@@ -284,5 +284,5 @@ def test_an_app_that_had_no_client_has_none_afterwards():
     with AppInMemory(other) as tested:
         pass
     with tested.queue.client() as client:
-        other.follow(client)
+        other.adopt_client(client)
         assert other.client is client
