@@ -76,6 +76,7 @@ class TaskPages:
 
     def __init__(self) -> None:
         self._cache: dict[_Listing, _CachedListing] = {}
+        self._timers: dict[_Listing, asyncio.TimerHandle] = {}  # each evicts one cached listing
 
     async def answer(self, machine: Machine, question: Question, now_ms: int) -> Any:
         """Answer a query or a page request from the current state."""
@@ -95,15 +96,17 @@ class TaskPages:
         return _next_page(question, cached, cursor)
 
     def _add_to_cache(self, listing: _Listing, cached: _CachedListing) -> None:
-        self._cache.pop(listing, None)
+        self._evict(listing)
         if len(self._cache) == CACHED_LISTINGS_MAX:
-            del self._cache[next(iter(self._cache))]
+            self._evict(next(iter(self._cache)))
         self._cache[listing] = cached
-        asyncio.get_running_loop().call_later(CACHE_LIFETIME_S, self._evict, listing, cached)
+        loop = asyncio.get_running_loop()
+        self._timers[listing] = loop.call_later(CACHE_LIFETIME_S, self._evict, listing)
 
-    def _evict(self, listing: _Listing, cached: _CachedListing) -> None:
-        if self._cache.get(listing) is cached:
+    def _evict(self, listing: _Listing) -> None:
+        if listing in self._cache:
             del self._cache[listing]
+            self._timers.pop(listing).cancel()
 
 
 async def _run_in_steps(steps: Generator[None, None, Any]) -> Any:
