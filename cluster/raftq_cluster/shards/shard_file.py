@@ -25,7 +25,8 @@ SHARDS_MAX: Final = 32
 SECRET_BYTES_MIN: Final = 16  # shorter ones can be guessed
 NAMES_MAX: Final = 100_000  # the size of the cache that maps names to shards
 _WORD: Final = re.compile(r"[^/*\s]+")
-_ADDRESS: Final = re.compile(r"\S+:[1-9][0-9]{0,4}")
+_ADDRESS: Final = re.compile(r"\S+:(?P<port>[1-9][0-9]{0,4})")
+_PORT_MAX: Final = 65_535
 
 
 class Shard(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -126,11 +127,16 @@ def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[st
     for word in filterfalse(_WORD.fullmatch, owners):
         yield f"{word!r} is not the first word of a name, such as mail"
     for name, shard in shards.items():
-        for address in filterfalse(_ADDRESS.fullmatch, shard.nodes):
+        for address in filterfalse(_is_address, shard.nodes):
             yield f"{address!r}, of the shard {name}, is not HOST:PORT"
         for word, old in shard.was.items():
             if word not in shard.words or old == name or old not in shards:
                 yield f"the shard {name} cannot have taken the word {word!r} from {old!r}"
+
+
+def _is_address(text: str) -> bool:
+    match = _ADDRESS.fullmatch(text)
+    return match is not None and int(match["port"]) <= _PORT_MAX
 
 
 def _first_word(name: str) -> str:

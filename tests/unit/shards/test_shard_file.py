@@ -53,6 +53,7 @@ def test_a_word_that_has_moved_is_looked_for_in_both_shards(tmp_path):
         (TEXT + '[more]\nnodes = ["h:1"]\n', "exactly one shard must have no words"),
         (TEXT + '[more]\nnodes = ["h:1"]\nwords = ["sms"]\n', "several shards have the word sms"),
         (TEXT + '[more]\nnodes = ["h"]\nwords = ["x"]\n', "'h', of the shard more, is not HOST:"),
+        (TEXT.replace("mail:1", "mail:65536"), "'mail:65536', of the shard mail, is not HOST:"),
         (TEXT + '[more]\nnodes = []\nwords = ["x"]\n', "the shard more has no nodes"),
         (TEXT + 'was = { sms = "none" }\n', "mail cannot have taken the word 'sms' from 'none'"),
         (TEXT + "word = 1\n", "unknown field `word`"),
