@@ -183,7 +183,8 @@ def check_name(schema: str) -> None:
     """
     if not SCHEMA_NAME.fullmatch(schema):
         raise StartError(
-            f"--postgres-schema: {schema!r} must consist of lowercase letters, digits and underscores"
+            f"--postgres-schema: {schema!r} must consist of 1 to 63 lowercase letters, digits and underscores,"
+            " and must not begin with a digit"
         )
 
 
