@@ -34,7 +34,7 @@ class ShardConnection(asyncio.Protocol):
 
     A malformed frame aborts the connection, also if ``on_frame`` finds it so and raises one of ``_MALFORMED``.
     ``is_server`` is true on the serving side, which stops reading requests while the other side does not read the
-    responses. That time counts as silence.
+    responses. Nothing is received then, so a peer that does not read for five seconds is disconnected.
     """
 
     def __init__(

@@ -40,9 +40,7 @@ _log = structlog.get_logger(__name__)
 
 class _Request(NamedTuple):
     connection: ShardConnection
-    sink: (
-        Sink  # gets the results: the outcomes of operations, or the answer or ``Refusal`` of a read
-    )
+    sink: Sink  # gets the results: outcomes of operations, or the answer or ``Refusal`` of a read
     size: int  # the number of results
     waits: bool  # whether it is a long poll, which can take minutes
     results: list[Any]  # those received so far
@@ -60,8 +58,8 @@ class Link:
         self._stopping_address = ""  # the address of a node that has announced that it is stopping
         self._address = ""  # the address of the node to which requests go
         self._current: ShardConnection | None = None
-        # ``_current`` takes new requests. Earlier connections stay here, because replies may follow, until they close
-        # themselves for lack of input.
+        # ``_current`` takes new requests. Earlier connections stay here, because replies may follow, until they time
+        # out: only ``_current`` carries heartbeats.
         self._connections: set[ShardConnection] = set()
         self._numbers = count(1)  # request numbers, which the replies repeat
         self._pending: dict[int, _Request] = {}
@@ -213,7 +211,7 @@ class Link:
         return cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
-        """Release the tasks that were claimed for a caller that is gone, or pass on its wake-up."""
+        """Release the tasks that were claimed for a caller that is gone, or, for ``WOKEN``, wake the next waiter."""
         if outcome == WOKEN and self._current is not None:
             self._current.send(0, wire.WAKE, encode_segment([claim]))
         elif release := release_operations(claim, outcome, wire.FORMAT_MIN):
@@ -243,7 +241,7 @@ class Link:
             raise
         if isinstance(result, Refusal):
             raise result
-        # The other node answers every cancelled request with an empty claim.
+        # If ``end_waits`` has cancelled the request, the other node answers with an empty claim.
         if isinstance(result, NotDone | Claimed):
             why = getattr(result, "detail", f"the shard {self._name} has not answered")
             raise Refusal("unavailable", why)  # never unknown, because a read changes nothing

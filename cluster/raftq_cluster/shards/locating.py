@@ -1,11 +1,15 @@
-"""Find the *home* of an operation: the one shard that must execute it. Refuse an operation that would need two.
+"""Find the *home* of an operation: the shard that must execute it. Refuse an operation that would need two.
 
-A queue or namespace belongs to the shard that owns the first word of its name (see ``shard_file``). So does a job with
-a key, because its id contains its queue. Any other task is looked for in a cache of the tasks of other shards, then in
-this node's state, and then in all shards. Tasks of this shard are not cached, so that they cost almost nothing extra.
+The home of a queue or namespace follows from its name (see ``shard_file``). But a request to change a task names only
+an id. The locator finds that task in the first of these ways that succeeds:
 
-``Locator.homes`` is the fast path, which asks no other shard. If it returns "", the router takes the slow path,
-``find_home``. While a word *moves* to another shard, its queues have two possible homes, and always take the slow path.
+1. The id can contain the queue. A job that was enqueued with a key has such an id: ``/shop/send_mail:welcome-7``.
+2. The cache ``seen`` has the tasks that other shards have returned to this node, for example for a claim.
+3. This node's state has the tasks of its own shard, so these need no cache.
+4. All shards are asked.
+
+``Locator.homes`` is the fast path, which stops before step 4. If it finds no home, the router calls ``find_home``. While
+a word *moves* to another shard (see ``moving``), its queues have two possible homes, and only ``find_home`` chooses.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -47,10 +51,10 @@ class Locator:
         self.seen: dict[str, str] = {}  # id of a task -> the other shard where it was seen last
         self._own, self._file, self._shard = own, file, shard
 
-    # --- without asking other shards; "" means unknown, moving or several shards ------------------
+    # --- the fast path ----------------------------------------------------------------------------
 
     def homes(self, operations: Iterable[Any]) -> list[str]:
-        """Return the shard of each operation."""
+        """Return the home of each operation, or "" if it names an unknown task, a moving queue or several shards."""
         homes = []
         for operation in operations:
             kind = operation[0]
@@ -81,17 +85,18 @@ class Locator:
     def home_to_change(self, id_: str) -> str:
         """Return the shard of a task that is to be changed, or "" if all shards must be asked.
 
-        Two shards may have the same id. So a task of this shard counts as the right one only if it was ever claimed,
-        which is the usual case of a worker that finishes its task. ``task_claims`` counts a task's claims, and is None
-        if this shard has no such task.
+        Clients choose ids, so another shard can have a different task with the same id. Only asking all shards reveals
+        that, which is too slow for the usual case: a worker finishes the task that it has claimed. So the locator
+        assumes that this is the case if it has seen the task in another shard, or if the task here was ever claimed.
         """
-        if ":" in id_ and (queue := _queue_of_key(id_)):  # the first test saves a call
+        if ":" in id_ and (queue := _queue_in(id_)):  # the first test saves a call
             return self._file.home(queue)
+        # ``task_claims`` is how often this shard's task was claimed, or None if there is no such task.
         return self.seen.get(id_) or (self._file.own if self._own.task_claims(id_) else "")
 
     def home_to_read(self, id_: str) -> str:
-        """Like ``home_to_change``, but a task of this shard need not have been claimed."""
-        exists_here = not _queue_of_key(id_) and self._own.task_claims(id_) is not None
+        """Like ``home_to_change``, but any task of this shard counts, because reading the wrong one changes nothing."""
+        exists_here = not _queue_in(id_) and self._own.task_claims(id_) is not None
         return self.home_to_change(id_) or (self._file.own if exists_here else "")
 
     def remember(self, home: str, outcomes: Sequence[Any]) -> None:
@@ -107,50 +112,60 @@ class Locator:
             if len(self.seen) > SEEN_MAX:
                 self.seen = dict(islice(self.seen.items(), SEEN_MAX // 2, None))
 
-    # --- asking other shards if necessary ---------------------------------------------------------
+    # --- the slow path ----------------------------------------------------------------------------
 
     async def locate(self, to_change: Collection[str], awaited: Collection[str] = ()) -> Located:
-        """Find tasks by their ids. Raises a ``Refusal`` if two shards have an id, or a needed shard is unavailable."""
+        """Find the tasks that an operation changes, and those that it makes other tasks wait for (``after``).
+
+        Without ``awaited``, shards that cannot answer are skipped, and the others may answer from a stale state. With
+        it, every shard must give a current answer, because a task would start early if an awaited one were overlooked.
+
+        Raises:
+            Refusal: two shards have the same id, or a shard whose answer is needed is unavailable.
+        """
         known = {id_: self.home_to_read(id_) for id_ in awaited}
         known |= {id_: self.home_to_change(id_) for id_ in to_change}
         homes = {id_: home for id_, home in known.items() if home}
-        ids = tuple(id_ for id_ in known if id_ not in homes)
-        if not ids:
+        sought = tuple(id_ for id_ in known if id_ not in homes)
+        if not sought:
             return Located(homes, set())
-        # Awaited tasks need a current answer from every shard, because a task would start early if one were overlooked.
-        # Tasks to change do not, because the router tries every shard before it reports a task as missing.
-        is_lenient = not awaited
-        query = queries.Tasks("", "", ids, len(ids), omit_values=True)
+        query = queries.Tasks("", "", sought, len(sought), omit_values=True)
         reads = {
-            home: self._shard(home).read(query, stale=is_lenient) for home in self._file.shards
+            name: self._shard(name).read(query, stale=not awaited) for name in self._file.shards
         }
-        answers = await answers_of(reads, is_partial=is_lenient)
-        for home, answer in answers.items():
+        answers = await answers_of(reads, is_partial=not awaited)
+        for shard, answer in answers.items():
             for id_, *_ in answer.value:
-                other = homes.get(id_)
-                homes[id_] = self._choose(id_, id_ in to_change, other, home) if other else home
-        return Located(homes, set() if len(answers) == len(reads) else ids - homes.keys())
+                if id_ in homes:
+                    homes[id_] = self._choose(id_, homes[id_], shard, will_change=id_ in to_change)
+                else:
+                    homes[id_] = shard
+        all_answered = len(answers) == len(reads)
+        return Located(homes, set() if all_answered else set(sought).difference(homes))
 
-    def _choose(self, id_: str, will_change: bool, first: str, second: str) -> str:
-        """Return which of two shards with the same id is meant, or refuse the request."""
-        if _queue_of_key(
-            id_
-        ):  # while a word moves, both its shards can have a job with the same key
-            if id_ in self.seen:
-                meant = self.seen[id_]
-            elif will_change and not self._own.task_claims(id_):
-                meant = ""  # do not guess, because changing the wrong job would do harm
-            else:
-                meant = self._file.own
-            if meant in (first, second):
-                return meant
+    def _choose(self, id_: str, first: str, second: str, *, will_change: bool) -> str:
+        """Return which of two shards that have the same id is meant, or refuse the request.
+
+        An id that contains its queue can rightly be in both shards while that queue moves. Then the guess is that of
+        ``home_to_change``, or of ``home_to_read`` if the task is only awaited. Any other id is the client's mistake.
+        """
+        if _queue_in(id_):
+            can_be_own = not will_change or self._own.task_claims(id_)
+            guess = self.seen.get(id_) or (self._file.own if can_be_own else "")
+            if guess in (first, second):
+                return guess
         why = f"the shards {first} and {second} both have a task {id_}"
         raise Refusal("invalid", f"{why}: choose ids that are unique in all shards")
 
     async def find_home(self, operation: Any) -> str:
-        """Return the shard of an operation, or "" if its tasks are gone or undecided. Refuse it if it needs two."""
-        parts, awaited = list(parts_of(operation)), awaited_by(operation)
-        inserted = {part.id: part.owners(self._file) for part in parts if part.insert is not None}
+        """Return the home of an atomic operation. Raises a ``Refusal`` if it needs two shards, or as ``locate`` does.
+
+        Return "" if nothing that it names was found, or if one of its tasks may be in a shard that did not answer. The
+        router then tries the operation in each shard.
+        """
+        parts, awaited = parts_of(operation), awaited_by(operation)
+        inserts = [part for part in parts if part.insert_position is not None]
+        inserted = {part.id: part.owners(self._file) for part in inserts}
         to_change = {part.id for part in parts if not part.name}
         homes, undecided = await self.locate(to_change - inserted.keys(), awaited - inserted.keys())
         # The shards that can execute each part: two while its word moves. Tasks that do not exist are left out.
@@ -181,8 +196,8 @@ def common_home(homes: Iterable[str]) -> str:
     return different.pop() if len(different) == 1 else ""
 
 
-def _queue_of_key(id_: str) -> str:
-    """Return the queue in the id of a job with a key; "" for any other id."""
+def _queue_in(id_: str) -> str:
+    """Return the queue that an id contains, or "": ``/shop/send_mail`` for ``/shop/send_mail:welcome-7``."""
     return next(queues_in(id_), "")
 
 
@@ -204,7 +219,9 @@ def _refuse_parts_elsewhere(home: str, shards_of: Mapping[Part, Sequence[str]]) 
     part, other = elsewhere[0]
     what = part.name or f"the task {part.id}"
     why = f"one request changes one shard, and {what} is in the shard {other}, the rest in {home}: send two requests"
-    inserts = [(part.insert, part.id) for part, _ in elsewhere if part.insert is not None]
+    inserts = [
+        (part.insert_position, part.id) for part, _ in elsewhere if part.insert_position is not None
+    ]
     if len(inserts) < len(elsewhere):
         raise Refusal("invalid", why)
     failed = [out.FailedPart(out.INSERT, position, id_, out.SHARD) for position, id_ in inserts]

@@ -1,4 +1,4 @@
-"""Move queues to another shard while they are used: prevent duplicate inserts, copy settings, find leftovers.
+"""Move queues to another shard while they are used: prevent duplicate inserts, copy settings, find what is left behind.
 
 A *word*, the first segment of a queue's name, is moving while the shards file names its old shard under ``was``. Claims
 then go to both shards, and new tasks to the new one. But a client can retry an insert that the old shard has already
@@ -8,11 +8,11 @@ So a node first *closes* the insert in the old shard: it sends the request there
 If the old shard knows the idempotency key, it returns its stored answer. Otherwise it stores the refusal under that
 key, and so can never execute this insert. Only then does the node send the insert to the new shard.
 
-Two things stay in the old shard for as long as the word is moving: all docs, and the tasks that have integer ids.
-
-The router calls ``copy_settings`` and ``find_stray`` periodically, and warns the operator of a stray.
+Docs, and tasks with integer ids, stay in the old shard while the word moves, because two shards cannot share them (see
+``Part.is_pinned``).
 """
 
+import asyncio
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -20,10 +20,13 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import INSERT, STORE_FULL, Outcome, Refused
 from raftq_cluster.service.facade import Service
+from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.shards.link import Link
 from raftq_cluster.shards.parts import with_field
 from raftq_cluster.shards.shard_file import ShardFile
 
+UPKEEP_S: Final = 60.0  # between two rounds of ``Upkeep``
+RETRY_S: Final = 1.0  # the pause after a round that has failed
 NAMES_MAX: Final = 10_000  # the most queues, and the most namespaces, that one check reads
 _MISSING_TASK: Final = op.Target(" ", 0)  # no task has this id, because ids have no spaces
 
@@ -47,9 +50,42 @@ def answer_from_old_shard(outcome: Outcome) -> Outcome | None:
         return outcome._replace(failed=collisions)
     if outcome.code == STORE_FULL:
         # The old shard does not know the key, and has no room for keys. So the insert is not closed, but the old shard
-        # refuses it too for as long as that lasts.
+        # refuses it too while it is full. If it gets room, a retry through a node with the old file can be a duplicate.
         return None
     return None if is_closed(outcome) else outcome
+
+
+class Upkeep:
+    """Periodically copies the settings of queues that move to this shard, and looks for data that a move left here."""
+
+    def __init__(self, service: Service, file: ShardFile, links: Mapping[str, Link]) -> None:
+        self._service, self._file, self._links = service, file, links
+        self._stray = ""  # the last result of ``find_stray``
+        self._task: asyncio.Task[None] | None = None
+
+    def restart(self) -> None:
+        """Begin a round now."""
+        self.stop()
+        self._task = asyncio.create_task(self._run())
+
+    def stop(self) -> None:
+        """Run no more rounds."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def warnings(self) -> list[str]:
+        """Return a warning if this shard has data that belongs to another."""
+        why = f"is still in the shard {self._file.own} and belongs to another, so nobody gets its tasks or docs"
+        return [f"{self._stray} {why}"] if self._stray else []
+
+    async def _run(self) -> None:
+        while True:
+            try:
+                self._stray = await find_stray(self._service, self._file)
+                await copy_settings(self._service, self._file, self._links)
+                await asyncio.sleep(UPKEEP_S)
+            except Refusal:
+                await asyncio.sleep(RETRY_S)
 
 
 async def find_stray(service: Service, file: ShardFile) -> str:

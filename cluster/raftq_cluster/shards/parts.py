@@ -1,15 +1,20 @@
-"""Read and replace the fields of an operation by which it is routed. Pure.
+"""Say which queues, namespaces and tasks an operation names, because they decide its shard. Pure.
 
-Here, a *part* of an operation is a queue, namespace or task that it names.
+Here, each of them is a *part* of the operation. For example, a modification that deletes the task ``t1`` and inserts
+``t2`` into ``/mail`` has the parts ``Part("", "t1")`` and ``Part("/mail", "t2", insert_position=0)``.
+
+An operation that another shard has forwarded can be a plain tuple, whose first item is its kind. So the functions that
+read an operation put it into its class first, as in ``op.Claim(*inner)``.
 """
 
-from collections.abc import Iterator
 from itertools import chain, starmap
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.dialect_operations import SETTLE
+from raftq_cluster.core.dialect_operations import SETTLE, Settle
 from raftq_cluster.shards.shard_file import ShardFile
+
+_MODIFY_FIELDS: Final = len(op.Modify._fields)  # a ``Transact`` begins with the same fields
 
 
 class Part(NamedTuple):
@@ -17,45 +22,64 @@ class Part(NamedTuple):
 
     name: str  # a queue or namespace; "" if the part is a task that is named only by its id
     id: str = ""  # of the task
-    # Whether it stays in the old shard while its word moves to another (see ``moving``). That is true of docs, and of
-    # tasks with integer ids, which are inserted and claimed with ``serial``.
+    # Whether it stays in the old shard while its word moves (see ``moving``), because two shards cannot share it. Docs
+    # with one key have one version and lease. Integer ids (``serial``) come from one counter for each queue.
     is_pinned: bool = False
-    insert: int | None = None  # for an insert, its position in the request
+    insert_position: int | None = None  # among the inserts of the request; None for other parts
 
     def owners(self, file: ShardFile) -> tuple[str, ...]:
         """Return the shards that can execute this part, which must have a name."""
         return (file.old_owner(self.name),) if self.is_pinned else file.owners(self.name)
 
 
-def parts_of(operation: Any) -> Iterator[Part]:
-    """Yield the parts that decide the shard of a claim, a modification or the like. A renewal has none."""
-    # [0] is the kind. An operation that another shard has sent inside a wrapper is a plain tuple. Only claims and
-    # ``Settle`` are never wrapped, so that their fields always have names.
+def parts_of(operation: Any) -> list[Part]:
+    """Return the parts of a claim, a modification or the like. ``locating`` chooses the shard by the first one.
+
+    Other kinds give [], because the router has rules of their own for them: it divides a renewal by the ids of its
+    tasks, for example.
+    """
     inner = op.unwrap(operation)
-    if inner[0] == op.CLAIM:
-        yield from (Part(queue, is_pinned=inner.serial) for queue in inner.queues)
-    elif inner[0] == SETTLE:  # completes, renews or releases a task by its integer id
-        yield Part(inner.queue, is_pinned=True)
-    elif inner[0] == op.CLAIM_DOCS:
-        claim = op.ClaimDocs(*inner)
-        yield from (Part(namespace, is_pinned=True) for namespace, *_ in claim.sets)
-        if task_id := claim.task[0]:
-            yield Part("", task_id)
-    elif inner[0] in (op.MODIFY, op.TRANSACT):
-        inserts, changes, deletes, depends = inner[4:8]
-        yield from (Part("", id_) for id_, *_ in (*changes, *deletes, *depends))
-        yield from (Part(new_queue, id_) for id_, _, new_queue, *_ in changes if new_queue)
-        docs: Any = op.Transact(*inner).docs if inner[0] == op.TRANSACT else ()
-        yield from (Part(namespace, is_pinned=True) for namespace, *_ in chain(*docs))
-        for position, insert in enumerate(starmap(op.Insert, inserts)):
-            yield Part(insert.queue, insert.id, is_pinned=insert.serial, insert=position)
+    match inner[0]:
+        case op.MODIFY:
+            return _modification_parts(op.Modify(*inner), [])
+        case op.TRANSACT:
+            docs: Any = chain(
+                *op.Transact(*inner).docs
+            )  # their inserts, changes, deletes and so on
+            namespaces = [namespace for namespace, *_ in docs]
+            return _modification_parts(op.Modify(*inner[:_MODIFY_FIELDS]), namespaces)
+        case op.CLAIM:
+            claim = op.Claim(*inner)
+            return [Part(queue, is_pinned=claim.serial) for queue in claim.queues]
+        case op.CLAIM_DOCS:
+            doc_claim = op.ClaimDocs(*inner)
+            parts = [Part(namespace, is_pinned=True) for namespace, *_ in doc_claim.sets]
+            task_id, _version, _queue = doc_claim.task  # the task whose lease the docs share
+            return [*parts, Part("", task_id)] if task_id else parts
+        case kind if kind == SETTLE:  # completes, renews or releases a task by its integer id
+            return [Part(Settle(*inner).queue, is_pinned=True)]
+        case _:
+            return []
+
+
+def _modification_parts(modify: op.Modify, namespaces: list[str]) -> list[Part]:
+    """Return the existing tasks first, because their shard is fixed. An insert into a moving queue has a choice."""
+    changes: Any = modify.changes
+    parts = [Part("", id_) for id_, *_ in (*changes, *modify.deletes, *modify.depends)]
+    parts += [Part(new_queue, id_) for id_, _version, new_queue, *_ in changes if new_queue]
+    parts += [Part(namespace, is_pinned=True) for namespace in namespaces]
+    for position, insert in enumerate(starmap(op.Insert, modify.inserts)):
+        parts.append(
+            Part(insert.queue, insert.id, is_pinned=insert.serial, insert_position=position)
+        )
+    return parts
 
 
 def awaited_by(operation: Any) -> set[str]:
     """Return the ids of the tasks that the operation's tasks wait for (``after``)."""
     inner = op.unwrap(operation)
     links = op.Transact(*inner).links if inner[0] == op.TRANSACT else ()
-    return {id_ for _, ids in links for id_ in ids}
+    return {id_ for _position, ids in links for id_ in ids}
 
 
 def pattern_of(operation: Any) -> str:
@@ -66,9 +90,10 @@ def pattern_of(operation: Any) -> str:
 
 
 def with_field(operation: Any, **field: Any) -> Any:
-    """Return a copy of an operation with a field replaced, inside the wrapper with the client's rights, if any."""
-    if isinstance(
-        operation, op.Restricted
-    ):  # the other wrapper, ``WhenFull``, is added after routing
+    """Return a copy of an operation with a field replaced, inside the wrapper with the client's rights, if any.
+
+    This is only for the operations of this node's own clients, which are never plain tuples.
+    """
+    if isinstance(operation, op.Restricted):
         return operation._replace(operation=with_field(operation.operation, **field))
     return operation._replace(**field)

@@ -1,19 +1,18 @@
-"""Execute each operation in its *home*, the shard that ``locating`` finds for it.
+"""Send each operation to its *home*, the shard that must execute it.
 
-One shard executes an operation as a whole. The exceptions are claims, renewals, settings and deletions of idempotency
-keys: their parts are independent, so they are divided among the shards.
+The router reaches this node's shard through its ``Service``, and each other shard through a ``Link``. It keeps one link
+for each shard in the shards file.
 
-While a queue moves to another shard, an insert is first *closed* in the old shard, so that this shard can never execute
-it too. ``moving`` explains how.
+Usually ``locating`` knows the home at once, and ``submit`` only passes the operation on. That is the *fast path*. Any
+other operation takes the *slow path*, ``_execute``, in an asyncio task of its own. There the router can ask other shards
+where a task is, and can give one operation to several shards (see ``fan_out``).
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Collection, Coroutine, Sequence
 from functools import partial
-from itertools import starmap
-from random import Random
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import structlog
 
@@ -21,25 +20,20 @@ from raftq_cluster.backends.api import UNKNOWN, Sink
 from raftq_cluster.backends.raft.proposals.proposals import JoiningSink
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import outcomes as out
-from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome, Refused, Renewed
+from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.waiters import found_nothing
-from raftq_cluster.shards import moving
-from raftq_cluster.shards.gathering import in_order_of
+from raftq_cluster.shards import fan_out, moving
+from raftq_cluster.shards.fan_out import IndexedOutcome
 from raftq_cluster.shards.link import Connect, Link
 from raftq_cluster.shards.locating import Locator, common_home
-from raftq_cluster.shards.parts import parts_of, pattern_of, with_field
+from raftq_cluster.shards.parts import parts_of, pattern_of
 from raftq_cluster.shards.shard_file import ShardFile
 from raftq_cluster.shards.wire import outcome_of
 
-CHECK_S: Final = 60.0  # between two rounds of ``_keep_tidying``
-RETRY_S: Final = 1.0  # the pause after a round that has failed
-# The outcome for a client that retries a closed insert in the old shard. The new shard may have executed the insert.
+# The outcome of an insert that reaches the old shard of a moving queue after an earlier attempt was *closed* there, that
+# is, barred from that shard (see ``moving``). The outcome is unknown, because the new shard may have executed the insert.
 MOVED: Final = NotDone(UNKNOWN, "this queue moves to another shard: ask again")
-
-IndexedOutcome: TypeAlias = tuple[int, Outcome]
 
 _log = structlog.get_logger(__name__)
 
@@ -59,11 +53,12 @@ class Router:
         self._connect = connect
         self.links: dict[str, Link] = {}
         self.locator = Locator(own, file, self.shard)
-        self._stray = ""  # a queue or namespace in this shard that belongs to another
+        self._upkeep = moving.Upkeep(own, file, self.links)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._checking = asyncio.Future[None]()  # ``_apply_file`` replaces it with a task
         file.on_change = self._apply_file
         self._apply_file()
+
+    # --- the shards -------------------------------------------------------------------------------
 
     def _apply_file(self) -> None:
         for name in self.file.shards.keys() - self.links.keys() - {self.file.own}:
@@ -71,23 +66,20 @@ class Router:
         self.locator.seen.clear()
         # A queue may have moved to another shard. End the waiting claims, so that their clients retry and wait there.
         self.end_waits()
-        self._checking.cancel()
-        self._checking = asyncio.create_task(self._keep_tidying())
-
-    async def _keep_tidying(self) -> None:
-        """Periodically look for queues that belong to another shard, and copy the settings of queues that move here."""
-        while True:
-            try:
-                self._stray = await moving.find_stray(self._own, self.file)
-                await moving.copy_settings(self._own, self.file, self.links)
-                await asyncio.sleep(CHECK_S)
-            except Refusal:
-                await asyncio.sleep(RETRY_S)
+        self._upkeep.restart()
 
     async def stop(self) -> None:
-        """Stop tidying, and close the connections to all shards. Requests in flight there get an unknown outcome."""
-        self._checking.cancel()
+        """Close the connections to all shards. Requests in flight there get an unknown outcome."""
+        self._upkeep.stop()
         await asyncio.gather(*[link.stop() for link in self.links.values()])
+
+    def shard(self, home: str) -> Service | Link:
+        """Return the service of a shard, or the link to it."""
+        return self._own if home == self.file.own else self.links[home]
+
+    def with_leader(self, homes: Collection[str]) -> Collection[str]:
+        """Leave out the shards without a leader, which would answer only after seconds, unless none has one."""
+        return [home for home in homes if self.shard(home).status().leader] or homes
 
     def end_waits(self) -> None:
         """End the waits of this node's clients in all shards."""
@@ -97,15 +89,16 @@ class Router:
 
     def warnings(self) -> list[str]:
         """Return warnings about unreachable shards, and about data left here that belongs to another shard."""
-        why = f"is still in the shard {self.file.own} and belongs to another, so nobody gets its tasks or docs"
-        return ([f"{self._stray} {why}"] if self._stray else []) + [
+        return self._upkeep.warnings() + [
             f"no node of the shard {name} can be reached, so its queues ({words}) cannot be used here: {self.links[name].why_not}"
             for name, words in self.file.owned().items()
             if name != self.file.own and not self.links[name].is_up
         ]
 
+    # --- the fast path ----------------------------------------------------------------------------
+
     def sink_for(self, home: str, sink: Sink) -> Sink:
-        """Wrap a sink for outcomes of ``home``, to update the cache of tasks and report closed inserts as ``MOVED``."""
+        """Wrap a sink for the outcomes of ``home``, to tell the locator where their tasks are and to report ``MOVED``."""
 
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             self.locator.remember(home, outcomes)
@@ -115,14 +108,10 @@ class Router:
 
         return on_outcomes
 
-    def shard(self, home: str) -> Service | Link:
-        """Return the service of a shard, or the link to it."""
-        return self._own if home == self.file.own else self.links[home]
-
     def split(
         self, operations: list[op.Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[op.Operation], list[Any]]]:
-        """See ``split`` in ``service/api.py``. An operation whose shard is not known yet is a group of its own."""
+        """Group operations and their tags by home (see ``service/api.py``). One without a known home stays alone."""
         if home := common_home(self.locator.homes(operations[:1] if is_one_queue else operations)):
             routed = _Routed(operations)
             routed.home = home
@@ -149,17 +138,19 @@ class Router:
             else:
                 self.spawn(self._execute_into(joining.sink_of(position), operation))
 
+    def _submit_to(self, home: str, operations: Sequence[op.Operation], sink: Sink) -> None:
+        self.shard(home).submit(operations, self.sink_for(home, sink))
+
+    # --- the slow path ----------------------------------------------------------------------------
+
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
         """Run a coroutine as a task, and keep a reference to the task until it ends."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _submit_to(self, home: str, operations: Sequence[op.Operation], sink: Sink) -> None:
-        self.shard(home).submit(operations, self.sink_for(home, sink))
-
     async def _execute_into(self, sink: Sink, operation: Any) -> None:
-        """Find the shards of an operation, asking them if necessary, and execute it. Errors become outcomes."""
+        """Execute an operation, and give ``sink`` its outcome. An error becomes an outcome too."""
         try:
             index, outcome = await self._execute(operation)
         except Refusal as refusal:
@@ -170,133 +161,54 @@ class Router:
         sink(index, [outcome])
 
     async def _execute(self, operation: Any) -> IndexedOutcome:
+        """Execute an operation for which the fast path has found no single home."""
         kind = op.unwrap(operation)[0]
+        # These four kinds can concern several shards.
         if kind == op.CLAIM:
-            return await self._claim(operation)
+            claims = fan_out.claims_by_shard(operation, self.file)
+            claims = {home: claims[home] for home in self.with_leader(claims)}
+            return await fan_out.claim(self.run_in, claims)
+        if kind == op.RENEW:
+            return await fan_out.renew(self.run_in, operation, await self._renewal_homes(operation))
+        if pattern := pattern_of(operation):  # a change of settings
+            return await fan_out.change_settings(
+                self.run_in, operation, self.file.matching([pattern])
+            )
         if kind == op.FORGET:
-            # Any shard may have the keys. If one misses this, it only keeps them until they expire.
+            # Any shard may have the idempotency keys. If one misses this, it only keeps them until they expire.
             for link in self.links.values():
                 link.submit([operation], discard_outcomes)
             return await self.run_in(self.file.own, operation)
-        if pattern := pattern_of(operation):
-            homes = self.file.matching([pattern])
-            answers = await asyncio.gather(*[self.run_in(home, operation) for home in homes])
-            # A change of settings goes to every shard that the pattern matches. Report the first failure, if any.
-            return _preferred(answers, lambda outcome: not isinstance(outcome, out.Done))
-        if kind == op.RENEW:
-            return await self._renew(operation)
+        # Any other operation is atomic, so one shard must execute all of it.
         if home := await self.locator.find_home(operation):
-            return await self._run_without_duplicate(home, operation)
-        return await self._try_all(operation)
+            answer = await self._close_in_old_shards(home, operation)
+            return answer or await self.run_in(home, operation)
+        leaders_first = dict.fromkeys([*self.with_leader(self.file.shards), *self.file.shards])
+        return await fan_out.try_each(self.run_in, operation, leaders_first)
 
-    async def _run_without_duplicate(self, home: str, operation: Any) -> IndexedOutcome:
-        """Execute an operation in ``home``, unless its inserts cannot be closed in the old shards of their queues."""
-        queues = [part.name for part in parts_of(operation) if part.insert is not None]
+    async def _renewal_homes(self, renewal: Any) -> dict[str, str]:
+        """Return the shard for each id in a renewal. Leave out the tasks that may be in a shard that does not answer."""
+        ids = [id_ for id_, _version in op.unwrap(renewal).targets]
+        homes, undecided = await self.locator.locate(ids)
+        # A task that no shard has goes to this node's shard, which reports it as lost.
+        return {id_: homes.get(id_, self.file.own) for id_ in ids if id_ not in undecided}
+
+    async def _close_in_old_shards(self, home: str, operation: Any) -> IndexedOutcome | None:
+        """*Close* the inserts into moving queues: make sure that their old shards never execute them (see ``moving``).
+
+        Return None if ``home`` may now execute the operation. Otherwise return the answer for the client: what an old
+        shard has stored for an earlier attempt, or its refusal or failure.
+        """
+        queues = [part.name for part in parts_of(operation) if part.insert_position is not None]
         for old in {self.file.old_owner(queue) for queue in queues} - {home}:
             # This bypasses ``sink_for``, which would turn the expected refusal into ``MOVED``.
-            index, (outcome,) = await submitted(
-                self.shard(old).submit, [moving.closing_copy(operation)]
-            )
+            closing = moving.closing_copy(operation)
+            index, (outcome,) = await submitted(self.shard(old).submit, [closing])
             if (answer := moving.answer_from_old_shard(outcome)) is not None:
                 return index, answer
-        return await self.run_in(home, operation)
+        return None
 
     async def run_in(self, home: str, operation: op.Operation) -> IndexedOutcome:
         """Execute an operation in the shard ``home``."""
         index, (outcome,) = await submitted(partial(self._submit_to, home), [operation])
         return index, outcome
-
-    async def _try_all(self, operation: op.Operation) -> IndexedOutcome:
-        """Try an operation whose tasks were not found on each shard in turn, first on those that have a leader.
-
-        The request can be a retry whose first attempt deleted the tasks. One shard then has the stored answer.
-        """
-        answers = []
-        led = self.with_leader(self.file.shards)
-        for home in [*led, *[home for home in self.file.shards if home not in led]]:
-            index, outcome = await self.run_in(home, operation)
-            if not (_lacks_tasks(outcome) or _is_unavailable(outcome)):
-                return index, outcome
-            answers.append((index, outcome))
-        # Prefer "unavailable" to "the tasks are missing", because the unavailable shard may have them.
-        return _preferred(answers, _is_unavailable)
-
-    async def _claim(self, claim: op.Claim) -> IndexedOutcome:
-        """Try a claim on each shard until one returns tasks, or the stored answer of an earlier attempt."""
-        claims = self.claims_by_shard(claim)
-        answers = []
-        for home in self.with_leader(claims):
-            index, outcome = await self.run_in(home, claims[home])
-            if ends_claim(outcome):
-                return index, outcome
-            answers.append((index, outcome))
-        # An unknown outcome comes first, because that shard may have leased a task. A failure is reported only if no
-        # shard could be searched.
-        return _preferred(answers, is_unknown, found_nothing, _is_refused)
-
-    def with_leader(self, homes: Collection[str]) -> Collection[str]:
-        """Leave out the shards without a leader, which would answer only after seconds, unless none has one."""
-        return [home for home in homes if self.shard(home).status().leader] or homes
-
-    def claims_by_shard(self, claim: op.Claim) -> dict[str, op.Claim]:
-        """Split a claim by shard, in random order. A retry with the same idempotency key gets the same order."""
-        queues = defaultdict[str, list[str]](list)
-        for part in parts_of(claim):
-            for home in part.owners(self.file):
-                queues[home].append(part.name)
-        parts = [(home, claim._replace(queues=tuple(names))) for home, names in queues.items()]
-        Random(claim.key or None).shuffle(parts)  # noqa: S311 - not used for security
-        return dict(parts)
-
-    async def _renew(self, operation: Any) -> IndexedOutcome:
-        """Renew tasks in several shards, and merge the outcomes. This node's shard reports unknown tasks as lost."""
-        targets = op.unwrap(operation).targets
-        ids = [id_ for id_, _ in targets]
-        homes, undecided = await self.locator.locate(ids)
-        by_home = defaultdict[str, list[Any]](list)
-        # Tasks of an unavailable shard are reported neither as renewed nor as lost, because nobody else can claim them
-        # now. Refusing the whole renewal would wrongly say that the other tasks still have their old versions.
-        for id_, version in targets:
-            if id_ not in undecided:
-                by_home[homes.get(id_, self.file.own)].append((id_, version))
-        parts = {home: with_field(operation, targets=some) for home, some in by_home.items()}
-        answers = await asyncio.gather(*starmap(self.run_in, parts.items()))
-        for index, outcome in answers:
-            if is_unknown(outcome):
-                return index, outcome  # on a retry, the other shards replay their answers
-        done = [outcome for _, outcome in answers if isinstance(outcome, Renewed)]
-        if not done:
-            return answers[0] if answers else (0, NotDone("unavailable", "no shard can answer"))
-        renewed = in_order_of(ids, [outcome.renewed for outcome in done])
-        lost = in_order_of(ids, [outcome.lost for outcome in done])
-        return answers[0][0], Renewed(tuple(renewed), tuple(lost))
-
-
-def _preferred(
-    answers: Sequence[IndexedOutcome], *tests: Callable[[Outcome], bool]
-) -> IndexedOutcome:
-    """Return an answer that passes the first test, or else the second, and so on; otherwise the first answer."""
-    return next((answer for test in tests for answer in answers if test(answer[1])), answers[0])
-
-
-def ends_claim(outcome: Outcome) -> bool:
-    """Return whether a shard has returned tasks or an earlier attempt's answer, so that no other is asked."""
-    return isinstance(outcome, Claimed) and not found_nothing(outcome)
-
-
-def is_unknown(outcome: Outcome) -> bool:
-    """Return whether the operation may or may not have been done."""
-    return isinstance(outcome, NotDone) and outcome.code == UNKNOWN
-
-
-def _is_refused(outcome: Outcome) -> bool:
-    return isinstance(outcome, Refused)
-
-
-def _is_unavailable(outcome: Outcome) -> bool:
-    return getattr(outcome, "code", "") == "unavailable"
-
-
-def _lacks_tasks(outcome: Outcome) -> bool:
-    """Return whether an operation was refused only because its tasks do not exist."""
-    return {part.reason for part in getattr(outcome, "failed", ())} == {out.MISSING}

@@ -1,10 +1,17 @@
-"""Serve the requests that nodes of other shards forward to this node.
+"""Serve the requests that nodes of other shards forward to this node. ``wire`` lists the kinds of frames.
 
-A forwarded request is never forwarded again, so that it cannot loop. The forwarding node has authenticated the client
-and counts its connections. A waiting claim counts against the limit of this node, under the name of the client's token.
+A forwarded request is never forwarded again, so that it cannot loop.
 
-A claim that waits in several shards ``only_watches`` here. It gets no task but a *wake-up*, ``WOKEN``, and sends that
-back in a ``WAKE`` frame if it leaves the task to the next waiter (see ``waiting``).
+The forwarding node has authenticated the client. Who applies the client's rights depends on the kind of request:
+
+- ``SUBMIT`` (operations): the forwarding node has checked them. If the rights depend on where a task is, it has wrapped
+  the operation in ``Restricted``, which the state machine checks.
+- ``READ`` (a query): the forwarding node has checked the query, and filters the rows.
+- ``ASK`` (a verb): the rights come with the request, and this node applies them.
+
+A claim that waits in several shards takes no task at first (see ``waiting``). The other node submits it here with the
+flag ``only_watches``, and this node answers ``WOKEN`` when a task is ready. Only one waiter is woken for each task. So
+if the other node then does not want the task, it sends a ``WAKE`` frame, and this node wakes the next waiter.
 """
 
 import asyncio
@@ -71,8 +78,8 @@ class ShardServer:
     def _on_lost(self, connection: ShardConnection) -> None:
         for cancel in list(self._running.pop(connection).values()):
             cancel()  # a cancelled claim releases any task that it still gets
-        # The other node may hold wake-ups that it can no longer send back. Any waiter here could then sleep although a
-        # task is ready, so let all of them ask again.
+        # The other node can no longer send ``WAKE`` for a claim that was woken. Any waiter here could then sleep
+        # although a task is ready, so let all of them ask again.
         self._service.end_waits()
 
     def _on_frame(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
@@ -85,21 +92,25 @@ class ShardServer:
             self._cancel(connection, number, is_gone=body)
         elif kind == wire.STATUS:
             connection.send(number, wire.ANSWER, (_NO_INDEX, self._status()))
-        else:
+        else:  # READ or ASK, which can take a while
             task = asyncio.create_task(self._answer(connection, number, kind, body))
             self._running[connection][number] = lambda **_: task.cancel()
 
     def _cancel(self, connection: ShardConnection, number: int, *, is_gone: bool) -> None:
-        """Cancel a request if it is still running, and confirm that with an empty claim, even for a read."""
+        """Cancel a request if it is still running.
+
+        The other node keeps each request until it has a response. So send ``NO_TASKS``, which it understands as
+        "cancelled" for a read too.
+        """
         if cancel := self._running[connection].pop(number, None):
             cancel(is_gone=is_gone)
             self._send_outcomes(connection, number, _NO_INDEX, [NO_TASKS])
 
     def _status(self) -> wire.ShardStatus:
         status = self._service.status()
-        nodes = {member.id: member.peer for member in status.members if member.peer}
-        leader = nodes.get(status.leader, "")
-        return wire.ShardStatus(status.cluster_id, status.leader, leader, tuple(nodes.values()))
+        addresses = {member.id: member.peer for member in status.members if member.peer}
+        leader_address, members = addresses.get(status.leader, ""), tuple(addresses.values())
+        return wire.ShardStatus(status.cluster_id, status.leader, leader_address, members)
 
     def _submit(
         self,
@@ -108,6 +119,7 @@ class ShardServer:
         segment: bytes,
         wait: tuple[int, str, bool] | None,
     ) -> None:
+        """Submit the encoded operations in ``segment``. With ``wait``, they are a single claim that waits for a task."""
         operations = wire.unpack_operations(segment)
         sink = partial(self._send_outcomes, connection, number)
         if why := self._why_not(operations):
@@ -116,9 +128,10 @@ class ShardServer:
             self._service.submit(operations, sink)
         else:
             (claim,) = operations
-            wait_ms, owner, only_watches = wait
+            wait_ms, owner, only_watches = wait  # ``owner`` names the token whose waits are limited
             running = self._running[connection]
-            running[number] = cancel_nothing  # ``sink`` can remove it before ``claim`` returns
+            # ``claim`` may call ``sink`` before it returns. The request has then ended, and this entry is gone.
+            running[number] = cancel_nothing
             cancel = self._service.claim(claim, wait_ms, sink, owner, only_watches=only_watches)
             if number in running:
                 running[number] = cancel
@@ -142,13 +155,16 @@ class ShardServer:
         if all(connection.send(number, wire.PART, (index, [outcome])) for outcome in packed):
             connection.send(number, wire.DONE, (index, ()))
         else:
-            # A single outcome is too large. Aborting makes the outcomes of all pending requests unknown, so that their
-            # clients retry. The stored answer of a modification, which an idempotency key gets, has no values.
+            # A single outcome is too large. Its operation was done, so it must not be refused. Aborting makes all
+            # pending outcomes unknown, and their clients retry. A retried modification gets the answer that is stored
+            # under its idempotency key. That answer omits the tasks' values, so it fits and causes no second abort.
             connection.abort()
 
     async def _answer(self, connection: ShardConnection, number: int, kind: str, body: Any) -> None:
+        """Run a ``READ`` or an ``ASK``, and send its answer or refusal."""
         try:
-            answer = await (self._run_query(*body) if kind == wire.READ else self._call_verb(*body))
+            run: Any = {wire.READ: self._run_query, wire.ASK: self._call_verb}[kind]
+            answer = await run(*body)
             if not connection.send(number, wire.ANSWER, answer):  # too large for one frame
                 raise Refusal("too_large", "the answer is too large: ask for less")  # noqa: TRY301
         except Exception as error:  # noqa: BLE001 - a bug in one answer must not lose the other answers

@@ -38,13 +38,15 @@ class Shard(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
 
 
 class ShardFile(WatchedFiles):
-    """The content of the shards file, which is read at once, as by ``load``. ``own`` names this node's shard."""
+    """The shards file. The constructor reads it or raises ``StartError``. ``own`` names this node's shard."""
 
     what = "shards file"
     # Set by each reload.
     shards: Mapping[str, Shard]
     secret: bytes
     default_shard: str
+    home: Callable[[str], str]  # ``_home`` with a cache
+    _owners: Mapping[str, tuple[str, ...]]  # by word, see ``owners``
 
     def __init__(self, path: Path, own: str) -> None:
         super().__init__(path)
@@ -61,7 +63,7 @@ class ShardFile(WatchedFiles):
         return self.owners(name)[-1]
 
     def _home(self, name: str) -> str:
-        """Return the shard that has all tasks of a queue, or "" while it is moving. ``home`` is this with a cache."""
+        """Return the shard that has all tasks of a queue, or "" while it is moving."""
         owners = self.owners(name)
         return owners[0] if len(owners) == 1 else ""
 
@@ -75,7 +77,8 @@ class ShardFile(WatchedFiles):
             word = _first_word(pattern)
             if word.endswith("*"):
                 words = [owned for owned in self._owners if owned.startswith(word[:-1])]
-                shards.update([self.default_shard], *map(self.owners, words))
+                shards.update(*map(self.owners, words))
+                shards.add(self.default_shard)  # the prefix also matches words that no shard lists
             else:
                 shards.update(self.owners(pattern))
         return shards or set(self.shards)

@@ -19,7 +19,8 @@ from raftq_cluster.service.authorization import AuthorizedService
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.shares import NO_TOKEN
 from raftq_cluster.service.verbs import OperationVerb, QueryVerb, Result, Verb, call
-from raftq_cluster.shards.gathering import answers_of, has_all, merge_lists, merge_replies
+from raftq_cluster.shards.gathering import answers_of, has_all
+from raftq_cluster.shards.merging import merge_replies, merge_rows
 from raftq_cluster.shards.router import Router
 from raftq_cluster.shards.serving import ShardServer
 from raftq_cluster.shards.waiting import WaitInShards
@@ -66,6 +67,7 @@ class ShardedService(Service):
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
         if isinstance(outcome, Claimed) and outcome.tasks:
+            # The claim has just put its tasks into ``seen``, unless they are in this node's shard.
             home = self._router.locator.seen.get(outcome.tasks[0].id, self._router.file.own)
             self._router.shard(home).give_back(claim, outcome)
 
@@ -87,13 +89,11 @@ class ShardedService(Service):
         ids: Sequence[str] = ()
         if isinstance(query, queries.Tasks):
             homes = file.owners(query.queue) if query.queue else file.shards
-            verb, ids = "tasks", query.ids
+            ids = query.ids
         elif isinstance(query, queries.Docs):  # docs stay in the old shard during a move
-            verb, homes = "docs", [file.old_owner(query.namespace)]
-        elif isinstance(query, queries.Queues):
-            verb, homes = "queues", file.matching(query.names, query.prefixes)
-        elif isinstance(query, queries.Namespaces):
-            verb, homes = "namespaces", file.matching(query.names, query.prefixes)
+            homes = [file.old_owner(query.namespace)]
+        elif isinstance(query, queries.Queues | queries.Namespaces):
+            homes = file.matching(query.names, query.prefixes)
         else:
             return await super().read(query, stale=stale, owner=owner)
         if list(homes) == [file.own]:
@@ -104,7 +104,7 @@ class ShardedService(Service):
             is_enough=lambda results: has_all(ids, (answer.value for answer in results)),
         )
         lists = [answer.value for answer in answers.values()]
-        rows = merge_lists(verb, lists, ids) if len(homes) > 1 else lists[0]
+        rows = merge_rows(query, lists) if len(homes) > 1 else lists[0]
         return Answer(next(iter(answers.values())).index, rows[: query.limit])
 
     async def ask(self, client: ServiceApi, verb: Verb, document: Any, fmt: Format) -> Result:
@@ -155,7 +155,7 @@ class ShardedService(Service):
                 homes = file.owners(document.queue)[:1]
             case "tasks" | "failure" | "series" if document.queue:
                 homes = file.owners(document.queue)
-            case "tasks" if document.after:
+            case "tasks" if document.after:  # those that wait for the task with this id
                 homes = self._homes_of_task(document.after)
             case "task" | "reason" | "history":
                 homes = self._homes_of_task(document.id)

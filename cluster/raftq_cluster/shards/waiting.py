@@ -8,6 +8,10 @@ A shard is watched before it is asked, because a task could otherwise arrive unn
 
 A shard wakes only one waiter for each new task. So a claim that was woken must pass the *wake-up* on to the next waiter
 when it ends, unless it has found the shard empty. Otherwise that waiter could sleep although a task is ready.
+
+A shard that fails is retried, and the claim goes on in the others, so that one shard cannot stop a worker. This holds
+even if the outcome there is unknown. The price is that this shard may have leased a task to nobody, which is then free
+only when its lease expires. If the wait ends without a task, the client gets that unknown outcome.
 """
 
 import asyncio
@@ -20,7 +24,8 @@ from raftq_cluster.core.operations import Claim
 from raftq_cluster.core.outcomes import NotDone, Outcome
 from raftq_cluster.service.facade import STOPPING, cancel_nothing
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
-from raftq_cluster.shards.router import IndexedOutcome, Router, ends_claim, is_unknown
+from raftq_cluster.shards.fan_out import IndexedOutcome, claims_by_shard, ends_claim, is_unknown
+from raftq_cluster.shards.router import Router
 
 RETRY_S: Final = 0.25  # the pause before a waiting claim retries an unavailable shard
 _NO_LEADER: Final = NotDone("unavailable", "the shard has no leader")
@@ -45,7 +50,7 @@ class WaitInShards:
     def __init__(self, router: Router, claim: Claim, wait_ms: int, sink: Sink, owner: str) -> None:
         self._router, self._wait_ms, self._owner = router, wait_ms, owner
         self._sink, self._is_cancelled = sink, False
-        self._claims = router.claims_by_shard(claim)
+        self._claims = claims_by_shard(claim, router.file)
         self._watches: dict[str, Callable[..., None]] = {}  # their cancel functions, by shard
         self._woken: set[str] = set()  # shards whose wake-up this claim holds
         self._failing: set[str] = set()  # shards that were unavailable; a timer retries each
@@ -72,10 +77,8 @@ class WaitInShards:
             _, cancel_watch = self._watches.popitem()
             cancel_watch(is_gone=is_gone)
         while self._woken:
-            self._give_back(self._woken.pop(), WOKEN)
-
-    def _give_back(self, shard: str, outcome: Outcome) -> None:
-        self._router.shard(shard).give_back(self._claims[shard], outcome)
+            shard = self._woken.pop()
+            self._router.shard(shard).give_back(self._claims[shard], WOKEN)  # wakes the next waiter
 
     def _watch(self, shard: str) -> None:
         if shard not in self._watches:
@@ -104,43 +107,53 @@ class WaitInShards:
             self._sink(index, [outcome])
 
     async def _wait(self) -> IndexedOutcome:
-        """Go on until a shard has tasks or refuses, a watch or the wait ends, or all shards are unavailable."""
+        """Handle one message after the other, until there is an answer for the client."""
         while (message := await self._inbox.get()) is not None and not self._is_cancelled:
-            shard = message.shard
-            if isinstance(message, _WatchEnded):
-                index, outcome = message.result
-            else:
-                index, outcome = await self._claim_in(shard)
+            if isinstance(message, _Ask):
+                index, outcome = await self._claim_in(message.shard)
                 if found_nothing(outcome):
-                    continue
-            if not isinstance(outcome, NotDone) or outcome == STOPPING:
+                    continue  # the watch there reports the next task
+            else:
+                index, outcome = message.result
+            if not _is_worth_retrying(outcome):
+                # Tasks, a refusal, or a watch that its shard has ended. After that, the client claims again.
                 return index, outcome
-            if shard not in self._failing:
-                self._failing.add(shard)
-                self._loop.call_later(RETRY_S, self._inbox.put_nowait, _Ask(shard))
+            self._retry_later(message.shard)
             if len(self._failing) == len(self._claims):
-                return index, outcome
+                return index, outcome  # no shard is left to wait in
         return 0, NO_TASKS
 
+    def _retry_later(self, shard: str) -> None:
+        if shard not in self._failing:
+            self._failing.add(shard)
+            self._loop.call_later(RETRY_S, self._inbox.put_nowait, _Ask(shard))
+
     async def _claim_in(self, shard: str) -> IndexedOutcome:
-        """Watch a shard again, and claim there. If the wait is cancelled meanwhile, release the tasks."""
+        """Watch a shard again, and claim there."""
         self._failing.discard(shard)
         if shard not in self._router.with_leader(self._claims):
             return 0, _NO_LEADER
+        # Use the wake-up now and not after the claim, because the new watch can bring another one in between.
         was_woken = shard in self._woken
         self._woken.discard(shard)
         self._watch(shard)
         claim = self._claims[shard]
-        if not claim.limit:  # a busy worker waits only to show that it is still there
+        if not claim.limit:  # a busy worker asks for no task, only to show that it is still there
             return 0, NO_TASKS
         index, outcome = await self._router.run_in(shard, claim)
         if self._is_cancelled:
-            self._give_back(shard, outcome)
-        # Even a claim that got tasks keeps the wake-up, because they may be other tasks than the one that woke it.
+            self._router.shard(shard).give_back(claim, outcome)  # releases the tasks
         if was_woken and not found_nothing(outcome):
+            # The task that caused the wake-up may still be ready, even if the claim got others. So pass it on later.
             self._woken.add(shard)
         if is_unknown(outcome):
             self._unknown[shard] = outcome
-        elif claim.key and found_nothing(outcome):  # the shard has no stored answer for the key
+        elif claim.key and found_nothing(outcome):
+            # An earlier claim with an unknown outcome took nothing, or this one would have got its stored answer.
             self._unknown.pop(shard, None)
         return index, outcome
+
+
+def _is_worth_retrying(outcome: Outcome) -> bool:
+    """Return whether a shard has failed for now: it is unavailable or its outcome is unknown, and it is not stopping."""
+    return isinstance(outcome, NotDone) and outcome != STOPPING

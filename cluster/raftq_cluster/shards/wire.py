@@ -1,5 +1,6 @@
-"""Encode and decode the messages between nodes of different shards. Pure.
+"""Define what the frames between nodes of different shards contain. Pure.
 
+A frame has the number of its request, a kind and a body (see ``connection``).
 Operations are encoded as in the log, where a list of them is a *segment*. Outcomes are sent as tuples, and
 documents as in the HTTP API. The tables below list what one shard may ask of another.
 """
@@ -23,6 +24,7 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 FORMAT_MIN: Final = 3
 
 # The kinds of request frames, with their bodies.
+
 # (segment, None). For a claim that waits: (segment with that claim, the other arguments of ``Service.claim``).
 SUBMIT: Final = "submit"
 READ: Final = "read"  # (name of a query, its fields, stale)
@@ -94,7 +96,9 @@ def _read_outcome(number: int, fields: Any) -> Any:
     """Rebuild an outcome from the result of :func:`outcome_fields`."""
     if number == _NUMBERS[out.NotDone]:
         return out.NotDone(*fields)
-    if number == REFUSED:  # only a refusal has the same form here as when it is stored
+    # ``OUTCOMES`` describes how answers are stored under idempotency keys. Rows are stored more compactly than they are
+    # sent, so only a refusal can be unpacked by that code.
+    if number == REFUSED:
         return unpack_outcome(number, fields)
     type_, shapes = OUTCOMES[number]
     if type_ is out.Settled:  # its only field is a single row

@@ -148,7 +148,7 @@ async def test_settings_that_are_deleted_while_they_move_along_do_not_come_back(
         await do(shards.own("main"), configure("/sms/*", paused=True))
         move(shards)
         node = shards.nodes["mail"]
-        node.router._checking.cancel()  # this test alone decides when settings are copied
+        node.router._upkeep.stop()  # this test alone decides when settings are copied
         await copy_settings(node.own, node.router.file, node.router.links)
 
         def deleting_after_each_read(service):

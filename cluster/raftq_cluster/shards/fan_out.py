@@ -1,0 +1,131 @@
+"""Execute one operation in several shards, and make one outcome of their answers.
+
+Shards have no common transaction, so one can succeed while another fails. Each function here has the rule for one kind
+of operation. Its argument ``run_in`` executes an operation in the shard with a given name.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from random import Random
+from typing import Any, TypeAlias
+
+from raftq_cluster.backends.api import UNKNOWN
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.outcomes import MISSING, Claimed, Done, NotDone, Outcome, Refused, Renewed
+from raftq_cluster.service.waiters import found_nothing
+from raftq_cluster.shards.merging import in_order_of
+from raftq_cluster.shards.parts import parts_of, with_field
+from raftq_cluster.shards.shard_file import ShardFile
+
+IndexedOutcome: TypeAlias = tuple[int, Outcome]  # with the log index of the shard that has answered
+RunIn: TypeAlias = Callable[[str, op.Operation], Awaitable[IndexedOutcome]]
+
+
+def claims_by_shard(claim: op.Claim, file: ShardFile) -> dict[str, op.Claim]:
+    """Split a claim by shard, in random order. A retry with the same idempotency key gets the same order."""
+    queues = defaultdict[str, list[str]](list)
+    for part in parts_of(claim):
+        for shard in part.owners(file):
+            queues[shard].append(part.name)
+    claims = [(shard, claim._replace(queues=tuple(names))) for shard, names in queues.items()]
+    Random(claim.key or None).shuffle(claims)  # noqa: S311 - not used for security
+    return dict(claims)
+
+
+async def claim(run_in: RunIn, claims: Mapping[str, op.Claim]) -> IndexedOutcome:
+    """Claim in one shard after the other, until one returns tasks or the stored answer of an earlier attempt.
+
+    A shard that fails is skipped, so that it does not keep a worker from the tasks of the others. If that shard has
+    leased a task without our knowing, the task is free again when its lease expires.
+    """
+    answers = []
+    for shard, claim_there in claims.items():
+        index, outcome = await run_in(shard, claim_there)
+        if ends_claim(outcome):
+            return index, outcome
+        answers.append((index, outcome))
+    # An unknown outcome comes first, because that shard may have leased a task. A failure is reported only if no shard
+    # could be searched.
+    return _preferred(answers, is_unknown, found_nothing, _is_refused)
+
+
+async def renew(run_in: RunIn, operation: Any, homes: Mapping[str, str]) -> IndexedOutcome:
+    """Renew each task in its shard. ``homes`` has that shard by id, and lacks the tasks that cannot be located now.
+
+    A renewal gives a task a new version, which the client must learn. So if any shard has renewed its tasks, the
+    outcome is ``Renewed``, even if another shard has refused or is unavailable. The tasks of that other shard, and
+    those without a home, are listed neither as renewed nor as lost: their versions and leases stay as they were.
+    """
+    targets = op.unwrap(operation).targets
+    by_shard = defaultdict[str, list[Any]](list)
+    for id_, version in targets:
+        if id_ in homes:
+            by_shard[homes[id_]].append((id_, version))
+    if not by_shard:
+        return 0, NotDone("unavailable", "no shard can answer")
+    answers = await asyncio.gather(
+        *[run_in(shard, with_field(operation, targets=some)) for shard, some in by_shard.items()]
+    )
+    for index, outcome in answers:
+        if is_unknown(outcome):
+            return index, outcome  # the client retries, and the other shards repeat their answers
+    done = [outcome for _, outcome in answers if isinstance(outcome, Renewed)]
+    if not done:
+        return answers[0]
+    ids = [id_ for id_, _ in targets]
+    renewed = in_order_of(ids, [outcome.renewed for outcome in done])
+    lost = in_order_of(ids, [outcome.lost for outcome in done])
+    first_index, _ = answers[0]
+    return first_index, Renewed(tuple(renewed), tuple(lost))
+
+
+async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
+    """Change settings in all these shards. Report the first failure, although other shards may have succeeded."""
+    answers = await asyncio.gather(*[run_in(shard, operation) for shard in shards])
+    return _preferred(answers, lambda outcome: not isinstance(outcome, Done))
+
+
+async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
+    """Try an operation whose tasks were not found in one shard after the other, until one knows better.
+
+    The request can be a retry whose first attempt deleted the tasks. One shard then has the stored answer.
+    """
+    answers = []
+    for shard in shards:
+        index, outcome = await run_in(shard, operation)
+        if not (_lacks_tasks(outcome) or _is_unavailable(outcome)):
+            return index, outcome
+        answers.append((index, outcome))
+    # Prefer "unavailable" to "the tasks are missing", because the unavailable shard may have them.
+    return _preferred(answers, _is_unavailable)
+
+
+def _preferred(
+    answers: Sequence[IndexedOutcome], *tests: Callable[[Outcome], bool]
+) -> IndexedOutcome:
+    """Return an answer that passes the first test, or else the second, and so on; otherwise the first answer."""
+    return next((answer for test in tests for answer in answers if test(answer[1])), answers[0])
+
+
+def ends_claim(outcome: Outcome) -> bool:
+    """Return whether a shard has returned tasks or an earlier attempt's answer, so that no other is asked."""
+    return isinstance(outcome, Claimed) and not found_nothing(outcome)
+
+
+def is_unknown(outcome: Outcome) -> bool:
+    """Return whether the operation may or may not have been done."""
+    return isinstance(outcome, NotDone) and outcome.code == UNKNOWN
+
+
+def _is_refused(outcome: Outcome) -> bool:
+    return isinstance(outcome, Refused)
+
+
+def _is_unavailable(outcome: Outcome) -> bool:
+    return getattr(outcome, "code", "") == "unavailable"
+
+
+def _lacks_tasks(outcome: Outcome) -> bool:
+    """Return whether an operation was refused only because its tasks do not exist."""
+    return {part.reason for part in getattr(outcome, "failed", ())} == {MISSING}

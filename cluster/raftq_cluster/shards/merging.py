@@ -1,0 +1,119 @@
+"""Merge the answers of several shards to the same read into one answer. Pure.
+
+``merge_replies`` is for the replies to a verb, such as "queues". ``merge_rows`` is for the rows of a query, which the
+dialects use. Most queues are in one shard, so their lists are only joined and sorted. But while a queue moves (see
+``moving``), two shards answer for it: first its new shard, then its old one.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
+from operator import attrgetter
+from typing import Any, Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from raftq.wire.documents import TasksReply, TasksRequest
+from raftq.wire.queues import QueuesReply, QueuesRequest
+from raftq_cluster.core import queries
+from raftq_cluster.core.outcomes import QueueStats
+
+_by_name: Final = attrgetter("name")
+# The verbs whose reply has one list that is only joined and sorted: the field with that list, and the sort key.
+_PLAIN_LISTS: Final[dict[str, tuple[str, Callable[[Any], Any]]]] = {
+    "namespaces": ("namespaces", _by_name),
+    "durations": ("queues", _by_name),
+    "failures": ("failures", lambda failure: -failure.tasks),
+    "needs": ("needs", lambda need: ("critical", "warning", "note").index(need.severity)),
+    "workers": ("workers", lambda worker: -worker.asked_at),
+}
+# The fields that are added up: of a queue, of the total of all queues, and of a reply to "series".
+_QUEUE_COUNTS: Final = ("tasks", "ready", "claimed", "delayed")
+_TOTALS: Final = ("queues", "ready", "paused", "claimed", "delayed", "failed", "finished")
+_SERIES: Final = ("inserted", "claimed", "done", "retried", "failed")
+
+
+def merge_replies(verb: str, request: Any, replies: Sequence[Any]) -> Any:
+    """Merge the replies to a verb. Fields without a rule here are taken from the first reply."""
+    match verb:
+        case "tasks":
+            return _merge_task_replies(request, replies)
+        case "queues":
+            return _merge_queue_replies(request, replies)
+        case "series":
+            return replace(replies[0], **{name: _add_series(replies, name) for name in _SERIES})
+        case "settings":  # a pattern such as * is set in each shard, and is listed once
+            by_pattern = {item.pattern: item for reply in replies for item in reply.settings}
+            return replace(replies[0], settings=[by_pattern[key] for key in sorted(by_pattern)])
+        case _:
+            field, sort_key = _PLAIN_LISTS[verb]
+            items = sorted(chain(*[getattr(reply, field) for reply in replies]), key=sort_key)
+            limit = getattr(request, "limit", None)  # "needs" and "workers" have none
+            return replace(replies[0], **{field: items[:limit]})
+
+
+def merge_rows(query: Any, lists: Iterable[Iterable[Any]]) -> list[Any]:
+    """Merge the rows that answer a query for ``Tasks``, ``Queues`` or ``Namespaces``."""
+    if isinstance(query, queries.Tasks):
+        return in_order_of(query.ids, lists)
+    if isinstance(query, queries.Queues):
+        return _merge_queues(lists, QueueStats._replace)
+    return sorted(chain(*lists), key=_by_name)
+
+
+def in_order_of(ids: Sequence[str], lists: Iterable[Iterable[Any]]) -> list[Any]:
+    """Join lists of tasks. If the request has named ``ids``, the tasks get that order."""
+    if not ids:
+        return list(chain(*lists))
+    positions = {id_: position for position, id_ in enumerate(ids)}
+    return sorted(chain(*lists), key=lambda task: positions[task.id])
+
+
+def _merge_task_replies(request: TasksRequest, replies: Sequence[TasksReply]) -> TasksReply:
+    tasks = in_order_of(request.id, [reply.tasks for reply in replies])
+    is_paged = bool(request.cursor)  # a client asks for the first page with the cursor "0"
+    # A page can exceed the limit. If it were cut, the next page would skip the dropped tasks.
+    limit = None if is_paged else request.limit
+    if request.queue:
+        # The queue is moving. A cursor belongs to one shard, so the listing goes on only in the new shard, and shows no
+        # more than this first page of the old one (see ``ShardedService._homes``).
+        cursor = replies[0].next
+    else:
+        # The request names ids, which have no pages, or lists the tasks that wait for one task, which share its shard.
+        cursor = next((reply.next for reply in replies if reply.next), UNSET)
+    return replace(replies[0], tasks=tasks[:limit], next=cursor)
+
+
+def _merge_queue_replies(request: QueuesRequest, replies: Sequence[QueuesReply]) -> QueuesReply:
+    merged = replies[0]
+    queues = _merge_queues([reply.queues for reply in replies], replace)
+    if request.sort == "tasks":  # the largest queues come first, and the reply has a total
+        queues.sort(key=lambda queue: -queue.tasks)
+        totals: list[Any] = [reply.total for reply in replies]
+        merged = replace(merged, total=replace(totals[0], **_sums(totals, _TOTALS)))
+    return replace(merged, queues=queues[: request.limit])
+
+
+def _merge_queues(lists: Iterable[Iterable[Any]], copy_with: Callable[..., Any]) -> list[Any]:
+    """Return the queues by name, with the counts of a moving queue added up. ``copy_with`` replaces their fields."""
+    merged: dict[str, Any] = {}
+    for queue in chain(*lists):
+        if (other := merged.get(queue.name)) is None:
+            merged[queue.name] = queue
+        else:
+            sums = _sums([other, queue], _QUEUE_COUNTS)
+            max_claims = max(other.max_claims, queue.max_claims)
+            merged[queue.name] = copy_with(other, **sums, max_claims=max_claims)
+    return sorted(merged.values(), key=_by_name)
+
+
+def _sums(items: Sequence[Any], fields: Iterable[str]) -> dict[str, Any]:
+    """Return the sums of some fields, and the earliest ``oldest_ready_at``."""
+    oldest = min(filter(None, [item.oldest_ready_at for item in items]), default=None)
+    sums = {name: sum(getattr(item, name) for item in items) for name in fields}
+    return {**sums, "oldest_ready_at": oldest}
+
+
+def _add_series(replies: Sequence[Any], field: str) -> list[int]:
+    """Add up the lists in one field of the replies, item by item."""
+    return list(map(sum, zip(*[getattr(reply, field) for reply in replies], strict=True)))
