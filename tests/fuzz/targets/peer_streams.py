@@ -22,9 +22,9 @@ from raftq_cluster.backends.raft.transport.handshake import (
     HelloRefused,
     pack,
 )
-from raftq_cluster.backends.raft.transport.inbound import InboundConnection
+from raftq_cluster.backends.raft.transport.inbound import InboundConnection, ShardAcceptor
 from raftq_cluster.backends.raft.transport.outbound import AnswerCheck, OutboundConnection
-from raftq_cluster.backends.raft.transport.trust import ShardAcceptor, Trust
+from raftq_cluster.backends.raft.transport.trust import Trust
 from tests.fuzz.source import Source
 from tests.support.text_transport import FakeTransport
 

@@ -129,7 +129,7 @@ class Network(Protocol):
         ...
 
     def missing_proofs(self) -> Iterable[str]:
-        """Return a sentence for each certificate name or secret that a member lacks. Any blocks a new log format."""
+        """Describe each proof (certificate name or secret) that a member lacks. Each one prevents a new log format."""
         ...
 
     def send(self, peer: str, frame: bytes) -> bool:

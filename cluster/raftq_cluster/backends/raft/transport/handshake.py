@@ -75,7 +75,7 @@ class HelloRefused(msgspec.Struct, frozen=True, kw_only=True, tag="raftq refusal
 
     why: str
     is_final: bool = False  # the connecting node must stop
-    has_lost_past: bool = False  # the connecting node gets a ``RolledBackError``
+    has_lost_past: bool = False  # its data directory is an older copy: ``RolledBackError``
 
 
 _Answer: TypeAlias = HelloAccepted | HelloRefused

@@ -8,7 +8,7 @@ carries one request and its response (a *question*, see ``Network.ask``), or is 
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from raftq_cluster.backends.raft.transport.api import (
     FRAME_BYTES_MAX,
@@ -32,7 +32,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     read_hello,
 )
 from raftq_cluster.backends.raft.transport.proof import Seals, new_nonce
-from raftq_cluster.backends.raft.transport.trust import ShardAcceptor, Trust
+from raftq_cluster.backends.raft.transport.trust import Trust
 
 HANDSHAKE_S: Final = 2.0
 QUESTION_BYTES_MAX: Final = 1 << 20
@@ -40,6 +40,14 @@ _SHARD_MISMATCH: Final = (
     "a node of another shard has another secret: give all nodes the same --shards file"
 )
 ANSWER_S: Final = 15.0  # time limit for a question; long, because a join waits for a commit
+
+
+class ShardAcceptor(NamedTuple):
+    """How to accept connections from nodes of other shards. They forward requests and are not cluster members."""
+
+    trust: Trust
+    serve: Callable[[], asyncio.Protocol]
+    """Creates the protocol that takes over a connection after the handshake."""
 
 
 class InboundCallbacks(Protocol):
@@ -90,7 +98,7 @@ class InboundConnection(asyncio.Protocol):
         self._hello: Hello | None = None
         self._seals: Seals | None = None
         self.peer = ""  # the member's id, once the handshake is complete
-        self.missing_proof = ""  # the proof that the peer lacks, see ``Trust.check``
+        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.check``
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
         self._loop = asyncio.get_running_loop()
         self.last_received_s = 0.0  # event loop time at which data last arrived
@@ -131,10 +139,10 @@ class InboundConnection(asyncio.Protocol):
     # --- the handshake ------------------------------------------------------------------------
 
     def _on_hello(self, frame: bytes) -> None:
-        """Challenge the peer if both sides have a secret (the peer then sends a nonce). Otherwise decide at once."""
+        """Challenge the peer if both sides have a secret, or else decide at once. A peer with one sends a nonce."""
         hello = read_hello(frame)
         if hello.purpose == SHARD and self._network.shards is not None:
-            self._trust = self._network.shards.trust
+            self._trust = self._network.shards.trust  # shards have a secret of their own
         secret = self._trust.secret
         if not hello.nonce or secret is None:
             self._accept_or_refuse(hello)
@@ -162,7 +170,7 @@ class InboundConnection(asyncio.Protocol):
                 hello.node_id,
                 self._certificate(),
                 hello.identity,
-                is_sealed=self._seals is not None,
+                knows_secret=self._seals is not None,
             )
             self._check_hello(hello, identity)
             protocol = common_protocol(hello)

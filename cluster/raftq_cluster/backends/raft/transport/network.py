@@ -17,14 +17,14 @@ from typing import Final, cast
 from raftq_cluster.backends.raft.transport.api import PeerCallbacks, PeerIdentity, PeerRequestError
 from raftq_cluster.backends.raft.transport.framing import frame_header
 from raftq_cluster.backends.raft.transport.handshake import Hello, HelloRefused, pack
-from raftq_cluster.backends.raft.transport.inbound import InboundConnection
+from raftq_cluster.backends.raft.transport.inbound import InboundConnection, ShardAcceptor
 from raftq_cluster.backends.raft.transport.outbound import (
     Connector,
     OutboundConnection,
     PersistentConnection,
 )
 from raftq_cluster.backends.raft.transport.tls import PeerTls, TlsContexts
-from raftq_cluster.backends.raft.transport.trust import Secret, ShardAcceptor, Trust
+from raftq_cluster.backends.raft.transport.trust import Secret, Trust
 from raftq_cluster.config import StartError, describe_listen_error
 from raftq_cluster.config.settings import Address, is_loopback
 from raftq_cluster.listener import Listener, address_of, listen
@@ -120,7 +120,7 @@ class PeerNetwork:
             self._identity, lambda: self.address, self._client_context, reason_to_refuse, trust
         )
 
-    # ``callbacks`` is set only in ``start``, so ``__init__`` passes on the next three methods in place of its methods.
+    # The next three methods forward to ``callbacks``. ``__init__`` needs them before ``start`` has set that attribute.
 
     def _requires_proof(self) -> bool:
         return self.callbacks.requires_proof()

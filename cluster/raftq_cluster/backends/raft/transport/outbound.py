@@ -41,9 +41,9 @@ from raftq_cluster.backends.raft.transport.handshake import (
 )
 from raftq_cluster.backends.raft.transport.inbound import QUESTION_BYTES_MAX
 from raftq_cluster.backends.raft.transport.proof import NotSealedError, Seals, new_nonce
-from raftq_cluster.backends.raft.transport.trust import Trust, is_relayed
+from raftq_cluster.backends.raft.transport.trust import Trust
 from raftq_cluster.config import StartError
-from raftq_cluster.config.settings import Address
+from raftq_cluster.config.settings import Address, is_loopback
 
 _log: Final = logging.getLogger(__name__)
 
@@ -64,6 +64,19 @@ _KEEPALIVE: Final = {
 _FAILURES: Final = (OSError, ValueError, PeerError, StartError)
 
 
+def _is_relayed(dialed: str, advertised: str) -> bool:
+    """Return whether a local proxy relayed the connection: ``dialed`` and ``advertised`` are different loopback ports.
+
+    ``dialed`` is the ``HOST:PORT`` that this node connected to, and ``advertised`` is the one that the peer advertises.
+    While a node is down, any local user can listen on its port, relay connections to another node, and read the
+    traffic. Other hosts are not checked, because port forwarding can be legitimate there, and TLS prevents
+    eavesdropping.
+    """
+    host, _, port = dialed.rpartition(":")
+    advertised_host, _, advertised_port = advertised.rpartition(":")
+    return is_loopback(host) and is_loopback(advertised_host) and port != advertised_port
+
+
 class AnswerCheck:
     """Checks the answer to ``hello``, which was sent to ``address``. ``Connector`` describes the other arguments."""
 
@@ -80,14 +93,14 @@ class AnswerCheck:
         self._reason_to_refuse = reason_to_refuse
 
     def check_acceptance(
-        self, accepted: HelloAccepted, certificate: dict[str, Any], *, is_sealed: bool
+        self, accepted: HelloAccepted, certificate: dict[str, Any], *, knows_secret: bool
     ) -> str:
-        """Raise ``PeerError`` if the peer must not be used. Otherwise return the result of ``Trust.check``."""
+        """Raise ``PeerError`` if the peer must not be used. Otherwise return the proof that it lacks, or ""."""
         address, hello = self._address, self._hello
         missing_proof = self._trust.check(
-            accepted.node_id, certificate, accepted.identity, is_sealed=is_sealed
+            accepted.node_id, certificate, accepted.identity, knows_secret=knows_secret
         )
-        if is_relayed(address, accepted.address):
+        if _is_relayed(address, accepted.address):
             raise PeerError(f"another program passes connections on to {accepted.address}")
         if not hello.to:  # any node will do
             return missing_proof
@@ -98,10 +111,10 @@ class AnswerCheck:
             raise PeerError(reason)
         return missing_proof
 
-    def authenticate_rejection(self, certificate: dict[str, Any], *, is_sealed: bool) -> None:
+    def authenticate_rejection(self, certificate: dict[str, Any], *, knows_secret: bool) -> None:
         """Raise ``PeerError`` if the peer that demands that this node stop lacks a required proof."""
-        # A rejection does not name its sender, so check for the expected node.
-        self._trust.check(self._hello.to, certificate, None, is_sealed=is_sealed)
+        # A rejection carries no identity, so check for the node that was dialed.
+        self._trust.check_proof(self._hello.to, certificate, knows_secret=knows_secret)
 
 
 class OutboundConnection(asyncio.Protocol):
@@ -125,7 +138,7 @@ class OutboundConnection(asyncio.Protocol):
         self._secret = secret
         self._expects_challenge = bool(secret)
         self._seals: Seals | None = None  # set if the peer has sent a challenge
-        self.missing_proof = ""  # the proof that the peer lacks, see ``Trust.check``
+        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.check``
         self.is_ready = False
         # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -174,17 +187,17 @@ class OutboundConnection(asyncio.Protocol):
         """Check the peer's answer to the hello, and become ready. Raises ``PeerError`` if either side refuses."""
         assert self._transport is not None
         certificate: dict[str, Any] = self._transport.get_extra_info("peercert") or {}
-        is_sealed = self._seals is not None
+        knows_secret = self._seals is not None
         try:
             accepted = read_answer(frame)
         except NodeRejectedError:
             # This error stops the node. If its sender is not trusted, a plain ``PeerError`` replaces it.
-            self._check.authenticate_rejection(certificate, is_sealed=is_sealed)
+            self._check.authenticate_rejection(certificate, knows_secret=knows_secret)
             raise
         self.missing_proof = self._check.check_acceptance(
-            accepted, certificate, is_sealed=is_sealed
+            accepted, certificate, knows_secret=knows_secret
         )
-        self._reader.limit = QUESTION_BYTES_MAX
+        self._reader.limit = QUESTION_BYTES_MAX  # only the response to ``ask`` can follow
         self.is_ready = True
         if not self.ready.done():
             self.ready.set_result(None)
@@ -213,7 +226,7 @@ class OutboundConnection(asyncio.Protocol):
         return True
 
     def ask(self, question: bytes) -> None:
-        """Send a request, sealed unlike a member's frames (see ``proof``). Its response resolves ``response``."""
+        """Send a request, whose response resolves ``response``. It is sealed, which a member's frames are not."""
         self._write(question if self._seals is None else self._seals.seal(question))
 
     def flush(self) -> None:

@@ -1,4 +1,4 @@
-"""Prove on a new connection that both nodes know the secret of their cluster, which is never sent. Pure.
+"""Prove on a new connection that both nodes know the secret of their cluster, which is never sent.
 
     the node that connects    Hello, with a nonce
     the node that accepts     HelloChallenge, with another nonce
@@ -69,7 +69,5 @@ class Seals:
         return payload
 
     def _seal_of(self, frame: bytes, number: int, *, by_acceptor: bool) -> bytes:
-        prefix = bytes(
-            (by_acceptor, number)
-        )  # one byte is enough, because only a few frames are sealed
+        prefix = bytes((by_acceptor, number))  # so each side can seal at most 255 frames
         return hmac.digest(self._key, prefix + frame, "sha256")

@@ -1,9 +1,9 @@
 """Mutual TLS between members, and the node id in a certificate.
 
 A certificate names its node in a subject alternative name ``URI:raftq:node:NAME``. The common name is not enough,
-because a company's CA also signs certificates for other services and for people, with arbitrary common names. It is
-accepted only in clusters from the first version of raftq, until they are upgraded (see ``trust``). Host names are not
-checked, because a node can move to another host.
+because a company's CA also signs certificates for other services and for people, with arbitrary common names. Only
+clusters from the first version of raftq accept a common name, until they are upgraded (see ``trust``). Host names are
+not checked, because a node can move to another host.
 """
 
 import ssl
@@ -53,13 +53,13 @@ class TlsContexts(WatchedFiles):
         context.verify_mode = ssl.CERT_REQUIRED
         try:
             context.load_cert_chain(files.cert, files.key)
-        except (OSError, ssl.SSLError) as error:
+        except OSError as error:
             raise StartError(
                 f"--peer-cert, --peer-key: {files.cert} and {files.key} cannot be used: {error}"
             ) from error
         try:
             context.load_verify_locations(files.ca)
-        except (OSError, ssl.SSLError) as error:
+        except OSError as error:
             raise StartError(f"--peer-ca: {files.ca} cannot be used: {error}") from error
         return context
 

@@ -8,29 +8,14 @@ upgraded one node at a time. So a member's missing proof is only recorded, until
 members can provide one.
 """
 
-import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity
 from raftq_cluster.backends.raft.transport.tls import common_name_of, node_id_of
-from raftq_cluster.config.settings import is_loopback
 
 Secret = Callable[[], bytes]
 """Returns the current cluster secret."""
-
-
-def is_relayed(dialed: str, advertised: str) -> bool:
-    """Return whether a local proxy relayed the connection: ``dialed`` and ``advertised`` are different loopback ports.
-
-    ``dialed`` is the ``HOST:PORT`` that this node connected to, and ``advertised`` is the one that the peer advertises.
-    While a node is down, any local user can listen on its port, relay connections to another node, and read the
-    traffic. Other hosts are not checked, because port forwarding can be legitimate there, and TLS prevents
-    eavesdropping.
-    """
-    host, _, port = dialed.rpartition(":")
-    advertised_host, _, advertised_port = advertised.rpartition(":")
-    return is_loopback(host) and is_loopback(advertised_host) and port != advertised_port
 
 
 class Trust(NamedTuple):
@@ -45,52 +30,44 @@ class Trust(NamedTuple):
         self,
         node_id: str,
         certificate: Mapping[str, Any],
-        identity: PeerIdentity | None,
+        identity: PeerIdentity,
         *,
-        is_sealed: bool,
+        knows_secret: bool,
     ) -> str:
-        """Return "" if the peer has proved itself, or which proof it lacks if that is still tolerated.
-
-        Args:
-            node_id: the node that the peer must be.
-            certificate: the peer's verified certificate, if the connection uses TLS.
-            identity: the identity that the peer sent; None if it sent none, so that its membership is not checked.
-            is_sealed: whether the peer has proved that it knows the cluster secret.
-
-        Raises:
-            PeerError: a required proof is missing, so the peer must not be trusted.
-        """
-        missing_proof = self._missing_proof(node_id, certificate, is_sealed=is_sealed)
-        if not missing_proof:
-            return ""
-        if self.requires_proof():
-            raise PeerError(missing_proof)
-        # The exception for the first version covers only members, so a stranger always needs a proof.
-        is_stranger = identity is not None and self.check_admission(identity) != ""
-        if is_stranger:
+        """Do as ``check_proof``, but tolerate a missing proof only if ``identity`` is that of a member."""
+        missing_proof = self.check_proof(node_id, certificate, knows_secret=knows_secret)
+        if missing_proof and self.check_admission(identity) != "":
             raise PeerError(missing_proof)
         return missing_proof
 
-    def _missing_proof(
-        self, node_id: str, certificate: Mapping[str, Any], *, is_sealed: bool
+    def check_proof(
+        self, node_id: str, certificate: Mapping[str, Any], *, knows_secret: bool
     ) -> str:
-        """Describe the missing proof, or return "". Raise for another node's certificate, which is never tolerated."""
+        """Return "" if the peer has proved itself, or the first proof that it lacks if that is still tolerated.
+
+        Args:
+            node_id: the node that the peer must be; "" if this node has dialed an address without knowing who is there.
+            certificate: the peer's verified certificate, if the connection uses TLS.
+            knows_secret: whether the peer has proved that it knows the cluster secret.
+
+        Raises:
+            PeerError: a required proof is missing, or the certificate is another node's, which is never tolerated.
+        """
+        is_certificate_enough = self.uses_tls and self.secret is None
         if self.uses_tls and node_id_of(certificate) != node_id:
             if common_name_of(certificate) != node_id:
                 raise PeerError(f"the certificate is not that of node {node_id}")
-            return f"the certificate of node {node_id} lacks the name URI:raftq:node:{node_id}"
-        is_certificate_enough = self.uses_tls and self.secret is None
-        if not (is_sealed or is_certificate_enough):
-            return (
-                f"node {node_id or 'there'} does not prove that it knows the cluster secret: give all nodes the same"
+            missing_proof = (
+                f"the certificate of node {node_id} lacks the name URI:raftq:node:{node_id}"
+            )
+        elif knows_secret or is_certificate_enough:
+            return ""
+        else:
+            peer = f"node {node_id}" if node_id else "the other node"
+            missing_proof = (
+                f"{peer} does not prove that it knows the cluster secret: give all nodes the same"
                 " --cluster-secret-file, and run the same version of raftq on all of them"
             )
-        return ""
-
-
-class ShardAcceptor(NamedTuple):
-    """How to accept connections from nodes of other shards. They forward requests and are not cluster members."""
-
-    trust: Trust
-    serve: Callable[[], asyncio.Protocol]
-    """Creates the protocol that takes over a connection after the handshake."""
+        if self.requires_proof():
+            raise PeerError(missing_proof)
+        return missing_proof
