@@ -103,7 +103,9 @@ def _find_or_create_file(folders: tuple[Path, ...]) -> Path:
             reason = f"{path}: {error.strerror}"
         else:
             return path
-    raise StartError(f"{_FLAG}: no secret can be stored ({reason}): create a file, and name it")
+    raise StartError(
+        f"{_FLAG}: no secret can be stored ({reason}): create a file, and pass its path with this flag"
+    )
 
 
 def _create(path: Path) -> None:

@@ -29,7 +29,7 @@ from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.core.rights import Grants
 
 KEYS_MAX_AGE_S: Final = 300.0  # the keys are fetched again when they are this old
-# Minimum time between two attempts to fetch a provider's keys. Keys that are younger than this count as complete.
+# Minimum time between two attempts to fetch a provider's keys. For so long after a fetch, an unknown key id is refused.
 FETCH_PAUSE_S: Final = 5.0
 TIMEOUT_S: Final = 10.0
 RESPONSE_BYTES_MAX: Final = 2**20
@@ -215,7 +215,7 @@ class Issuer:
         }
 
     def _for_browsers(self, url: str) -> str:
-        """Return an address that the web page may open, or "" if it has no TLS, which must not fail the fetch."""
+        """Return an address for the web page. One without TLS becomes "", so that the keys can still be used."""
         try:
             if url:
                 _require_tls(url.replace("\\", "/"))  # browsers read a backslash as a slash

@@ -4,8 +4,8 @@ The query is the same as in EntroQ 1.9 and later, so policies written for EntroQ
 /v1/data/entroq/authz`` with ``{"input": {"principal", "claimant_id", "queues", "namespaces"}}``. Only ``{"result":
 {"allow": true}}`` allows the request.
 
-Each decision or failure is cached for one second. So a worker that repeats the same request for task after task causes
-one query a second, and a changed policy takes effect as quickly as a changed tokens file.
+Each decision or failure is cached for one second from the start of its query. So a worker that repeats the same request
+for task after task causes one query a second, and a changed policy takes effect as quickly as a changed tokens file.
 
 Source: https://www.openpolicyagent.org/docs/rest-api; ``pkg/authz`` of https://github.com/shiblon/entroq.
 """

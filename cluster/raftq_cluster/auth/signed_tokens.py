@@ -5,7 +5,7 @@ ones while the provider does not answer. So no request waits for the provider, a
 it is down. What may go wrong:
 
 - *The provider has a new key.* The node fetches the keys at once. Until they arrive, it cannot check a token with the
-  new key, so it tells the client to retry.
+  new key, so it tells the client to retry. Within ``FETCH_PAUSE_S`` of the last fetch, it refuses the token instead.
 - *A token expires while its client waits for a task.* The node forgets the token and ends its open requests, as if it
   had been removed from the tokens file.
 - *The provider withdraws a key, or the operator changes the audience.* The node forgets the affected tokens, too.
@@ -191,7 +191,7 @@ class SignedTokens:
         """Yield a warning for each provider whose keys cannot be fetched."""
         for url, issuer in self.issuers.items():
             if issuer.failure:
-                yield f"the keys of {url} cannot be read, so new ones are refused: {issuer.failure}"
+                yield f"the keys of {url} cannot be read, so tokens with new keys are refused: {issuer.failure}"
 
     async def run(self) -> None:
         """Keep the keys fresh, until cancelled."""

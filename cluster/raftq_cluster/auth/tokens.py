@@ -11,7 +11,7 @@ _BY_NAME: Final = {name: right for right, name in NAMES.items()}  # each right i
 
 
 class Principal(NamedTuple):
-    """A token's name and rights. For a token signed by a provider, ``claims`` holds the token's fields."""
+    """A token's name and rights. ``claims`` holds the JWT claims of a token from an identity provider."""
 
     name: str
     grants: Grants

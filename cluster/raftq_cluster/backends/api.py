@@ -254,7 +254,7 @@ def too_old(node: str, log_format: int) -> str:
 # --- the protocols ----------------------------------------------------------------------------
 
 WorkersOf: TypeAlias = Callable[[], Sequence[WorkerStatus]]
-"""Returns the workers that this node has seen. The default, ``list``, returns none."""
+"""Returns the workers that this node has seen. As a default value, the builtin ``list`` returns none."""
 
 
 class Incoming(Protocol):
@@ -378,7 +378,7 @@ class Backend(Protocol):
         ...
 
     async def change_members(self, change: MemberChange) -> None:
-        """Change the membership or the leader, and return when the change is complete. Safe to retry.
+        """Change the membership, the leader or the log format, and return when the change is complete. Safe to retry.
 
         Raises:
             BackendError: ``member_not_found``, ``change_refused`` (the change is not allowed), ``unavailable`` (retry

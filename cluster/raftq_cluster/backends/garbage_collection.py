@@ -27,8 +27,8 @@ def gc_paused() -> Iterator[None]:
 def freeze_large_state(tasks: int) -> None:
     """Exempt all present objects from garbage collection if the state is large.
 
-    Call this last inside the block of ``gc_paused``. Otherwise the collector visits a million tasks again and again,
-    for 70 ms each time. Reference counting still frees the exempted objects.
+    Without this, the collector visits a million tasks again and again, for 70 ms each time. Reference counting still
+    frees the exempted objects. Call this at the end of a ``gc_paused`` block, before the collector can visit them once.
     """
     if tasks >= LARGE_STATE_TASKS:
         gc.freeze()

@@ -47,6 +47,7 @@ class MemoryBackend(LogBackend):
         index, now_ms = self._machine.index, self._clock()
         outcomes = self._machine.answer_without_entry(operations, now_ms)
         if outcomes is None:
+            # Claims that wait for the inserted tasks go into the same entry.
             claims, claims_sink = self._take_waiting_claims(operations)
             segments, sinks = [operations, claims], [sink, claims_sink]
             self._apply(index + 1, now_ms, self._random.getrandbits(64), segments, sinks)

@@ -37,7 +37,7 @@ class _Cursor(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "_Cursor":
-        """Parse a cursor. Text that does not begin with a number means the first page."""
+        """Parse a cursor that ``TasksRequest`` has validated. Text that does not begin with a number means the first page."""
         last_seq, _, start_index = text.partition("-")
         return cls(int(last_seq), int(start_index or 0)) if last_seq.isdecimal() else cls()
 
@@ -49,9 +49,8 @@ class _Run(NamedTuple):
     """Some tasks of a listing, sorted by insertion."""
 
     tasks: Sequence[Task]
-    seqs: Sequence[
-        int
-    ]  # a copy of their insertion numbers, which stays sorted if a task gets a new one
+    # A copy of their insertion numbers, which stays sorted if a task gets a new one.
+    seqs: Sequence[int]
 
 
 def _sorted_run(tasks: list[Task]) -> _Run:
@@ -130,7 +129,7 @@ async def _build_listing(machine: Machine, name: str, awaited_id: str) -> _Cache
     if queue.size <= TASKS_PER_STEP:
         return _CachedListing(machine, index, [_sorted_run([*queue.ready, *queue.waiting])])
     # Capture the tasks as they are now, because the queue can change between iterations. A view does so without
-    # copying, and can yield None as a marker. With groups, copying all tasks is cheaper than a view of every group.
+    # copying; its None items are skipped. With groups, copying all tasks is cheaper than a view of every group.
     members = (
         chain(queue.ready.marked_view(), queue.waiting.view())
         if queue.groups is None

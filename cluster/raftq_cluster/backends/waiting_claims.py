@@ -50,7 +50,7 @@ class WaitingClaims:
     ) -> list[tuple[ClaimKey, Claim]]:
         """Remove and return enough waiting claims to take the tasks that these operations insert.
 
-        Queues that already have ready tasks are skipped. If claims wait in spite of ready tasks, the queue is paused or
+        Queues that already have ready tasks are skipped, because a claim waits there only if the queue is paused or
         has reached a limit.
         """
         taken: list[tuple[ClaimKey, Claim]] = []

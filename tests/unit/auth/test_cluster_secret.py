@@ -60,7 +60,7 @@ def test_a_file_in_the_home_directory_that_cannot_be_read_does_not_keep_a_node_f
 
 def test_a_user_who_can_write_nowhere_is_told_what_to_do() -> None:
     with pytest.raises(
-        StartError, match=r"--cluster-secret-file: no secret can be stored .*name it"
+        StartError, match=r"--cluster-secret-file: no secret can be stored .*pass its path"
     ):
         ClusterSecret("", Path("/dev/null"), {}).value()
 

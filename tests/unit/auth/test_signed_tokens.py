@@ -181,7 +181,7 @@ async def test_while_the_provider_is_away_valid_tokens_count_and_operators_hear_
     await read_keys(store)
     assert store.identify(provider.token(exp=NOW_S + 9_999))
     (warning,) = store.signed.warnings()
-    assert "cannot be read, so new ones are refused: nobody is there" in warning
+    assert "cannot be read, so tokens with new keys are refused: nobody is there" in warning
     store.refresh(always=True)  # the file was changed meanwhile: the keys stay
     assert store.identify(provider.token(exp=NOW_S + 9_999))
 

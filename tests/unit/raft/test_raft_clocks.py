@@ -99,4 +99,4 @@ async def test_a_cluster_that_began_with_a_wrong_clock_says_so_once_the_clock_is
     cluster.wall_offset_ms["n1"] = 0
     with caplog.at_level("ERROR"):
         await cluster.until(lambda: "s ahead of this node's clock" in caplog.text)
-    assert "arrive so much early" in caplog.text
+    assert "arrive that many seconds early" in caplog.text

@@ -226,6 +226,7 @@ class PostgresBackend(LogBackend):
         while True:
             await asyncio.sleep(_TIMEOUT_CHECK_S)
             if self._fail_overdue(asyncio.get_running_loop().time() - REQUEST_TIMEOUT_S):
+                # A database that is connected but slow still gets new requests.
                 self._is_unreachable = not self._is_connected
 
     def _fail_overdue(self, before_s: float) -> bool:
@@ -398,7 +399,8 @@ class PostgresBackend(LogBackend):
             self._connection.timeline = row.timeline
         else:
             seed, segments = decode_row(row)
-        self._position, self._machine.rules = Position(row.log_index, row.id), row.format
+        self._position = Position(row.log_index, row.id)
+        self._machine.rules = row.format  # each log format has the rules with the same number
         follows_outage = row.entry == log_connection.AFTER_GAP or row.kind == PROMOTION
         if follows_outage and row.format >= _GRACE_FORMAT:
             self._machine.grace.interrupt()  # clients may have been unable to renew their leases

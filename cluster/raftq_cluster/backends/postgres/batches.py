@@ -48,7 +48,7 @@ class Batch:
         self.seed = seed
         self.proposals = proposals
         self.has_failed = False  # the failure has been reported to its callers
-        self.must_be_logged = False  # set if only an append can empty the inbox
+        self.must_be_logged = False  # set if tasks that were inserted by SQL wait for an append
         self.entry = encode_entry(0, seed, segments)  # time 0: the database sets it
         # None while the batch is certainly not in the log. Otherwise it may be in the log, but only after this index.
         # ``backend.py`` sets it when it sends the batch, resets it if that first send certainly logged nothing, and

@@ -103,7 +103,7 @@ def is_full_reply(rows: Sequence[Row]) -> bool:
 
 
 async def fetch(connection: asyncpg.Connection, database: Database, sql: str, *values: Any) -> Any:
-    """Run one query and return its rows.
+    """Run one query and return its rows. After an error, close the connection, because nothing is rolled back.
 
     Behind a connection pooler the query runs in an explicit transaction. Otherwise the pooler could send its prepare
     and execute steps to different server connections.

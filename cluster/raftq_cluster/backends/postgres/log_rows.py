@@ -20,7 +20,7 @@ _log = structlog.get_logger(__name__)
 
 
 def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:
-    """Return an entry's seed, and its operations by proposal. If the database wrote it, the seed is its log index."""
+    """Return an entry's seed, and its operations by proposal. Only ``OPERATIONS`` has a seed; others use the index."""
     if row.kind == OPERATIONS:
         _, seed, segments = FORMATS[row.format].split_entry(row.entry)
         return seed, [decode_segment(segment) for segment in segments]

@@ -32,7 +32,7 @@ _NOTIFY: Final = "SELECT set_config('synchronous_commit', 'off', true), pg_notif
 # Deletes the rows of nodes that are gone, writes this node's row, and returns the others with the fields of Neighbour.
 _UPDATE_MEMBERS: Final = """
 WITH gone AS (
-    DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{silent_s} s' AND session <> $1),
+    DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
 me AS (
     INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers)
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
@@ -42,7 +42,7 @@ SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, 
     greatest(extract(epoch FROM clock_timestamp() - m.seen_at) * 1000, 0)::bigint,
     greatest(extract(epoch FROM clock_timestamp() - m.started_at) * 1000, 0)::bigint
 FROM {schema}.member m
-WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{silent_s} s' ORDER BY m.name, m.session
+WHERE m.session <> $1 AND m.seen_at >= clock_timestamp() - interval '{expiry_s} s' ORDER BY m.name, m.session
 """
 _decode_workers: Final = msgpack.Decoder(tuple[WorkerStatus, ...]).decode
 _log = structlog.get_logger(__name__)
@@ -86,7 +86,7 @@ class Reader(Protocol):
         ...
 
     async def refresh(self) -> None:
-        """Apply the entries of other nodes, and move new tasks from the inbox into the log."""
+        """Apply the entries of other nodes, and move the tasks that were inserted by SQL into the log."""
         ...
 
 
@@ -183,7 +183,7 @@ class Neighbours:
             self._reads_format,
             msgpack.encode(tuple(self.workers())),
         )
-        sql = _UPDATE_MEMBERS.format(schema=database.schema, silent_s=MEMBER_EXPIRY_S)
+        sql = _UPDATE_MEMBERS.format(schema=database.schema, expiry_s=MEMBER_EXPIRY_S)
         rows = await fetch(connection, database, sql, *own_row)
         self.others = [
             Neighbour._make(row)._replace(workers=_workers_of(row["workers"])) for row in rows

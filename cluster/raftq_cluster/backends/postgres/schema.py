@@ -1,4 +1,4 @@
-"""Create and upgrade the database schema with the numbered migrations in ``sql/``, each in one transaction.
+"""Create and upgrade the database schema with the numbered migrations in ``sql/``, all in one transaction.
 
 Version 1 kept the tasks in tables. Later versions store a log of operations instead, and no migration converts the
 tables: after ``raftqd pg move``, the operator exports and imports the tasks.
@@ -53,7 +53,7 @@ def latest_version() -> int:
 
 
 def in_schema(sql: str, schema: str) -> str:
-    """Return ``sql`` with the schema name raftq replaced by ``schema``."""
+    """Return ``sql`` with the schema name raftq replaced by ``schema`` wherever a dot follows it."""
     return _DEFAULT_SCHEMA_PREFIX.sub(f"{schema}.", sql)
 
 

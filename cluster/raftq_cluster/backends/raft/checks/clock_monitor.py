@@ -1,8 +1,8 @@
 """Keep nodes with a wrong clock from leading, and set a follower's log time to the leader's.
 
-A node whose clock is off does not stand for election. If it leads, it transfers the leadership to a voter whose clock
-is ok. After ``LEADERLESS_S`` without a leader, a node stands for election whatever its clock shows. ``clock_offsets``
-decides which clocks are off.
+A node whose clock is off, or not yet compared, does not stand for election. A leader whose clock is off transfers the
+leadership to a voter whose clock is ok. After ``LEADERLESS_S`` without a leader, a node stands for election whatever its
+clock shows. ``clock_offsets`` decides which clocks are off.
 
 A node starts its log time at its own wall clock, which may be wrong. If it led with that time, leases and idempotency
 keys could expire early. So it first takes the log time of any peer whose log time is *established*: that peer has
@@ -149,7 +149,7 @@ class ClockMonitor:
                 effect = "late; to fix that, stop all nodes and start them again"
             _log.error(
                 "the log's time is %d s %s this node's clock: leases and delays are right, and tasks that are due at a"
-                " time arrive so much %s",
+                " time arrive that many seconds %s",
                 abs(ahead_ms) // 1_000,
                 direction,
                 effect,

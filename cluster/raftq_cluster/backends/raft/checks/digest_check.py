@@ -120,13 +120,13 @@ class DigestCheck:
         }
         try:
             async with asyncio.timeout(REPORT_S):
-                while PENDING in self._states(index, reachable).values():
+                while PENDING in self._statuses(index, reachable).values():
                     self._digest_arrived.clear()
                     await self._digest_arrived.wait()
         except TimeoutError:
             pass
         reported = self._comparison_at(index).reported
-        states = self._states(index, reachable)
+        states = self._statuses(index, reachable)
         return Verification(
             index,
             tuple(MemberDigest(node, states[node], reported.get(node, "")) for node in states),
@@ -137,7 +137,7 @@ class DigestCheck:
         is_known = peer in self._comparison_at(index).digests
         return is_known or self._engine.send(peer, StateDigestRequest(index))
 
-    def _states(self, index: int, reachable: set[str]) -> dict[str, str]:
+    def _statuses(self, index: int, reachable: set[str]) -> dict[str, str]:
         """Return the status of each member's digest for entry ``index``, such as ``PENDING`` (see ``backends/api``)."""
         comparison = self._comparison_at(index)
         digests = comparison.digests
@@ -145,7 +145,7 @@ class DigestCheck:
         for member in self._engine.members:
             node = member.id
             if node in digests:
-                states[node] = self._verdict(node, digests)
+                states[node] = self._status_by_digests(node, digests)
             elif node in comparison.reported:
                 states[node] = NONE
             elif node == self._me:
@@ -155,7 +155,7 @@ class DigestCheck:
                 states[node] = PENDING if node in reachable else SILENT
         return states
 
-    def _verdict(self, node: str, digests: dict[str, str]) -> str:
+    def _status_by_digests(self, node: str, digests: dict[str, str]) -> str:
         """Judge a node by the digests so far, as if they were all. This is only for display, and stops no node."""
         consensus = self._engine.consensus
         verdict, _ = judge_node(node, digests, consensus.voters, consensus.leader, is_final=True)

@@ -27,7 +27,7 @@ If you have restored all nodes from backups of different times, see docs/cluster
 
 
 class LogPosition(NamedTuple):
-    """A node's term, and the last log index that is on its disk and equals the leader's log in that term."""
+    """A term and a log index. A node reports the last index that is on its disk and equals that term's leader's log."""
 
     term: int
     last: int  # a log index
