@@ -215,7 +215,7 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
         """Extend the lease of claimed tasks to ``lease`` from now.
 
         The answer has the new versions in ``renewed``, and in ``lost`` the tasks that you do not
-        hold any more.
+        hold any more. With shards, a task is in neither list if its shard refused or was unavailable.
         """
         tasks = list(tasks)
         request = documents.RenewRequest(

@@ -208,6 +208,13 @@ def test_a_lost_task_is_named_and_exits_with_3():
     assert "b is lost: it has another version by now" in ran.err
 
 
+def test_renew_fails_if_a_shard_has_left_a_task_out():
+    client = RecordingClient(renew=Renewed(renewed=[task("a", 5)], lost=[]))
+    ran = invoke(client, "renew", "a@4", "b@2")
+    assert ran.code == 1
+    assert "b was not renewed" in ran.err
+
+
 def test_a_dry_renew_only_checks_the_versions():
     client = RecordingClient()
     invoke(client, "renew", "b@2", "--dry-run")

@@ -3,7 +3,7 @@
 import click
 
 from raftq.cli.commands import Verb
-from raftq.cli.error_messages import CONFLICT, OK
+from raftq.cli.error_messages import CONFLICT, ERROR, OK
 from raftq.cli.invocation import (
     Invocation,
     claimant_option,
@@ -51,7 +51,15 @@ def command(invocation: Invocation, args: tuple[str, ...], lease: float) -> int:
         report_rows(invocation, client, result.renewed, "renewed")
         for lost in result.lost:
             click.echo(f"raftq: {lost.id} is lost: {_LOSS_REASONS[lost.reason]}", err=True)
-        return CONFLICT if result.lost else OK
+        answered = {task.id for task in result.renewed} | {lost.id for lost in result.lost}
+        left_out = [target.id for target in targets if target.id not in answered]
+        for id_ in left_out:
+            click.echo(
+                f"raftq: {id_} was not renewed: its shard refused or is unavailable", err=True
+            )
+        if result.lost:
+            return CONFLICT
+        return ERROR if left_out else OK
 
 
 _LOSS_REASONS = {
