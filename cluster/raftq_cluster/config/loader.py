@@ -36,7 +36,7 @@ _SUFFIXES: Final = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
 _SIMILARITY: Final = 0.8  # how similar a known name must be to be suggested for a typo
 _EXPECTED_FORMATS: Final = {
     "node_id": "a name of at most 63 letters, digits, '.', '_' and '-'",
-    "postgres_schema": "a name of at most 50 lowercase letters, digits and underscores",
+    "postgres_schema": "a name of at most 50 lowercase letters, digits and underscores that begins with no digit",
     "authorize": "opa: and a URL without a path, such as opa:http://127.0.0.1:8181",
     "peer_advertise": "HOST:PORT",
     "join": "HOST:PORT, several with commas between them, or wait",
