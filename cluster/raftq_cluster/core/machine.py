@@ -26,6 +26,7 @@ from raftq_cluster.core.handlers import (
     queue_gc,
     queue_settings,
     reads,
+    repeated_requests,
     state_import,
     transaction,
     unblocking,
@@ -33,22 +34,11 @@ from raftq_cluster.core.handlers import (
 )
 from raftq_cluster.core.hash_chain import extend_hash, skip_hash
 from raftq_cluster.core.operations import TICK, Operation
-from raftq_cluster.core.outcomes import (
-    STORE_FULL,
-    Claimed,
-    ClaimReplayed,
-    DocsClaimed,
-    Done,
-    Outcome,
-    Refused,
-    Renewed,
-)
+from raftq_cluster.core.outcomes import STORE_FULL, Done, Outcome, Refused, Renewed
 from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, IdempotencyRecord
-from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
 # The only operations that are allowed during an import.
 _WHILE_IMPORTING: Final = frozenset({TICK, op.VERIFY, op.IMPORT})
@@ -88,9 +78,11 @@ def _verify(state: State, _operation: op.Verify) -> Outcome:
 
 
 def _forget(state: State, operation: op.Forget) -> Outcome:
+    """Delete idempotency keys. Since version 2 of the rules, an access token can delete only its own."""
+    _, full_keys = operation
     forget = state.keys.forget if state.rules < 2 else state.keys.forget_own
-    for key in operation[1]:
-        forget(key)
+    for full_key in full_keys:
+        forget(full_key)
     return _DONE
 
 
@@ -247,70 +239,38 @@ class Machine(State):
         return self.handlers[operation[0]](self, operation)
 
     def _run_once(self, handler: Handler, operation: Any) -> Outcome:
-        """Run an operation that has an idempotency key, or return the stored outcome if the request is a repetition.
+        """Run an operation and store its outcome under its idempotency key, unless that key is already in use.
 
-        The operation's key is "KEY". Since version 2 of the rules, it can also have the name of the caller's access
-        token: "KEY TOKEN", or " TOKEN" if the caller gave no key. ``tables/idempotency`` explains how it is stored.
+        The operation's full key is "KEY", or "KEY TOKEN" with the name of an access token; see ``tables/idempotency``.
         """
         full_key, fingerprint = operation[1], operation[2]
-        if self.rules < 2 or " " not in full_key:
-            key, token, record = full_key, b"", self.keys.get(full_key)
-        elif full_key[0] == " ":
+        names_token = self.rules >= 2 and " " in full_key
+        if not names_token:
+            key, token_name, record = full_key, b"", self.keys.get(full_key)
+        elif full_key[0] == " ":  # KEY is empty: a claim of docs names its token even without a key
             return handler(self, operation)
         else:
-            key, token, record = self.keys.find(full_key, fingerprint)
-        if record is not None and record.expires_at <= self.now_ms:
+            key, token_name, record = self.keys.find(full_key, fingerprint)
+
+        if record is not None:
+            if record.expires_at > self.now_ms:
+                return repeated_requests.answer(self, key, record, fingerprint)
             self.keys.forget(key)
-        elif record is not None:
-            return self._answer_known_key(key, fingerprint, record)
-        refused = self.keys.refusal(operation)
-        if refused is not None:
-            return refused
+        no_room = self.keys.refusal(operation)
+        if no_room is not None:
+            return no_room
+
         outcome = handler(self, operation)
-        # Don't store outcomes that changed nothing, because a retry may succeed: a claim may find a task by then, and a
-        # full store may have room.
-        if (
-            outcome is leases.NOTHING
-            or (type(outcome) is Refused and outcome.code == STORE_FULL)
-            or (type(outcome) is Renewed and not outcome.renewed and self.rules >= 2)
-        ):
-            return outcome
-        self.keys.add(key, fingerprint + token, self.now_ms, outcome, drops_texts=self.rules >= 2)
-        return outcome
-
-    def _answer_known_key(self, key: str, fingerprint: bytes, record: IdempotencyRecord) -> Outcome:
-        """Return the stored answer if the request has the fingerprint of the record, and a refusal otherwise."""
-        # Since version 2 of the rules, a token's name can follow the fingerprint in ``record.mark``.
-        is_repetition = record.mark == fingerprint or (
-            self.rules >= 2 and record.mark[:FINGERPRINT_BYTES] == fingerprint
+        # These outcomes changed nothing. They are not stored, so that a retry can find a task, or room in the store.
+        is_transient = outcome is leases.NOTHING or (
+            type(outcome) is Refused and outcome.code == STORE_FULL
         )
-        if not is_repetition:
-            return Refused("idempotency_key_reused", "the key was used for another request")
-        # ``number`` is the kind of the stored outcome. A repeated claim can no longer be withdrawn.
-        if self.rules >= 3 and record.number == CLAIMED:
-            self.keys.note_repeated(key)
-        return self._replay(record.outcome())
-
-    def _replay(self, outcome: Outcome) -> Outcome:
-        """Return the answer to a repeated request, given its stored outcome.
-
-        A repeated claim gets only the tasks that are unchanged and whose lease has not expired, because the caller no
-        longer holds the others. The rows come from the current tasks, since stored outcomes have no values.
-        ``modified`` is set to now, because callers count the lease from the answer on: ``at - modified`` is then the
-        time that is left.
-        """
-        if isinstance(outcome, DocsClaimed):
-            return doc_claims.replay(self, outcome)
-        if not isinstance(outcome, Claimed):
+        # Since version 2 of the rules, less is stored: no renewal that renewed nothing, and no error texts.
+        saves_room = self.rules >= 2
+        if is_transient or (saves_room and type(outcome) is Renewed and not outcome.renewed):
             return outcome
-        tasks = [self.tasks.get(row.id) for row in outcome.tasks]
-        pairs = zip(tasks, outcome.tasks, strict=True)
-        unchanged = [task for task, row in pairs if task and task.version == row.version]
-        if self.rules < 2:
-            return ClaimReplayed(tuple([task.row() for task in unchanged]))
-        now_ms = self.now_ms
-        rows = [task.row()._replace(modified=now_ms) for task in unchanged if task.at > now_ms]
-        return ClaimReplayed(tuple(rows))
+        self.keys.add(key, fingerprint + token_name, self.now_ms, outcome, shorten=saves_room)
+        return outcome
 
     # --- whether an entry is needed --------------------------------------------------------------
 

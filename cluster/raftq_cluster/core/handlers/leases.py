@@ -70,11 +70,10 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
 
     If this was a task's first claim, its claim count is reset, because no worker has received the task.
     """
-    # The claim's tasks are in the record of its idempotency key. The record must be that of the same access token,
-    # whose name follows the fingerprint in ``mark``.
+    # The claim's tasks are in the record of its idempotency key. The record must be that of the same access token.
     _, full_key = operation
     key, access_token, record = state.keys.find(full_key, b"")
-    if record is None or record.mark[FINGERPRINT_BYTES:] != access_token:
+    if record is None or record.fingerprint_and_token[FINGERPRINT_BYTES:] != access_token:
         return Done()
     outcome = record.outcome()
     if type(outcome) is not Claimed:  # ``isinstance`` would accept its subclass ``ClaimReplayed``

@@ -1,15 +1,21 @@
-"""Store which request used an idempotency key, and its outcome.
+"""Store which request has used an idempotency key, and the request's outcome.
 
-A key is deleted after ``WINDOW_MS`` of log time, or when the caller confirms that it has the answer. It is never
+A record is deleted after ``WINDOW_MS`` of log time, or when the caller confirms that it has the answer. It is never
 evicted earlier, because a repeated request would then be done twice. So if the table is full, new tasks are refused.
 Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limits.
 
-Each access token has its own keys. So an operation carries a *full key*, "KEY TOKEN", with the token's name; an older
-log format has only "KEY". The first token that uses a key has its record stored under "KEY", so that a retry finds it
-in either format. Other tokens with the same key have theirs under "KEY TOKEN".
+Each access token has its own keys; "token" means nothing else in this module. So an operation carries a *full key*: the
+client's key, a space, and the token's name. Log format 1 has only the key, and a request can be repeated across the
+upgrade to format 2. So the first token that uses a key has its record under the bare key, where both formats find it:
 
-Each token also has a quota (*share*): half of ``KEY_BYTES_MAX`` for new work, and three quarters for other work. A
-token with all rights has no quota, and its name begins with ``UNLIMITED``.
+    full key     sent by                                  record is under    token's name in the record
+    "k"          any client, in log format 1              "k"                none
+    "k shop"     the first token that uses "k"            "k"                "shop"
+    "k mail"     another token, while "k" is in use       "k mail"           "mail"
+    "k *ops"     another token, which has all rights      "k ops"            "*ops"
+
+The service puts "*" (``UNLIMITED``) before the name of a token while that has all rights. Every other token has a
+quota, its *share*: half of ``KEY_BYTES_MAX`` for requests that only insert, and three quarters for other requests.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -38,11 +44,10 @@ EXPIRED_MAX: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
 
-FINGERPRINT_BYTES: Final = (
-    8  # the length of a request's fingerprint, which operations call ``mark``
-)
+# The length of a *fingerprint*: the hash of a request and its token, which an operation has in its field ``mark``.
+FINGERPRINT_BYTES: Final = 8
 
-_UNLIMITED: Final = ord(UNLIMITED)
+_STAR: Final = ord(UNLIMITED)
 _RECORD_BYTES: Final = 300  # estimated memory of a record without its key and outcome
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
@@ -50,15 +55,15 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 class IdempotencyRecord(NamedTuple):
     """What is stored for a key."""
 
-    mark: bytes  # the request's fingerprint, followed by the name of its token
+    fingerprint_and_token: bytes  # the token's name follows the fingerprint, to save an object
     expires_at: int  # log time
     size_bytes: int
-    number: int  # identifies the outcome's class; see ``stored_outcomes``
-    fields: Fields  # the outcome in compact form
+    outcome_kind: int  # the outcome in the compact form of ``stored_outcomes``
+    outcome_fields: Fields
 
     def outcome(self) -> Outcome:
         """Return the stored outcome. Its rows have no values."""
-        return unpack_outcome(self.number, self.fields)
+        return unpack_outcome(self.outcome_kind, self.outcome_fields)
 
 
 class Block:
@@ -101,28 +106,26 @@ class IdempotencyTable:
     def find(
         self, full_key: str, fingerprint: bytes
     ) -> tuple[str, bytes, IdempotencyRecord | None]:
-        """Look up the record of a request. With an empty ``fingerprint``, only the token's name identifies it.
+        """Return the key under which a request's record is or would be stored, the token's name, and the record or None.
 
-        Returns:
-            the key under which the record is or would be stored, the token's name, and the record or None.
+        See the table at the top of the module. If you have no fingerprint, pass b"".
         """
-        key, _, token_name = full_key.partition(" ")
-        token = token_name.encode()
-        # A stored key never has the prefix, so that a retry finds it even if the token's rights have changed.
-        if token_name[:1] == UNLIMITED:
-            full_key = f"{key} {token_name[1:]}"
-        if key not in self._block_of and full_key not in self._block_of:
-            return key, token, None  # the common case: a new key
-        first = self.get(key)  # the record of the first token that used the key
-        if not token:
-            return key, token, first
-        # Fingerprints differ between tokens, so an equal one also identifies the token. That finds a record whose name
-        # does not match: one from the older log format, which has none, or one from before the prefix came or went.
-        if first is not None and (
-            first.mark[FINGERPRINT_BYTES:] == token or first.mark[:FINGERPRINT_BYTES] == fingerprint
-        ):
-            return key, token, first
-        return full_key, token, self.get(full_key)
+        key, _, name = full_key.partition(" ")
+        token = name.encode()
+        # Without the "*", so that a retry finds its record even if the token has gained or lost rights meanwhile.
+        key_with_name = f"{key} {name[1:]}" if name[:1] == UNLIMITED else full_key
+        if key not in self._block_of and key_with_name not in self._block_of:
+            return key, token, None  # the common case: no token uses the key
+        bare_record = self.get(key)
+        if not token:  # log format 1
+            return key, token, bare_record
+        if bare_record is not None:
+            # The record under the bare key is the caller's if it has the token's name. An equal fingerprint proves
+            # that too, and finds a record without a name (log format 1), or one from before the "*" came or went.
+            stored = bare_record.fingerprint_and_token
+            if stored[FINGERPRINT_BYTES:] == token or stored[:FINGERPRINT_BYTES] == fingerprint:
+                return key, token, bare_record
+        return key_with_name, token, self.get(key_with_name)
 
     def refusal(self, operation: Operation) -> Refused | None:
         """Return a refusal if there is no room for an operation's key. New work is refused before other work."""
@@ -144,12 +147,12 @@ class IdempotencyTable:
         return None
 
     def add(
-        self, key: str, mark: bytes, now_ms: int, outcome: Outcome, drops_texts: bool = True
+        self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome, shorten: bool
     ) -> None:
-        """Store the outcome for a new key. For ``mark``, see the record; for ``drops_texts``, :func:`pack_outcome`."""
-        number, fields, size_bytes = pack_outcome(outcome, drops_texts)
+        """Store an outcome under the key from ``find``. ``shorten`` drops its error texts; see ``pack_outcome``."""
+        kind, fields, size_bytes = pack_outcome(outcome, shorten)
         size_bytes += _RECORD_BYTES + len(key)
-        record = (mark, now_ms + WINDOW_MS, size_bytes, number, fields)
+        record = (fingerprint_and_token, now_ms + WINDOW_MS, size_bytes, kind, fields)
         self.restore(key, _new(IdempotencyRecord, record))
 
     def restore(self, key: str, record: IdempotencyRecord) -> None:
@@ -161,31 +164,30 @@ class IdempotencyTable:
         block.records[key] = record
         self._block_of[key] = block
         self.size_bytes += record.size_bytes
-        has_share = (
-            len(record.mark) > FINGERPRINT_BYTES and record.mark[FINGERPRINT_BYTES] != _UNLIMITED
-        )
-        if has_share:
-            token = record.mark[FINGERPRINT_BYTES:]
+        stored = record.fingerprint_and_token
+        token_has_share = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
+        if token_has_share:
+            token = stored[FINGERPRINT_BYTES:]
             self._bytes_by_token[token] = self._bytes_by_token.get(token, 0) + record.size_bytes
 
     def note_repeated(self, key: str) -> None:
         """Mark a claim as repeated, so that ``Withdraw`` does not release its tasks."""
         block = self._block_of[key]
         save_before_change(self.copies, block)
-        block.records[key] = block.records[key]._replace(number=REPEATED_CLAIM)
+        block.records[key] = block.records[key]._replace(outcome_kind=REPEATED_CLAIM)
 
     def forget(self, key: str) -> None:
+        """Delete the record under a key, if there is one. This undoes ``restore``."""
         block = self._block_of.pop(key, None)
         if block is None:
             return
         save_before_change(self.copies, block)
         record = block.records.pop(key)
         self.size_bytes -= record.size_bytes
-        has_share = (
-            len(record.mark) > FINGERPRINT_BYTES and record.mark[FINGERPRINT_BYTES] != _UNLIMITED
-        )
-        if has_share:
-            token = record.mark[FINGERPRINT_BYTES:]
+        stored = record.fingerprint_and_token
+        token_has_share = len(stored) > FINGERPRINT_BYTES and stored[FINGERPRINT_BYTES] != _STAR
+        if token_has_share:
+            token = stored[FINGERPRINT_BYTES:]
             self._bytes_by_token[token] -= record.size_bytes
             if not self._bytes_by_token[token]:
                 del self._bytes_by_token[token]
@@ -193,9 +195,12 @@ class IdempotencyTable:
             del self._blocks[block]
 
     def forget_own(self, full_key: str) -> None:
-        """Delete the record of "KEY TOKEN" if it belongs to that token."""
+        """Delete the record of a full key if it has the token's name.
+
+        If the "*" has come or gone since the request, the record may stay until it expires, which does no harm.
+        """
         key, token, record = self.find(full_key, b"")
-        if record is not None and record.mark[FINGERPRINT_BYTES:] == token:
+        if record is not None and record.fingerprint_and_token[FINGERPRINT_BYTES:] == token:
             self.forget(key)
 
     def forget_refusals(self) -> None:
@@ -228,14 +233,14 @@ class IdempotencyTable:
                 self.restore(key, record._replace(expires_at=latest))
 
     def tables(self) -> list[MutableMapping[Any, Any]]:
-        """Return dicts that hold all data, so that a caller that drops this table can free the data item by item.
+        """Return dicts that hold all data. If an import drops this table, later log entries empty them bit by bit.
 
-        Each block is wrapped in a dict of its own, so that one step of ``free_in_steps`` frees only one block.
+        Each block gets a dict of its own, so that one step of ``discarded.free_in_steps`` frees only one block.
         """
         return [self._block_of, *[{block: None} for block in self._blocks]]
 
     def free_memory(self) -> None:
-        """Free all records in small steps. The table is unusable afterwards."""
+        """Free all records now, for ``State.free_memory``. The table is unusable afterwards."""
         while self._block_of:
             self._block_of.popitem()
         while self._blocks:

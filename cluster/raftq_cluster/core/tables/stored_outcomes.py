@@ -1,6 +1,6 @@
 """Store the outcome for an idempotency key in little memory, so that a repeated request gets the same answer.
 
-An outcome is stored as the number of its class and a tuple of its fields. Snapshots store this form too. Most fields
+An outcome is stored as its *kind*, a number for its class, and a tuple of its fields, also in snapshots. Most fields
 are lists of rows. A large request gets a thousand rows that are almost equal, so they are stored by columns, and a
 column with equal items is stored as one item. That takes some 60 bytes for each row instead of 350:
 
@@ -9,8 +9,8 @@ column with equal items is stored as one item. That takes some 60 bytes for each
     several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
 
 The first column always stays a tuple, which tells the last two forms apart. The values of tasks and docs are not
-stored: a repeated modification is answered without them, and a repeated claim reads them from the tasks. The same holds
-for ``TaskRow.rare``, and since version 2 of the rules for error texts.
+stored: a repeated modification is answered without them, and a repeated claim reads them from the tasks. Neither is
+``TaskRow.rare`` stored, nor (since version 2 of the rules) a task's error text.
 """
 
 from collections.abc import Sequence
@@ -50,12 +50,13 @@ _DOCS: Final = _Shape(outcomes.DocRow, value_position=outcomes.DocRow._fields.in
 _SETS: Final = _Shape(outcomes.SetRow)
 _LOST: Final = _Shape(outcomes.LostTask)
 
+# The kinds that code refers to.
 CLAIMED: Final = 1
 MODIFIED: Final = 2
 REFUSED: Final = 6
 REPEATED_CLAIM: Final = 9
-# Number in snapshots and exports -> the outcome's class and the shape of the rows in each of its fields. Never reassign
-# a number, because existing files contain it.
+# Kind -> the outcome's class and the shape of the rows in each of its fields. Never reassign a kind, because existing
+# snapshots and exports contain it.
 OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     CLAIMED: (outcomes.Claimed, (_TASKS,)),
     MODIFIED: (outcomes.Modified, (_TASKS, _TASKS)),
@@ -68,13 +69,13 @@ OUTCOMES: Final[dict[int, tuple[type, tuple[_Shape, ...]]]] = {
     REPEATED_CLAIM: (outcomes.ClaimReplayed, (_TASKS,)),
 }
 _ONLY_DELETES: Final = (MODIFIED, ((), ()), 0)  # packed: no inserted or changed rows, and no size
-_NUMBERS: Final = {type_: (number, shapes) for number, (type_, shapes) in OUTCOMES.items()}
+_KINDS: Final = {type_: (kind, shapes) for kind, (type_, shapes) in OUTCOMES.items()}
 
 
-def pack_outcome(outcome: Any, drops_texts: bool = True) -> tuple[int, Fields, int]:
-    """Return the number of an outcome's class, its fields in compact form, and their estimated size in bytes.
+def pack_outcome(outcome: Any, shorten: bool = True) -> tuple[int, Fields, int]:
+    """Return an outcome's kind, its fields in compact form, and their estimated size in bytes.
 
-    With ``drops_texts``, error texts are dropped, because tracebacks would fill the table, and a refusal keeps only
+    With ``shorten``, error texts are dropped, because tracebacks would fill the table, and a refusal keeps only
     ``FAILED_MAX`` failed parts. It is false only under version 1 of the rules (``core/rules``).
     """
     # Shortcuts for the most common outcomes: only deletes, one insert, or a claim of one task.
@@ -83,17 +84,17 @@ def pack_outcome(outcome: Any, drops_texts: bool = True) -> tuple[int, Fields, i
         if not inserted and not changed:
             return _ONLY_DELETES
         if not changed and len(inserted) == 1:
-            row = _without_error(inserted[0]) if drops_texts else inserted[0]
+            row = _without_error(inserted[0]) if shorten else inserted[0]
             return MODIFIED, (_without_value(row), ()), _ROW_BYTES + len(row.err) + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
-        row = _without_error(outcome.tasks[0]) if drops_texts else outcome.tasks[0]
+        row = _without_error(outcome.tasks[0]) if shorten else outcome.tasks[0]
         return CLAIMED, (_without_value(row),), _ROW_BYTES + len(row.err)  # it has no ``after``
 
-    number, shapes = _NUMBERS[type(outcome)]
-    if number == REFUSED:
-        return _pack_refusal(outcome, drops_texts)
+    kind, shapes = _KINDS[type(outcome)]
+    if kind == REFUSED:
+        return _pack_refusal(outcome, shorten)
 
-    # Each field of the other outcomes is a list of rows. Only ``Settled`` has a single row instead.
+    # The other outcomes consist of lists of rows. ``Settled`` has a single row, so it is itself such a list.
     row_lists = (outcome,) if type(outcome) is outcomes.Settled else outcome
     size_bytes = 0
     fields: list[Fields] = []
@@ -103,18 +104,16 @@ def pack_outcome(outcome: Any, drops_texts: bool = True) -> tuple[int, Fields, i
             continue
         trimmed = rows
         if shape is _TASKS:
-            trimmed = [
-                (_without_error(row) if drops_texts else row)[: outcomes.RARE] for row in rows
-            ]
+            trimmed = [(_without_error(row) if shorten else row)[: outcomes.RARE] for row in rows]
         packed, more_bytes = _pack(shape, trimmed)
         fields.append(packed)
         size_bytes += more_bytes
-    return number, tuple(fields), size_bytes
+    return kind, tuple(fields), size_bytes
 
 
-def _pack_refusal(refused: outcomes.Refused, drops_texts: bool) -> tuple[int, Fields, int]:
+def _pack_refusal(refused: outcomes.Refused, shorten: bool) -> tuple[int, Fields, int]:
     code, detail, failed, limit_name, limit = refused
-    parts = tuple([tuple(part) for part in (failed[:FAILED_MAX] if drops_texts else failed)])
+    parts = tuple([tuple(part) for part in (failed[:FAILED_MAX] if shorten else failed)])
     return REFUSED, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
 
 
@@ -127,14 +126,14 @@ def _without_value(row: TaskRow) -> Fields:
     return row[:_TASK_VALUE] + _NO_VALUE + row[_TASK_VALUE + 1 : outcomes.RARE]
 
 
-def unpack_outcome(number: int, fields: Fields) -> Outcome:
+def unpack_outcome(kind: int, fields: Fields) -> Outcome:
     """Rebuild an outcome from the result of :func:`pack_outcome`. Its rows have no values.
 
     Raises:
-        KeyError, IndexError, TypeError, ValueError: the number or the fields are malformed.
+        KeyError, IndexError, TypeError, ValueError: the kind or the fields are malformed.
     """
-    type_, shapes = OUTCOMES[number]
-    if number == REFUSED:
+    type_, shapes = OUTCOMES[kind]
+    if kind == REFUSED:
         code, detail, parts, limit_name, limit = fields
         return outcomes.Refused(
             code, detail, tuple(map(_unpack_failed_part, parts)), limit_name, limit
