@@ -4,7 +4,7 @@ As long as two machines apply the same entries with the same effects, they have 
 effect, the hashes stay different. So nodes compare everything that they have ever applied by comparing one number,
 ``State.applied_hash``. Each entry hashes these values, which are cheap to get:
 
-- the previous hash, the entry's index and time, and ``check``, a checksum of the entry's bytes
+- the previous hash, the entry's index and time, and a checksum of the entry's bytes
 - the state of the random number generator, which shows how many numbers the entry has used
 - the last insertion number
 - how many tasks, idempotency keys and queues there are now, and the total size of values and keys
@@ -31,13 +31,13 @@ _pack_counters = Struct("<13Q").pack
 
 def extend_hash(
     state: State,
-    check: int,
+    checksum: int,
     outcomes: Sequence[Sequence[Outcome]],
     ready: dict[str, int],
 ) -> int:
     """Return the applied hash (0 to 2**64 - 1) after the entry that has just been applied, and reset ``state.touched``.
 
-    ``outcomes`` has a list for each segment of the entry (see ``machine``).
+    ``outcomes`` has a list for each segment of the entry (see ``machine``). ``ready`` is ``ApplyResult.ready``.
     This takes about 3 µs per entry and 0.05 µs per operation (``scripts/bench``, core).
     """
     touched, state.touched = state.touched, []
@@ -47,7 +47,7 @@ def extend_hash(
             state.applied_hash,
             state.index,
             state.now_ms & _MASK,
-            check & _MASK,
+            checksum & _MASK,
             state.prng.state & _MASK,
             state.seq,
             len(state.tasks),
@@ -60,12 +60,13 @@ def extend_hash(
         ),
         pack(f"<{len(touched)}Q", *touched),
     ]
+    # For each segment: the number of its outcomes, and one byte for each outcome with the number of its fields.
     parts += [b"%d:%b" % (len(segment), bytes(map(len, segment))) for segment in outcomes]
     parts.append("".join([f"{queue}={ready[queue]};" for queue in sorted(ready)]).encode())
     return int.from_bytes(blake2b(b"".join(parts), digest_size=_BYTES).digest(), "little")
 
 
-def skip_hash(chain: int, index: int, check: int) -> int:
+def extend_hash_without_effects(previous: int, index: int, checksum: int) -> int:
     """Return the applied hash after an entry that is not for the state machine, such as a membership change."""
-    data = pack("<3Q", chain, index, check & _MASK)
+    data = pack("<3Q", previous, index, checksum & _MASK)
     return int.from_bytes(blake2b(data, digest_size=_BYTES).digest(), "little")

@@ -1,7 +1,11 @@
 """The state machine: log entries in, outcomes and effects out.
 
-A log entry consists of *segments*, which are lists of operations. ``Machine.apply`` calls the handler of each operation
-and stores the outcome under the operation's idempotency key, so that a repeated request gets the same answer.
+A log entry consists of *segments*, which are lists of operations. ``Machine.apply`` does three things with an entry:
+
+1. It advances the log time, and does what has become due, such as ending leases (``begin``).
+2. It calls the handler of each operation. If the operation has an idempotency key, it stores the outcome.
+3. It continues the *deferred work*. Some changes are too large for one entry, such as new settings for 100,000
+   queues. The state remembers what is left, and each entry does a part.
 
 Applying an entry is deterministic, because the time and the random seed come from the entry. Each handler checks
 everything before it changes anything, and returns a refusal instead of raising. If ``apply`` raises, the state may be
@@ -32,7 +36,7 @@ from raftq_cluster.core.handlers import (
     unblocking,
     wrapped,
 )
-from raftq_cluster.core.hash_chain import extend_hash, skip_hash
+from raftq_cluster.core.hash_chain import extend_hash, extend_hash_without_effects
 from raftq_cluster.core.operations import TICK, Operation
 from raftq_cluster.core.outcomes import STORE_FULL, Done, Outcome, Refused, Renewed
 from raftq_cluster.core.queries import Query
@@ -46,9 +50,12 @@ _WHILE_IMPORTING: Final = frozenset({TICK, op.VERIFY, op.IMPORT})
 _KEYLESS: Final = _WHILE_IMPORTING | frozenset(
     {op.FORGET, op.COLLECT, op.COLLECT_DOCS, op.WITHDRAW, op.INSERT_COMMITTED, op.SKIP_SERIALS}
 )
-# The most frequent operations. Their outcomes can be built without task rows (``State.needs_rows``), because they wrap
-# no other operation whose outcome they would need.
-_ROWS_OPTIONAL: Final = frozenset({op.CLAIM, op.MODIFY, dialect.SETTLE})
+# The most frequent operations, which ``_run_segment`` passes straight to their handlers if it can.
+_FREQUENT: Final = frozenset({op.CLAIM, op.MODIFY, dialect.SETTLE})
+# The machine gets operations as plain tuples. Position 0 is the kind. Unless that is ``_KEYLESS``, 1 is the idempotency
+# key, and 2 the request's fingerprint.
+_CLAIM_QUEUES: Final = op.Claim._fields.index("queues")
+_RESTRICTED_OPERATION: Final = op.Restricted._fields.index("operation")
 _DONE: Final = Done()
 _UNKNOWN_KIND: Final = Refused("invalid", "unknown kind of operation")
 
@@ -113,9 +120,11 @@ _HANDLERS: Final[dict[int, Handler]] = {
 class Machine(State):
     """The state, with the methods that apply entries and answer queries. Use it from one thread only."""
 
-    # Links to ended tasks that one entry removes at most (about 8 ms of work); see ``handlers/unblocking``.
+    # A *link* makes a task wait for another (``handlers/unblocking``). If the other has ended, the link is removed. One
+    # entry removes at most this many (about 8 ms of work).
     ended_links_max: ClassVar = 2_000
-    # Groups that one entry settles at most, for a new token and again for a new rate; see ``handlers/group_rates``.
+    # A group must be checked when its rate limit allows the next claim, and when the limit has changed
+    # (``handlers/group_rates``). One entry checks at most this many groups for each of the two reasons.
     groups_max: ClassVar = 500
     handlers: ClassVar[dict[int, Handler]] = _HANDLERS
 
@@ -127,11 +136,11 @@ class Machine(State):
         now_ms: int,
         seed: int,
         segments: Sequence[Sequence[Operation]],
-        check: int = 0,
+        checksum: int = 0,
     ) -> ApplyResult:
-        """Apply one entry (see ``apply_without_hash``) and update the applied hash. ``check`` is a checksum of the entry."""
+        """Apply one entry (see ``apply_without_hash``), and add it with its ``checksum`` to the applied hash."""
         applied = self.apply_without_hash(index, now_ms, seed, segments)
-        self.extend_applied_hash(check, applied)
+        self.extend_applied_hash(checksum, applied)
         return applied
 
     def apply_without_hash(
@@ -160,9 +169,9 @@ class Machine(State):
             self._run_segment(segments[position], position not in answered_elsewhere)
             for position in range(len(segments))
         ]
-        # Do a part of the work that this entry or earlier ones have left. Here and in ``begin``, tasks and groups are
-        # left alone during an import, because the state must stay equal to the imported file.
-        if self.outdated:  # some queues may still have old settings
+        # The deferred work. An import must leave the state equal to its file, so steps that would change imported data
+        # wait until it is over, also in ``begin``. The two steps without that check find nothing to change then.
+        if self.outdated:  # changed settings have not reached all their queues yet
             queue_settings.update_outdated(self)
         if self.rate_limits.rate_changed and self.import_progress is None:
             self._announce(group_rates.settle_changed(self, self.groups_max))
@@ -176,7 +185,7 @@ class Machine(State):
         return ApplyResult(outcomes, ready, wants_digest, events)
 
     def begin(self, index: int, now_ms: int, seed: int) -> None:
-        """Advance the log time, wake rate-limited groups, enforce ``claims_max``, and end expired tasks."""
+        """Start an entry like ``State.begin``, and do the due work that needs a handler."""
         super().begin(index, now_ms, seed)
         if self.rate_limits.resting and self.import_progress is None:
             self._announce(group_rates.settle_due(self, self.groups_max))
@@ -185,13 +194,13 @@ class Machine(State):
         if len(self.expiring) > 0 and self.import_progress is None:
             expiry.expire_tasks(self)
 
-    def extend_applied_hash(self, check: int, applied: ApplyResult) -> None:
-        """Add the effects of the last entry to the applied hash. ``check`` is a checksum of the entry's bytes."""
-        self.applied_hash = extend_hash(self, check, applied.outcomes, applied.ready)
+    def extend_applied_hash(self, checksum: int, applied: ApplyResult) -> None:
+        """Add the effects of the last entry to the applied hash. ``checksum`` is that of the entry's bytes."""
+        self.applied_hash = extend_hash(self, checksum, applied.outcomes, applied.ready)
 
-    def skip_entry(self, index: int, check: int) -> None:
+    def skip_entry(self, index: int, checksum: int) -> None:
         """Add a log entry that is not for the state machine to the applied hash."""
-        self.applied_hash = skip_hash(self.applied_hash, index, check)
+        self.applied_hash = extend_hash_without_effects(self.applied_hash, index, checksum)
 
     def _announce(self, names: Iterable[str]) -> None:
         """Report the claimable tasks of these queues to waiting claims."""
@@ -207,29 +216,29 @@ class Machine(State):
             return [self._run_while_importing(operation) for operation in segment]
         handlers = self.handlers
         self.needs_rows = needs_rows
-        # An operation begins with its kind and its idempotency key. A frequent kind goes straight to its handler,
-        # unless there is a key to store, or its queue may need new settings first.
+        # A frequent operation skips ``_run_operation`` if it has no idempotency key, and no queue has old settings.
         outcomes = [
             handlers[operation[0]](self, operation)
-            if operation[0] in _ROWS_OPTIONAL and not operation[1] and not self.outdated
-            else self._run_with_rows(operation)
+            if operation[0] in _FREQUENT and not operation[1] and not self.outdated
+            else self._run_operation(operation)
             for operation in segment
         ]
         self.needs_rows = True
         return outcomes
 
-    def _run_with_rows(self, operation: Any) -> Outcome:
-        """Run any operation, with the current settings and at most once for its key. Its outcome has all task rows."""
+    def _run_operation(self, operation: Any) -> Outcome:
+        """Run any operation, with the current settings of its queues, and at most once for its idempotency key."""
         if self.outdated:
             queue_settings.update_named(self, operation)
         kind = operation[0]
         handler = self.handlers.get(kind)
         if handler is None:
             return _UNKNOWN_KIND
-        needed_rows, self.needs_rows = self.needs_rows, True
         has_key = kind not in _KEYLESS and operation[1]
+        # Here all nodes make the whole outcome, because one that is stored for a key is part of the state.
+        segment_needs_rows, self.needs_rows = self.needs_rows, True
         outcome = self._run_once(handler, operation) if has_key else handler(self, operation)
-        self.needs_rows = needed_rows
+        self.needs_rows = segment_needs_rows
         return outcome
 
     def _run_while_importing(self, operation: Any) -> Outcome:
@@ -293,15 +302,16 @@ class Machine(State):
         """Return the outcome of a claim that finds no task or of a renewal that renews none. Otherwise return None."""
         kind = operation[0]
         if kind == op.CLAIM:
-            if self.claim_needs_entry(operation[4], now_ms):  # Claim.queues
+            if self.claim_needs_entry(operation[_CLAIM_QUEUES], now_ms):
                 return None
         else:
-            inner = operation[4] if kind == op.RESTRICTED else operation  # Restricted.operation
+            inner = operation[_RESTRICTED_OPERATION] if kind == op.RESTRICTED else operation
             if inner[0] != op.RENEW or self.import_progress is not None:
                 return None
             if not leases.holds_none(self, inner):
                 return None
-        # A known idempotency key must get its stored answer, whatever is in the queues now.
+        # A repeated request must get its stored answer, whatever is in the queues now. So any record, even an expired
+        # one, sends the operation through the log, where ``_run_once`` decides.
         full_key, fingerprint = operation[1], operation[2]
         if full_key:
             _, _, record = self.keys.find(full_key, fingerprint)
@@ -321,32 +331,32 @@ class Machine(State):
         return self.has_work_due(now_ms)
 
     def has_work_due(self, now_ms: int) -> bool:
-        """Return whether an entry at ``now_ms`` may change what a claim or a query finds, even without operations.
-
-        A queue's next rate token needs no entry, because ``claimable_count`` calculates it from the time.
-        """
+        """Return whether an entry at ``now_ms`` may change what a claim or a query finds, even without operations."""
         return (
-            bool(self.links.ended or self.outdated or self.rate_limits.rate_changed)
-            or self.timers.is_due(now_ms)
-            or self.expiring.is_due(now_ms)
-            or self.rate_limits.resting.is_due(now_ms)
+            bool(self.links.ended or self.outdated or self.rate_limits.rate_changed)  # deferred
+            or self.timers.is_due(now_ms)  # a task arrives, or a lease ends
+            or self.expiring.is_due(now_ms)  # a task was not claimed in time
+            or self.rate_limits.resting.is_due(now_ms)  # a group's rate allows the next claim
         )
 
     def is_behind(self) -> bool:
         """Return whether the last entry left work undone, so that the leader must log another entry."""
-        # The grace for leases begins with the first entry after an outage; see ``tables/lease_grace``.
-        must_begin_grace = self.grace.is_interrupted and self.timers.next_due_ms() is not None
-        is_behind = (
-            must_begin_grace
+        # After an outage, the next entry extends the leases; see ``tables/lease_grace``.
+        must_extend_leases = self.grace.is_interrupted and self.timers.next_due_ms() is not None
+        # ``waiting`` has the queues that their rate holds back. A new claim sees from the time alone when that is over,
+        # so ``has_work_due`` ignores them. But only an entry wakes the claims that already wait.
+        return self.import_progress is None and (
+            must_extend_leases
             or self.has_work_due(self.now_ms)
-            or self.rate_limits.waiting.is_due(
-                self.now_ms
-            )  # waiting claims have not heard of a token
+            or self.rate_limits.waiting.is_due(self.now_ms)
         )
-        return self.import_progress is None and is_behind
 
     def next_due_ms(self) -> int | None:
-        """Return when a node with waiting claims must log an entry for an arrival or a rate token, or None."""
+        """Return when a node with waiting claims must log an entry to wake them, or None.
+
+        That is when a task arrives, a lease ends, or the rate of a queue (``waiting``) or a group (``resting``) allows
+        the next claim. ``expiring`` is left to the next entry or query, because an expired task cannot be claimed.
+        """
         limits = self.rate_limits
         times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.resting.next_ms())
         return min([ms for ms in times if ms is not None], default=None)

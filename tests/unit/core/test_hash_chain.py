@@ -40,13 +40,13 @@ def test_every_entry_gives_another_chain_also_one_of_nothing() -> None:
         {"seed": 8},
         {"segments": [[op.Tick()], []]},
         {"segments": [[op.Tick(), op.Tick()]]},
-        {"check": 1},
+        {"checksum": 1},
     ],
     ids=lambda other: next(iter(other)),
 )
 def test_an_entry_that_differs_in_anything_gives_another_chain(other: dict[str, object]) -> None:
     one, two = Machine(), Machine()
-    entry = {"index": 1, "now_ms": 5, "seed": 7, "segments": [[op.Tick()]], "check": 0}
+    entry = {"index": 1, "now_ms": 5, "seed": 7, "segments": [[op.Tick()]], "checksum": 0}
     one.apply(**entry)
     two.apply(**(entry | other))
     assert one.applied_hash != two.applied_hash
