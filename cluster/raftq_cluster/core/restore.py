@@ -102,7 +102,7 @@ class SnapshotRestore:
         machine = self.machine
         if machine.has_limits():
             for queue in machine.queues.values():
-                machine.rate_limits.watch(queue, machine.now_ms)
+                machine.rate_limits.update_waiting(queue, machine.now_ms)
         for name, due_ms, _ in late:
             if name not in machine.queues:
                 raise MachineError("the snapshot has a token of a queue that it does not have")

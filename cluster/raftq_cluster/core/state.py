@@ -1,19 +1,19 @@
 """The data of the state machine, and the methods that keep it consistent.
 
-Every task is either *ready*, in its queue's ready list, or *waiting* in the timers for its arrival time or the end of
-its lease. To change a task, a handler calls ``take_out`` to remove it from there, then ``place`` or ``hold``. Before
-a task or queue changes, ``save`` copies its old version for the snapshots in progress. Frequent callers first test
-``self.copies is not None``, only to save that call.
+Every task is either *ready*, in its queue's ready list, or *waiting* (``task.pos <= WAITING``) in the timers for its
+arrival time or the end of its lease. To change a task, a handler calls ``take_out`` to remove it from there, then
+``place`` or ``hold``. Before a task or queue changes, ``save`` copies its old version for the snapshots in progress.
+Frequent paths avoid calls: they first test ``self.copies is not None``, and they inline short methods.
 
-``task.work.claimant and task.version`` tests for a lease: at version 0, the claimant only shows who inserted the task.
-``task.pos <= WAITING`` tests whether a task is waiting. A *serial* is the integer id of a task in TaskQ's protocol.
+``task.work.claimant and task.version`` tests whether a task has a lease. The version matters, because for EntroQ,
+``handlers/transaction`` records the inserting client as claimant. It does so only at version 0, which a claim raises.
 """
 
 from collections.abc import Iterator
 from typing import Final
 
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
-from raftq_cluster.core.events import DELETED as TASK_DELETED
+from raftq_cluster.core.events import DELETED as DELETED_EVENT
 from raftq_cluster.core.operations import ANONYMOUS, KEEP, RARE, Insert, arrival_ms
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.by_name import ByName
@@ -80,7 +80,8 @@ class State:
         self.gc_index = GcIndex()  # queues with ``gc=`` in their names
         self.rate_limits = RateLimits()  # the rate tokens of empty queues and of groups
         self.settings = SettingsTable()
-        # Changed pattern -> name of the first queue that may still have old settings; see ``handlers/queue_settings``.
+        # New settings of a pattern such as "/shop/*" reach its queues over several entries, in the order of their names
+        # (``handlers/queue_settings``). Meanwhile this maps the pattern to the name at which the next entry continues.
         self.outdated: dict[str, str] = {}
 
         # Tables that are independent of tasks, and that keep themselves consistent.
@@ -96,15 +97,18 @@ class State:
         self.epoch = 0  # number of the last snapshot that was started
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
 
-        # The entry that is being applied. These fields start anew with each entry, so no snapshot has them.
+        # The entry that is being applied. No snapshot has these fields. ``begin`` sets the first two.
         self.prng = Prng()
         self.sorts_left = 0  # what is left of ``SORTED_MAX``
-        # For ``hash_chain``: the ``seq`` of each changed task. Inserts and ``delete`` add none, as tasks are counted.
-        self.touched: list[int] = []
+        # The entry's effects. ``Machine`` collects and resets them after the entry.
         self.events: list[Raw] = []
         self._ready: dict[str, int] = {}  # queue -> tasks that the entry has made claimable
         self.wants_digest = False  # whether the entry contains a ``Verify``
-        # False: no client of this node reads the outcome of this operation, so its tasks need not be copied into it.
+        # For the applied hash: a number for each changed task (its ``seq``) or set of docs. ``insert`` and ``delete``
+        # add none, because the hash includes the number of tasks.
+        self.touched: list[int] = []
+
+        # False while an operation runs whose outcome nobody on this node reads. Its handler may then omit the tasks.
         self.needs_rows = True
 
     # --- the start and the effects of an entry ---------------------------------------------------
@@ -148,13 +152,13 @@ class State:
         return is_in_grace and self.import_progress is None
 
     def _delete_expired(self) -> None:
-        """Delete some of what is no longer needed: idempotency keys, locks without docs, serials, discarded tables."""
+        """Delete some of what is no longer needed: idempotency keys, locks without docs, tables dropped by an import."""
         if self.import_progress is None:
             self.keys.expire(self.now_ms)
             if self.docs.deletion_heap:
                 self.docs.expire(self.now_ms)
             if self.numbered_queues.kept:
-                self.numbered_queues.fold()
+                self.numbered_queues.fold()  # limits how many empty queues have an item of their own
         # A step yields None, so ``next`` is true only when no step is left.
         if self.freeing is not None and next(self.freeing, True):
             self.freeing = None
@@ -179,22 +183,23 @@ class State:
                 ready.pop(name, None)
                 if count := queue.claimable_count(self.now_ms):
                     ready[name] = count
-                self.rate_limits.watch(queue, self.now_ms)
+                self.rate_limits.update_waiting(queue, self.now_ms)
 
     # --- tasks -----------------------------------------------------------------------------------
 
     def insert(self, insert: Insert, claimant: str) -> Task:
         """Create a task and add it to its queue. The caller has checked that the id is unused.
 
+        ``claimant`` is only for the event. Only TaskQ's protocol asks for a *serial*, its integer id of a task.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
         if len(insert) == RARE:  # it ends before ``rare``, as in log formats below 3
             insert = Insert(*insert)
-        name, id_, arrival, ms, value, kind, attempt, priority, err, serial, is_new_id, group, rare = insert  # fmt: skip
+        name, id_, arrival, ms, value, kind, attempt, priority, err, is_taskq, is_new_id, group, rare = insert  # fmt: skip
         now_ms = self.now_ms
         queue = self.queues.get(name)
         if queue is None:
-            queue = self.queue_for(name, made_by_taskq=serial)
+            queue = self.queue_for(name, made_by_taskq=is_taskq)
         elif self.copies is not None:
             self.save_queue(queue)
         self.tasks[id_] = task = Task()
@@ -207,7 +212,7 @@ class State:
         task.created = now_ms
         task.work = NO_WORK
         task.epoch = self.epoch
-        task.serial = queue.take_serial() if serial else 0
+        task.serial = queue.take_serial() if is_taskq else 0
         queue.size += 1
         self.value_bytes += len(value)
         if attempt or priority or err or group or rare:
@@ -227,10 +232,11 @@ class State:
             self.timers.add(task)
         return task
 
-    def lease(self, queue: Queue, claimant: str, lease_ms: int, serial: bool) -> Task:
+    def lease(self, queue: Queue, claimant: str, lease_ms: int, needs_serial: bool) -> Task:
         """Claim the next ready task of a queue, which must have a claimable one.
 
-        With ``serial``, the task gets one if it has none. For a ``lease_ms`` of 0 or less, see ``dialect_operations``.
+        A ``lease_ms`` of 0 asks for the queue's default. EntroQ's leases are negated, because they have another
+        minimum; ``clamp_lease_ms`` makes them positive.
         """
         if self.copies is not None:
             self.save_queue(queue)
@@ -258,13 +264,13 @@ class State:
         if lease_ms < 0 or queue.has_lease_bounds:
             lease_ms = queue.effective.clamp_lease_ms(lease_ms)
         task.at = now_ms + (lease_ms or queue.lease_ms)
-        if serial and not task.serial:
+        if needs_serial and not task.serial:
             task.serial = queue.take_serial()
         if task.serial:
             queue.serials[task.serial] = task
-        queue.held += 1
+        queue.held += 1  # ``count_held`` inlined
         if task.traits.group:
-            queue.use_groups().hold(task.traits.group, 1)
+            queue.use_groups().add_held(task.traits.group, 1)
         self.timers.add(task)
         return task
 
@@ -302,15 +308,18 @@ class State:
             self._ready[queue.name] = self._ready.get(queue.name, 0) + 1
 
     def delete(self, task: Task, claimant: str) -> None:
-        """Delete a task. The event is ``DONE`` if the claimant is the task's holder, and ``DELETED`` otherwise."""
+        """Delete a task. The event is ``DONE`` if its holder deletes it, and ``DELETED_EVENT`` otherwise.
+
+        The claimant "w1 ada" means that ada acts for the holder w1, for example to cancel the task: it is not done.
+        """
         if self.copies is not None:
             self.save(task)
         queue = task.queue
         if task.traits.err or task.traits.origin:
             self.failure_table_for(task).remove(task)
         has_lease = task.work.claimant and task.version  # it may have expired
-        kind = TASK_DELETED
-        if " " in claimant:  # "HOLDER BY": the event names BY; see ``Modify``
+        kind = DELETED_EVENT
+        if " " in claimant:  # the event names the client that acts
             claimant = claimant.rpartition(" ")[2]
         elif has_lease and task.work.claimant == (claimant or ANONYMOUS):
             kind = DONE
@@ -318,9 +327,9 @@ class State:
         if task.pos <= WAITING:  # ``take_out`` inlined
             self.timers.remove(task)
             if has_lease:
-                queue.held -= 1
-                if task.traits.group:  # ``count_held`` inlined, to save a call
-                    queue.use_groups().hold(task.traits.group, -1)
+                queue.held -= 1  # ``count_held`` inlined
+                if task.traits.group:
+                    queue.use_groups().add_held(task.traits.group, -1)
         else:
             queue.drop_ready(task)
         self._remove_task(task)
@@ -333,7 +342,7 @@ class State:
         if task.traits.err or task.traits.origin:
             self.failure_table_for(task).remove(task)
         self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
-        self.touched.append(task.seq)
+        self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
             self.save(task)
         self._remove_task(task)
@@ -368,7 +377,7 @@ class State:
         after, task.traits.after = task.traits.after or (), None
         for id_ in after:
             self.links.remove(id_, task)
-            self.links.lost_follower.append(id_)
+            self.links.lost_follower.append(id_)  # for ``delete_abandoned_questions``
         self.value_bytes -= LINK_BYTES * len(after)
 
     def failure_table_for(self, task: Task) -> FailureTable:
@@ -409,7 +418,7 @@ class State:
         """Remove a task that was taken out from its queue's counts, and delete the queue if it is now empty."""
         queue = task.queue
         claims = task.work.claims
-        if claims == 1:
+        if claims == 1:  # the common case of ``count_claims``, inlined
             queue.claimed_once -= 1
         elif claims:
             queue.count_claims(claims, 0)
@@ -438,10 +447,10 @@ class State:
         queue.apply_settings(effective)
         if (count := queue.claimable_count(self.now_ms)) > before:
             self._ready[queue.name] = count
-        self.rate_limits.watch(queue, self.now_ms)
+        self.rate_limits.update_waiting(queue, self.now_ms)
 
     def has_limits(self) -> bool:
-        """Return whether a queue may have limits. An outdated queue may still have some that the settings have lost."""
+        """Return whether a queue may have limits. A queue with old settings may have some that the new ones lack."""
         return self.settings.has_limits or bool(self.outdated)
 
     # --- snapshots and memory --------------------------------------------------------------------

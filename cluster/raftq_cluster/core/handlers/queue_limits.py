@@ -92,7 +92,7 @@ def spend_rate_tokens(state: State, needed: Iterable[tuple[str, str]]) -> None:
         queue.spend_token(state.now_ms)
         group_rates.spend(state, queue, group)
         # If that was the last token, waiting claims must hear of the next one.
-        state.rate_limits.watch(queue, state.now_ms)
+        state.rate_limits.update_waiting(queue, state.now_ms)
 
 
 def _existing_or_new_queue(state: State, name: str) -> Queue:

@@ -96,7 +96,7 @@ class RecordLoader:
         task.queue.add_ready(task)
         # For imports, which have no unsorted tasks. After a snapshot, ``core.restore`` watches all queues anyway.
         if task.queue.spent_us:
-            self._state.rate_limits.watch(task.queue, self._state.now_ms)
+            self._state.rate_limits.update_waiting(task.queue, self._state.now_ms)
 
     def _load_unsorted(self, record: Record) -> None:
         task = self._create_task(record)

@@ -116,7 +116,7 @@ class GroupedReady(Generic[T]):
         )
 
     def marked_view(self) -> Iterable[T | None]:
-        """Return a view of the tasks, group by group, with None before and after the unsorted tasks of each group."""
+        """Return the tasks for a snapshot: the ``ReadyTasks.marked_view`` of one group after the other."""
         return chain.from_iterable([group.ready.marked_view() for group in self.groups()])
 
     def adopt_ungrouped(self, tasks: ReadyTasks[T]) -> None:
@@ -139,7 +139,7 @@ class GroupedReady(Generic[T]):
         self._reposition(group)
 
     def remove(self, task: T) -> None:
-        """Remove a task. The caller sets its ``pos``."""
+        """Remove a task. The caller sets its new position, ``Item.pos``."""
         group = self._groups[task.traits.group]
         group.ready.remove(task)
         self._ready_total -= 1
@@ -157,7 +157,7 @@ class GroupedReady(Generic[T]):
         """Sort up to ``limit`` tasks of the next group into the queue's order, and return how many were sorted."""
         return self._next_group().ready.sort_some(limit)
 
-    def hold(self, name: str, delta: int) -> None:
+    def add_held(self, name: str, delta: int) -> None:
         """Add ``delta``, which may be negative, to a group's number of held tasks.
 
         The queue does not call this for the unnamed group, so its only line is "0 held".

@@ -248,7 +248,7 @@ class Queue(Owner):
         self.held += delta
         group = task.traits.group
         if group:
-            self.use_groups().hold(group, delta)
+            self.use_groups().add_held(group, delta)
 
     def add_ready(self, task: Task, is_sorted: bool = True) -> None:
         """Add a ready task. With ``is_sorted=False``, the task is left for ``sort_some`` to sort."""

@@ -7,8 +7,8 @@ mistaken for a queue because names contain no spaces.
 
 A queue without a token *waits*, and a group without a token *rests*. ``State`` wakes the queues.
 ``handlers/group_rates`` wakes the groups, and decides anew whether a group rests when its rate has changed. One log
-entry does this for a limited number only. The others are *late*: their state does not follow from ``spent_us`` and the
-log time, so a snapshot has to list them.
+entry handles only a limited number of queues and groups. Those that are due but left for a later entry are *late*.
+Their state does not follow from ``spent_us`` and the log time, so a snapshot has to list them.
 """
 
 from collections.abc import Iterator
@@ -54,9 +54,10 @@ class RateLimits:
     __slots__ = ("_spent", "rate_changed", "resting", "waiting")
 
     def __init__(self) -> None:
-        # Empty queue or group -> the time at which all its tokens are available again, and its ``spent_us``.
+        # Empty queue or group -> the time at which all its tokens are available again. Its ``spent_us`` is the extra
+        # number of ``Deadlines``, which the other two tables do not use.
         self._spent = Deadlines()
-        # Queue with ready tasks but no token -> time of its next token. See ``watch``.
+        # Queue with ready tasks but no token -> time of its next token. See ``update_waiting``.
         self.waiting = Deadlines()
 
         # ``handlers/group_rates`` fills and empties these two.
@@ -64,8 +65,11 @@ class RateLimits:
         # An ordered set of the groups whose rate has changed, and for which it is not decided yet whether they rest.
         self.rate_changed: dict[str, None] = {}
 
-    def watch(self, queue: Queue, now_ms: int) -> None:
-        """Add a queue to ``waiting`` if it has ready tasks but no token, and remove it otherwise."""
+    def update_waiting(self, queue: Queue, now_ms: int) -> None:
+        """Add a queue to ``waiting`` if it has ready tasks but no token, and remove it otherwise.
+
+        Call this after the queue's ready tasks, tokens or settings have changed, or waiting claims miss its next token.
+        """
         due_ms = 0
         if queue.rate is not None and queue.ready and not queue.paused:
             due_ms = wake_ms(queue.rate, queue.spent_us)
@@ -84,7 +88,8 @@ class RateLimits:
 
     def advance(self, now_ms: int) -> Iterator[str]:
         """Let time pass. Remove and return some of the waiting queues whose token is available."""
-        # Forget the ``spent_us`` of those whose tokens have refilled, and of others if there are too many.
+        # Forget the ``spent_us`` of those whose tokens have refilled. Above ``KEPT_MAX``, forget others too, which gives
+        # them all their tokens early.
         for name in self._spent.take_due(now_ms, _STEPS_MAX, kept_max=KEPT_MAX):
             if name in self.resting:  # it has all its tokens now, so make the end of its rest due
                 self.resting.put(name, now_ms)
