@@ -1,4 +1,8 @@
-"""Make a machine from the records of a snapshot. It continues exactly like the original."""
+"""Make a machine from the records of a snapshot. It continues exactly like the original.
+
+``snapshots/snapshot`` describes the records. ``RecordLoader`` loads most of them, because imports share that code. This
+module loads those about the machine as a whole, and at the end rebuilds the indexes that follow from the records.
+"""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -27,11 +31,10 @@ class SnapshotRestore:
         self.machine.rules = rules
         self.complete = False
         self._count = 0
-        # Queues and groups that the original has not woken yet; see ``rate_tokens``. Their records come before the
-        # queues, so they are kept until the end.
+        # Queues and groups whose rate token was due, or whose rate had changed, but which no log entry had processed
+        # yet. Their records come before the queues, so they are kept until the end.
         self._late: list[Late] = []
         self._contents = RecordLoader(self.machine)
-        # ``RecordLoader`` also serves imports. The kinds that are added here are in no export.
         self._load_by_kind: dict[int, Callable[[Record], None]] = {
             **self._contents.load_by_kind,
             snapshot.HEAD: self._load_head,
@@ -82,20 +85,29 @@ class SnapshotRestore:
         """Check the ``END`` record, and rebuild the data that snapshots do not contain."""
         if record[1] != self._count:
             raise MachineError(f"the snapshot has {self._count} records, not {record[1]}")
-        machine, old_settings = self.machine, self._contents.old_settings
-        if (
-            machine.import_progress is not None
-        ):  # it began in an empty store, so all tasks are its own
+        machine = self.machine
+        if machine.import_progress is not None:
+            # An unfinished import remembers the insertion numbers that it has seen, to refuse duplicates. It began in
+            # an empty store, so these are the numbers of all tasks.
             machine.import_progress.seqs.update(task.seq for task in machine.tasks.values())
-        if any(name not in machine.queues for name in old_settings):
-            raise MachineError("the snapshot has old settings of an unknown queue")
-        # Early versions of raftq wrote which queues have old settings, but not which pattern had changed.
-        if old_settings and not machine.outdated:
-            queue_settings.apply_to_queues(machine, "*")
+        self._check_old_settings()
         unblocking.restore(machine)
         group_rates.restore(machine, [late for late in self._late if is_group_key(late.name)])
         self._restore_waiting_queues([late for late in self._late if not is_group_key(late.name)])
         self.complete = True
+
+    def _check_old_settings(self) -> None:
+        """Make sure that the queues which were restored with old settings will get the current ones.
+
+        New settings reach many queues over several log entries (``handlers/queue_settings``). A snapshot from that time
+        has the queues' old settings, and in ``machine.outdated`` the patterns that the next entries go on with.
+        """
+        machine, old_settings = self.machine, self._contents.old_settings
+        if any(name not in machine.queues for name in old_settings):
+            raise MachineError("the snapshot has old settings of an unknown queue")
+        # Early versions of raftq did not write the patterns. Then the next entries go through all queues.
+        if old_settings and not machine.outdated:
+            queue_settings.apply_to_queues(machine, "*")
 
     def _restore_waiting_queues(self, late: Iterable[Late]) -> None:
         """Rebuild which queues wait for a rate token. The ``late`` ones still wait, although their token is due."""
@@ -105,7 +117,7 @@ class SnapshotRestore:
                 machine.rate_limits.update_waiting(queue, machine.now_ms)
         for name, due_ms, _ in late:
             if name not in machine.queues:
-                raise MachineError("the snapshot has a token of a queue that it does not have")
+                raise MachineError("an unknown queue waits for a rate token in the snapshot")
             machine.rate_limits.waiting.put(name, due_ms)
 
 

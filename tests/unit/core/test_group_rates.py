@@ -139,7 +139,7 @@ def test_of_very_many_groups_some_follow_another_rate_with_each_entry(
 def test_a_snapshot_with_a_token_of_no_queue_is_refused() -> None:
     head, *_ = next(iter(Machine().snapshot()))
     assert head[0] == HEAD
-    with pytest.raises(MachineError, match="token of a queue"):
+    with pytest.raises(MachineError, match="unknown queue waits for a rate token"):
         restore([[head, (LATE, "/a", 5, False), (END, 2)]])
 
 

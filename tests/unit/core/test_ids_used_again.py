@@ -12,7 +12,7 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import VERSION, DocsClaimed, Refused, Transacted
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables.docs import EMPTY_WINDOW_MS
-from raftq_cluster.core.tables.first_versions import HASHES, FirstVersions
+from raftq_cluster.core.tables.first_versions import SLOTS, FirstVersions
 
 
 def test_a_late_completion_does_not_end_a_newer_task_of_the_same_id() -> None:
@@ -91,7 +91,7 @@ def test_a_claim_of_a_forgotten_set_goes_on_above_its_old_versions() -> None:
 
 def test_what_is_remembered_is_bounded() -> None:
     versions = FirstVersions()
-    for number in range(3 * HASHES):
+    for number in range(3 * SLOTS):
         versions.end(f"id{number}", number % 3)
-    assert len(versions.items()) <= HASHES
-    assert min(versions.of(f"id{number}") for number in range(3 * HASHES)) > 0
+    assert len(versions.items()) <= SLOTS
+    assert min(versions.of(f"id{number}") for number in range(3 * SLOTS)) > 0

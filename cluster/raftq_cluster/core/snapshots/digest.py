@@ -24,10 +24,10 @@ SLICE_BYTES: Final = 1 << 20
 
 def digest(state: State) -> str:
     """Return the digest of the state as 32 hexadecimal digits. This takes about 5 s for a million tasks."""
-    digest = IncrementalDigest(state)
-    for _ in digest:
+    steps = IncrementalDigest(state)
+    for _ in steps:
         pass
-    return digest.result
+    return steps.result
 
 
 class IncrementalDigest:
@@ -86,7 +86,7 @@ class IncrementalDigest:
     def _hashed_form(self, record: Record) -> Record:
         """Return a record as it is hashed: with its position or set, and without fields that are not state.
 
-        These forms are part of the log format, because nodes of different releases compare their digests.
+        These forms differ for no deeper reason, but must stay, because nodes of different releases compare digests.
         """
         kind, *fields = record
         if kind in (snapshot.READY, snapshot.UNSORTED):

@@ -1,16 +1,18 @@
-"""Divide the whole state into parts for an export, count them, and calculate the digest of the export.
+"""Divide the records of a snapshot into the parts of an export, count them, and calculate the export's digest.
 
-Two stores with the same content have the same digest, whatever their backends. So it leaves out what belongs to one
-store: index and time of its log, the applied hash, the last insertion number, whether a task is ready (which depends on
-the clock), and the positions for random choices. It includes the order of tasks in ordered queues.
+An export has a store's contents, without what belongs to that one store, such as its log index. An import checks with
+the digest that everything has arrived. So stores with the same contents must have the same digest, whatever their
+backends and clocks.
 
-An export cannot describe work that is spread over several entries. So the caller must pass ``UNSORTED`` records as
-``READY``, and must not export while changed settings are spreading; ``backends/export_check`` does both.
+An export has no records for work that is left for later log entries, such as applying new settings to many queues. So
+the caller, ``backends/export_check``, passes ``UNSORTED`` tasks as ``READY``, and refuses to export while there would
+be ``CHANGED_PATTERN`` records.
 """
 
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Final
 
+from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots.digest import canonical_bytes
 from raftq_cluster.core.snapshots.snapshot import (
     DOC,
@@ -37,9 +39,15 @@ PART_BYTES_MAX: Final = 256 * 1024  # a larger record gets a part of its own
 RECORD_BYTES: Final = 200  # estimated size of a record without its values
 _DIGEST_BYTES: Final = 16
 _TASKS: Final = (READY, WAITING)
+_TASK_VALUE: Final = TaskRow._fields.index("value")
+_TASK_ERROR: Final = TaskRow._fields.index("err")
+
 # Kinds of records that belong to one store.
 _NOT_EXPORTED: Final = (HEAD, IMPORT, GRACE, LATE, LOCKED_BY, END)
+# Kinds that are exported, but can differ after an import. The importing store merges ``FIRST_VERSIONS`` with its own,
+# and the rate tokens in ``SPENT`` depend on its clock.
 _NOT_HASHED: Final = (FIRST_VERSIONS, SPENT)
+# The other kinds, with the names under which they are counted.
 _COUNTED: Final = {
     SETTING: "settings",
     QUEUE: "queues",
@@ -53,24 +61,29 @@ EXPORTED: Final = (*_COUNTED, *_NOT_HASHED)  # the kinds of records in an export
 
 
 class ExportDigest:
-    """Sums the hashes of an export's records. A sum ignores their order, so each doc is hashed with its set's name."""
+    """The sum of the hashes of an export's records.
+
+    A sum ignores the order of the records, which differs between stores. The order in which a fifo queue hands out
+    its tasks is still covered, because the record of each task has its insertion number.
+    """
 
     def __init__(self) -> None:
         self._total = 0
         self._set: Record = ()  # namespace and key of the current set of docs
 
     def add(self, record: Record) -> None:
-        """Add a record to the digest. Records must come in snapshot order."""
+        """Add a record to the digest. A doc must come after the record of its set."""
         kind = record[0]
-        # ``_NOT_HASHED`` records are exported but not hashed, because they can differ after an import: the target
-        # may already remember other ids, and rate tokens depend on its clock.
         if kind in _NOT_EXPORTED or kind in _NOT_HASHED:
             return
-        if kind in _TASKS:
+        if (
+            kind in _TASKS
+        ):  # hash all tasks as ready, because it depends on the clock which ones are
             record = (READY, *record[1:])
         elif kind == DOC_SET:
-            self._set = record[1:3]
-        elif kind == DOC:
+            _, namespace, key = record[:3]
+            self._set = (namespace, key)
+        elif kind == DOC:  # its record does not say to which set it belongs
             record = (DOC, *self._set, *record[1:])
         hashed = blake2b(canonical_bytes(record), digest_size=_DIGEST_BYTES).digest()
         self._total += int.from_bytes(hashed, "big")
@@ -129,11 +142,12 @@ def _size(record: Record) -> int:
     """Return the estimated size of a record in bytes."""
     kind = record[0]
     if kind in _TASKS:
-        fields: Any = record[2]
-        return RECORD_BYTES + len(fields[4]) + len(fields[10])  # TaskRow.value and TaskRow.err
+        _, _seq, row = record
+        return RECORD_BYTES + len(row[_TASK_VALUE]) + len(row[_TASK_ERROR])
     if kind == DOC:
-        return RECORD_BYTES + len(record[3])  # the doc's value
+        _, _id, _secondary_key, value = record[:4]
+        return RECORD_BYTES + len(value)
     if kind == KEY:
-        size_bytes: int = record[4]
-        return size_bytes
+        _, _key, _fingerprint_and_token, _expires_at, size_bytes = record[:5]
+        return int(size_bytes)
     return RECORD_BYTES

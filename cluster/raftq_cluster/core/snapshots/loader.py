@@ -1,7 +1,10 @@
 """Put records into a state. Restoring a snapshot and importing an export both use this.
 
-Records must come in the order of :mod:`raftq_cluster.core.snapshots.snapshot`: tasks after the record of their queue,
-docs after that of their set. After an exception, some records may already be in the state.
+Records must come in the order of :mod:`raftq_cluster.core.snapshots.snapshot`, which describes them: tasks after the
+record of their queue, docs after that of their set. After an exception, some records may already be in the state.
+
+A ``Queue`` object exists only while the queue has tasks. So a ``QUEUE`` record first goes into ``numbered_queues``, the
+table of empty queues. If a task follows, ``State.queue_for`` takes the queue from there and creates the object.
 
 The message of a failed import becomes part of the state. So the messages here must be the same in every version of raftq
 and of Python: they are never reworded, and they format names with ``!a``. In them, "stands where it cannot" means that
@@ -25,7 +28,10 @@ MALFORMED = (KeyError, IndexError, TypeError, ValueError, AttributeError)
 
 
 class RecordLoader:
-    """Puts records into a state. An import calls ``take``; ``core.restore`` uses the two public attributes instead.
+    """Puts records into a state.
+
+    An import calls ``take``. A snapshot has more kinds of records, so ``core.restore`` has a loop of its own, which
+    uses the functions in ``load_by_kind``. At the end, it checks ``old_settings``.
 
     Args:
         state: the state to fill.
@@ -35,11 +41,12 @@ class RecordLoader:
     def __init__(self, state: State, *, repeats: bool = False) -> None:
         self._state = state
         self._repeats = repeats
-        # The queue of the task records that follow. It is None until the queue exists, which takes its first task.
-        self._queue: Queue | None = None
+        # The queue and the set to which the next tasks and docs belong. ``_queue`` is None while the queue is empty.
         self._queue_name: str | None = None
+        self._queue: Queue | None = None
         self._set: DocSet | None = None
-        self.old_settings: dict[str, SettingsRow] = {}  # by queue; see ``_load_old_settings``
+        # Queue -> the settings to create it with, if the last change of settings may not have reached it yet.
+        self.old_settings: dict[str, SettingsRow] = {}
         self.load_by_kind: dict[int, Callable[[Record], None]] = {
             snapshot.SETTING: self._load_setting,
             snapshot.QUEUE: self._begin_queue,
@@ -94,7 +101,8 @@ class RecordLoader:
     def _load_ready(self, record: Record) -> None:
         task = self._create_task(record)
         task.queue.add_ready(task)
-        # For imports, which have no unsorted tasks. After a snapshot, ``core.restore`` watches all queues anyway.
+        # If the queue has used up its rate tokens, waiting claims must be woken at the next one. Only imports rely on
+        # this call, because ``core.restore`` repeats it for all queues. They have no ``UNSORTED`` records.
         if task.queue.spent_us:
             self._state.rate_limits.update_waiting(task.queue, self._state.now_ms)
 
@@ -104,7 +112,7 @@ class RecordLoader:
 
     def _load_waiting(self, record: Record) -> None:
         task = self._create_task(record)
-        if task.work.claimant and task.version:  # held; see ``Task``
+        if task.work.claimant and task.version:  # it has a lease; see ``state``
             task.queue.count_held(task, 1)
         self._state.timers.add(task)
 
@@ -119,7 +127,9 @@ class RecordLoader:
             self._queue = queue = state.queue_for(
                 row.queue, effective=self.old_settings.get(row.queue)
             )
-        state.save_queue(queue)  # an import can go on while a snapshot is read
+        state.save_queue(
+            queue
+        )  # copy on write, in case this node takes a snapshot during an import
         if row.serial and (row.serial in queue.serials or row.serial >= queue.next_serial):
             raise MachineError(f"task {row.id!a} has an integer id that it cannot have")
         task = make_task(row, queue, seq, state.epoch)
@@ -140,7 +150,8 @@ class RecordLoader:
             queue.use_groups()
         if row.err or row.origin:
             state.failure_table_for(task).add(task)
-        # An import also indexes the integer ids of unclaimed tasks, so that ``_create_task`` finds duplicates.
+        # TaskQ's clients can name a task by its serial only after a claim, so other tasks need not be indexed. An
+        # import indexes all of them, so that ``_create_task`` finds duplicates in the file.
         if row.serial and (row.claims or state.import_progress is not None):
             queue.serials[row.serial] = task
         if row.claims:
@@ -184,11 +195,11 @@ class RecordLoader:
         self._state.rate_limits.store_spent(name, spent_us, full_ms)
 
     def _load_old_settings(self, record: Record) -> None:
-        """Note the settings with which a queue is to be created, because a change may not have reached it yet."""
         _, name, *old = record
         self.old_settings[name] = SettingsRow("", *old)
 
     def _load_changed_pattern(self, record: Record) -> None:
+        """Have the next log entries go on applying a pattern's new settings; see ``handlers/queue_settings``."""
         _, pattern, next_name = record
         self._state.outdated[pattern] = next_name
 

@@ -21,7 +21,7 @@ from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite
 from raftq_cluster.core.tables.docs import DocSet
-from raftq_cluster.core.tables.first_versions import HASHES
+from raftq_cluster.core.tables.first_versions import SLOTS
 from raftq_cluster.core.tables.idempotency import Block
 from raftq_cluster.core.tables.queue import Queue, SavedQueue
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -30,44 +30,45 @@ Record: TypeAlias = tuple[Any, ...]
 
 VERSION: Final = 1
 
-# The kinds of records. The kind is a record's first item; ``RECORDS`` has the types of the other items.
+# The kinds of records. The kind is a record's first item, and ``RECORDS`` describes the other items.
+# ``Snapshot._sources`` shows their order.
 HEAD: Final = 0
 SETTING: Final = 1
 QUEUE: Final = 2  # the task records that follow belong to this queue
 READY: Final = 3
 WAITING: Final = 4
-KEY: Final = 5
+KEY: Final = 5  # an idempotency key
 END: Final = 6
 DOC_SET: Final = 7  # the doc records that follow belong to this set
 DOC: Final = 8
-IMPORT: Final = 9  # after the head, if an import is in progress or has finished
-FIRST_VERSIONS: Final = 10  # after the head: the first versions of reused ids
-SPENT: Final = 11  # before all queues: the used rate tokens of a queue or group
-# A ready task that has not been sorted yet after its queue's order was changed.
-UNSORTED: Final = 12
-# Before all queues: the settings that a queue still has while a change is spreading; see ``handlers/queue_settings``.
-OLD_SETTINGS: Final = 13
-# Before all queues: a queue or group that has not been woken or given its new rate yet; see ``tables/rate_tokens``.
-LATE: Final = 14
-# Before all queues: a pattern whose settings have changed, and the first queue that may still have the old ones.
-CHANGED_PATTERN: Final = 15
+IMPORT: Final = 9  # only if an import is in progress or has finished
+FIRST_VERSIONS: Final = 10  # where numbers start, so that none is used twice for the same name
+SPENT: Final = 11  # the used rate tokens of a queue or group; see ``tables/rate_tokens``
 LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the access token that last locked the set
-GRACE: Final = 17  # after the head, while leases are extended because of an outage
+GRACE: Final = 17  # only while leases are extended because of an outage; see ``tables/lease_grace``
+
+# One log entry does a limited amount of work. These kinds describe what is left for later entries.
+UNSORTED: Final = 12  # a ready task that is not yet sorted into its queue's new order
+LATE: Final = 14  # a queue or group whose next rate token is due, or a group whose rate has changed
+CHANGED_PATTERN: Final = 15  # a pattern whose new settings have not reached all its queues
+OLD_SETTINGS: Final = 13  # the settings that one of these queues has; they may be the new ones
 
 # The field types of a SettingsRow. They are read from ``Configure``, because the compiled build drops the annotations
 # of SettingsRow.
 _CONFIGURE_TYPES: Final = get_type_hints(Configure, include_extras=True)
 _Setting: Final = GenericAlias(tuple, tuple(_CONFIGURE_TYPES[name] for name in SettingsRow._fields))
 _Task: TypeAlias = tuple[Positive, TaskRow]  # insertion number and fields
-_ByHash: TypeAlias = tuple[tuple[Annotated[int, Bounds(0, HASHES - 1)], Positive], ...]
+# Pairs of a slot and its number. Names are hashed to slots, to limit the memory; see ``tables/first_versions``.
+_BySlot: TypeAlias = tuple[tuple[Annotated[int, Bounds(0, SLOTS - 1)], Positive], ...]
 _SizeBytes: TypeAlias = Annotated[int, Bounds(0, 2**31 - 1)]  # their sum must fit into 64 bits
-_Chain: TypeAlias = Annotated[int, Bounds(0, None)]
+_AppliedHash: TypeAlias = Annotated[int, Bounds(0, None)]
 _SpentUs: TypeAlias = Annotated[int, Bounds(0, 2**63 - 1)]
 
 RECORDS: Final[Mapping[int, Any]] = {
-    HEAD: tuple[int, Count, Count, Count, _Chain],  # version, index, now_ms, seq, chain
+    # ``VERSION``, log index, log time, last insertion number, applied hash
+    HEAD: tuple[int, Count, Count, Count, _AppliedHash],
     SETTING: _Setting,
-    QUEUE: tuple[str, Positive, bool],  # name, next integer id, whether TaskQ's protocol made it
+    QUEUE: tuple[str, Positive, bool],  # name, next serial, whether TaskQ's protocol made it
     READY: _Task,
     WAITING: _Task,
     KEY: tuple[str, bytes, Moment, _SizeBytes, int, tuple[Any, ...]],  # key, *IdempotencyRecord
@@ -75,15 +76,18 @@ RECORDS: Final[Mapping[int, Any]] = {
     DOC_SET: tuple[str, str, Count, str, Moment, Number],  # namespace, key, *Lock
     DOC: tuple[str, str, bytes, ValueKind, Number, Number],  # a Doc without its key
     IMPORT: tuple[str, Count, str, bool],  # file id, parts imported, failure, whether finished
-    # First versions of sets of docs and of task ids; first integer ids of queues.
-    FIRST_VERSIONS: tuple[Count, _ByHash, _ByHash],
-    SPENT: tuple[str, _SpentUs, Moment],  # see ``RateLimits.store_spent``
-    UNSORTED: _Task,
-    OLD_SETTINGS: _Setting,  # with the queue's name instead of a pattern
-    LATE: tuple[str, Count, bool],  # see ``RateLimits.late``
-    CHANGED_PATTERN: tuple[str, str],
+    # the first version of new sets of docs, first versions by task id, first serials by queue name
+    FIRST_VERSIONS: tuple[Count, _BySlot, _BySlot],
+    # queue or group, time up to which its tokens are used, time at which it has all of them again
+    SPENT: tuple[str, _SpentUs, Moment],
     LOCKED_BY: tuple[str],
-    GRACE: tuple[Count, Count, bool],  # see ``LeaseGrace``
+    # end of the outage, end of the extension, whether the next entry ends another outage
+    GRACE: tuple[Count, Count, bool],
+    UNSORTED: _Task,
+    # queue or group, time of the token that it waits for (or 0), whether its rate has changed
+    LATE: tuple[str, Count, bool],
+    CHANGED_PATTERN: tuple[str, str],  # pattern, name of the queue at which the next entry goes on
+    OLD_SETTINGS: _Setting,  # with the queue's name instead of a pattern
 }
 """For each kind of record, the types of the items after the kind."""
 
@@ -120,12 +124,13 @@ class Snapshot:
             ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
             _first_version_records(state),
             # Rate tokens and settings, which must be known when the queues are created.
+            # ``rate_limits`` has the used tokens of groups and of empty queues. Any other queue has its own.
             ((SPENT, *spent) for spent in state.rate_limits.items()),
-            self._spent_records(queues if state.has_limits() else []),
+            self._spent_records(queues) if state.has_limits() else [],  # no limits, so no rates
             ((LATE, *late) for late in state.rate_limits.late(state.now_ms)),
-            self._outdated_records(queues, dict(state.outdated)) if state.outdated else [],
+            self._changed_pattern_records(queues, dict(state.outdated)) if state.outdated else [],
             ((SETTING, *row) for row in state.settings.rows()),
-            # Queues with their tasks, empty queues, docs, and idempotency keys.
+            # The contents. ``numbered_queues`` are the empty queues whose next serial is remembered.
             self._queue_records(queues),
             ((QUEUE, *numbered) for numbered in state.numbered_queues.items()),
             self._doc_records(state.docs.sets()),
@@ -145,16 +150,7 @@ class Snapshot:
     def close(self) -> None:
         """End the snapshot, so that the machine stops saving old versions for it. Idempotent."""
         self._records = iter(())
-        # The stores of the snapshots in progress form a linked list, the newest first. Remove this one from it.
-        state, copies = self._state, self._copies
-        if state.copies is copies:
-            state.set_snapshot_copies(copies.older)
-            return
-        newer = state.copies
-        while newer is not None and newer.older is not copies:
-            newer = newer.older
-        if newer is not None:
-            newer.older = copies.older
+        self._state.set_snapshot_copies(self._copies.removed_from(self._state.copies))
 
     def _spent_records(self, queues: list[Queue]) -> Iterator[Record]:
         """Yield a ``SPENT`` record for each queue that has used rate tokens."""
@@ -166,12 +162,14 @@ class Snapshot:
                 if spent is not None:
                     yield (SPENT, *spent)
 
-    def _outdated_records(self, queues: list[Queue], outdated: dict[str, str]) -> Iterator[Record]:
-        """Yield the patterns whose settings have changed, and the settings that their queues still have."""
-        for pattern, next_name in outdated.items():
+    def _changed_pattern_records(
+        self, queues: list[Queue], patterns: dict[str, str]
+    ) -> Iterator[Record]:
+        """Yield the ``CHANGED_PATTERN`` records, and ``OLD_SETTINGS`` for all queues that these patterns match."""
+        for pattern, next_name in patterns.items():
             yield (CHANGED_PATTERN, pattern, next_name)
         for queue in queues:
-            if any(matches(pattern, queue.name) for pattern in outdated):
+            if any(matches(pattern, queue.name) for pattern in patterns):
                 _pattern, *settings = self._read_queue(queue).effective
                 yield (OLD_SETTINGS, queue.name, *settings)
 
@@ -194,7 +192,7 @@ class Snapshot:
                     kind = UNSORTED if kind == READY else READY
                 else:
                     yield (kind, *take(member))
-            for task in filter(None, saved.waiting):  # only the type of a view allows None here
+            for task in saved.waiting:
                 yield (WAITING, *take(task))
 
     def _doc_records(self, sets: list[DocSet]) -> Iterator[Record]:

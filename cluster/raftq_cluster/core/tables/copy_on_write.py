@@ -1,7 +1,7 @@
 """Copy on write for snapshots: keep the old version of a task, queue, set of docs or block of keys when it changes.
 
-Snapshots are numbered by *epoch*. Each item has an epoch too: the snapshots up to that number have read the item, have
-a copy of it, or are older than the item. Only snapshots with a higher number still read the item itself.
+Snapshots are numbered by *epoch*. Each item has an epoch too, and only snapshots with a higher number need a copy when
+the item changes. The others have already read the item, have a copy of it, or began before it existed.
 
 For example, snapshots 4 and 5 are in progress, and a task has epoch 3. Before the task changes, both snapshots get a
 copy, and its epoch becomes 5. Further changes of the task cost nothing.
@@ -40,7 +40,7 @@ class CopyOnWrite:
         self._saved[item] = item.saved()
 
     def take(self, item: Saveable[Saved_co]) -> Saved_co:
-        """Return an item's data as of the snapshot's start, when it must have existed. Call this once per item."""
+        """Return an item's data as of the snapshot's start. The item must have existed then. Call this once per item."""
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved
@@ -48,6 +48,17 @@ class CopyOnWrite:
         save_before_change(self.older, item)
         item.epoch = self.epoch
         return item.saved()
+
+    def removed_from(self, newest: "CopyOnWrite | None") -> "CopyOnWrite | None":
+        """Remove this store from the linked list that begins at ``newest``, if it is there. Return the list's start."""
+        if newest is self:
+            return self.older
+        newer = newest
+        while newer is not None and newer.older is not self:
+            newer = newer.older
+        if newer is not None:
+            newer.older = self.older
+        return newest
 
 
 def save_before_change(newest: CopyOnWrite | None, item: Saveable[Any]) -> None:

@@ -23,7 +23,8 @@ T = TypeVar("T")
 class ListView(Generic[T]):
     """A view of ``items`` as of the view's creation. It can be iterated only once. No member may be None.
 
-    Call ``keep`` before replacing or removing the member at a position. Appending to the list needs no call.
+    Call ``keep`` before replacing a member, or removing the last one. Appending needs no call. Any other insertion or
+    removal would shift members, and is not allowed.
     """
 
     def __init__(self, items: list[T], mark_at: int) -> None:
@@ -66,7 +67,7 @@ def view_of(
     return [*items[:mark_at], None, *items[mark_at:], None], views
 
 
-def keep(
+def save_positions(
     views: "tuple[ref[ListView[T]], ...]", first: int, second: int
 ) -> "tuple[ref[ListView[T]], ...]":
     """Report two positions that will change (swapped ones, or a removed one and the last). Return the live views."""

@@ -136,8 +136,8 @@ class SavedQueue(NamedTuple):
     header: tuple[str, int, bool]  # ``name``, ``next_serial`` and ``made_by_taskq``
     spent: tuple[str, int, int] | None  # the arguments of ``RateLimits.store_spent``
     effective: SettingsRow
-    ready: Iterable[Task | None]  # can be iterated once; None surrounds the unsorted tasks
-    waiting: Iterable[Task | None]  # can be iterated once; never contains None
+    ready: Iterable[Task | None]  # can be iterated once; None is a marker, see ``marked_view``
+    waiting: Iterable[Task]  # can be iterated once
 
 
 class Queue(Owner):

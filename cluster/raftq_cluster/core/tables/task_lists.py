@@ -15,7 +15,7 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import ref
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
-from raftq_cluster.core.tables.list_view import ListView, keep, view_of
+from raftq_cluster.core.tables.list_view import ListView, save_positions, view_of
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.sorted_list import SortedList
 from raftq_cluster.core.tables.task_fields import Traits
@@ -86,7 +86,7 @@ class ReadyTasks(Generic[T]):
         return iter(self._items)
 
     def marked_view(self) -> Iterable[T | None]:
-        """Return a view of the current members by position, with None before and after the run of unsorted tasks.
+        """Return a view of the current members by position, with None before and after the unsorted tasks, if any.
 
         The view can be iterated once, and later changes to the list do not affect it. A snapshot needs the markers,
         because a restored machine must have the same tasks sorted.
@@ -162,7 +162,7 @@ class ReadyTasks(Generic[T]):
 
     def _swap(self, first: T, second: T) -> None:
         if self._views:
-            self._views = keep(self._views, first.pos, second.pos)
+            self._views = save_positions(self._views, first.pos, second.pos)
         items = self._items
         first.pos, second.pos = second.pos, first.pos
         items[first.pos], items[second.pos] = first, second
@@ -170,7 +170,7 @@ class ReadyTasks(Generic[T]):
     def _drop(self, task: T) -> None:
         """Remove a task that is not in the index, and fill its position with the last task."""
         if self._views:
-            self._views = keep(self._views, task.pos, len(self._items) - 1)
+            self._views = save_positions(self._views, task.pos, len(self._items) - 1)
         last = self._items.pop()
         if last is not task:
             self._items[task.pos] = last
@@ -200,16 +200,16 @@ class WaitingTasks(Generic[T]):
         self._items.append(task)
 
     def remove(self, pos: int) -> None:
-        """Remove the task that was stored with this ``pos``. The caller sets the task's new ``pos``."""
+        """Remove the task that was stored with this ``pos``. The task itself may have its next ``pos`` already."""
         items, index = self._items, WAITING - pos
         if self._views:
-            self._views = keep(self._views, index, len(items) - 1)
+            self._views = save_positions(self._views, index, len(items) - 1)
         last = items.pop()
         if index < len(items):
             items[index] = last
             last.pos = pos
 
-    def view(self) -> Iterable[T | None]:
+    def view(self) -> Iterable[T]:
         """Return a view of the current members. It can be iterated once, and later changes do not affect it."""
         view, self._views = view_of(self._items, len(self._items), self._views)
-        return view
+        return view  # type: ignore[return-value] # without markers, it has no None
