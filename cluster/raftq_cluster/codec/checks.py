@@ -38,7 +38,7 @@ import msgspec
 from raftq.wire.queue_settings import RATE_PATTERN
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import RATE, Bounds, Rare, RareFields
+from raftq_cluster.core.field_types import RATE_MARKER, Bounds, Rare, RareFields
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import EXPORTED
@@ -118,7 +118,7 @@ def _constrained_type(arguments: Sequence[Any]) -> Any:
     type_, constraint = arguments
     if isinstance(constraint, Bounds):
         return Annotated[type_, msgspec.Meta(ge=constraint.least, le=constraint.most)]
-    if constraint == RATE:
+    if constraint == RATE_MARKER:
         return Annotated[type_, msgspec.Meta(pattern=RATE_PATTERN)]
     return Literal[constraint]  # a tuple of the allowed values
 

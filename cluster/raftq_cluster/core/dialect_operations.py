@@ -1,7 +1,7 @@
 """Operations and values that only the dialects need: TaskQ's integer ids, and EntroQ's ways to hold a task.
 
-A *dialect* is the protocol of another task queue that a node also speaks. Some fields of the general operations exist
-only for dialects, too:
+A *dialect* is the protocol of another task queue that a node also speaks. Some fields and arrival modes in
+``operations`` have a meaning only for dialects, too:
 
 - ``serial`` of Insert and Claim: the task gets the next integer id of its queue (1, 2, 3, …). No id is used twice.
 - ``lease_ms`` of Claim is 0: the lease comes from the queue's settings (TaskQ).
@@ -31,7 +31,7 @@ class Settle(NamedTuple):
     """Complete (ack), renew (touch) or release (nack) a task by its queue and integer id, whoever holds it.
 
     ``ms`` is the delay of a nack. A touch takes the lease from the queue's settings. The task must have been claimed
-    before. It can still be completed after its lease has expired.
+    before. It can still be completed after its lease has expired. For ``key`` and ``mark``, see ``operations``.
     """
 
     kind: Annotated[int, SETTLE]

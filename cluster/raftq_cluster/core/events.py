@@ -26,7 +26,7 @@ RESUMED: Final = 15
 
 ERROR_CHARS_MAX: Final = 200  # an event keeps at most this much of an error's first line
 
-Raw: TypeAlias = tuple[Any, ...]
+Raw: TypeAlias = tuple[Any, ...]  # an ``Event`` as a plain tuple, which may end after ``by``
 
 
 class Event(NamedTuple):

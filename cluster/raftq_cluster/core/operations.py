@@ -346,9 +346,9 @@ class Verify(NamedTuple):
 class Import(NamedTuple):
     """A step of an import: ``begin``, ``replace``, ``part``, ``end``, ``end_paused`` or ``abandon``.
 
-    :mod:`raftq_cluster.core.handlers.state_import` describes them. ``id`` is the id of the file. ``number`` is, for
-    the first two, the last insertion number of the exported store; for ``part``, the number of the part, from 0; for
-    ``end``, how many parts there are. ``records`` are the records of a part, as in a snapshot.
+    :mod:`raftq_cluster.core.handlers.state_import` describes them. ``id`` is the id of the file. For ``begin`` and
+    ``replace``, ``number`` is the last insertion number of the exported store. For ``part``, it is the number of the
+    part, from 0, and for ``end`` how many parts there are. ``records`` are the records of a part, as in a snapshot.
     """
 
     kind: Annotated[int, IMPORT]

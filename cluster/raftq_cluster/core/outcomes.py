@@ -111,7 +111,7 @@ class Claimed(NamedTuple):
 class ClaimReplayed(Claimed):
     """The answer to a repeated claim: those of its tasks that have not changed since.
 
-    The repetition claims nothing new, and no later one will, as long as the key exists.
+    The repetition claims nothing new, and no later one will, as long as the idempotency key is stored.
     """
 
     __slots__ = ()
@@ -159,7 +159,7 @@ class Renewed(NamedTuple):
 
 
 class Settled(NamedTuple):
-    """The task was completed, renewed or released. ``row`` is its last state."""
+    """The outcome of TaskQ's ``Settle``, which completes, renews or releases a task. ``row`` is its last state."""
 
     row: TaskRow
 
@@ -175,7 +175,7 @@ class Done(NamedTuple):
 
 
 class Collected(NamedTuple):
-    """The number of tasks or docs that were deleted."""
+    """The outcome of ``Collect`` and ``CollectDocs``: ``ended`` is the number of tasks or docs that were deleted."""
 
     ended: int
 

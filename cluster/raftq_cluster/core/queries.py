@@ -9,8 +9,8 @@ from raftq_cluster.core.rights import Grants
 class Queues(NamedTuple):
     """Statistics of the queues that match any prefix or name, sorted by name. Without prefixes and names, all match.
 
-    Answer: ``list[QueueStats]``. Only queues with tasks are listed. The first 1,000 rows show the same moment; later
-    rows may be newer.
+    Answer: ``list[QueueStats]``. Only queues with tasks are listed. Rows are made in batches of 1,000
+    (``reads.ROWS_MAX``), and later batches may show a newer state.
     """
 
     prefixes: tuple[str, ...]
@@ -59,9 +59,9 @@ class Tasks(NamedTuple):
 class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
-    Answer: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's claimed tasks, or 0 if that number
-    has no limit. ``next_claim_at`` is the time from which the group's rate allows the next claim, or 0 if the rate
-    imposes no wait.
+    Answer: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's claimed tasks, or 0 if the queue
+    has no ``running_max_per_group``. ``next_claim_at`` is the time from which the group's rate allows the next claim,
+    or 0 if the rate imposes no wait.
     """
 
     queue: str
@@ -141,7 +141,7 @@ class OneFailure(NamedTuple):
 
 
 class Collectable(NamedTuple):
-    """Up to ``limit`` tasks and docs that can be deleted now because of ``gc=`` in a name; see ``tables/gc_names``.
+    """Where up to ``limit`` tasks and docs can be deleted now because of ``gc=`` in a name; see ``tables/gc_names``.
 
     ``turn`` counts the caller's queries. If there are very many names, it selects the part that this query examines.
     Answer: :class:`Collectables`.

@@ -47,7 +47,7 @@ def _json_key_pattern(name: bytes) -> re.Pattern[bytes]:
     return re.compile(rb'"%b"\s*:' % b"".join(characters))
 
 
-# The keys on the path to a job's first step, in order; ``raftq.jobs`` writes them into the job's value.
+# ``raftq.jobs`` records steps in a job's value as {"#": {"steps": [{"call": …}]}}. These patterns find the three keys.
 _STEP_KEYS: Final = [_json_key_pattern(name) for name in (b"#", b"steps", b"call")]
 
 

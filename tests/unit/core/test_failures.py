@@ -36,7 +36,7 @@ def test_the_counts_are_those_of_the_tasks_that_there_are(
     monkeypatch: pytest.MonkeyPatch, errors_max: int
 ) -> None:
     monkeypatch.setattr(failures, "ERRORS_MAX", errors_max)
-    monkeypatch.setattr(failures, "QUEUES_MAX", errors_max)
+    monkeypatch.setattr(failures, "OVERFLOWS_MAX", errors_max)
     machine, most = Machine(), 0
     for number, data in enumerate(read_log(LOG.read_bytes())):
         machine.apply(machine.index + 1, *decode_entry(data))
@@ -135,7 +135,7 @@ def test_a_new_outage_is_told_although_there_are_too_many_other_errors(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(failures, "ERRORS_MAX", 2)
-    monkeypatch.setattr(failures, "QUEUES_MAX", 1)
+    monkeypatch.setattr(failures, "OVERFLOWS_MAX", 1)
     table = TaskTable()
     for id_, err in (("a", "one"), ("b", "another")):
         fail(table, id_, err)
@@ -154,7 +154,7 @@ def test_tasks_are_always_in_the_count_that_they_were_added_to(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(failures, "ERRORS_MAX", 2)
-    monkeypatch.setattr(failures, "QUEUES_MAX", 2)
+    monkeypatch.setattr(failures, "OVERFLOWS_MAX", 2)
     random, table, there = Random(1), TaskTable(), list[str]()
     for number in range(600):
         if random.random() < (0.7 if number % 100 < 50 else 0.3) or not there:

@@ -108,7 +108,7 @@ class RecordLoader:
 
     def _load_unsorted(self, record: Record) -> None:
         task = self._create_task(record)
-        task.queue.add_ready(task, is_sorted=False)
+        task.queue.add_ready(task, sort_now=False)
 
     def _load_waiting(self, record: Record) -> None:
         task = self._create_task(record)

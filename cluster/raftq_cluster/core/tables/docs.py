@@ -18,8 +18,8 @@ from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_cha
 from raftq_cluster.core.tables.gc_index import GcIndex
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 
-# How long the lock of an empty set is kept after it was last written or held, so that a former holder does not match a
-# new lock with the same version. Like idempotency keys, it must outlast retries and a failover.
+# How long the lock of an empty set is kept after it was last written or held, so that a client can still refer to its
+# version. Like idempotency keys, it must outlast retries and a failover.
 EMPTY_WINDOW_MS: Final = 300_000
 # Above this many empty sets, the oldest unheld ones are deleted early.
 EMPTY_SETS_KEPT_MAX: Final = 100_000
@@ -301,7 +301,7 @@ class DocStore:
                 self.gc_index.remove(space.name, space.deletable_from_ms)
 
     def tables(self) -> list[MutableMapping[str, Any]]:
-        """Return the large tables, so that the caller can free them in steps when it discards this store."""
+        """Return the large tables. If an import drops this store, later log entries empty them bit by bit."""
         spaces = self._namespaces.values()
         return [
             *self.gc_index.tables(),
@@ -309,7 +309,7 @@ class DocStore:
         ]
 
     def free_memory(self) -> None:
-        """Free all docs one by one, so that other threads can run in between. The store is unusable afterwards."""
+        """Free all docs now, for ``State.free_memory``. The store is unusable afterwards."""
         for space in self._namespaces.values():
             while space.sets:
                 space.sets.popitem()

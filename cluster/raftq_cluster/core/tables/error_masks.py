@@ -12,11 +12,11 @@ from typing import Final
 _varies = re.compile(r"[0-9@\x00-\x1f\x7f-\x9f]").search
 # These two match a pair of words such as "exit 137".
 _is_short_number = re.compile(r"\W*[0-9]{1,5}\W*").fullmatch
-_announces_code = re.compile(
+_is_word_before_code = re.compile(
     r"(?i)\W*(code|errno|error|exit|http|signal|sqlstate|status)\W*"
 ).fullmatch
 # Matches a word such as "status_code=503".
-_names_code = re.compile(r"(?i)\W*\w*(?:code|errno|status)=[0-9]{1,5}\W*").fullmatch
+_is_code_with_label = re.compile(r"(?i)\W*\w*(?:code|errno|status)=[0-9]{1,5}\W*").fullmatch
 # Matches common HTTP and SMTP status codes: 400 to 429, 450 to 452, 500 to 509, and 550 to 554.
 _is_status = re.compile(r"\W*(?:4(?:0\d|1\d|2\d|5[0-2])|5(?:0\d|5[0-4]))\W*").fullmatch
 _match_server = re.compile(
@@ -50,7 +50,7 @@ def _mask_word(word: str, before: str, after: str) -> str:
 
     ``before`` and ``after`` are the words around it. "https://example.org/orders/17" becomes "https://example.org…".
     """
-    if _names_code(word) or (_is_short_number(word) and _announces_code(before)):
+    if _is_code_with_label(word) or (_is_short_number(word) and _is_word_before_code(before)):
         return word
     # A guess: a number directly before a lowercase word counts something, as in "404 rows" and "500 ms".
     is_quantity = word[-1].isdigit() and after[:1].islower()

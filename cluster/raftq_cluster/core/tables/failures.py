@@ -4,7 +4,7 @@ A task counts as failed if an error has moved it to another queue. Two errors ar
 equal after ``mask_error``. The counts are derived from the tasks, so snapshots do not contain them.
 
 There are two levels of overflow. Beyond ``ERRORS_MAX`` different errors, new errors share one count for each pair
-of queue and origin. Beyond ``QUEUES_MAX`` such counts, the remaining tasks share one global count. While an overflow
+of queue and origin. Beyond ``OVERFLOWS_MAX`` such counts, the remaining tasks share one global count. While an overflow
 count exists, it takes all new errors that it could cover, even if there is room again. This ensures that a task is
 removed from the same count to which it was added.
 """
@@ -19,7 +19,7 @@ from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
 
 ERRORS_MAX: Final = 1_000  # distinct errors that get a count of their own
-QUEUES_MAX: Final = 1_000  # pairs of queue and origin that get an overflow count
+OVERFLOWS_MAX: Final = 1_000  # pairs of queue and origin that get an overflow count
 EXAMPLES: Final = 50  # task ids that each count keeps as examples, the newest ones
 OTHERS: Final = ""  # the error text of a count that mixes different errors
 
@@ -34,7 +34,7 @@ class _Error(NamedTuple):
 
 
 class _Group:
-    """Tasks that are counted together. The times ``first`` and ``last`` also reflect tasks that no longer exist.
+    """Tasks that are counted together. ``first``, ``last`` and ``examples`` also reflect tasks that no longer exist.
 
     ``text`` is the tasks' error, or ``OTHERS`` if they had different errors.
     """
@@ -71,7 +71,7 @@ class FailureTable:
         group = self._groups.get(error) or self._overflow_groups.get(error.overflow_key())
         if group is None:
             if self._global_overflow or (
-                len(self._groups) >= ERRORS_MAX and len(self._overflow_groups) >= QUEUES_MAX
+                len(self._groups) >= ERRORS_MAX and len(self._overflow_groups) >= OVERFLOWS_MAX
             ):
                 self._global_overflow += 1
                 return
@@ -106,7 +106,7 @@ class FailureTable:
 
 
 def has_error(task: Task, failure: Failure) -> bool:
-    """Return whether a task has the queue, origin and error of a ``Failure`` row."""
+    """Return whether a task has the queue, origin and error of a ``Failure`` row. A mixed row has no one error."""
     return _error_of(task) == (failure.queue, failure.origin, failure.error)
 
 

@@ -1,8 +1,8 @@
 """Find queues and namespaces by the time from which their contents can be deleted (``gc=`` in their names).
 
 Names are in buckets of about 17 minutes, so adding and removing one takes the same time among a million others. The
-order within a bucket can differ between nodes. That is safe, because only a query of the leader reads the index, and
-the leader then logs the names that it has found.
+order within a bucket can differ between nodes. That is safe, because only the leader reads the index, and
+then logs the names that it has found.
 
 One query must not block the node, so it examines only one *window* of ``SCANNED_MAX`` names, and the next query the
 next window. If each query began at the start, queues whose tasks are all held would hide the later ones.
@@ -66,7 +66,7 @@ class GcIndex:
 
         ``query_number`` counts the caller's queries, and selects the window. ``passes`` is how often earlier queries
         have gone through all windows. A caller that divides the contents of these names into windows again selects with
-        ``passes``. With ``query_number`` on both levels, some pairs of windows would never come up.
+        ``passes``. With ``query_number`` on both levels of two windows each, the pairs 0/1 and 1/0 would never come up.
         """
         numbers = self._numbers[: bisect_right(self._numbers, now_ms >> _SHIFT)]
         buckets = [self._buckets[number] for number in numbers]

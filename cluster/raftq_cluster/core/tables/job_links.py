@@ -20,7 +20,7 @@ _by_seq = attrgetter("seq")
 
 
 class JobLinks:
-    """The followers of each task id, in insertion order."""
+    """The followers of each task id, sorted by their insertion numbers (``seq``)."""
 
     __slots__ = ("_ended_heap", "ended", "followers", "lost_follower")
 

@@ -2,8 +2,8 @@
 
 A *serial* is the integer id that a task has in TaskQ's protocol. Each queue counts its serials from 1.
 
-The queues that became empty most recently are *kept* exactly. To limit the memory, all others are *folded*: there is
-one serial for each hash of a name, the highest of the queues with that hash. So a folded queue may skip some serials.
+The queues that became empty most recently are *kept* exactly. To limit the memory, all others are *folded*: names are
+hashed to slots, and a slot has the highest serial of its queues. So a folded queue may skip some serials.
 """
 
 from collections import OrderedDict
@@ -16,13 +16,16 @@ FOLDS_PER_ENTRY_MAX: Final = 1_000  # half a millisecond of work
 
 
 class NumberedQueues:
-    """A queue's name -> its next serial, and whether TaskQ's protocol created the queue."""
+    """A queue's name -> its next serial, and whether TaskQ's protocol created the queue.
+
+    That flag makes fifo the queue's default order. A folded queue loses it, and is then created like a new one.
+    """
 
     __slots__ = ("first_serials", "kept")
 
     def __init__(self) -> None:
         self.kept: OrderedDict[str, tuple[int, bool]] = OrderedDict()
-        # The folded queues. ``FirstVersions`` stores a number that only grows for each hash of a string. Here the
+        # The folded queues. ``FirstVersions`` stores a number that only grows for each slot of a string. Here the
         # string is a queue's name instead of a task's id, and the number is a serial instead of a version.
         self.first_serials = FirstVersions()
 
@@ -45,7 +48,7 @@ class NumberedQueues:
         kept = self.kept.pop(name, None)
         if kept is not None:
             return kept
-        next_serial = max(1, self.first_serials.of(name))  # ``of`` is 0 for an unused hash
+        next_serial = max(1, self.first_serials.of(name))  # ``of`` is 0 for an unused slot
         return next_serial, made_by_taskq
 
     def fold(self) -> None:
@@ -62,7 +65,8 @@ class NumberedQueues:
         for name, (next_serial, made_by_taskq) in self.kept.items():
             self.kept[name] = (next_serial + count, made_by_taskq)
         folded = self.first_serials.items()
-        self.first_serials.restore([(name_hash, serial + count) for name_hash, serial in folded])
+        # ``restore`` keeps the higher number of each slot.
+        self.first_serials.restore([(slot, serial + count) for slot, serial in folded])
 
     def items(self) -> list[tuple[str, int, bool]]:
         """Return the kept queues, in the order in which they became empty."""

@@ -103,7 +103,7 @@ class Task(Item):
         return self.pos <= WAITING and self.work.claimant != "" and self.version > 0
 
     def has_ended(self) -> bool:
-        """Return whether the task counts as finished because it is in a ``gc=0`` queue, which only keeps results."""
+        """Return whether the task counts as finished because its queue, with ``gc=0`` in the name, only keeps results."""
         return self.queue.deletable_from_ms == 0
 
     def state(self) -> str:
@@ -250,9 +250,9 @@ class Queue(Owner):
         if group:
             self.use_groups().add_held(group, delta)
 
-    def add_ready(self, task: Task, is_sorted: bool = True) -> None:
-        """Add a ready task. With ``is_sorted=False``, the task is left for ``sort_some`` to sort."""
-        if is_sorted:
+    def add_ready(self, task: Task, sort_now: bool = True) -> None:
+        """Add a ready task. With ``sort_now=False``, the task is left for ``sort_some`` to sort."""
+        if sort_now:
             self.ready.add(task)
         else:
             self.is_sorted = False
@@ -359,7 +359,7 @@ class Queue(Owner):
         return max(0, min(free, self.room(), self.tokens(now_ms))) if self.is_limited else free
 
     def _apply_limits(self, effective: SettingsRow) -> None:
-        """Store the settings, and copy their limits into attributes of the queue."""
+        """Store the settings, and copy those on limits and leases into attributes of the queue."""
         self.effective = effective
         self.has_lease_bounds = effective.has_bounds
         self.running_max = effective.running_max

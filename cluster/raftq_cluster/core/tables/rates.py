@@ -23,6 +23,7 @@ class Rate(NamedTuple):
 
     def spend(self, spent_us: int, now_ms: int) -> int:
         """Return the new ``spent_us`` after one more token is used."""
+        # The ``max`` discards the tokens that were generated while the bucket was full.
         return max(spent_us, now_ms * 1_000 - self.capacity * self.spacing_us) + self.spacing_us
 
     def next_ms(self, spent_us: int) -> int:
@@ -35,7 +36,7 @@ class Rate(NamedTuple):
 
 
 def parse_rate(text: str) -> Rate:
-    """Parse ``100/s``, ``20/m`` or ``5000/h``. The interval is rounded up, so that the rate is never exceeded."""
+    """Parse ``100/s``, ``20/m`` or ``5000/h``. The interval is rounded up, so the average rate is never too high."""
     count, unit = text.split("/")
     number, unit_ms = int(count), _UNITS_MS[unit]
     spacing_us = (unit_ms * 1_000 + number - 1) // number

@@ -3,8 +3,8 @@
 A pattern is a queue's name, or a prefix followed by ``*``. A name is more specific than a prefix, and a long prefix
 more specific than a short one.
 
-``lease_ms_min`` and ``lease_ms_max`` can come from different patterns. If they contradict each other, the maximum
-counts.
+``lease_ms_min`` and ``lease_ms_max`` can come from different patterns. If they contradict each other,
+``lease_ms_max`` counts.
 """
 
 from collections.abc import Iterator

@@ -57,7 +57,7 @@ class SortedList(Generic[T]):
         self._bounds.insert(number, self._key(second[0]))
 
     def remove(self, item: T) -> None:
-        """Remove a member."""
+        """Remove an item. It must be a member, because otherwise another item may be removed."""
         key = self._key(item)
         number = bisect(self._bounds, key)
         part = self._parts[number]
@@ -70,7 +70,7 @@ class SortedList(Generic[T]):
     def take_first(self) -> T:
         """Remove and return the member with the lowest key. The collection must not be empty."""
         part = self._parts[0]
-        item = part.pop(0)
+        item = part.pop(0)  # ``_delete`` inlined, because claims call this
         self.size -= 1
         if not part and self._bounds:
             del self._parts[0], self._bounds[0]
@@ -104,7 +104,7 @@ class SortedList(Generic[T]):
 
 
 class Deadlines:
-    """Maps each name to a time in ms and an extra number for the caller's use. Finds the earliest time quickly."""
+    """Maps each name to a time in ms, and finds the earliest time quickly. A name can also carry an extra number."""
 
     __slots__ = ("_order", "_times")
 

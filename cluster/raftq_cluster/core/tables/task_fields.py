@@ -19,7 +19,7 @@ SHARED_MAX: Final = 4_096  # size of the cache of shared ``Traits`` objects
 class Traits:
     """Fields of :class:`TaskRow` that a claim does not change. Do not write to them: other tasks may share the object.
 
-    Only ``after`` changes in place, because a task that waits for others shares its traits with none.
+    Only the field ``after`` changes in place, because a task that waits for others shares its traits with none.
     """
 
     __slots__ = ("after", "attempt", "err", "group", "kind", "origin", "priority", "rare")
@@ -28,7 +28,7 @@ class Traits:
     attempt: int
     priority: int
     err: str
-    origin: str
+    origin: str  # the queue in which the task failed, if an error has moved it
     after: dict[str, None] | None  # ids of the tasks that it waits for, in their order
     group: str
     rare: Rare
@@ -36,7 +36,7 @@ class Traits:
 
 @mypyc_attr(acyclic=True)
 class Work:
-    """Fields of :class:`TaskRow` that a claim changes. ``modified`` is 0 until the task is changed."""
+    """Fields of :class:`TaskRow` that a claim changes. A ``modified`` of 0 stands for ``Task.created``."""
 
     __slots__ = ("claimant", "claims", "expired_leases", "modified")
 

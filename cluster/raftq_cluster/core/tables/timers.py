@@ -90,9 +90,9 @@ class Timers:
             limit -= len(tasks)
             self._delete_if_empty(number)
             for task in tasks:
-                queue, pos = task.queue, task.pos
-                yield task
-                queue.waiting.remove(pos)
+                queue, old_pos = task.queue, task.pos
+                yield task  # if the caller adds it again, it is in ``queue.waiting`` twice for a moment
+                queue.waiting.remove(old_pos)
 
     def is_due(self, now_ms: int) -> bool:
         """Return whether a task may be due at ``now_ms``. False is certain; True can be up to one bucket early."""
@@ -107,7 +107,7 @@ class Timers:
         return self._sorted[number].first().at if number in self._sorted else number << BUCKET_SHIFT
 
     def free(self) -> Iterator[None]:
-        """Drop all tasks, ``FREED_MAX`` per step. The timers are unusable afterwards."""
+        """Drop all tasks in steps of ``FREED_MAX``, to avoid one long pause. The timers are unusable afterwards."""
         for tasks in self._unsorted.values():
             while tasks:
                 for _ in range(min(FREED_MAX, len(tasks))):
