@@ -25,7 +25,8 @@ _match_server = re.compile(
     (?: [a-z+]+://[\w.-]+                               # the scheme and host of a URL
       | (?:[\w-]+\.)+ (?!py:) [\w-]+ (?=:[0-9])         # a host name before a port, but not module.py:57
     )
-    (?::(?P<port>[0-9]{1,5}))? (?![\w:])
+    (?::(?P<port>[0-9]{1,5}))?
+    (?!\w|:.)                                           # the end of the address; a colon may end the word
     """,
     re.IGNORECASE | re.VERBOSE,
 ).match
