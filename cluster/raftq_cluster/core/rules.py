@@ -23,13 +23,13 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
         "Every member must prove that it belongs to the cluster, and nodes can be banned.",
         "An id that begins with the name of a queue, such as /shop/send_mail:7, can be inserted only into that queue.",
-        "Refused requests, such as those of workers of a lost cluster, no longer keep an empty store from importing.",
+        "An import accepts a store that has nothing but the idempotency keys of refused requests.",
         "Each token has its own idempotency keys, and a share of the keys and locks that the cluster remembers.",
     ),
     3: (
         "After a time without a leader, leases are extended, so that workers can still renew them.",
         "A change can make a task wait for others. A job needs this to wait for its parts or for an answer.",
-        "Answering a job's question, or inserting a job with recorded steps, needs the right change.",
+        "Answering a job's question, or inserting a job with recorded steps, needs the right 'change'.",
         "A waiting worker gets a new task in the log entry that inserts it, even if another node got the insert.",
         "raftq import has new options: --paused pauses all queues, and --replace first deletes what the store has.",
         "Tasks can expire: the cluster ends those that no worker has begun in time, also jobs with expires=.",

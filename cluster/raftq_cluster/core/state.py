@@ -57,7 +57,6 @@ class State:
     )  # fmt: skip
 
     def __init__(self) -> None:
-        # The position in the log.
         self.rules = NEWEST  # the version of the rules in force; see ``core.rules``
         self.index = self.now_ms = 0
         self.applied_hash = 0  # see ``hash_chain``
@@ -80,8 +79,7 @@ class State:
         self.gc_index = GcIndex()  # queues with ``gc=`` in their names
         self.rate_limits = RateLimits()  # the rate tokens of empty queues and of groups
         self.settings = SettingsTable()
-        # New settings of a pattern such as "/shop/*" reach its queues over several entries, in the order of their names
-        # (``handlers/queue_settings``). Meanwhile this maps the pattern to the name at which the next entry continues.
+        # Pattern whose new settings have not reached all queues -> the queue to go on with; see ``queue_settings``.
         self.outdated: dict[str, str] = {}
 
         # Tables that are independent of tasks, and that keep themselves consistent.
@@ -97,17 +95,15 @@ class State:
         self.epoch = 0  # number of the last snapshot that was started
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
 
-        # The entry that is being applied. No snapshot has these fields. ``begin`` sets the first two.
+        # The current entry; in no snapshot. ``begin`` sets the first two. Its effects are reset when they are collected.
         self.prng = Prng()
         self.sorts_left = 0  # what is left of ``SORTED_MAX``
-        # The entry's effects. ``Machine`` collects and resets them after the entry.
         self.events: list[Raw] = []
         self._ready: dict[str, int] = {}  # queue -> tasks that the entry has made claimable
         self.wants_digest = False  # whether the entry contains a ``Verify``
         # For the applied hash: a number for each changed task (its ``seq``) or set of docs. ``insert`` and ``delete``
         # add none, because the hash includes the number of tasks.
         self.touched: list[int] = []
-
         # False while an operation runs whose outcome nobody on this node reads. Its handler may then omit the tasks.
         self.needs_rows = True
 
@@ -152,7 +148,7 @@ class State:
         return is_in_grace and self.import_progress is None
 
     def _delete_expired(self) -> None:
-        """Delete some of what is no longer needed: idempotency keys, locks without docs, tables dropped by an import."""
+        """Delete some of what is no longer needed: idempotency keys, locks without docs, tables an import dropped."""
         if self.import_progress is None:
             self.keys.expire(self.now_ms)
             if self.docs.deletion_heap:

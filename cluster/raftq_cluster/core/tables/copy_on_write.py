@@ -40,7 +40,7 @@ class CopyOnWrite:
         self._saved[item] = item.saved()
 
     def take(self, item: Saveable[Saved_co]) -> Saved_co:
-        """Return an item's data as of the snapshot's start. The item must have existed then. Call this once per item."""
+        """Return an item's data as of the snapshot's start. The item must have existed then. Call it once per item."""
         if item.epoch >= self.epoch:
             saved: Saved_co = self._saved.pop(item)
             return saved

@@ -106,7 +106,7 @@ class IdempotencyTable:
     def find(
         self, full_key: str, fingerprint: bytes
     ) -> tuple[str, bytes, IdempotencyRecord | None]:
-        """Return the key under which a request's record is or would be stored, the token's name, and the record or None.
+        """Return the key under which a request's record belongs, the token's name, and the record or None.
 
         See the table at the top of the module. If you have no fingerprint, pass b"".
         """

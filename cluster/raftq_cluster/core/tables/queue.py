@@ -103,7 +103,7 @@ class Task(Item):
         return self.pos <= WAITING and self.work.claimant != "" and self.version > 0
 
     def has_ended(self) -> bool:
-        """Return whether the task counts as finished because its queue, with ``gc=0`` in the name, only keeps results."""
+        """Return whether the task is finished because its queue, with ``gc=0`` in the name, only keeps results."""
         return self.queue.deletable_from_ms == 0
 
     def state(self) -> str:

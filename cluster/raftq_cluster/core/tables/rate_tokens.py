@@ -88,8 +88,8 @@ class RateLimits:
 
     def advance(self, now_ms: int) -> Iterator[str]:
         """Let time pass. Remove and return some of the waiting queues whose token is available."""
-        # Forget the ``spent_us`` of those whose tokens have refilled. Above ``KEPT_MAX``, forget others too, which gives
-        # them all their tokens early.
+        # Forget the ``spent_us`` of those whose tokens have refilled. Above ``KEPT_MAX``, forget others too, which
+        # gives them all their tokens early.
         for name in self._spent.take_due(now_ms, _STEPS_MAX, kept_max=KEPT_MAX):
             if name in self.resting:  # it has all its tokens now, so make the end of its rest due
                 self.resting.put(name, now_ms)
