@@ -70,6 +70,7 @@ UNFINISHED: Final = re.compile(
     r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X|NotImplemented" r"Error)\b|mark\.(?:sk" r"ip|xf" r"ail)\b"
 )
 
+TORN_COMMENT: Final = re.compile(r"^ *[])}]+[:,]?  # (?!fmt:|noqa|type:|pragma).*", re.MULTILINE)
 WORD: Final = re.compile(r"\w+")
 COMMENT: Final = re.compile(r"#.*")
 # In docstrings: names in backquotes, and the errors that a section "Raises:" lists.
@@ -249,6 +250,17 @@ def test_nothing_is_left_unfinished() -> None:
         f"{path}: {match[0]}"
         for path in modules()
         for match in UNFINISHED.finditer((ROOT / path).read_text("utf-8"))
+    ]
+    assert found == []
+
+
+def test_no_comment_trails_a_closing_bracket() -> None:
+    """The formatter splits a line whose comment is too long. Such a comment belongs above its statement."""
+    found = [
+        f"{path}: {match[0]}"
+        for path in modules()
+        if path.parts[0] in ("client", "cluster")
+        for match in TORN_COMMENT.finditer((ROOT / path).read_text("utf-8"))
     ]
     assert found == []
 

@@ -13,9 +13,8 @@ from raftq.errors import DependencyError
 from raftq.tasks import Insert, Modified
 
 CLAIMANT: Final = "expiring-docs"
-LEASE_MS_MAX: Final = (
-    7 * 86_400_000
-)  # the longest lease, and so the longest lifetime of a doc that expires
+# The longest lease, and so the longest lifetime of a doc that expires.
+LEASE_MS_MAX: Final = 7 * 86_400_000
 IDS_MAX: Final = 500  # doc ids to read in one request
 
 

@@ -30,9 +30,8 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
     apps = load_apps(modules)
     with client_for_apps(apps, invocation) as client:
         for app in apps:
-            app.adopt_client(
-                client
-            )  # as in a worker, an app that names no nodes sends its requests here
+            # As in a worker, an app that names no nodes sends its requests here.
+            app.adopt_client(client)
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
         # Ask the cluster, because it may have jobs of functions that the new code lacks.
         queues = {queue for app in apps for queue in functions_under(client, app.path)}

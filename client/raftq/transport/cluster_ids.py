@@ -79,9 +79,8 @@ class ClusterIds:
 
     async def _fetch_shared(self, index: int, timeout_s: float) -> None:
         """Request a node's cluster id. Concurrent calls share one request."""
-        await (
-            enter_loop()
-        )  # ``Client.call`` starts a coroutine without a loop, but a task needs one
+        # ``Client.call`` starts a coroutine without a loop, but a task needs one.
+        await enter_loop()
         request = self._requests.get(index)
         if request is None:
             request = asyncio.create_task(self._fetch(index, timeout_s))

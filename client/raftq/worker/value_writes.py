@@ -76,9 +76,8 @@ class ValueWrites:
     async def send(self, key: str) -> Renewed:
         """Send the request once. Return the written or lost tasks; none after a refusal. Raise to be retried."""
         changes = [write.change for write in self._writes]
-        token = WAITS_FOR_ROOM.set(
-            False
-        )  # waiting for room would keep these leases from being renewed
+        # Waiting for room would keep these leases from being renewed.
+        token = WAITS_FOR_ROOM.set(False)
         try:
             modified = await self._client.modify(changes=changes, idempotency_key=key)
         except DependencyError as error:  # nothing is written; the other values are tried next

@@ -43,9 +43,8 @@ def parts_of(operation: Any) -> list[Part]:
         case op.MODIFY:
             return _modification_parts(op.Modify(*inner), [])
         case op.TRANSACT:
-            docs: Any = chain(
-                *op.Transact(*inner).docs
-            )  # their inserts, changes, deletes and so on
+            # The inserts, changes, deletes and so on of docs.
+            docs: Any = chain(*op.Transact(*inner).docs)
             namespaces = [namespace for namespace, *_ in docs]
             return _modification_parts(op.Modify(*inner[:_MODIFY_FIELDS]), namespaces)
         case op.CLAIM:

@@ -110,9 +110,8 @@ def _bound_queues(redis: Any, key_prefix: str, exchange: str, routing_key: str) 
         is_match = re.match(pattern, routing_key) if pattern else key == routing_key
         if is_match:
             queues.append(queue)
-    return queues or [
-        routing_key
-    ]  # a guess if no binding matches, so that the task is not left out
+    # A guess if no binding matches, so that the task is not left out.
+    return queues or [routing_key]
 
 
 def _pending_task(location: Location, queue: str, message: Message) -> PendingTask:

@@ -113,9 +113,8 @@ def _steps() -> tuple[str, ...]:
 def exit_message(name: str, exit_code: int) -> str:
     """Return the message that a process has exited or was killed."""
     if exit_code < 0:
-        names = {
-            known.value: known.name for known in signal.Signals
-        }  # most real-time signals have none
+        # Most real-time signals have no name.
+        names = {known.value: known.name for known in signal.Signals}
         return f"{name} was ended by {names.get(-exit_code, f'signal {-exit_code}')}"
     return f"{name} ended with exit code {exit_code}"
 

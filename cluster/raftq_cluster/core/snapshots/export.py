@@ -76,9 +76,8 @@ class ExportDigest:
         kind = record[0]
         if kind in _NOT_EXPORTED or kind in _NOT_HASHED:
             return
-        if (
-            kind in _TASKS
-        ):  # hash all tasks as ready, because it depends on the clock which ones are
+        # Hash all tasks as ready, because it depends on the clock which ones are.
+        if kind in _TASKS:
             record = (READY, *record[1:])
         elif kind == DOC_SET:
             _, namespace, key = record[:3]

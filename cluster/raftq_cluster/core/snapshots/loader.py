@@ -127,9 +127,8 @@ class RecordLoader:
             self._queue = queue = state.queue_for(
                 row.queue, effective=self.old_settings.get(row.queue)
             )
-        state.save_queue(
-            queue
-        )  # copy on write, in case this node takes a snapshot during an import
+        # Copy on write, in case this node takes a snapshot during an import.
+        state.save_queue(queue)
         if row.serial and (row.serial in queue.serials or row.serial >= queue.next_serial):
             raise MachineError(f"task {row.id!a} has an integer id that it cannot have")
         task = make_task(row, queue, seq, state.epoch)
