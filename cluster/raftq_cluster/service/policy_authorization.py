@@ -6,8 +6,8 @@ For each request, the node finds which rights it needs on which queues and names
 2. Otherwise the agent is asked about all missing rights together. If it allows them, they are granted.
 3. If it refuses, it is asked about each right alone, and those that it allows are granted. An operation is then still
    refused, but its error names a right that is really missing. A listing, or a read of tasks by id, is filtered
-   instead of refused: it returns the queues or tasks that these grants cover. If the agent allows each right alone,
-   none is granted, because it objects to their combination.
+   instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these rights
+   alone but not together, none is granted.
 
 An ``AuthorizedService`` then does the request, with the token's rights plus the granted ones. It and the state machine
 check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
@@ -153,10 +153,10 @@ class PolicyService(AuthorizedService):
             queues = await self._queues_of(_tasks_in(request))
             needs.update(_needs(request, queues, self._service.log_format()))
         missing = [need for need in needs if not covers(self._grants, need.right, need.pattern)]
-        # The agent takes one claimant, so the first request stands for all. A claimant of two names, "HOLDER BY",
-        # means that the client BY acts for the holder of a task (see ``op.Modify``). The agent is told BY.
-        claimant = getattr(requests[0], "claimant", "").rpartition(" ")[2]
-        is_listing = isinstance(requests[0], _Listing)
+        # The agent takes one claimant. It is that of the last request, because only a ``Forget`` can come before it.
+        # "HOLDER BY" means that the client BY acts for the holder of a task (see ``op.Modify``). The agent is told BY.
+        claimant = getattr(_unwrap(requests[-1]), "claimant", "").rpartition(" ")[2]
+        is_listing = isinstance(requests[-1], _Listing)
         granted = (
             await self._granted_rights(claimant, missing, is_listing=is_listing) if missing else ()
         )
@@ -182,8 +182,9 @@ class PolicyService(AuthorizedService):
         reads = [need._replace(right=READ) for need in missing]
         allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
         refused = [need for need in missing if need not in allowed]
-        if not refused:
-            return ()  # the agent refuses only their combination, so granting each would evade it
+        others = [need for need in missing if need in allowed]
+        if len(others) > 1 and not await self._ask_agent(claimant, others):
+            return ()  # the agent objects to their combination, so granting each would evade it
         # Unlike a need, a grant covers both the queue and the namespace of a name. Drop it if either was refused.
         refused_grants = _grants_of(refused)
         return [grant for grant in _grants_of(allowed) if grant not in refused_grants]

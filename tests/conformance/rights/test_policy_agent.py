@@ -19,6 +19,7 @@ from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.queries import Queues
 from raftq_cluster.service import numbered_tasks, policy_authorization
 from raftq_cluster.service.authentication import Authenticator
 from raftq_cluster.service.facade import Service
@@ -129,6 +130,22 @@ async def test_nobody_can_use_the_name_of_another_client(tmp_path: Path) -> None
         insert = {"inserts": [{"queue": "/shared/inbox"}]}
         assert await room.ask("alice", "modify", **insert, claimant="alice#1") == "ok"
         assert await room.ask("alice", "modify", **insert, claimant="bob#1") != "ok"
+        assert await room.ask("alice", "modify", **insert, claimant="bob#1", dry_run=True) != "ok"
+
+
+async def test_the_agent_is_told_the_claimant_although_keys_are_deleted_first(
+    tmp_path: Path,
+) -> None:
+    claim = op.Claim(op.CLAIM, "", b"", "alice#1", ("/a",), 1_000, 1, serial=False)
+    told = []
+
+    def remember(question: dict[str, Any]) -> dict[str, Any]:
+        told.append(question.get("claimant_id"))
+        return {"allow": True}
+
+    async with answering(remember) as url, room_with(tmp_path, url) as room:
+        await room.enter("alice").run([op.Forget(op.FORGET, ("k",)), claim])
+    assert told == ["alice#1"]
 
 
 @pytest.mark.parametrize(
@@ -206,6 +223,18 @@ async def test_a_combination_that_is_refused_stays_so(tmp_path: Path) -> None:
     async with answering(one_by_one) as url, room_with(tmp_path, url) as room:
         assert await room.ask("alice", "claim", queues=["/a"]) == "ok"
         assert await room.ask("alice", "claim", queues=["/a", "/b"]) != "ok"
+
+
+async def test_a_refused_combination_stays_so_beside_a_queue_that_is_refused_alone(
+    tmp_path: Path,
+) -> None:
+    def a_or_b(question: dict[str, Any]) -> dict[str, Any]:
+        return {"allow": len(question["queues"]) == 1 and "/c" not in str(question["queues"])}
+
+    async with answering(a_or_b) as url, room_with(tmp_path, url) as room:
+        await room.ask("ops", "modify", inserts=[{"queue": "/a"}, {"queue": "/b"}])
+        listing = Queues(prefixes=(), names=("/a", "/b", "/c"), limit=9)
+        assert not (await room.enter("alice").read(listing)).value
 
 
 async def test_the_same_question_is_asked_once_a_second(tmp_path: Path) -> None:
