@@ -5,7 +5,7 @@ import pytest
 from raftq_cluster.backends.raft.log_entries import Member, Members, encode_members
 from raftq_cluster.backends.raft.membership.discovery import LEADERLESS_S, PeerDiscovery
 from raftq_cluster.backends.raft.membership.join_messages import FormedNode, encode
-from raftq_cluster.backends.raft.membership.plans import Standalone
+from raftq_cluster.backends.raft.membership.plans import JoinCluster, Plan, Standalone
 from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 
@@ -19,12 +19,12 @@ def members(*ids: str) -> Members:
 class Asking:
     """A node ``n1`` whose log has the list of entry 5; ``lists`` is what others say, by address."""
 
-    def __init__(self) -> None:
+    def __init__(self, plan: Plan | None = None) -> None:
         identity = NodeIdentity(cluster_id="c", node_id="n1", data_dir_id="1" * 16)
         self.lists: dict[str, tuple[Members, int, bool]] = {}
         self.failed: list[str] = []
         self.searching = PeerDiscovery(
-            identity, Standalone(), self._ask, self.failed.append, lambda: None
+            identity, plan or Standalone(), self._ask, self.failed.append, lambda: None
         )
 
     async def _ask(self, address: str, _question: bytes, _timeout_s: float) -> bytes:
@@ -36,11 +36,12 @@ class Asking:
             is_committed=is_committed, first_members=encode_members(listed), first_index=0,
         ))  # fmt: skip
 
-    async def search(self) -> None:
+    async def search(self, *, finds_leader: bool = False) -> None:
         for _ in range(LEADERLESS_S):
             self.searching.tick(members("n1", "n2", "n3"), 5, is_leaderless=True)
         task = self.searching._task
         assert task is not None
+        self.searching.tick(members("n1", "n2", "n3"), 5, is_leaderless=not finds_leader)
         await task
 
 
@@ -91,6 +92,16 @@ async def test_silence_ends_no_rumour_and_other_lists_do() -> None:
     node.lists = {"n2:1": (members("n1", "n2", "n5"), 8, False)}
     await node.search()
     assert ids(node.searching.uncommitted_members.members) == ["n1", "n2", "n5"]
+
+
+@pytest.mark.parametrize(("finds_leader", "address"), [(False, "n2:9"), (True, "n2:1")])
+async def test_a_search_switches_addresses_only_if_there_is_still_no_leader(
+    finds_leader: bool, address: str
+) -> None:
+    node = Asking(JoinCluster(addresses=("n2:9",)))
+    node.lists = {"n2:9": (members("n1", "n2"), 5, True)}
+    await node.search(finds_leader=finds_leader)
+    assert node.searching.addresses(members("n1", "n2")) == {"n2": address}
 
 
 async def test_what_the_log_has_already_is_no_rumour() -> None:

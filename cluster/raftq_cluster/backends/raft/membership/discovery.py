@@ -59,6 +59,7 @@ class PeerDiscovery:
         self._fail = fail
         self._on_peers_changed = on_peers_changed
         self._leaderless_s = 0  # seconds without a leader, since the last search began
+        self._is_leaderless = False  # at the last tick
         self._task: asyncio.Task[None] | None = None  # the running search
         # Where to look.
         self._join_addresses = plan.addresses if isinstance(plan, JoinCluster) else ()
@@ -87,6 +88,7 @@ class PeerDiscovery:
 
         ``config_index`` is the log index of the current member list.
         """
+        self._is_leaderless = is_leaderless
         self._leaderless_s = self._leaderless_s + 1 if is_leaderless else 0
         if self._leaderless_s < LEADERLESS_S or self._task is not None:
             return
@@ -121,8 +123,8 @@ class PeerDiscovery:
         return list(dict.fromkeys([*self.addresses(members).values(), *self._join_addresses]))
 
     def _alternate_addresses(self) -> None:
-        """Switch from the addresses in the log to the hints, or back."""
-        if self._hints:
+        """Switch from the addresses in the log to the hints, or back, unless a leader has appeared meanwhile."""
+        if self._hints and self._is_leaderless:
             self._uses_hints = not self._uses_hints
             self._on_peers_changed()
 
