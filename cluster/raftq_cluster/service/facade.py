@@ -449,6 +449,7 @@ class Service:
         self, operations: Sequence[Operation], sink: Sink, refused: Refused
     ) -> None:
         """Refuse operations that only insert, and submit the others, so that a full node can still be emptied."""
+        # As with ``too_busy``, the refusal says nothing about an earlier attempt with the same idempotency key.
         limit = (refused.limit_name, refused.limit)
         admitted = [_forbid_growth(item, limit) for item in operations if not is_new_work(item)]
 

@@ -3,7 +3,7 @@
 A queue is *unserved* if all of this is true:
 
 1. It has had workers.
-2. For ``UNSERVED_MS``, none of them has asked for tasks or has ended.
+2. The last request of each of them, or its end, is at least ``UNSERVED_MS`` ago.
 3. If it has claimed tasks, their workers have ended.
 4. None of its workers is busy with a task of another queue.
 """

@@ -72,7 +72,7 @@ class RetryingCaller:
         return f"entroq.{secrets.token_hex(16)}"
 
     async def run(self, service: ServiceApi, operation: Any) -> tuple[int, Outcome]:
-        """Run an operation with an idempotency key. Retry until its outcome is known, for up to ``RETRY_TIMEOUT_S``."""
+        """Run an operation whose key is from :meth:`new_key`. Retry for up to ``RETRY_TIMEOUT_S`` until it is answered."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RETRY_TIMEOUT_S
         operations = [*self._pop_forget_operations(service), operation]
@@ -88,11 +88,11 @@ class RetryingCaller:
     async def wait_for_task(self, service: ServiceApi, operation: op.Claim) -> TaskRow:
         """Wait until a claim gets a task, and return that task.
 
-        A change of leader does not end the wait. The node first repeats the claim with the same idempotency key, to
-        learn whether it got a task. If not, it waits again with a new key, because a key that once got a task only
-        replays that result and never claims another task.
+        A change of leader does not end the wait. The node repeats the claim with the same idempotency key, to learn
+        whether it got a task.
 
-        A stopping node ends the wait with an empty result and refuses the next one, which ends the call.
+        Raises:
+            Refusal: the claim was refused, the node is stopping, or there was no leader for ``RETRY_TIMEOUT_S``.
         """
         wait_ms = WAIT_MS
         loop = asyncio.get_running_loop()
@@ -106,11 +106,12 @@ class RetryingCaller:
                     wait_ms = RETRY_WAIT_MS
                     await asyncio.sleep(RETRY_PAUSE_S)
                     continue
-            rows = checked(attempts.final_outcome(outcome), index, Claimed).tasks
+            rows = checked(attempts.final_outcome(outcome), index, Claimed).tasks  # raises errors
             self._mark_spent(service, operation.key)
             if rows:
                 return rows[0]
-            # The claim is known to have got no task, so start again with a new key.
+            # Either the claim got no task, or it got one that has changed since. In the second case its key would only
+            # ever replay this empty answer, so wait again with a new key.
             deadline = None
             attempts = _Attempts()
             operation = operation._replace(key=self.new_key())

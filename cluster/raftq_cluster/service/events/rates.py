@@ -1,18 +1,22 @@
 """Count the inserted, claimed, done, retried and failed tasks of each queue.
 
-The counts are kept for each second of the last minute, for each *step* of 15 s in the last hour (a *series*), and in
-total since the node started. They come from events, so a restarted node recovers them as it replays its log. ``trends``
-finds failing and growing queues in them. The same events also fill ``durations`` and the periods of ``releases``.
+The counts come from events, so a restarted node recovers them as it replays its log. They are kept in three forms:
+
+- by second, for clients that follow the event stream. ``view`` sends each ``Second`` as an event of the kind ``counts``.
+- by *step* of 15 s, for the last hour. ``trends`` finds failing and growing queues in these *series*.
+- in total since the node started, for the metrics.
+
+The same events also fill ``durations`` and the periods of ``releases``.
 
 Times named ``at`` or ``since`` are log times in ms; a step's number is ``at // STEP_MS``. A *row* is a list with one
 count for each kind of event in ``_COUNTED``.
 """
 
+import operator
 from array import array
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
-from operator import add
 from typing import Final, NamedTuple
 
 from raftq.wire.events import OTHERS, Counts
@@ -25,7 +29,7 @@ from raftq_cluster.service.events.window import Cursor
 STEP_MS: Final = 15_000
 STEPS: Final = 240  # steps in a series, which makes one hour
 TOTALS_MAX: Final = 1_000  # queues that keep their own totals: those with the most events
-SECONDS_MAX: Final = 60
+SECONDS_MAX: Final = 60  # how many of the latest ``Second``s are kept
 BUSIEST: Final = 200  # queues that have their own counts in a ``Second``
 _COUNTED: Final = (INSERTED, CLAIMED, DONE, RETRIED, FAILED)  # in the order of ``Counts``
 _ROW_LENGTH: Final = len(_COUNTED)
@@ -34,15 +38,15 @@ _OFFSETS: Final = {kind: offset for offset, kind in enumerate(_COUNTED)}
 
 
 class Second(NamedTuple):
-    """The counts of one second, or of a part of it if ``durations`` or ``totals`` was called in that second."""
+    """The counts of one second. If the second was cut, several of these have the same ``at``."""
 
-    cursor: Cursor
+    cursor: Cursor  # its position in the event stream: right after the events that it counts
     at: int
     queues: dict[str, Counts]  # ``OTHERS`` has the sum of the remaining queues
 
 
 class _FinishedSecond(NamedTuple):
-    """A finished second whose tallies have not been added to the statistics yet."""
+    """The tallies of a second, or of its part before a cut, that are not in the statistics yet."""
 
     cursor: Cursor
     at: int
@@ -89,9 +93,10 @@ class QueueHistory:
 
     def __init__(self, step: int) -> None:
         self.series = Series(step)
-        # The ``RETRIED`` events since the last ``DONE``. ``FAILED`` events do not count.
+        # The number of ``RETRIED`` events since the last ``DONE``, and the time of the first. ``FAILED`` events do not
+        # count, because their tasks show in the error queue.
         self.retried_in_a_row = 0
-        self.failing_since = 0  # the time of the first of those attempts
+        self.failing_since = 0
         self.periods: list[Period] = []  # when each release of the workers' code served the queue
 
     def add(self, at: int, row: Sequence[int], workers: Iterable[str]) -> None:
@@ -114,11 +119,14 @@ class WorkRates:
 
     1. ``add`` counts its events in ``tally``.
     2. When the second is over, its tally is set aside as ``finished_second``.
-    3. ``add_up`` adds that tally to the statistics. With very many queues this takes some milliseconds, so ``feed``
-       schedules it as a separate callback.
+    3. ``add_up`` adds that tally to the statistics. With very many queues this takes some milliseconds, so the caller
+       of ``add`` schedules it as a separate callback.
 
     On an idle node no entry ends the second. So call ``end_second`` before you read ``seconds``, ``histories`` or
-    ``series``. An argument ``end`` is the cursor after the last event that was counted so far.
+    ``series``. The methods ``durations`` and ``totals`` must be up to date, so they *cut* the current second: they do
+    stages 2 and 3 for what it has so far.
+
+    An argument ``end`` is the cursor after the newest event. It gives a ``Second`` its position in the event stream.
     """
 
     def __init__(self) -> None:
@@ -151,8 +159,7 @@ class WorkRates:
         """Turn the tally into ``finished_second``, even if its second is not over yet."""
         self.add_up()
         if self.tally.queues:
-            # The counts are numbered as one more event of the last entry. That entry is complete, so no event has this
-            # cursor, and the next counts follow a later entry.
+            # The cursor after ``end`` is free, because the newest log entry gets no more events.
             index, number = end
             self.finished_second = _FinishedSecond(
                 cursor=(index, number + 1),
@@ -182,16 +189,18 @@ class WorkRates:
         self.seconds.append(Second(cursor, at, _counts_of_busiest(rows)))
 
     def durations(self, end: Cursor) -> Durations:
-        """Return the durations. To include the current second, add up what it has so far."""
-        self._set_tally_aside(end)
-        self.add_up()
+        """Cut the current second, and return how long tasks have waited and run."""
+        self._cut_second(end)
         return self._durations
 
     def totals(self, end: Cursor) -> Mapping[str, Sequence[int]]:
-        """Return the counts of each queue since the node started. Adds up the current second, too."""
+        """Cut the current second, and return the counts of each queue since the node started."""
+        self._cut_second(end)
+        return self._totals
+
+    def _cut_second(self, end: Cursor) -> None:
         self._set_tally_aside(end)
         self.add_up()
-        return self._totals
 
     def _forget_smallest(self) -> None:
         """Merge the totals of the queues with the fewest events into ``OTHERS``."""
@@ -225,7 +234,7 @@ class WorkRates:
         return [counts[offset::_ROW_LENGTH].tolist() for offset in range(_ROW_LENGTH)]
 
     def _add_to_queue(self, at: int, queue: str, row: list[int], workers: Iterable[str]) -> None:
-        self._totals[queue] = list(map(add, self._totals.get(queue, _ZERO_COUNTS), row))
+        self._totals[queue] = list(map(operator.add, self._totals.get(queue, _ZERO_COUNTS), row))
         if queue == OTHERS:
             return
         # Remove and insert again, so that this queue becomes the most recently used.

@@ -157,7 +157,7 @@ def is_torn(data: bytes, damaged: DamagedRange) -> bool:
 
     Records are written over zeros, and each sector is written atomically. So after a torn write either the file is too
     short, or the damaged range contains only zeros in at least one sector. etcd's write-ahead log checks its tail the
-    same way.
+    same way. A record whose own bytes in some sector are all zeros looks torn, whatever has damaged it.
     """
     if damaged.stop > len(data):
         return True
