@@ -20,7 +20,7 @@ from raftq.client import AsyncClient
 from raftq.errors import DependencyError
 from raftq.jobs.current import CurrentJob, check_may_wait, current_job_or_none
 from raftq.jobs.enqueue import send
-from raftq.jobs.functions import JobFunction
+from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.handler import handler_of
 from raftq.jobs.handles import Job
 from raftq.jobs.job_state import replacement
@@ -51,7 +51,8 @@ _runners: Final[list["InlineRunner"]] = []
 class InlineRunner:
     """Runs the jobs of some apps, and those that they enqueue.
 
-    If a function raises, the job has failed, and the call that enqueued it raises too.
+    If a function raises, the job has failed, and the call that enqueued it raises too, at once. The jobs that this call
+    would have run next stay in their queues, and do not run.
     """
 
     def __init__(self) -> None:
@@ -199,7 +200,11 @@ class InlineRunner:
 
 @contextmanager
 def inlined(app: "App") -> Iterator[None]:
-    """Run an app's jobs inline. Nested blocks of different apps share a runner, so that their jobs can interact."""
+    """Run an app's jobs inline.
+
+    Nested blocks of different apps share a runner, so that their jobs can interact. A nested block of the same app
+    starts with a new, empty cluster.
+    """
     is_shared = bool(_runners) and app not in _runners[-1].apps
     runner = _runners[-1] if is_shared else InlineRunner()
     previous, app.inline_runner = app.inline_runner, runner
@@ -223,8 +228,10 @@ class _Execution:
     def __init__(self, runner: InlineRunner, function: JobFunction[..., Any], task: Task) -> None:
         self._runner = runner
         self._function = function
-        self._task = _never_expiring(task)  # as this run has last written it
-        self._handler_context = Context(self._task, wake_writer=self._write)
+        self._task = task  # as this run has last written it
+        # The handler takes ``modified``, the time of the claim, for the current time. At time 0 no deadline has passed,
+        # so ``expires=`` never cancels a job here, and a question does not time out between two runs.
+        self._handler_context = Context(replace(task, modified=0), wake_writer=self._write_steps)
         self._contextvars = with_own_sentry_scopes(copy_context())
         self._timeout_s = function.rules.timeout_s
         self._next_ids: list[str] = []  # the jobs that may have become ready through this run
@@ -238,9 +245,10 @@ class _Execution:
                     self._runner.run_coroutine, self._await_with_timeout(commit)
                 )
         except BaseException as error:
-            if not self._store_wait(error):
+            if not isinstance(reason := only_error(error), Later):
                 self._store_failure(error)
                 raise
+            self._store_wait(reason)
         else:
             self._store_success(commit or Modification())
         return self._next_ids
@@ -254,9 +262,10 @@ class _Execution:
                     self._await_with_timeout(commit), context=self._contextvars
                 )
         except BaseException as error:
-            if not self._store_wait(error):
+            if not isinstance(reason := only_error(error), Later):
                 self._store_failure(error)
                 raise
+            self._store_wait(reason)
         else:
             self._store_success(commit or Modification())
         return self._next_ids
@@ -264,15 +273,16 @@ class _Execution:
     def _call(self) -> Any:
         """Call the job's handler. Return its commit, or a coroutine if the job is an ``async def``."""
         call: Any = handler_of(self._function, self._function.app.middlewares)
-        if self._timeout_s is None:
-            return call(self._task, self._handler_context)
+        # An ``async def`` gets its timeout from ``_await_with_timeout``.
+        if self._timeout_s is None or isinstance(self._function, AsyncFunction):
+            return call(self._handler_context.task, self._handler_context)
         interruptible = InterruptibleCall()
         # The handler calls a def function through this attribute.
         self._handler_context.call = interruptible.run
         timer = Timer(self._timeout_s, interruptible.interrupt, [WorkTimeoutError(self._timeout_s)])
         timer.start()
         try:
-            return call(self._task, self._handler_context)
+            return call(self._handler_context.task, self._handler_context)
         finally:
             timer.cancel()
 
@@ -289,12 +299,15 @@ class _Execution:
         finally:
             timer.cancel()
 
-    def _write(self) -> None:
-        """Write the task's value if a step is waiting for that."""
-        if pending_stores := len(self._handler_context.stores):
-            task = self._runner.change(self._task.change(value=self._handler_context.latest_value))
-            self._task = _never_expiring(task)
-            self._handler_context.resolve_stores(pending_stores)
+    def _write_steps(self) -> None:
+        """Do the work of a worker's write loop: write the task's new value, and tell the steps that wait for that.
+
+        The context calls this when it gets a new value. A value for which no step waits is not written now.
+        """
+        context = self._handler_context
+        if waiting_steps := len(context.stores):
+            self._task = self._runner.change(self._task.change(value=context.latest_value))
+            context.resolve_stores(waiting_steps)
 
     def _store_failure(self, error: BaseException) -> None:
         task, value = self._task, self._handler_context.latest_value
@@ -303,18 +316,15 @@ class _Execution:
             task.change(queue=queue, delay=0, attempt=task.attempt + 1, err=err, value=value)
         )
 
-    def _store_wait(self, error: BaseException) -> bool:
-        """Delay the job if ``error`` is a ``Later``, and return whether it is one."""
-        later = only_error(error)
-        if not isinstance(later, Later):
-            return False
+    def _store_wait(self, later: Later) -> None:
+        """Delay the job. If it waits for the parts of a ``map`` or for a question, also block it until they end."""
         value = self._handler_context.latest_value if later.value is UNSET else later.value
         self._store(self._task.change(delay=later.delay_ms / 1_000, value=value))
-        if isinstance(later, Waits):  # for the parts of a ``map``, which run next, or a question
+        if isinstance(later, Waits):
+            # A second write, because ``_store`` cannot insert the question.
             changes, inserts = [self._newest_task().change(after=later.after)], later.inserts
             self._runner.request(lambda client: client.modify(changes=changes, inserts=inserts))
-            self._next_ids += later.after
-        return True
+            self._next_ids += later.after  # the parts run next
 
     def _store_success(self, commit: Modification) -> None:
         """Store a successful run. Run its follow-ups next, unless it was cancelled, and the jobs that waited for it."""
@@ -349,8 +359,3 @@ class _Execution:
                 self._runner.request(lambda client: client.delete(task))
             else:
                 self._runner.change(change)
-
-
-def _never_expiring(task: Task) -> Task:
-    """Return the task as if it were claimed at time 0, before the deadline that ``expires=`` puts into its header."""
-    return replace(task, modified=0)
