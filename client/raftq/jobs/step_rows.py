@@ -1,11 +1,15 @@
 """The stored steps of a job, and how a call in a later run is matched to one of them.
 
-A *row* is a ``Step`` in the list that is stored in the job's task. A step is *concurrent* if it is called from another
-asyncio task or thread than the job's function, and *sequential* otherwise.
+Each run of a job calls its steps again. A *row* is a ``Step`` that is stored in the job's header. A call that finds its
+row gets the result from there. A row is *unreached* until a call of this run has matched it.
 
-A row is *unreached* until a call of this run has matched it. Sequential rows must be reached in their stored order, so
-a call can match only the first of them. Concurrent rows match in any order, by the text and the number of the call.
-If no row of its own kind matches, a call takes one of the other kind, so that new code may move a step into a task.
+A step is *sequential* if the job's function calls it itself. Sequential rows must be reached in their stored order, so a
+call can match only the first unreached one. If a call has no row although a later step has one, then the code has
+changed since the earlier run, and the job cannot go on with it.
+
+A step is *concurrent* if it is called from another asyncio task or thread, as in ``gather``. Concurrent rows match in any
+order, by the text and the number of the call. If no row of its own kind matches, a call takes one of the other kind, so
+that new code may make a sequential step concurrent, or the reverse.
 """
 
 from collections.abc import Sequence
@@ -46,13 +50,25 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     number: int = 0
     """How many equal concurrent calls started before this one. Needed because they can finish in any order."""
     overtakes: bool = False
-    """Whether the function reached this sequential step while another step had no result yet.
+    """Whether this sequential row was added while another step had no result yet. For example:
 
-    The other step may then have no row although the code is the same. ``Steps._is_new_in_code`` has an example.
+        mail = create_task(job.astep(send_mail))
+        await read_prices()
+        await job.astep(charge)
+
+    If the worker dies after ``charge`` and during ``send_mail``, only ``charge`` has a row. This flag on that row tells
+    the next run that the missing row of ``send_mail`` is no sign of changed code.
     """
     is_alone: bool = False
-    """For ``sleep``: whether the job waits for nothing else. If such a job runs early, someone has made its task ready
-    to cut the sleep short."""
+    """For ``sleep``: whether the job waits for nothing else. Then the next run passes the sleep even before ``until``,
+    because someone must have made the job ready to cut the sleep short. Otherwise another wait may have ended."""
+
+    def must_run_again(self) -> bool:
+        """Return whether this row is of a cancelled concurrent step, which a later run tries again.
+
+        Its cause need not have been a timeout: a ``TaskGroup`` also cancels its asyncio tasks if one of them fails.
+        """
+        return self.error == CANCELLED_ERROR and self.beside
 
     def copy_result(self) -> Any:
         """Return a copy of the result, because the caller may mutate it and each later step stores this row again."""
@@ -76,7 +92,8 @@ class StepRows:
                 self._unreached_concurrent.append(step)
             else:
                 self._unreached_sequential.append(step)
-        self._cancelled: list[Step] = []  # cancelled steps that become rows with the next ``add``
+        self._follows_cancellation = False  # whether a step was cancelled since the last ``add``
+        self._cancelled: list[Step] = []  # the rows for such steps, which the next ``add`` appends
         self._numbers: set[tuple[str, int]] = set()  # (call, number) of this run's concurrent calls
 
     def next_sequential(self) -> Step | None:
@@ -126,34 +143,47 @@ class StepRows:
             return row
 
     def add(self, step: Step, *, is_concurrent: bool, overtakes: bool) -> None:
-        """Append the steps that were cancelled since the last call, and then ``step``.
+        """Make ``step`` a row, unless it is one already, as a ``map`` is when its results arrive.
 
         The caller holds the lock, so that it can pass the rows to the worker before another thread adds one.
-        A step that is a row already keeps its place: a ``map`` or ``wait_for`` that now has its result, or a step that
-        an earlier run has cancelled too. ``overtakes`` says whether another step has no result yet.
+        ``overtakes`` says whether another step has no result yet.
         """
-        overtakes = overtakes or bool(self._cancelled)  # a cancelled step has no result either
-        self.all += [other for other in self._cancelled if other not in self.all]
-        self._cancelled.clear()
+        if self._follows_cancellation:
+            overtakes = True  # a cancelled step has no result either
+            self.all += self._cancelled
+            self._cancelled.clear()
+            self._follows_cancellation = False
         if step not in self.all:
             step.beside = is_concurrent
             step.overtakes = overtakes and not is_concurrent
             self.all.append(step)
 
     def record_cancellation(
-        self, step: Step, earlier_row: Step | None, *, is_concurrent: bool
+        self, step: Step, *, is_concurrent: bool, was_cancelled_before: bool
     ) -> None:
-        """Record that the function has cancelled ``step``. ``earlier_row`` exists if an earlier run did so, too.
+        """Record that the function has cancelled ``step``. That becomes a row only when another step is added.
 
-        For example, ``pay()`` times out, and the function calls the step ``refund()`` instead. Later runs must take the
-        same path. So the cancellation becomes a row, which is stored together with that of ``refund()``.
+        For example, ``pay()`` times out, and the function calls the step ``refund()`` instead. Once ``refund()`` has a
+        row, later runs must take the same path. Until then, they may try ``pay()`` again.
         """
+        # A step that was cancelled while it waited for its row to be stored has not given its result to the function.
+        self.remove(step)
         with self.lock:
-            # A step that is cancelled during its write has a row, but the function never got that result.
-            with suppress(ValueError):
-                self.all.remove(step)
+            self._follows_cancellation = True
             self._numbers.discard((step.call, step.number))  # a repeated call gets the same number
-            cancelled = Step(
-                call=step.call, number=step.number, error=CANCELLED_ERROR, beside=is_concurrent
-            )
-            self._cancelled.append(earlier_row or cancelled)
+            if not was_cancelled_before:  # otherwise an earlier run has stored such a row
+                row = Step(
+                    call=step.call, number=step.number, error=CANCELLED_ERROR, beside=is_concurrent
+                )
+                self._cancelled.append(row)
+
+    def remove(self, step: Step) -> None:
+        """Remove the row of a step, if it has one."""
+        with self.lock, suppress(ValueError):
+            self.all.remove(step)
+
+    def drop_failed(self, step: Step) -> None:
+        """Remove the row of a failed step, and the later sequential rows, which are the function's reaction to it."""
+        with self.lock:
+            position = self.all.index(step)
+            self.all[position:] = [row for row in self.all[position + 1 :] if row.beside]

@@ -3,13 +3,16 @@
 A waiting job is not running. Its task is blocked until other tasks have ended, and then the function runs again from
 the top. In each run, :mod:`raftq.jobs.steps` calls :func:`collect_results` or :func:`collect_answer`. If the wait is
 over, they store the result in the ``Step``, set its ``until`` to 0 to mark it as finished, and return it. Otherwise they
-return the exception that ends this run: ``Waits`` or ``Reject``. Concurrent steps can each return one, and
-:func:`combine_reasons` makes one of them all.
+return the exception that ends this run: ``Waits`` or ``Reject``.
+
+If a request raises, the caller ends the run. After a conflict or a temporary error, the job runs again a second later,
+and no failure is counted.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeGuard
+from typing import TYPE_CHECKING, Any
 
 from raftq.errors import DependencyError, RaftqError
 from raftq.failed_tasks import modify_skipping_conflicts
@@ -19,7 +22,7 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.step_rows import Step
 from raftq.tasks import Insert, Task
 from raftq.worker.handlers import HandlerFunction
-from raftq.worker.retry_policy import Later, OtherCodeNeeded, Waits
+from raftq.worker.retry_policy import Later, Waits
 
 if TYPE_CHECKING:
     from raftq.jobs.steps import Steps
@@ -28,7 +31,10 @@ if TYPE_CHECKING:
 async def collect_results(
     steps: "Steps", step: Step, function: JobFunction[..., Any], items: list[Any]
 ) -> Step | Exception:
-    """Enqueue missing parts. Store the results if all parts have ended; otherwise return why the run ends."""
+    """Enqueue missing parts. Store the results if all parts have ended; otherwise return why the run ends.
+
+    A part in its error queue has not ended. The job waits until someone requeues, finishes or cancels that part.
+    """
     ids = parts.part_ids(step.parts, len(items))
     tasks = await steps.request(partial(parts.read_parts, ids=ids))
     missing = {id_: item for id_, item in zip(ids, items, strict=True) if id_ not in tasks}
@@ -39,7 +45,9 @@ async def collect_results(
             return Reject(f"{step.call}: {error}")
         try:
             await steps.request(partial(parts.enqueue_parts, job_id=steps.job.id, inserts=inserts))
-        except DependencyError:  # enqueue_parts resolves all other conflicts itself
+        except DependencyError:
+            # A job can wait only for tasks in its own shard, and this is the only conflict that ``enqueue_parts`` raises.
+            # The path of an app, such as /shop, puts all its queues into one shard.
             return Reject(
                 f"{step.call}: {function.queue} is in another shard. Move the function into this app"
             )
@@ -49,12 +57,7 @@ async def collect_results(
     if cancelled := [id_ for id_ in ids if job_state.header_of(tasks[id_]).get("cancelled")]:
         return Reject(f"{step.call}: the part {cancelled[0]} was cancelled")
     step.result, step.zones = parts.results_of(ids, tasks)
-    step.until = 0
-    stored = await steps.store(step)
-    with suppress(RaftqError):  # they expire anyway
-        ended = [part.delete() for part in tasks.values()]
-        await steps.request(partial(modify_skipping_conflicts, deletes=ended))
-    return stored
+    return await _finish(steps, step, tasks.values())
 
 
 async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Exception:
@@ -63,50 +66,40 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
     open_queue = questions.open_queue(queue, name)
     answered_queue = questions.answered_queue(queue, name)
     id_ = questions.question_id(steps.job.unique_id, name)
-    tasks = await steps.request(lambda client: client.tasks(id=id_))
-    # The question is a task, and its queue says whether it is answered. One that was not asked yet counts as open.
-    task_queue = tasks[0].queue if tasks else open_queue
-    if task_queue == answered_queue:
-        step.result = tasks[0].value[questions.ANSWER]
-    elif task_queue != open_queue:
-        return Reject(f"{step.call} cannot ask: a task in {task_queue} has the id of the question")
-    elif step.until > steps.now_ms:  # open, and there is time left
-        # The worker calls ``on_id_conflict`` if it cannot insert the question, because an answer has just taken its id.
-        steps.context.on_id_conflict = HandlerFunction(_retry_soon, is_async=True, arguments=2)
-        value = {"job": steps.job.id, "question": name}
-        # The node deletes a task in ``open_queue`` at its arrival time. So the timeout unblocks the job, too.
-        question = Insert(open_queue, value, id=id_, at=step.until)
-        return Waits(after=[id_], inserts=[] if tasks else [question])
-    else:  # timed out. If an answer comes first, ``close`` raises, and the job runs again.
-        asked = tasks[0] if tasks else None
-        close = partial(questions.close, question=asked, id_=id_, queue=answered_queue)
-        tasks = [await steps.request(close)]
+    # The question is a task, and its queue says whether it is answered. It is missing before it is asked, and after
+    # the node has deleted it at its timeout.
+    found = await steps.request(lambda client: client.tasks(id=id_))
+    question = found[0] if found else None
+    if question is not None and question.queue == answered_queue:
+        step.result = question.value[questions.ANSWER]
+        return await _finish(steps, step, [question])
+    if question is not None and question.queue != open_queue:
+        return Reject(
+            f"{step.call} cannot ask: a task in {question.queue} has the id of the question"
+        )
+    if step.until <= steps.now_ms:
+        # Timed out. Until the step is stored, a sender would still be told that its answer counts. So first answer the
+        # question with None. If a real answer is faster, that is a conflict, and the next run reads the answer.
+        close = partial(questions.close, question=question, id_=id_, queue=answered_queue)
+        return await _finish(steps, step, [await steps.request(close)])
+    if question is not None:
+        return Waits(after=[id_])
+    # The worker inserts the question in the commit that ends this run. If an early answer has just taken the id, that
+    # commit fails, and the worker calls this hook. The context, and so the hook, lasts only for this run.
+    steps.context.on_id_conflict = HandlerFunction(_retry_soon, is_async=True, arguments=2)
+    value = {"job": steps.job.id, "question": name}
+    # The node deletes a task in ``open_queue`` at its arrival time. So the timeout unblocks the job, too.
+    return Waits(after=[id_], inserts=[Insert(open_queue, value, id=id_, at=step.until)])
+
+
+async def _finish(steps: "Steps", step: Step, sources: Iterable[Task]) -> Step | Exception:
+    """Store a step that has its result, and then delete the tasks from which the result came."""
     step.until = 0
     stored = await steps.store(step)
-    with suppress(RaftqError):  # it expires anyway
-        await steps.request(lambda client: client.delete(*tasks))
+    with suppress(RaftqError):  # they expire anyway
+        deletes = [task.delete() for task in sources]
+        await steps.request(partial(modify_skipping_conflicts, deletes=deletes))
     return stored
-
-
-def is_wait(reason: Exception) -> TypeGuard[Later]:
-    """Return whether a run ends only because the job has to wait: for some time, or for other tasks (``Waits``)."""
-    return isinstance(reason, Later) and not isinstance(reason, OtherCodeNeeded)
-
-
-def combine_reasons(reasons: list[Exception]) -> Exception:
-    """Combine several reasons to end a run: the first failure, else the shortest delay, else a wait for the tasks."""
-    waits = [reason for reason in reasons if is_wait(reason)]
-    if len(waits) < len(reasons):
-        return next(reason for reason in reasons if reason not in waits)
-    for_tasks = [wait for wait in waits if isinstance(wait, Waits)]
-    delays_ms = [wait.delay_ms for wait in waits if not isinstance(wait, Waits)]
-    inserts = [insert for wait in for_tasks for insert in wait.inserts]
-    if not delays_ms:
-        after = [id_ for wait in for_tasks for id_ in wait.after]
-        return Waits(after=after[: parts.IDS_PER_REQUEST_MAX], inserts=inserts)
-    # The run after the delay checks the tasks again. Questions are inserted now, so that people can answer meanwhile.
-    delay_ms = min(delays_ms)
-    return Waits(inserts=inserts, delay_ms=delay_ms) if inserts else Later(delay_ms / 1_000)
 
 
 async def _retry_soon(_task: Task, _error: DependencyError) -> None:

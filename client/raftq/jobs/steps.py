@@ -14,13 +14,12 @@ Every kind of step (``call``, ``sleep``, ``map``, ``wait_for``) does the same th
 
 1. ``_match_row`` looks for its row.
 2. If there is none, or the row has no result yet, ``_run_step`` runs an *action*, such as ``_call_and_store``. An action
-   returns the row, or else the reason to end the run, as an exception object.
+   returns the row, or else a reason to end the run, as an exception object.
 3. The step returns the result in the row.
 
-A run ends early for two kinds of reasons. A ``Later`` means that the job has to *wait* without a worker, for example for
-the end of a sleep or for an answer. Any other exception is a *failure*. The reason is not raised in the function, because
-the function could catch it. Instead, ``_end_run`` records it and raises ``FunctionStopped``, which ``except Exception``
-does not catch. When the function has ended, ``raise_end_reason`` raises the actual reason for the worker.
+A step ends the run if the job has to wait, needs a retry, exceeds a limit, or no longer fits the code. The function must
+not catch that, so it goes through :mod:`raftq.jobs.step_control`. Only two things are raised in the function itself:
+the stored failure of a step, and wrong use of a method, such as a step inside a step.
 """
 
 import asyncio
@@ -31,7 +30,7 @@ from inspect import isawaitable, iscoroutine
 from queue import SimpleQueue
 from secrets import token_hex
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
@@ -43,9 +42,9 @@ from raftq.jobs.calls import format_call
 from raftq.jobs.changed_code import unfit_error
 from raftq.jobs.current import Reject
 from raftq.jobs.functions import AsyncFunction, JobFunction
-from raftq.jobs.questions import KEPT_MS
+from raftq.jobs.step_control import LOOP_ITERATIONS, RunControl, combine_reasons, is_wait
 from raftq.jobs.step_rows import CANCELLED_ERROR, Step, StepRows
-from raftq.jobs.step_waits import collect_answer, collect_results, combine_reasons, is_wait
+from raftq.jobs.step_waits import collect_answer, collect_results
 from raftq.jobs.time_zones import with_zones
 from raftq.tasks import Task
 from raftq.wire.durations import Duration, duration_ms
@@ -60,9 +59,7 @@ T = TypeVar("T")
 
 STEPS_MAX: Final = 1_000  # steps per job; limited because each step rewrites all rows
 BYTES_MAX: Final = 256 * 1024  # the size of all rows of a job together, as JSON
-# How many iterations of the event loop the function gets to reach its next step. This is an estimate: each level of
-# ``gather`` or ``TaskGroup`` needs a few.
-LOOP_ITERATIONS: Final = 10
+_NO_TIMEOUT_MS: Final = questions.KEPT_MS  # a year; stands for "without a timeout"
 _ORIGIN_BYTES: Final = 6  # of the random text from which map derives the ids of its parts
 
 _is_in_step: Final = ContextVar("raftq_is_in_step", default=False)
@@ -107,64 +104,54 @@ class Steps:
         self.context = context
         self._is_async = isinstance(function, AsyncFunction)
         self._rows = StepRows(header.get(job_state.STEPS, ()))
-        self._rows_bytes = len(msgspec.json.encode(self._rows.all))  # grows with each ``store``
+        # The size of the rows as JSON. It grows with each ``store``.
+        self._rows_bytes = len(msgspec.json.encode(self._rows.all)) if self._rows.all else 0
         self.now_ms = task.modified
         """The cluster's time, as of the claim, or of the last new ``sleep`` or ``wait_for``."""
-        self._main_caller: object = None
-        """The asyncio task, or the id of the thread, that runs the job's function itself."""
-        self._running: set[Any] = set()
-        """One entry for each step in progress: a future in an ``async def`` job, otherwise a placeholder."""
-        self._end_reasons: list[Exception] = []
-        """The reasons to end this run early. Concurrent steps can each add one; ``close`` combines them."""
+        self._control = RunControl(is_async=self._is_async)
         self._sleep_row: Step | None = None  # the row of the latest sleep that ends this run
         self._cached_codec: tuple[object, Result] | None = None
-        self._is_open = False  # while it is false, a step raises FunctionStopped
 
     def open(self, job: "CurrentJob", main_caller: object) -> None:
         """Allow steps. ``main_caller`` is the :func:`current_caller` of the job's function."""
         self.job = job
-        self._main_caller = main_caller
-        self._is_open = True
+        self._control.main_caller = main_caller
+        self._control.may_start_steps = True
 
     def close(self, error: BaseException | None) -> bool:
         """Record that the function has returned, or raised ``error``. Return whether a step has ended the run."""
-        if self._main_caller is None:  # never opened
+        if self._control.main_caller is None:  # never opened
             return False
-        self._is_open = False
+        self._control.may_start_steps = False
         if isinstance(failure := only_error(error), StepFailed) and failure.step in self._rows.all:
-            self._drop_failed_step(failure.step)
-        if self._end_reasons:
-            self._end_reasons = [self._final_reason()]
+            self._rows.drop_failed(failure.step)  # so that a requeued job retries the step
+            self.job.store(job_state.STEPS, self._rows.all)
+        if self._control.end_reasons:
+            self._control.end_reasons = [self._final_reason()]
         # These references would keep the job's locals alive.
-        self._main_caller = None
+        self._control.main_caller = None
         self._cached_codec = None
         del self.job
-        return bool(self._end_reasons)
+        return bool(self._control.end_reasons)
 
     def raise_end_reason(self) -> None:
         """Raise the reason why the run has ended early, if it has."""
-        if self._end_reasons:
-            (reason,) = self._end_reasons
-            self._end_reasons.clear()
+        if self._control.end_reasons:
+            (reason,) = self._control.end_reasons
+            self._control.end_reasons.clear()
             try:
                 raise reason
             finally:
                 del reason  # avoid a reference cycle through the traceback
 
-    def _drop_failed_step(self, step: Step) -> None:
-        """Drop the row of a step whose failure has ended the job, so that a requeued job retries the step."""
-        rows = self._rows.all
-        position = rows.index(step)
-        # Drop the later sequential steps too, because they are the function's reaction to the failure.
-        rows[position:] = [row for row in rows[position + 1 :] if row.beside]
-        self.job.store(job_state.STEPS, rows)
-
     def _final_reason(self) -> Exception:
-        """Combine the reasons to end the run. If the job only waits, the worker stores all rows as it releases it."""
-        reason = combine_reasons(self._end_reasons)
+        """Return the one reason to end the run that the worker gets."""
+        reasons = self._control.end_reasons
+        reason = combine_reasons(reasons)
         if is_wait(reason) and self._rows.all:
             if self._sleep_row is not None:
-                self._sleep_row.is_alone = len(self._end_reasons) == 1
+                self._sleep_row.is_alone = len(reasons) == 1  # for ``sleep`` in the next run
+            # The worker writes this value as it releases the task. That stores the rows of the waiting steps.
             reason.value = self.job.set_field(job_state.STEPS, self._rows.all)
         return reason
 
@@ -188,28 +175,27 @@ class Steps:
     ) -> Any:
         """Call a function unless an earlier run has done so. Either way, return the result as decoded from JSON.
 
-        The job's function can cancel a step, usually by a timeout. In later runs, a sequential step then times
-        out at once, so that the function takes the same path. A concurrent one runs again, because the cause may not
-        have been a timeout: a ``TaskGroup`` also cancels its tasks if one of them fails.
+        If the job's function has cancelled the step in an earlier run, usually by a timeout, raise ``TimeoutError`` at
+        once, so that the function takes the same path. ``Step.must_run_again`` has the exception.
         """
         call = format_call(function, args, kwargs)
-        number = self._rows.assign_number(call) if self._is_concurrent() else None
-        earlier_row = await self._match_row(call, number)
+        is_concurrent = self._control.is_concurrent()
+        number = self._rows.assign_number(call) if is_concurrent else None
+        step = await self._match_row(call, number)
         codec = self._result_codec(function)
-        if earlier_row is None or (earlier_row.error == CANCELLED_ERROR and earlier_row.beside):
-            step = Step(call=call, number=number or 0)
+        if step is None or step.must_run_again():
+            new = Step(call=call, number=number or 0)
             try:
-                await self._run_step(
-                    partial(self._call_and_store, step, function, args, kwargs, codec)
+                step = await self._run_step(
+                    partial(self._call_and_store, new, function, args, kwargs, codec)
                 )
             except asyncio.CancelledError:
-                if not self._end_reasons:
+                # If the run is ending, that is what has cancelled the step, and not a decision of the function.
+                if not self._control.end_reasons:
                     self._rows.record_cancellation(
-                        step, earlier_row, is_concurrent=self._is_concurrent()
+                        new, is_concurrent=is_concurrent, was_cancelled_before=step is not None
                     )
                 raise
-        else:
-            step = earlier_row
         if step.error == CANCELLED_ERROR:
             raise TimeoutError(f"{call} took too long in an earlier run")
         if step.error:
@@ -232,7 +218,7 @@ class Steps:
             step.until = 0
         if step.until > self.now_ms and self.function.app.inline_runner is None:
             self._sleep_row = step
-            await self._end_run(Later((step.until - self.now_ms) / 1_000))
+            await self._control.end(Later((step.until - self.now_ms) / 1_000))
 
     async def map(self, function: object, items: list[Any]) -> list[Any]:
         """Enqueue a part for each item, suspend this job until all have ended, and return their results."""
@@ -243,12 +229,13 @@ class Steps:
         step = await self._match_row(call)
         if step is None:
             if len(items) > parts.PARTS_MAX:
-                await self._end_run(
+                await self._control.end(
                     Reject(f"map takes at most {parts.PARTS_MAX:,} items, not {len(items):,}")
                 )
             # Store the row first, so that a run after a crash derives the same ids and enqueues no part twice.
             origin = token_hex(_ORIGIN_BYTES)
-            new = Step(call=call, parts=origin, count=len(items), until=self.now_ms + KEPT_MS)
+            until = self.now_ms + _NO_TIMEOUT_MS
+            new = Step(call=call, parts=origin, count=len(items), until=until)
             step = await self._run_step(partial(self.store, new))
         if step.until:  # 0 once the results are stored in the row
             await self._run_step(partial(collect_results, self, step, function, items))
@@ -263,10 +250,10 @@ class Steps:
         step = await self._match_row(call)
         if step is None:
             if any(other.call == call for other in self._rows.all):
-                await self._end_run(
+                await self._control.end(
                     Reject(f"{call} is called twice: give each question its own name")
                 )
-            wait_ms = KEPT_MS if timeout is None else duration_ms(timeout)
+            wait_ms = _NO_TIMEOUT_MS if timeout is None else duration_ms(timeout)
             step = await self._run_step(partial(self._add_waiting_row, Step(call=call), wait_ms))
         if step.until:  # 0 once the answer is stored in the row
             await self._run_step(partial(collect_answer, self, step, name))
@@ -284,17 +271,17 @@ class Steps:
 
     async def _match_row(self, call: str, number: int | None = None) -> Step | None:
         """Return the row that an earlier run has stored for this call, or None if the step has to run now."""
-        if not self._is_open:
+        if not self._control.may_start_steps:
             raise FunctionStopped("a job has steps only while its function runs")
         if _is_in_step.get():
             raise Reject(f"{call} is called in another step: a step cannot have steps")
-        if row := self._rows.pop_match(call, number, is_concurrent=self._is_concurrent()):
+        if row := self._rows.pop_match(call, number, is_concurrent=self._control.is_concurrent()):
             return row
         if self._rows.next_sequential() and await self._is_new_in_code():
             mismatch = TypeError(self._rows.describe_mismatch(call))
-            await self._end_run(self._unfit_error(mismatch))
+            await self._control.end(self._unfit_error(mismatch))
         if len(self._rows.all) >= STEPS_MAX:
-            await self._end_run(
+            await self._control.end(
                 Reject(f"a job can have {STEPS_MAX:,} steps at most: continue with job.then(…)")
             )
         return None
@@ -311,16 +298,10 @@ class Steps:
     async def _is_new_in_code(self) -> bool:
         """Return whether a call was added to the code: it has no row, although a later sequential step has one.
 
-        For a sequential call, that is proof enough. A concurrent call may just have been slow:
-
-            mail = create_task(job.astep(send_mail))
-            await read_prices()
-            await job.astep(charge)
-
-        If the worker dies after ``charge`` and during ``send_mail``, only ``charge`` has a row. That row then has
-        ``overtakes`` set, which says that another step was unfinished when it was stored.
+        For a sequential call, that is proof enough. A concurrent call may just have been slow, and then the row of the
+        later step says so (``Step.overtakes``).
         """
-        if not self._is_concurrent():
+        if not self._control.is_concurrent():
             return True
         # The next sequential row need not be a later step: the function may be about to reach it. Let it go first.
         if self._is_async:
@@ -334,7 +315,7 @@ class Steps:
         try:
             return read()
         except TypeError as error:
-            return await self._end_run(self._unfit_error(TypeError(f"{step.call}: {error}")))
+            return await self._control.end(self._unfit_error(TypeError(f"{step.call}: {error}")))
 
     def _unfit_error(self, error: TypeError) -> Exception:
         """Return the exception that ends the run because the code has changed."""
@@ -346,25 +327,21 @@ class Steps:
     async def _run_step(self, action: Callable[[], Coroutine[Any, Any, Step | Exception]]) -> Step:
         """Run the action of a step, and return its row. If it returns an exception instead, end the run for that reason."""
         if self.context.is_worker_stopping:  # leave the rest of the job to another worker
-            await self._end_run(Later(0))
+            await self._control.end(Later(0))
         if self.context.lost.is_set():  # the run was told to stop; start nothing new
             raise FunctionStopped("this run of the job is over")
-        running = asyncio.get_running_loop().create_future() if self._is_async else object()
-        self._running.add(running)
+        running = self._control.begin_step()
         try:
             outcome = await action()
-        except (
-            RaftqError
-        ) as error:  # from ``request``; the function must not take it for a failed step
-            # A conflict means that an answer has arrived just as its question timed out. The next run reads that answer.
+        except RaftqError as error:
+            # A ``request`` of the action has failed. A conflict means that an answer has arrived just as its question
+            # timed out. The next run reads that answer.
             is_race = isinstance(error, DependencyError)
             outcome = Later(1) if is_race or error.retryable else error
         finally:
-            self._running.discard(running)
-            if isinstance(running, asyncio.Future):
-                running.set_result(None)
+            self._control.finish_step(running)
         if isinstance(outcome, Exception):
-            await self._end_run(outcome)
+            await self._control.end(outcome)
         return outcome
 
     async def _call_and_store(
@@ -411,78 +388,41 @@ class Steps:
                 " store large ones elsewhere, and return where they are"
             )
         self._rows_bytes += size_bytes
-        error = await self._write(step)
+        error = await self._add_and_write(step)
+        if error is None:
+            self.job.reset_failures()
+            return step
         if isinstance(error, RaftqError):  # a final refusal, because the worker retries all others
-            self._rows.all.remove(step)
+            self._rows.remove(step)
             return Reject(f"{step.call} has run, but its result cannot be stored: {error}")
-        if error is not None:  # ``FunctionStopped``: the worker no longer holds the task
-            raise error
-        self.job.reset_failures()
-        return step
+        raise error  # ``FunctionStopped``: the worker no longer holds the task, so it needs no reason
 
-    async def _write(self, step: Step) -> BaseException | None:
-        """Write the job's value with ``step`` added, and wait for the outcome. Return the error, or None."""
+    async def _add_and_write(self, step: Step) -> BaseException | None:
+        """Add the row of a step, and wait until the worker has written all rows. Return the error of that, or None."""
+
+        def start(on_stored: Callable[[BaseException | None], None]) -> None:
+            with self._rows.lock:
+                self._add(step)
+                value = self.job.set_field(job_state.STEPS, self._rows.all)
+                self.context.store_value(value, on_stored)
+
         if not self._is_async:
             errors: SimpleQueue[BaseException | None] = SimpleQueue()
-            with self._rows.lock:
-                self.context.store_value(self._value_with(step), errors.put)
+            start(errors.put)
             return errors.get()
         written: asyncio.Future[BaseException | None] = asyncio.get_running_loop().create_future()
-
-        def on_stored(error: BaseException | None) -> None:
-            if not written.cancelled():
-                written.set_result(error)
-
-        self.context.store_value(self._value_with(step), on_stored)
+        start(lambda error: None if written.cancelled() else written.set_result(error))
         return await written
 
-    def _value_with(self, step: Step) -> dict[str, Any]:
-        """Add the row of a step, and return the task's value with all rows."""
-        self._add(step)
-        return self.job.set_field(job_state.STEPS, self._rows.all)
-
     def _add(self, step: Step) -> None:
-        """Append the row of a running step."""
-        # Another step is unfinished if it runs too, or has ended the run.
-        overtakes = len(self._running) > 1 or bool(self._end_reasons)
-        self._rows.add(step, is_concurrent=self._is_concurrent(), overtakes=overtakes)
+        """Add the row of a running step. The caller holds the lock of the rows."""
+        overtakes = self._control.is_other_step_unfinished()
+        self._rows.add(step, is_concurrent=self._control.is_concurrent(), overtakes=overtakes)
 
     async def request(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """Call the cluster with the app's client. In a ``def`` job, this blocks the thread."""
         app = self.function.app
         return await app.aask(start) if self._is_async else app.ask(start)
-
-    async def _end_run(self, reason: Exception) -> NoReturn:
-        """Record a reason to end the run, and stop the caller with ``FunctionStopped``.
-
-        After a failure, no further step starts. If the job only has to wait, its other asyncio tasks or threads first
-        get as far as they can.
-        """
-        self._end_reasons.append(reason)
-        if not isinstance(reason, Later):
-            self._is_open = False
-        if self._is_async:
-            # Let the other tasks finish their steps, because a ``TaskGroup`` cancels them when this one raises.
-            await self._wait_for_concurrent_steps()
-            self._is_open = False
-        elif not self._is_concurrent():
-            # The function's own thread stops here. Another thread that has to wait stops only itself.
-            self._is_open = False
-        raise FunctionStopped("this run of the job is over")
-
-    async def _wait_for_concurrent_steps(self) -> None:
-        """Wait until no step has been running for ``LOOP_ITERATIONS`` iterations of the event loop in a row."""
-        iterations_left = LOOP_ITERATIONS
-        while iterations_left:
-            if self._running:
-                await asyncio.wait(self._running)
-                iterations_left = LOOP_ITERATIONS
-            await asyncio.sleep(0)
-            iterations_left -= 1
-
-    def _is_concurrent(self) -> bool:
-        """Return whether the caller is in another asyncio task or thread than the job's function."""
-        return current_caller(self.function) != self._main_caller
 
 
 def current_caller(function: JobFunction[..., Any]) -> object:
