@@ -225,7 +225,7 @@ class Supervisor:
             slot.outdated = None
         is_proven = self._working_since is not None and now - self._working_since > PROVEN_S
         # During a restart, new code that cannot be loaded must not stop the workers with the old code.
-        is_restarting = slot.outdated is not None
+        is_restarting = any(other.outdated is not None for other in self._slots)
         if code in FATAL_EXIT_CODES and not is_proven and not is_restarting:
             self.exit_code = code
             self.stop(Ending.HAND_BACK, now)

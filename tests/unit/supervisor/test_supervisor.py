@@ -270,3 +270,14 @@ def test_a_terminal_that_is_resized_replaces_nothing_and_one_that_closes_stops_t
     found = actions(has_terminal=True)
     assert Signals.SIGWINCH not in found
     assert found[Signals.SIGHUP] == ("stop", Ending.HAND_BACK)
+
+
+def test_bad_new_code_in_a_slot_without_old_code_does_not_stop_the_other_slots() -> None:
+    machine = Machine()
+    assert [worker.has_started for worker in machine.supervisor.workers] == [True, False]
+    machine.beat = STARTING
+    machine.send(Signals.SIGUSR1)
+    machine.pass_s(1)
+    machine.started[-1].code = 2
+    machine.pass_s(1)
+    assert machine.started[0].signals == []
