@@ -112,9 +112,9 @@ def has_ended(pid: int) -> bool:
 
 
 def signal_all(number: int, pids: set[int]) -> None:
-    """Send a signal to processes, ignoring those that no longer exist."""
+    """Send a signal to processes, ignoring those that no longer exist or belong to another user."""
     for pid in pids:
-        with suppress(ProcessLookupError):
+        with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)
 
 
