@@ -170,7 +170,8 @@ class StepRows:
         self.remove(step)
         with self.lock:
             self._follows_cancellation = True
-            self._numbers.discard((step.call, step.number))  # a repeated call gets the same number
+            if is_concurrent:  # if the function repeats the call, it gets the same number
+                self._numbers.discard((step.call, step.number))
             if not was_cancelled_before:  # otherwise an earlier run has stored such a row
                 row = Step(
                     call=step.call, number=step.number, error=CANCELLED_ERROR, beside=is_concurrent
