@@ -36,7 +36,7 @@ class Guard(NamedTuple):
 def start_session(command: list[str], **options: Any) -> int:
     """Start a process in a new session, and return its pid. ``options`` go to ``Popen``. The caller must reap it.
 
-    The process gets the ignored signals and the inheritable descriptors, such as a worker's heartbeat pipe. This does
+    Ignored signals stay ignored in the process, and it inherits descriptors such as a worker's heartbeat pipe. This does
     not use ``os.posix_spawn``, which cannot create a session if Python was built for an old C library (conda-forge).
     """
     process = Popen(  # noqa: S603 - raftq's own commands

@@ -47,7 +47,8 @@ class WorkerProcess:
             raise
         finally:
             os.close(write_end)
-        orphan_guard.guard(self.pid, send_sigterm=False)  # a worker notices the broken pipe itself
+        # The guard sends only its SIGKILL, because a worker begins to stop by itself when the pipe breaks.
+        orphan_guard.guard(self.pid, send_sigterm=False)
         self._exit_code: int | None = None
         # Set once the worker has exited: when the processes that it has left behind get SIGKILL.
         self._kill_at: float | None = None

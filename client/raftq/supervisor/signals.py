@@ -99,7 +99,7 @@ class SignalledSupervisor:
 class SignalledWorker:
     """Runs a worker without a supervisor, and handles the same signals as a supervisor does."""
 
-    has_supervisor: Final = False  # as in ``SupervisedWorker``
+    has_supervisor: Final = False  # ``SupervisedWorker`` has True here
 
     def __init__(self) -> None:
         self._folder = working_folder()  # saved now, because a job may change directory

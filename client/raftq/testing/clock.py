@@ -41,7 +41,7 @@ class ManualClock:
         await self.sleep_until(self.monotonic() + delay_s)
 
     async def sleep_until(self, at_s: float) -> None:
-        """Wait until the clock has been moved so far that :meth:`monotonic` reaches ``at_s``."""
+        """Wait until the clock has been moved so far that :meth:`monotonic` reaches ``at_s``, rounded to whole ms."""
         at_ms = self._start_ms + round(at_s * 1_000)
         future = asyncio.get_running_loop().create_future()
         with self._lock:

@@ -57,7 +57,7 @@ class MemoryQueue(Generic[ClockT]):
         """Make the next call of ``verb`` (claim, modify, renew, …) raise ``error``.
 
         With ``after_doing``, the call takes effect before it raises. If you queue several errors, each call raises one.
-        Queue errors only while no two threads make calls at the same time, because the list of errors has no lock.
+        Call this only while no two threads make calls at the same time, because the list of errors has no lock.
         """
         self._faults.append(_Fault(verb, error, after_doing))
 

@@ -101,7 +101,7 @@ class Node:
         now_s = self._clock.monotonic()
         if now_s - self._swept_s >= queue_gc.PAUSE_S:
             self._swept_s = now_s
-            NodeTask(self._loop, self._service.collector.sweep())  # schedules itself
+            NodeTask(self._loop, self._service.collector.sweep())  # making it starts it
             self._run_until_idle()
 
     async def _wait(self, task: NodeTask[Any]) -> None:
