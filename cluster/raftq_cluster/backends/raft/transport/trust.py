@@ -54,6 +54,8 @@ class Trust(NamedTuple):
             PeerError: a required proof is missing, or the certificate is another node's, which is never tolerated.
         """
         is_certificate_enough = self.uses_tls and self.secret is None
+        if self.uses_tls and not node_id:
+            raise PeerError("the certificate is not that of a node with a known id")
         if self.uses_tls and node_id_of(certificate) != node_id:
             if common_name_of(certificate) != node_id:
                 raise PeerError(f"the certificate is not that of node {node_id}")
