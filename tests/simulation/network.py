@@ -221,7 +221,7 @@ class SimNetwork:
         self._follow()
         for peer, link in list(self._accepted.items()):
             identity = link.source.identity
-            if peer not in self._wanted and self.callbacks.admit(identity):
+            if peer not in self._wanted and self.callbacks.check_admission(identity):
                 self.fabric.break_link(link)
 
     @property
@@ -294,7 +294,7 @@ class SimNetwork:
         if (
             to != identity.node_id
             or hello.cluster_id != identity.cluster_id
-            or self.callbacks.admit(hello)
+            or self.callbacks.check_admission(hello)
         ):
             return "refused"
         unfit, lost = self.callbacks.check_version(hello), self.callbacks.check_rollback(hello)
@@ -324,9 +324,9 @@ class SimNetwork:
                 self.fabric.break_link(link)
         elif isinstance(welcome, str):
             if welcome.startswith(UNFIT):
-                self.callbacks.on_rejected(welcome.removeprefix(UNFIT), has_lost_past=False)
+                self.callbacks.on_rejected(welcome.removeprefix(UNFIT), is_rolled_back=False)
             elif welcome.startswith(LOST_PAST):
-                self.callbacks.on_rejected(welcome.removeprefix(LOST_PAST), has_lost_past=True)
+                self.callbacks.on_rejected(welcome.removeprefix(LOST_PAST), is_rolled_back=True)
             self._again(route)
         elif self.callbacks.check_version(welcome) or self.callbacks.check_rollback(welcome):
             self.fabric.break_link(link)

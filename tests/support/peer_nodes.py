@@ -38,7 +38,7 @@ class Owner:
     def requires_proof(self) -> bool:
         return self.is_strict
 
-    def admit(self, peer: PeerIdentity) -> str:
+    def check_admission(self, peer: PeerIdentity) -> str:
         return self.why_not or ("" if peer.cluster_id == self.me.cluster_id else "another cluster")
 
     def check_version(self, _peer: PeerIdentity) -> str:
@@ -46,10 +46,10 @@ class Owner:
         return self.too_old
 
     def check_rollback(self, peer: PeerIdentity) -> str:
-        return self.lost and f"{self.lost} {peer.end}"
+        return self.lost and f"{self.lost} {peer.log_end}"
 
-    def on_rejected(self, why: str, *, has_lost_past: bool) -> None:
-        self.unfit.append((why, has_lost_past))
+    def on_rejected(self, why: str, *, is_rolled_back: bool) -> None:
+        self.unfit.append((why, is_rolled_back))
 
     def on_frame(self, peer: str, frame: bytes) -> None:
         if frame == b"poison":

@@ -40,7 +40,10 @@ class Host:
 
     def __init__(self) -> None:
         self.trust = Trust(
-            lambda: SECRET, uses_tls=False, requires_proof=lambda: False, check_admission=self.admit
+            lambda: SECRET,
+            uses_tls=False,
+            requires_proof=lambda: False,
+            check_admission=self.check_admission,
         )
         self.callbacks: Any = self
         self.frames: list[bytes] = []
@@ -52,14 +55,14 @@ class Host:
     def identity(self) -> PeerIdentity:
         return ME
 
-    def admit(self, peer: PeerIdentity) -> str:
+    def check_admission(self, peer: PeerIdentity) -> str:
         return "" if peer.cluster_id == ME.cluster_id else "another cluster"
 
     def check_version(self, peer: PeerIdentity) -> str:
-        return "too old" if peer.reads > 1 else ""
+        return "too old" if peer.max_log_format > 1 else ""
 
     def check_rollback(self, peer: PeerIdentity) -> str:
-        return "a lost past" if peer.end == (1, 1) else ""
+        return "a lost past" if peer.log_end == (1, 1) else ""
 
     def on_frame(self, peer: str, frame: bytes) -> None:
         assert peer == self.identified_as

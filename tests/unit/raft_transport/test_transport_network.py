@@ -371,7 +371,7 @@ async def test_nobody_ends_a_node_with_the_certificate_of_another(nodes, authori
 @pytest.mark.parametrize("who_knows", ["acceptor", "dialler"])
 async def test_who_must_not_go_on_gets_no_connection_and_is_told_so(nodes, who_knows):
     one, other = await nodes("n1"), await nodes("n2")
-    one.owner.me = one.owner.me._replace(end=(3, 99))
+    one.owner.me = one.owner.me._replace(log_end=(3, 99))
     other.owner.lost = "lost"
     if who_knows == "acceptor":
         one.know(other)

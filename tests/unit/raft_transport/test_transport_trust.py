@@ -10,4 +10,4 @@ def test_a_certificate_that_names_no_node_does_not_prove_an_empty_node_id():
     trust = Trust(None, uses_tls=True, requires_proof=lambda: True, check_admission=lambda _: "")
     certificate = {"subject": ((("commonName", "ada"),),)}
     with pytest.raises(PeerError, match="the certificate is not that of"):
-        trust.check("", certificate, PeerIdentity("", "", ""), knows_secret=False)
+        trust.authenticate(PeerIdentity("", "", ""), certificate, knows_secret=False)

@@ -250,7 +250,7 @@ class RaftNode:
         """Accept peers, start the engine, and wait until the node has caught up or ``LEADER_WAIT_S`` has passed."""
         peer_handler, me = self._peer_handler, self.identity
         peer_handler.me = api.PeerIdentity(me.cluster_id, me.node_id, me.data_dir_id)
-        peer_handler.admit = self._check_admission
+        peer_handler.check_admission = self._check_admission
         peer_handler.answer = self._join_handler.answer
         peer_handler.on_peer_connected = self.statuses.on_peer_connected
         peer_handler.check_version = self._check_version
@@ -331,8 +331,8 @@ class RaftNode:
         return check_peer(self.identity.cluster_id, self._known_peers(), peer)
 
     def _check_version(self, peer: api.PeerIdentity) -> str:
-        if peer.reads < self.engine.log_format:  # ``reads``: the peer's highest log format
-            return old_version_message(peer.node_id, peer.reads, self.engine.log_format)
+        if peer.max_log_format < self.engine.log_format:
+            return old_version_message(peer.node_id, peer.max_log_format, self.engine.log_format)
         return ""
 
     def _is_fit_to_lead(self, voter: str) -> bool:

@@ -32,7 +32,7 @@ class PeerHandler:
         self.answer: RequestHandler = _refuse_request  # see ``membership/join_messages``
         self.engine: Engine | None = None
         # Each check returns why the peer is refused, or "" if it is not.
-        self.admit: Callable[[PeerIdentity], str] = _refuse_peer
+        self.check_admission: Callable[[PeerIdentity], str] = _refuse_peer
         self.check_version: Callable[[PeerIdentity], str] = _accept_peer
         self.check_rollback: Callable[[PeerIdentity], str] = _accept_peer
         self.mark_unusable: Callable[[str], None] = _ignore  # takes the reason
@@ -41,17 +41,17 @@ class PeerHandler:
     def identity(self) -> PeerIdentity:
         engine = self.engine
         end = None if engine is None else engine.consensus.last_position()
-        return self.me._replace(end=end, reads=self.max_format)
+        return self.me._replace(log_end=end, max_log_format=self.max_format)
 
     def requires_proof(self) -> bool:
         """Return True, unless this node was a member at its start and its log format predates the proofs."""
         engine = self.engine
         return engine is None or not self.was_member or engine.log_format >= PROOFS_FROM_FORMAT
 
-    def on_rejected(self, reason: str, *, has_lost_past: bool) -> None:
+    def on_rejected(self, reason: str, *, is_rolled_back: bool) -> None:
         """Stop the node, because a member has rejected it. If its directory is an old copy, mark that as unusable."""
         if self.engine is not None:
-            if has_lost_past:
+            if is_rolled_back:
                 self.mark_unusable(reason)
             self.engine.fail(reason)
 

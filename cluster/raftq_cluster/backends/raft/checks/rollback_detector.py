@@ -66,8 +66,7 @@ class RollbackDetector:
 
     def check_rollback(self, peer: PeerIdentity) -> str:
         """Return an error message if the peer's data directory was rolled back, otherwise ""."""
-        # ``peer.end`` is the term and last log index in the peer's handshake, if that has them.
-        end = None if peer.end is None else LogPosition(*peer.end)
+        end = None if peer.log_end is None else LogPosition(*peer.log_end)
         return self._positions.check_rollback(peer.node_id, peer.data_dir_id, end)
 
     # --- on disk --------------------------------------------------------------------------------

@@ -78,7 +78,7 @@ class JoinHandler:
             asker.node_id, request.peer, voter=False, data_dir_id=asker.data_dir_id, is_joining=True
         )
         try:
-            await self._membership.add(member, max_format=asker.reads)
+            await self._membership.add(member, max_format=asker.max_log_format)
         except RpcError as error:
             return self._answer_for_error(error)
         return JoinAccepted(

@@ -3,6 +3,16 @@
 The network carries *frames*, byte strings that it does not read. Two members have two connections: each node connects
 to every other member, and sends only on its own connections. ``network`` implements this for real nodes; tests use an
 in-memory network.
+
+A member's connection begins with a *handshake*, in which both nodes send a ``PeerIdentity``. The accepting node then
+checks the other one in four steps, for which it asks its ``PeerCallbacks``:
+
+1. ``requires_proof``: must the peer *prove* that it belongs here, with its certificate or the cluster secret?
+2. ``check_admission``: is the peer a member of this cluster?
+3. ``check_version``: can the peer read this cluster's log format?
+4. ``check_rollback``: was the peer *rolled back*, that is, started on an older copy of its data directory?
+
+A peer that fails step 1 or 2 may try again. A peer that fails step 3 or 4 is *rejected*, and must shut down.
 """
 
 from collections.abc import Iterable, Mapping
@@ -18,8 +28,9 @@ class PeerIdentity(NamedTuple):
     cluster_id: str  # "" while the node is still forming or joining a cluster
     node_id: str
     data_dir_id: str  # 16 hexadecimal digits
-    end: tuple[int, int] | None = None  # term and last log index at the handshake, if sent
-    reads: int = 1  # the highest log format that the node can read
+    # The term and the last log index, by which others detect a rollback. None if the node does not tell them.
+    log_end: tuple[int, int] | None = None
+    max_log_format: int = 1  # the highest that the node can read
 
 
 class PeerRequestError(Exception):
@@ -31,11 +42,11 @@ class PeerError(Exception):
 
 
 class NodeRejectedError(PeerError):
-    """A peer refuses this node, which must stop, for example because it cannot read the log."""
+    """A peer rejects this node, which must shut down, for example because it cannot read the log."""
 
 
 class RolledBackError(NodeRejectedError):
-    """A peer refuses this node, whose data directory is an older copy. The node must never start on it again."""
+    """A peer rejects this node because it was rolled back. The node must never start on its data directory again."""
 
 
 class PeerCallbacks(Protocol):
@@ -46,23 +57,23 @@ class PeerCallbacks(Protocol):
         ...
 
     def requires_proof(self) -> bool:
-        """Return whether peers must prove their membership. False only in a cluster from raftq's first version."""
+        """Return whether peers need a proof. False only until a cluster from raftq's first version is upgraded."""
         ...
 
-    def admit(self, peer: PeerIdentity) -> str:
-        """Return why ``peer`` may not connect as a member, or "" if it may. Called at every handshake."""
+    def check_admission(self, peer: PeerIdentity) -> str:
+        """Return why ``peer`` may not connect as a member, or "" if it may."""
         ...
 
     def check_version(self, peer: PeerIdentity) -> str:
-        """Return why a member's version is too old for this log, or "" if it is not. Called at every handshake."""
+        """Return why a member's version is too old for this log, or "" if it is not."""
         ...
 
     def check_rollback(self, peer: PeerIdentity) -> str:
-        """Return the evidence that a member has lost data, or "" if there is none. Called at every handshake."""
+        """Return the evidence that a member was rolled back, or "" if there is none."""
         ...
 
-    def on_rejected(self, why: str, *, has_lost_past: bool) -> None:
-        """Handle a member's demand that this node stop. ``has_lost_past`` is true for a ``RolledBackError``."""
+    def on_rejected(self, why: str, *, is_rolled_back: bool) -> None:
+        """Shut down, because a member has rejected this node: for a rollback, or else for its version."""
         ...
 
     def on_frame(self, peer: str, frame: bytes) -> None:
@@ -129,7 +140,11 @@ class Network(Protocol):
         ...
 
     def missing_proofs(self) -> Iterable[str]:
-        """Describe each proof (certificate name or secret) that a member lacks. Each one prevents a new log format."""
+        """Return a warning for each member that was accepted without a proof (see ``trust``).
+
+        While there is a warning, the cluster does not switch to a newer log format. That format requires proofs, so
+        the member would be locked out.
+        """
         ...
 
     def send(self, peer: str, frame: bytes) -> bool:

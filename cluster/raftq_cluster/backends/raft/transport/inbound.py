@@ -166,11 +166,8 @@ class InboundConnection(asyncio.Protocol):
         """Accept or refuse the hello. The peer learns nothing about the cluster before its proof is checked."""
         identity = self._network.callbacks.identity()
         try:
-            self.missing_proof = self._trust.check(
-                hello.node_id,
-                self._certificate(),
-                hello.identity,
-                knows_secret=self._seals is not None,
+            self.missing_proof = self._trust.authenticate(
+                hello.identity, self._certificate(), knows_secret=self._seals is not None
             )
             self._check_hello(hello, identity)
             protocol = common_protocol(hello)
@@ -185,8 +182,8 @@ class InboundConnection(asyncio.Protocol):
             node_id=identity.node_id,
             data_dir_id=identity.data_dir_id,
             address=self._network.address,
-            end=identity.end,
-            reads=identity.reads,
+            end=identity.log_end,
+            reads=identity.max_log_format,
         )
         self._send(pack(accepted))
         self._begin_serving(hello)
@@ -217,10 +214,10 @@ class InboundConnection(asyncio.Protocol):
         protocol.connection_made(transport)
 
     def _refuse(self, error: PeerError) -> None:
-        """Tell the peer why it is refused, and close the connection. A final refusal makes the peer stop."""
+        """Tell the peer why it is refused, and close the connection. A final refusal shuts the peer down."""
         is_final = isinstance(error, NodeRejectedError)
-        has_lost_past = isinstance(error, RolledBackError)
-        refusal = HelloRefused(why=str(error), is_final=is_final, has_lost_past=has_lost_past)
+        is_rolled_back = isinstance(error, RolledBackError)
+        refusal = HelloRefused(why=str(error), is_final=is_final, has_lost_past=is_rolled_back)
         self._send(pack(refusal))
         self.close()
 
@@ -235,7 +232,9 @@ class InboundConnection(asyncio.Protocol):
             raise PeerError(f"this is node {identity.node_id}, not {hello.to}")
         if hello.purpose == PEER:
             callbacks = self._network.callbacks
-            refusal = callbacks.admit(hello.identity) or self._network.check_running(hello)
+            refusal = callbacks.check_admission(hello.identity) or self._network.check_running(
+                hello
+            )
             if refusal:
                 raise PeerError(refusal)
             version_error = callbacks.check_version(hello.identity)

@@ -126,7 +126,7 @@ class PeerNetwork:
         return self.callbacks.requires_proof()
 
     def _check_admission(self, peer: PeerIdentity) -> str:
-        return self.callbacks.admit(peer)
+        return self.callbacks.check_admission(peer)
 
     def _identity(self) -> PeerIdentity:
         return self.callbacks.identity()
@@ -192,7 +192,9 @@ class PeerNetwork:
 
     def _is_admitted(self, connection: InboundConnection) -> bool:
         # ``admit`` returns the reason for a refusal, so "" means that the peer is admitted.
-        return connection.identity is not None and not self.callbacks.admit(connection.identity)
+        return connection.identity is not None and not self.callbacks.check_admission(
+            connection.identity
+        )
 
     def _update_routes(self) -> None:
         """Start and stop outbound connections so that they match the wanted peers and their addresses."""

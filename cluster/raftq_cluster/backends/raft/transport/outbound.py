@@ -97,8 +97,8 @@ class AnswerCheck:
     ) -> str:
         """Raise ``PeerError`` if the peer must not be used. Otherwise return the proof that it lacks, or ""."""
         address, hello = self._address, self._hello
-        missing_proof = self._trust.check(
-            accepted.node_id, certificate, accepted.identity, knows_secret=knows_secret
+        missing_proof = self._trust.authenticate(
+            accepted.identity, certificate, knows_secret=knows_secret
         )
         if _is_relayed(address, accepted.address):
             raise PeerError(f"another program passes connections on to {accepted.address}")
@@ -114,7 +114,7 @@ class AnswerCheck:
     def authenticate_rejection(self, certificate: dict[str, Any], *, knows_secret: bool) -> None:
         """Raise ``PeerError`` if the peer that demands that this node stop lacks a required proof."""
         # A rejection carries no identity, so check for the node that was dialed.
-        self._trust.check_proof(self._hello.to, certificate, knows_secret=knows_secret)
+        self._trust.authenticate_member(self._hello.to, certificate, knows_secret=knows_secret)
 
 
 class OutboundConnection(asyncio.Protocol):
@@ -311,8 +311,8 @@ class Connector:
             data_dir_id=identity.data_dir_id,
             address=self._advertised(),
             to=to,
-            end=identity.end,
-            reads=identity.reads,
+            end=identity.log_end,
+            reads=identity.max_log_format,
             nonce=new_nonce() if secret else b"",
         )
         check = AnswerCheck(address, hello, self._trust, self._reason_to_refuse)
@@ -423,7 +423,7 @@ class PersistentConnection:
                 self._log_failure(_reason(error))
                 if isinstance(error, NodeRejectedError):
                     self._callbacks.on_rejected(
-                        str(error), has_lost_past=isinstance(error, RolledBackError)
+                        str(error), is_rolled_back=isinstance(error, RolledBackError)
                     )
             else:
                 backoff_s = BACKOFF_MIN_S

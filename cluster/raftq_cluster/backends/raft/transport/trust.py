@@ -1,11 +1,13 @@
 """Decide whether the node at the other end of a connection has proved that it belongs to the cluster.
 
-With TLS, the peer's certificate must name the peer. Without TLS, or if this node has a secret in addition to its
-certificates, the peer must prove that it knows the cluster secret (see ``proof``).
+There are two proofs:
 
-The first version of raftq had no secret, and took the peer's name from the certificate's common name. Clusters are
-upgraded one node at a time. So a member's missing proof is only recorded, until the log format shows that all
-members can provide one.
+- With TLS, the peer's certificate must have the peer's node id, as in ``URI:raftq:node:n2`` (see ``tls``).
+- Without TLS, or if this node has a secret besides its certificate, the peer must know the secret (see ``proof``).
+
+The first version of raftq had neither: it had no secret, and took the node id from the certificate's common name. A
+cluster is upgraded one node at a time, so its members must be able to connect without proofs for a while. Until the
+cluster switches to a newer log format, a member's missing proof is therefore only a warning.
 """
 
 from collections.abc import Callable, Mapping
@@ -26,50 +28,49 @@ class Trust(NamedTuple):
     requires_proof: Callable[[], bool]  # False while members can still run the first version
     check_admission: Callable[[PeerIdentity], str]  # returns why a peer is not a member, or ""
 
-    def check(
-        self,
-        node_id: str,
-        certificate: Mapping[str, Any],
-        identity: PeerIdentity,
-        *,
-        knows_secret: bool,
+    def authenticate(
+        self, peer: PeerIdentity, certificate: Mapping[str, Any], *, knows_secret: bool
     ) -> str:
-        """Do as ``check_proof``, but tolerate a missing proof only if ``identity`` is that of a member."""
-        missing_proof = self.check_proof(node_id, certificate, knows_secret=knows_secret)
-        if missing_proof and self.check_admission(identity) != "":
-            raise PeerError(missing_proof)
-        return missing_proof
-
-    def check_proof(
-        self, node_id: str, certificate: Mapping[str, Any], *, knows_secret: bool
-    ) -> str:
-        """Return "" if the peer has proved itself, or the first proof that it lacks if that is still tolerated.
+        """Check a peer that has introduced itself. Return a warning if it is accepted without a proof, or else "".
 
         Args:
-            node_id: the node that the peer must be; "" if this node has dialed an address without knowing who is there.
+            peer: who the peer says that it is.
             certificate: the peer's verified certificate, if the connection uses TLS.
-            knows_secret: whether the peer has proved that it knows the cluster secret.
+            knows_secret: whether the peer has shown that it knows the cluster secret.
 
         Raises:
-            PeerError: a required proof is missing, or the certificate is another node's, which is never tolerated.
+            PeerError: the peer must not be trusted.
         """
-        is_certificate_enough = self.uses_tls and self.secret is None
-        if self.uses_tls and not node_id:
-            raise PeerError("the certificate is not that of a node with a known id")
-        if self.uses_tls and node_id_of(certificate) != node_id:
-            if common_name_of(certificate) != node_id:
-                raise PeerError(f"the certificate is not that of node {node_id}")
-            missing_proof = (
-                f"the certificate of node {node_id} lacks the name URI:raftq:node:{node_id}"
-            )
-        elif knows_secret or is_certificate_enough:
-            return ""
-        else:
+        warning = self.authenticate_member(peer.node_id, certificate, knows_secret=knows_secret)
+        if warning and self.check_admission(peer):  # only members may lack a proof
+            raise PeerError(warning)
+        return warning
+
+    def authenticate_member(
+        self, node_id: str, certificate: Mapping[str, Any], *, knows_secret: bool
+    ) -> str:
+        """Like ``authenticate``, if the caller knows that ``node_id`` is a member, as when it has dialed that member."""
+        warning = _check_certificate(node_id, certificate) if self.uses_tls else ""
+        needs_secret = self.secret is not None or not self.uses_tls
+        if (
+            needs_secret and not knows_secret and not warning
+        ):  # one missing proof is enough to report
             peer = f"node {node_id}" if node_id else "the other node"
-            missing_proof = (
+            warning = (
                 f"{peer} does not prove that it knows the cluster secret: give all nodes the same"
                 " --cluster-secret-file, and run the same version of raftq on all of them"
             )
-        if self.requires_proof():
-            raise PeerError(missing_proof)
-        return missing_proof
+        if warning and self.requires_proof():
+            raise PeerError(warning)
+        return warning
+
+
+def _check_certificate(node_id: str, certificate: Mapping[str, Any]) -> str:
+    """Return "" if the certificate has the node's URI, or a warning if only its common name fits. Otherwise raise."""
+    if not node_id:  # it would match each certificate that has no node id
+        raise PeerError("the certificate is not that of a node with a known id")
+    if node_id_of(certificate) == node_id:
+        return ""
+    if common_name_of(certificate) == node_id:
+        return f"the certificate of node {node_id} lacks the name URI:raftq:node:{node_id}"
+    raise PeerError(f"the certificate is not that of node {node_id}")
