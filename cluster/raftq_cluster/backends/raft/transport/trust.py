@@ -52,9 +52,8 @@ class Trust(NamedTuple):
         """Like ``authenticate``, if the caller knows that ``node_id`` is a member, as when it has dialed that member."""
         warning = _check_certificate(node_id, certificate) if self.uses_tls else ""
         needs_secret = self.secret is not None or not self.uses_tls
-        if (
-            needs_secret and not knows_secret and not warning
-        ):  # one missing proof is enough to report
+        # A peer with a warning already is refused or tolerated in the same way, whether it knows the secret or not.
+        if needs_secret and not knows_secret and not warning:
             peer = f"node {node_id}" if node_id else "the other node"
             warning = (
                 f"{peer} does not prove that it knows the cluster secret: give all nodes the same"
