@@ -27,8 +27,8 @@ from raftq_cluster.backends.api import (
     Verification,
 )
 from raftq_cluster.backends.claimable import Claimable
-from raftq_cluster.backends.export_check import checked_records
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
+from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.backends.waiting_claims import WaitingClaims
@@ -173,7 +173,7 @@ class LogBackend(ABC):
 
     async def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # makes the tasks that are due ready
-        with closing(checked_records(self._machine)) as batches:
+        with closing(export_records(self._machine)) as batches:
             for records in batches:
                 yield records
 

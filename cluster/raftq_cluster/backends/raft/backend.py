@@ -31,13 +31,13 @@ from raftq_cluster.backends.api import (
     Verification,
     WorkersOf,
 )
-from raftq_cluster.backends.export_check import checked_records
 from raftq_cluster.backends.raft.engine_api import StoppedError
 from raftq_cluster.backends.raft.node import RaftNode
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.sinks import call_sink, submitted
+from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
 from raftq_cluster.backends.task_pages import TaskPages
 from raftq_cluster.core.machine import Machine
@@ -293,7 +293,7 @@ class RaftBackend:
 
     async def export(self, *, stale: bool = False) -> AsyncIterator[Sequence[Record]]:
         await self.read(Time(), stale=stale)  # brings the state up to date, unless stale
-        with closing(checked_records(self._machine())) as portions:
+        with closing(export_records(self._machine())) as portions:
             for records in portions:
                 yield records
 

@@ -5,7 +5,7 @@ the digest that everything has arrived. So stores with the same contents must ha
 backends and clocks.
 
 An export has no records for work that is left for later log entries, such as applying new settings to many queues. So
-the caller, ``backends/export_check``, passes ``UNSORTED`` tasks as ``READY``, and refuses to export while there would
+the caller, ``backends/state_export``, passes ``UNSORTED`` tasks as ``READY``, and refuses to export while there would
 be ``CHANGED_PATTERN`` records.
 """
 

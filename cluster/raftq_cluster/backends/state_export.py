@@ -1,0 +1,52 @@
+"""Yield the records of an export from the state machine, and check that none is missing.
+
+The records are those of a snapshot. The digest in an export file covers only the records in the file, so it cannot show
+that one is missing. Therefore this module counts them, and raises at the end if the state had other counts. The file
+then gets no end record, and ``raftq import`` refuses it.
+"""
+
+from collections import Counter
+from collections.abc import Generator, Sequence
+from contextlib import closing
+from typing import NamedTuple
+
+from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.state_import import refuse_while_importing
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.snapshots.snapshot import DOC, KEY, READY, UNSORTED, WAITING, Record
+
+
+class _Counts(NamedTuple):
+    tasks: int
+    docs: int
+    keys: int  # idempotency keys
+
+    def __str__(self) -> str:
+        return f"(tasks={self.tasks}, docs={self.docs}, keys={self.keys})"
+
+
+def export_records(machine: Machine) -> Generator[Sequence[Record], None, None]:
+    """Yield the records of the current state, each in a list of its own. Close the generator if you stop early.
+
+    Raises:
+        BackendError: ``unavailable``: the state cannot be exported right now, or (after the last record) records are
+            missing.
+    """
+    refuse_while_importing(machine)
+    # The state machine spreads these two kinds of work over several log entries. An export has no records for the rest.
+    is_unblocking_followers = bool(machine.links.ended)  # of tasks that have ended
+    is_applying_settings = bool(machine.outdated)  # to the queues that still have old ones
+    if is_unblocking_followers or is_applying_settings:
+        raise BackendError("unavailable", "a bulk change of tasks or queues is in progress")
+    expected = _Counts(len(machine.tasks), machine.docs.doc_count(), len(machine.keys))
+    counts = Counter[int]()  # by the kind of the record
+    # One record at a time, because a single value can have megabytes, and the caller may want to pause after it.
+    with closing(machine.snapshot(chunk_records=1)) as snapshot:
+        for chunk in snapshot:
+            # Export unsorted tasks as ready, because the importing store puts every task into its queue's order.
+            records = [(READY, *row[1:]) if row[0] == UNSORTED else row for row in chunk]
+            counts.update([record[0] for record in records])
+            yield records
+    exported = _Counts(counts[READY] + counts[WAITING], counts[DOC], counts[KEY])
+    if exported != expected:
+        raise BackendError("unavailable", f"the export is incomplete: {exported} of {expected}")
