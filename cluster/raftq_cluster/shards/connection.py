@@ -21,7 +21,7 @@ from raftq_cluster.codec.errors import CodecError
 CHECK_S: Final = 1.0  # between two checks whether anything has been received
 # The connection is closed after this many checks without input. A healthy one carries a status request every second.
 SILENT_CHECKS_MAX: Final = 5
-BUFFERED_BYTES_MAX: Final = 64 * 2**20  # no new request is sent while the write buffer is this full
+BUFFERED_BYTES_MAX: Final = 64 * 2**20  # with a write buffer this full, ``has_room`` is false
 _MALFORMED: Final = (CodecError, PeerError, LookupError, ValueError, TypeError, UnpackException)
 
 # The hook converts read-only mappings, such as the fields of a signed token.

@@ -45,8 +45,8 @@ async def claim(run_in: RunIn, claims: Mapping[str, op.Claim]) -> IndexedOutcome
         if ends_claim(outcome):
             return index, outcome
         answers.append((index, outcome))
-    # An unknown outcome comes first, because that shard may have leased a task. A failure is reported only if no shard
-    # could be searched.
+    # An unknown outcome comes first, because that shard may have leased a task. Any other failure is reported only
+    # if no shard could be searched.
     return _preferred(answers, is_unknown, found_nothing, _is_refused)
 
 
@@ -87,7 +87,7 @@ async def change_settings(run_in: RunIn, operation: Any, shards: Iterable[str]) 
 
 
 async def try_each(run_in: RunIn, operation: Any, shards: Iterable[str]) -> IndexedOutcome:
-    """Try an operation whose tasks were not found in one shard after the other, until one knows better.
+    """Try the shards in turn with an operation whose tasks were not found.
 
     The request can be a retry whose first attempt deleted the tasks. One shard then has the stored answer.
     """

@@ -154,7 +154,7 @@ class Link:
             self._stop_using(connection)
         elif request := self._pending.get(number):
             # If decoding fails, the request is still pending, and ends with the connection.
-            request.results.extend(wire.read_results(kind, *body))
+            request.results.extend(wire.unpack_response(kind, *body))
             if kind != wire.PART:
                 self._pending.pop(number).sink(body[0], request.results)
 

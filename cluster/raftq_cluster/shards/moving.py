@@ -101,6 +101,7 @@ async def copy_settings(service: Service, file: ShardFile, links: Mapping[str, L
     """Copy the missing settings of queues that are moving to this shard from their old shards."""
     for old in set(file.shards[file.own].was.values()):
         # Read our settings first. Otherwise a pattern that both shards delete between the two reads would be restored.
+        # A deletion that has reached only this shard at the second read is still undone, and must be repeated.
         ours = {row.pattern for row in (await service.read(queries.AllSettings())).value}
         theirs = (await links[old].read(queries.AllSettings())).value
         new = [row for row in theirs if row.pattern not in ours]

@@ -27,15 +27,20 @@ class Part(NamedTuple):
     is_pinned: bool = False
     insert_position: int | None = None  # among the inserts of the request; None for other parts
 
+    @property
+    def is_task_by_id(self) -> bool:
+        """Whether this is an existing task, whose queue the operation does not name."""
+        return not self.name
+
     def owners(self, file: ShardFile) -> tuple[str, ...]:
         """Return the shards that can execute this part, which must have a name."""
         return (file.old_owner(self.name),) if self.is_pinned else file.owners(self.name)
 
 
 def parts_of(operation: Any) -> list[Part]:
-    """Return the parts of a claim, a modification or the like. ``locating`` chooses the shard by the first one.
+    """Return the parts of a claim, a modification or the like. ``homes`` chooses the shard by the first one.
 
-    Other kinds give [], because the router has rules of their own for them: it divides a renewal by the ids of its
+    Other kinds give [], because the router has special rules for them: it divides a renewal by the ids of its
     tasks, for example.
     """
     inner = op.unwrap(operation)

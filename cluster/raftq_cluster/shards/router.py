@@ -3,7 +3,7 @@
 The router reaches this node's shard through its ``Service``, and each other shard through a ``Link``. It keeps one link
 for each shard in the shards file.
 
-Usually ``locating`` knows the home at once, and ``submit`` only passes the operation on. That is the *fast path*. Any
+Usually ``homes`` knows the home at once, and ``submit`` only passes the operation on. That is the *fast path*. Any
 other operation takes the *slow path*, ``_execute``, in an asyncio task of its own. There the router can ask other shards
 where a task is, and can give one operation to several shards (see ``fan_out``).
 """
@@ -25,11 +25,12 @@ from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.shards import fan_out, moving
 from raftq_cluster.shards.fan_out import IndexedOutcome
+from raftq_cluster.shards.homes import common_home, find_home, known_homes
 from raftq_cluster.shards.link import Connect, Link
-from raftq_cluster.shards.locating import Locator, common_home
+from raftq_cluster.shards.locating import Locator
 from raftq_cluster.shards.parts import parts_of, pattern_of
 from raftq_cluster.shards.shard_file import ShardFile
-from raftq_cluster.shards.wire import outcome_of
+from raftq_cluster.shards.wire import refusal_as_outcome
 
 # The outcome of an insert that reaches the old shard of a moving queue after an earlier attempt was *closed* there, that
 # is, barred from that shard (see ``moving``). The outcome is unknown, because the new shard may have executed the insert.
@@ -112,12 +113,14 @@ class Router:
         self, operations: list[op.Operation], tags: list[Any], *, is_one_queue: bool = False
     ) -> list[tuple[list[op.Operation], list[Any]]]:
         """Group operations and their tags by home (see ``service/api.py``). One without a known home stays alone."""
-        if home := common_home(self.locator.homes(operations[:1] if is_one_queue else operations)):
+        if home := common_home(
+            known_homes(self.locator, operations[:1] if is_one_queue else operations)
+        ):
             routed = _Routed(operations)
             routed.home = home
             return [(routed, tags)]
         groups = defaultdict[object, tuple[list[Any], list[Any]]](lambda: ([], []))
-        for position, home in enumerate(self.locator.homes(operations)):
+        for position, home in enumerate(known_homes(self.locator, operations)):
             groups[home or position][0].append(operations[position])
             groups[home or position][1].append(tags[position])
         return list(groups.values())
@@ -127,7 +130,7 @@ class Router:
         if isinstance(operations, _Routed):
             self._submit_to(operations.home, operations, sink)
             return
-        homes = self.locator.homes(operations)
+        homes = known_homes(self.locator, operations)
         if home := common_home(homes):
             self._submit_to(home, operations, sink)
             return
@@ -154,10 +157,10 @@ class Router:
         try:
             index, outcome = await self._execute(operation)
         except Refusal as refusal:
-            index, outcome = 0, outcome_of(refusal)
+            index, outcome = 0, refusal_as_outcome(refusal)
         except Exception:  # noqa: BLE001 - a bug must not leave the client without a response
             _log.exception("an operation for the shards failed")
-            index, outcome = 0, NotDone("outcome_unknown", "the node has an internal error")
+            index, outcome = 0, NotDone(UNKNOWN, "the node has an internal error")
         sink(index, [outcome])
 
     async def _execute(self, operation: Any) -> IndexedOutcome:
@@ -180,7 +183,7 @@ class Router:
                 link.submit([operation], discard_outcomes)
             return await self.run_in(self.file.own, operation)
         # Any other operation is atomic, so one shard must execute all of it.
-        if home := await self.locator.find_home(operation):
+        if home := await find_home(self.locator, operation):
             answer = await self._close_in_old_shards(home, operation)
             return answer or await self.run_in(home, operation)
         leaders_first = dict.fromkeys([*self.with_leader(self.file.shards), *self.file.shards])

@@ -149,7 +149,7 @@ class ShardServer:
     ) -> None:
         """Send outcomes in one frame. If ``send`` finds that too large, send each in a frame of its own."""
         self._running.get(connection, {}).pop(number, None)
-        packed = [wire.outcome_fields(outcome) for outcome in outcomes]
+        packed = [wire.pack_outcome(outcome) for outcome in outcomes]
         if connection.send(number, wire.DONE, (index, packed)):
             return
         if all(connection.send(number, wire.PART, (index, [outcome])) for outcome in packed):
@@ -171,7 +171,7 @@ class ShardServer:
             refusal = error if isinstance(error, Refusal) else INTERNAL
             if refusal is INTERNAL:
                 _log.exception("a read for another shard failed")
-            outcome = wire.outcome_fields(wire.outcome_of(refusal))
+            outcome = wire.pack_outcome(wire.refusal_as_outcome(refusal))
             connection.send(number, wire.REFUSAL, (refusal.index, outcome, refusal.field))
         finally:
             self._running.get(connection, {}).pop(number, None)

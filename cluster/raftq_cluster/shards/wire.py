@@ -1,8 +1,8 @@
 """Define what the frames between nodes of different shards contain. Pure.
 
-A frame has the number of its request, a kind and a body (see ``connection``).
-Operations are encoded as in the log, where a list of them is a *segment*. Outcomes are sent as tuples, and
-documents as in the HTTP API. The tables below list what one shard may ask of another.
+A ``Link`` sends requests, and the ``ShardServer`` of another shard responds. A frame has the number of its request, a
+kind and a body (see ``connection``). In a body, a list of operations is encoded as in the log, and is called a
+*segment*. An outcome is a pair from ``pack_outcome``. A document is encoded as in the HTTP API.
 """
 
 from collections.abc import Mapping
@@ -17,32 +17,41 @@ from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
 from raftq_cluster.core.dialect_operations import SETTLE, Settle
 from raftq_cluster.core.tables.settings import SettingsRow
-from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED, unpack_outcome
+from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED
+from raftq_cluster.core.tables.stored_outcomes import unpack_outcome as unpack_stored_outcome
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
 # The oldest log format that a shard can have. Older formats lack operations that other shards may send.
 FORMAT_MIN: Final = 3
 
-# The kinds of request frames, with their bodies.
+# The kinds of frames that a link sends.
 
-# (segment, None). For a claim that waits: (segment with that claim, the other arguments of ``Service.claim``).
+# Execute operations. Body: (segment, None). For a single claim that waits for a task, None is replaced by the arguments
+# of ``Service.claim``: (wait_ms, owner, only_watches).
 SUBMIT: Final = "submit"
-READ: Final = "read"  # (name of a query, its fields, stale)
-ASK: Final = "ask"  # (verb, document, its format, the fields of the client's ``Principal`` or None)
-# Cancels the pending request with the frame's number. The body is true if the request is the claim of a worker that has
-# ended. Whatever the request was, it is then answered with an empty claim.
+# Answer a query. Body: (its name in ``QUERIES``, its fields, whether a stale answer will do).
+READ: Final = "read"
+# Run a verb. Body: (its name, document, JSON or MessagePack, the fields of the client's ``Principal`` or None).
+ASK: Final = "ask"
+# Cancel the waiting claim or the read that has this frame's number. Body: True if the server is to count the claim's
+# worker as ended. A request that was still running is answered with an empty claim, which for a read means "cancelled".
 CANCEL: Final = "end"
-# A segment with a claim that was woken for a task, and leaves it to the next waiter (see ``waiting``). No response.
+# Wake the next waiter. The server wakes only one waiting claim for each ready task, so the link sends this if its claim
+# was woken but will not take the task (see ``waiting``). Body: a segment with that claim. There is no response.
 WAKE: Final = "wake"
-STATUS: Final = "status"  # sent periodically, and so also a heartbeat
-# The kinds of response frames.
-DONE: Final = "done"  # (log index, outcomes)
+# Report the ``ShardStatus``. Body: None. The link sends this periodically, so it is also a heartbeat.
+STATUS: Final = "status"
+
+# The kinds of frames that a server sends, with their bodies.
+
+DONE: Final = "done"  # answers SUBMIT: (log index, outcomes)
 PART: Final = "part"  # like DONE, with the first outcomes, if one frame is too small for all
-ANSWER: Final = "answer"  # (log index, the answer to READ, ASK or STATUS)
-REFUSAL: Final = "refusal"  # (log index, the outcome for a ``Refusal``, its field)
+ANSWER: Final = "answer"  # answers READ, ASK or STATUS: (log index, the rows, reply or status)
+# Refuses READ or ASK: (log index, the refusal as an outcome, the name of the request's field that is wrong or "").
+REFUSAL: Final = "refusal"
 LEAVING: Final = "leaving"  # unsolicited: this node is stopping, so use another one
 
-# The numbers of the outcomes. The state machine has none for ``NotDone``.
+# The number of each class of outcomes. ``OUTCOMES`` lacks ``NotDone``, because the state machine never returns that.
 _NUMBERS: Final = {out.NotDone: 0} | {type_: number for number, (type_, _) in OUTCOMES.items()}
 # The classes of the operations that clients can submit, by kind.
 _OPERATIONS: Final[Mapping[int, Any]] = {
@@ -59,12 +68,10 @@ ROWS: Final[Mapping[type, Any]] = {
     queries.AllSettings: SettingsRow,
 }
 QUERIES: Final[Mapping[str, Any]] = {type_.__name__: type_ for type_ in ROWS}
-# The verbs about a single task or failure, which the shard that has it answers alone.
-SINGLE_ITEM_VERBS: Final = frozenset({"task", "reason", "history", "failure"})
-# The verbs that another shard may ask for. None changes the membership.
-FORWARDED_VERBS: Final = SINGLE_ITEM_VERBS | {
-    "tasks", "queues", "namespaces", "docs", "settings", "failures", "needs", "workers", "durations", "series",
-    "events", "modify",
+# The verbs that another shard may ask for. None changes the membership; "modify" is for dry runs.
+FORWARDED_VERBS: Final = {
+    "task", "reason", "history", "failure", "tasks", "queues", "namespaces", "docs", "settings", "failures", "needs",
+    "workers", "durations", "series", "events", "modify",
 }  # fmt: skip
 
 
@@ -87,39 +94,38 @@ def unpack_operations(segment: bytes) -> list[Any]:
         raise CodecError(f"no client asks for operations of the kind {error}") from None
 
 
-def outcome_fields(outcome: Any) -> tuple[int, Any]:
-    """Return the number of an outcome's class and its fields, as a frame carries them."""
+def pack_outcome(outcome: Any) -> tuple[int, Any]:
+    """Return an outcome as a frame carries it: the number of its class, and its fields."""
     return _NUMBERS[type(outcome)], outcome
 
 
-def _read_outcome(number: int, fields: Any) -> Any:
-    """Rebuild an outcome from the result of :func:`outcome_fields`."""
+def _unpack_outcome(number: int, fields: Any) -> Any:
+    """Undo ``pack_outcome``. All named tuples have arrived as plain ones, so put each into its class again."""
     if number == _NUMBERS[out.NotDone]:
         return out.NotDone(*fields)
-    # ``OUTCOMES`` describes how answers are stored under idempotency keys. Rows are stored more compactly than they are
-    # sent, so only a refusal can be unpacked by that code.
-    if number == REFUSED:
-        return unpack_outcome(number, fields)
-    type_, shapes = OUTCOMES[number]
-    if type_ is out.Settled:  # its only field is a single row
+    if number == REFUSED:  # it is sent in the form in which the state machine stores it
+        return unpack_stored_outcome(number, fields)
+    if number == _NUMBERS[out.Settled]:
         return out.Settled(out.TaskRow._make(fields[0]))
-    # Each field of the other outcomes is a list of rows, and its shape has the class of those rows.
+    # In all other outcomes, each field is a list of rows, such as the inserted and the changed tasks of ``Modified``.
+    # ``OUTCOMES`` has a shape for each field, whose ``type`` is the class of those rows.
+    outcome_class, shapes = OUTCOMES[number]
     row_lists = zip(shapes, fields, strict=True)
-    return type_(*[tuple(map(shape.type._make, rows)) for shape, rows in row_lists])
+    return outcome_class(*[tuple(map(shape.type._make, rows)) for shape, rows in row_lists])
 
 
-def outcome_of(refusal: Refusal) -> out.Refused | out.NotDone:
-    """Return the outcome for a refusal from reading or routing. Neither ever gives ``outcome_unknown``."""
+def refusal_as_outcome(refusal: Refusal) -> out.Refused | out.NotDone:
+    """Turn a ``Refusal`` of a read or of the router into an outcome. Its code is never ``outcome_unknown``."""
     if refusal.code == "unavailable":
         return out.NotDone(refusal.code, refusal.detail)
     limit = refusal.limit_name, refusal.limit or 0
     return out.Refused(refusal.code, refusal.detail, tuple(refusal.failed), *limit)
 
 
-def read_results(kind: str, index: int | None, content: Any, field: str = "") -> list[Any]:
+def unpack_response(kind: str, index: int | None, content: Any, field: str = "") -> list[Any]:
     """Return what a response frame carries: outcomes, one answer, or one ``Refusal``."""
     if kind == REFUSAL:
-        refusal = refusal_of(_read_outcome(*content), index)
+        refusal = refusal_of(_unpack_outcome(*content), index)
         refusal.field = field
         return [refusal]
-    return [content] if kind == ANSWER else list(starmap(_read_outcome, content))
+    return [content] if kind == ANSWER else list(starmap(_unpack_outcome, content))

@@ -266,7 +266,7 @@ async def test_a_node_remembers_only_the_newest_tasks_of_other_shards(monkeypatc
 async def test_operations_share_a_batch_only_if_they_are_known_to_share_a_shard():
     async with joined_shards(mail="mail") as shards:
         operations = [claim("/shop"), claim("/mail"), claim("/other"), *[renew(("x", 1))] * 2]
-        groups = shards["main"].split(operations, list("abcde"))
+        groups = shards["main"].shards.split(operations, list("abcde"))
         assert ["".join(tags) for _, tags in groups] == ["ac", "b", "d", "e"]
         assert groups[0][0] == [claim("/shop"), claim("/other")]
 

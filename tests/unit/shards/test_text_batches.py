@@ -24,4 +24,6 @@ async def test_each_shard_gets_a_batch_of_its_own(text, sizes):
         service, requests = shards["main"], RequestParser(1_000).feed(text)
         batch = Batch(service, AckEnding())
         batch.add(requests)
-        assert [len(part.operations) for part in batch.split_by_shard(service, requests)] == sizes
+        assert [
+            len(part.operations) for part in batch.split_by_shard(service.shards, requests)
+        ] == sizes
