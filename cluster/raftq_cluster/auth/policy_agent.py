@@ -70,7 +70,7 @@ class PolicyAgent:
     async def allows(
         self, principal: Principal, claimant: str, needs: Iterable[Need]
     ) -> bool | None:
-        """Return whether the policy grants all ``needs`` together, or None if the agent does not answer."""
+        """Return whether the policy grants all ``needs`` together, or None if the agent gives no valid answer."""
         query = _encode_query(principal, claimant, needs)
         digest = blake2b(query, digest_size=32).digest()
         now_s = self._monotonic()

@@ -409,7 +409,7 @@ class PostgresBackend(LogBackend):
             self._batch = None
 
     def _raise_for_gap(self, index: int) -> None:
-        """Handle a gap in the log: reload the snapshot, which may cover it. The same gap a second time is fatal."""
+        """Make ``_step`` reload the snapshot, which may cover a gap in the log. The same gap a second time is fatal."""
         if index == self._missing_index:
             raise UnusableLogError(
                 f"entry {index} is missing in the table {self._database.schema}.log:"

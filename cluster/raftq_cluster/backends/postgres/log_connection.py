@@ -191,7 +191,7 @@ class LogConnection:
         self.database = database
         self.timeline = 0  # PostgreSQL's timeline, which each promotion of a standby increases
         self._connection: asyncpg.Connection | None = None
-        self._is_new = True  # nothing has been appended over this connection yet
+        self._is_new = True  # no batch has been appended over this connection yet
         self._was_slow = False  # the last append took longer than ``SLOW_S``
         self._read_sql = f"SELECT * FROM {database.schema}.read($1, $2, $3)"  # noqa: S608 - validated name
         self._append_sql = (

@@ -27,7 +27,7 @@ If you have restored all nodes from backups of different times, see docs/cluster
 
 
 class LogPosition(NamedTuple):
-    """A term and a log index. A node reports the last index that is on its disk and equals that term's leader's log."""
+    """A term and a log index. Up to that index, a node's log is on disk and matches that of the term's leader."""
 
     term: int
     last: int  # a log index
