@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from raftq_cluster.config import EXIT_ERROR, StartError
-from raftq_cluster.config.loader import CONFIG_FLAG, Loaded, load
+from raftq_cluster.config.loader import CONFIG_FLAG, Loaded, load, load_one
 from raftq_cluster.config.settings import (
     OPTIONS,
     OPTIONS_BY_PUBLIC_NAME,
@@ -268,5 +268,7 @@ def pg_print(ctx: click.Context, /, **options: Any) -> None:
     """Print the SQL that init would run. Needs no database."""
     from raftq_cluster.commands import postgres  # noqa: PLC0415 - optional dependency
 
-    flags = {**_merge_flags(ctx, options), "backend": "postgres", "postgres_dsn": "unused"}
-    click.echo(postgres.script(load_settings(flags).settings.postgres_schema), nl=False)
+    flags = _merge_flags(ctx, options)
+    config = flags.pop("config")
+    schema = load_one("postgres_schema", flags, os.environ, config=config, directory=Path())
+    click.echo(postgres.script(schema), nl=False)

@@ -89,6 +89,22 @@ def load(
     return Loaded(settings, origins, (*warnings, *_typo_warnings(environ)))
 
 
+def load_one(
+    name: str,
+    flags: Mapping[str, str | bool | None],
+    environ: Mapping[str, str],
+    *,
+    config: str | None,
+    directory: Path,
+) -> Any:
+    """Return the value of the setting ``name`` as :func:`load` finds it, without validating the other settings."""
+    value = getattr(Settings(), name)
+    for option, raw, origin, is_typed in _raw_values(flags, environ, config, directory):
+        if option.name == name:
+            value = _parse_value(option, raw, origin, strict=is_typed)
+    return value
+
+
 class _RawValue(NamedTuple):
     option: Option
     value: Any

@@ -138,3 +138,8 @@ async def test_the_status_of_a_schema_without_a_log_shows_its_version(monkeypatc
     monkeypatch.setattr(postgres.schema, "version_of", AsyncMock(return_value=1))
     text = await postgres._status(Mock(fetchval=fetchval), Mock(schema="raftq", dsn=""))
     assert "version 1, this raftq needs" in text
+
+
+@pytest.mark.parametrize("env", [{"RAFTQ_HTTP": "0.0.0.0:7878"}, {"RAFTQ_JOIN": "wait"}])
+def test_pg_print_ignores_settings_with_which_a_node_would_not_start(run, env):
+    assert "CREATE SCHEMA raftq;" in run("pg", "print", env=env).stdout
