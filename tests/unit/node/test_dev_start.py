@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftq_cluster.commands.dev import messages, processes, session
-from raftq_cluster.commands.dev.addresses import DevOptions, reserve_ports
+from raftq_cluster.commands.dev.addresses import DevOptions, check_options, reserve_ports
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address
 
@@ -73,3 +73,10 @@ def test_two_nodes_cannot_get_the_same_port(tmp_path):
 
 def test_a_signal_without_a_name_is_told_by_its_number():
     assert messages.exit_message("n1", -35) == "n1 was ended by signal 35"
+
+
+def test_ten_nodes_can_start_again_on_their_data(tmp_path):
+    for number in range(1, 11):
+        (tmp_path / f"n{number}").mkdir()
+        (tmp_path / f"n{number}" / "node.toml").touch()
+    check_options(ONE_NODE._replace(memory=False, data_dir=str(tmp_path), nodes=5, shards=2))

@@ -83,7 +83,7 @@ def check_options(options: DevOptions) -> None:
 
 def _check_directory(folder: Path, processes: int) -> None:
     """Reject a data directory that was created for another number of nodes."""
-    stored_nodes = len(list(folder.glob(f"n[0-9]/{_NODE_FILE}")))
+    stored_nodes = sum(path.parent.name[1:].isdigit() for path in folder.glob(f"n*/{_NODE_FILE}"))
     if (folder / _NODE_FILE).exists():
         stored_nodes = 1
     if stored_nodes and stored_nodes != processes:
