@@ -125,8 +125,9 @@ def _allowed_names(field: str, type_: type) -> list[str]:
     """Return the values of the enum, or the fields of the object, at the path ``field``."""
     schemas = _schemas_of(type_)
     schema: dict[str, Any] = schemas[type_.__name__]
-    for name in re.findall(r"[a-z]\w*", field):
-        schema = schema["properties"][name]
+    for name in re.findall(r"[a-z]\w*", field):  # "inserts[0].at" has the names "inserts" and "at"
+        # The name can be missing, because the message quotes the client's text, which can look like a path.
+        schema = schema.get("properties", {}).get(name, {})
         # For a list or a dict, continue with the schema of its items. Then resolve a reference to a struct.
         schema = schema.get("items", schema.get("additionalProperties", schema))
         schema = schemas.get(schema.get("$ref", "").rpartition("/")[2], schema)

@@ -280,3 +280,8 @@ def test_numbers_that_messagepack_cannot_say_become_floats(text: bytes, value: A
     found = read(value_from_json(text, "msgpack"))
     assert found == value
     assert type(found) is type(value)
+
+
+def test_an_unknown_field_whose_name_looks_like_a_path_is_refused_like_any_other() -> None:
+    error = malformed(b'{"x - at `$.foo.bar":1}', wire.ModifyRequest, "json")
+    assert "unknown field" in str(error)
