@@ -7,31 +7,33 @@ from raftq.old_names import renamed
 from raftq.requests import as_list, consistency
 from raftq.tasks import Task
 from raftq.wire import documents
+from raftq.wire.diagnosis import (
+    Failure,
+    FailureReply,
+    FailureRequest,
+    FailuresReply,
+    FailuresRequest,
+    Need,
+    NeedsReply,
+    NeedsRequest,
+    Reason,
+    ReasonRequest,
+    Worker,
+    WorkersReply,
+    WorkersRequest,
+)
 from raftq.wire.durations import Duration, duration_ms
 from raftq.wire.events import (
     DurationsReply,
     DurationsRequest,
     EventsReply,
     EventsRequest,
-    Failure,
-    FailureReply,
-    FailureRequest,
-    FailuresReply,
-    FailuresRequest,
     HistoryReply,
     HistoryRequest,
     Kind,
-    Need,
-    NeedsReply,
-    NeedsRequest,
     QueueDurations,
-    Reason,
-    ReasonRequest,
     SeriesReply,
     SeriesRequest,
-    Worker,
-    WorkersReply,
-    WorkersRequest,
 )
 
 

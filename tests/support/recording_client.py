@@ -12,7 +12,8 @@ import asyncio
 from typing import Any
 
 from raftq.tasks import Modified, Renewed, TaskPage
-from raftq.wire.events import HistoryReply, Reason
+from raftq.wire.diagnosis import Reason
+from raftq.wire.events import HistoryReply
 
 
 class RecordingClient:

@@ -31,7 +31,7 @@ from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Doc, Task
-    from raftq.wire.events import Worker
+    from raftq.wire.diagnosis import Worker
     from raftq.wire.membership import Member
     from raftq.wire.queues import Queue
 

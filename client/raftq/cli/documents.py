@@ -10,8 +10,8 @@ from raftq.cli.times import rfc3339
 if TYPE_CHECKING:
     from raftq import Doc, Task
     from raftq.jobs.counts import JobCounts
+    from raftq.wire.diagnosis import Failure, FailureReply, Worker
     from raftq.wire.docs import NamespaceCounts
-    from raftq.wire.events import Failure, FailureReply, Worker
     from raftq.wire.membership import ClusterReply, Member
     from raftq.wire.queue_settings import Settings
     from raftq.wire.queues import Queue

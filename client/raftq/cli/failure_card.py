@@ -14,7 +14,7 @@ from raftq.wire.durations import format_duration
 from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
-    from raftq.wire.events import FailureReply, PriorChange, SharedTrait
+    from raftq.wire.diagnosis import FailureReply, PriorChange, SharedTrait
 
 _LABEL_CHARS: Final = 10
 _CHANGE_PHRASES: Final = {

@@ -21,7 +21,7 @@ from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Task
-    from raftq.wire.events import Reason
+    from raftq.wire.diagnosis import Reason
 
 _LABEL_CHARS: Final = 10
 _LINE_CHARS: Final = 100  # longer values are spread over several lines; longer steps are truncated

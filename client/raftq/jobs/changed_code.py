@@ -7,7 +7,7 @@ the error queue only after an hour. A job with ``attempts=0`` never moves there,
 from typing import TYPE_CHECKING, Any, Final
 
 from raftq.jobs import job_state
-from raftq.wire.events import OTHER_CODE
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.retry_policy import MoveError, OtherCodeNeeded
 
 if TYPE_CHECKING:
@@ -31,5 +31,5 @@ def unfit_error(
         return MoveError(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = min(max(unfit_ms, UNFIT_PAUSE_MS), UNFIT_PAUSE_MS_MAX)
     value = job_state.unfit_value(job.task, job.new_fields)
-    # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE.
-    return OtherCodeNeeded(f"{error}; the job {OTHER_CODE}", pause_ms, value)
+    # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE_SUFFIX.
+    return OtherCodeNeeded(f"{error}; the job {OTHER_CODE_SUFFIX}", pause_ms, value)

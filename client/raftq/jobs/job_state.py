@@ -25,7 +25,7 @@ from msgspec import UNSET
 from raftq.failed_tasks import QUEUE_BYTES_MAX, error_queue
 from raftq.jobs.arguments import HEADER, Arguments
 from raftq.tasks import Change, Insert, Task
-from raftq.wire.events import OTHER_CODE
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.retry_policy import Replacement
 
 State: TypeAlias = Literal[
@@ -103,7 +103,7 @@ def is_held(task: Task, queue: str, now_ms: int) -> bool:
 
 def has_failed(task: Task) -> bool:
     """Return whether a job has the error of a failed run. Being unfit does not count as a failure."""
-    return bool(task.err) and not task.err.endswith(OTHER_CODE)
+    return bool(task.err) and not task.err.endswith(OTHER_CODE_SUFFIX)
 
 
 def has_begun(task: Task) -> bool:

@@ -1,13 +1,10 @@
-"""The documents with which you watch a cluster.
+"""The documents that say what has happened to tasks: their events, and statistics about these events.
 
-- Events: what happened to tasks, the history of one task, how much work was done, and how long it took.
-- Problems: failed tasks by error, what needs an operator's attention, and why a task does not run.
-- Workers: which clients ask for tasks.
-
-A *cursor* is a position between two events. It is the same on every node.
+An *event* is one thing that happened, such as "task t1 was claimed by worker w". A *cursor* is a position between two
+events. It is the same on every node, so a reader that loses its node can continue at another one.
 """
 
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, field
 
@@ -17,7 +14,6 @@ from raftq.wire.documents import (
     ExactNames,
     Id,
     Prefixes,
-    QueueName,
     Reply,
     WaitMs,
 )
@@ -60,7 +56,7 @@ MEANINGS: Final[dict[Kind, str]] = {
     "configured": "The settings of the pattern in `queue` were changed.",
     "paused": "The queues that match the pattern in `queue` were paused.",
     "resumed": "The queues that match the pattern in `queue` were resumed.",
-    "counts": "Nothing new: the work of one second, by queue. It comes only if you ask for it with `kind=counts`.",
+    "counts": "How many tasks were inserted, claimed and so on in one second, by queue. Ask for it with `kind=counts`.",
 }
 """The meaning of each kind of event, for the manual."""
 Cursor = Annotated[str, Meta(max_length=40, pattern="^([0-9]+(-[0-9]+)?)?$")]
@@ -84,7 +80,7 @@ class EventsRequest(Document):
 
 
 OTHERS: Final = ""
-"""The key of the combined counts of all queues that are not listed by name."""
+"""In counts by queue, the key for the sum of all queues that are not listed by name."""
 
 
 class Counts(Reply):
@@ -140,6 +136,9 @@ class HistoryReply(Answer, kw_only=True):
 
     events: list[Event]
     since: int
+
+
+# --- statistics ------------------------------------------------------------------------------------
 
 
 class SeriesRequest(Document):
@@ -198,202 +197,3 @@ class DurationsReply(Answer, kw_only=True):
     """The queues whose tasks were claimed in the last hour, sorted by name."""
 
     queues: list[QueueDurations]
-
-
-# --- failures and other problems -----------------------------------------------------------------
-
-
-class FailuresRequest(Document):
-    """Failed tasks by error, the most frequent errors first.
-
-    With ``retried``, the answer is about tasks that have an error and will be tried again. Their ``origin`` is empty.
-    ``prefix`` selects queues: those in which the tasks failed, or in which they are now.
-    """
-
-    prefix: Prefixes = field(default_factory=list)
-    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
-    retried: bool = False
-    consistency: Literal["linearizable", "stale"] = "linearizable"
-
-
-class Failure(Reply, kw_only=True):
-    """A group of ``tasks`` tasks that failed with the same error in the queue ``origin``, and are now in ``queue``.
-
-    ``error`` is the first line of their errors, with numbers, ids and addresses replaced by ``…``. ``first`` and
-    ``last`` are the times of the first and last failure. ``examples`` are the ids of the newest tasks.
-
-    Beyond a thousand different errors, the remaining errors of each queue are counted together, with ``error`` "" if
-    they differ. If there are also too many queues, ``queue`` is empty as well.
-    """
-
-    error: str
-    queue: str
-    origin: str
-    tasks: int
-    first: int
-    last: int
-    examples: list[str]
-
-
-class FailuresReply(Answer, kw_only=True):
-    """The errors."""
-
-    failures: list[Failure]
-
-
-class FailureRequest(Document):
-    """Why the tasks of a queue fail.
-
-    ``queue`` is the one in which they failed or in which they are now, and ``error`` a part of their error as
-    :class:`Failure` has it. If several errors fit, you get the one that most tasks have. With ``retried``, the answer is
-    about the tasks that have an error and will be tried again.
-    """
-
-    queue: QueueName
-    error: Annotated[str, Meta(max_length=200)] = ""
-    retried: bool = False
-    consistency: Literal["linearizable", "stale"] = "linearizable"
-
-
-class SharedTrait(Reply, kw_only=True):
-    """Something that most of the failed tasks have in common.
-
-    ``kind`` says what it is: the field ``name`` of their values, their group, their worker, or that worker's host or
-    software release. The node examined ``of`` failed tasks, and ``tasks`` of them have this ``value``. For comparison it
-    examined ``others_of`` tasks that did not fail, and ``others`` of them have the same value.
-    """
-
-    kind: Literal["value", "group", "worker", "host", "release"]
-    name: str
-    value: str
-    tasks: int
-    of: int
-    others: int
-    others_of: int
-
-
-class PriorChange(Reply, kw_only=True):
-    """Something that changed at the time ``at``.
-
-    ``name`` is the pattern of the queues whose settings the client ``by`` changed, a worker that connected, or a node that
-    started or was lost.
-    """
-
-    kind: Literal["configured", "paused", "resumed", "connected", "started", "lost"]
-    at: int
-    name: str
-    by: str = ""
-
-
-class FailureReply(Answer, kw_only=True):
-    """An error, what its tasks have in common, and what changed in the ten minutes before the first of them failed.
-
-    ``looked_at`` is the number of failed tasks that the node examined: the newest ones, at most 50. ``others`` is the
-    number of tasks without a failure that it compared them with. The node no longer knows about changes of settings
-    before the time ``since``.
-    """
-
-    failure: Failure
-    looked_at: int
-    others: int
-    shared: list[SharedTrait]
-    before: list[PriorChange]
-    since: int
-
-
-class NeedsRequest(Document):
-    """What needs an operator's attention now."""
-
-
-NeedKind: TypeAlias = Literal[
-    "leader", "writes", "lost", "behind", "warning", "unserved", "failed", "retried", "late", "paused"
-]  # fmt: skip
-
-
-class Need(Reply, kw_only=True, omit_defaults=True):
-    """One problem: what is wrong, since when, why or with which consequence, and what to do.
-
-    If it is ``critical``, work has stopped or will be lost. A ``note`` is something that people do on purpose, such as a
-    pause. Everything else is a ``warning``.
-
-    ``before`` says what happened just before, if anything did. ``do`` is a command if there is one. ``node`` or ``queue``
-    names what the problem is about. ``error`` is what failed tasks have in common, as in a ``Failure``.
-    """
-
-    kind: NeedKind
-    severity: Literal["critical", "warning", "note"] = "warning"
-    what: str
-    why: str
-    do: str
-    before: str = ""
-    since: int = 0
-    tasks: int = 0
-    node: str = ""
-    queue: str = ""
-    error: str = ""
-
-
-class NeedsReply(Answer, kw_only=True):
-    """The problems, the worst first. The list is empty if everything is all right."""
-
-    needs: list[Need]
-
-
-OTHER_CODE = "waits for a worker whose code it fits"
-"""The last words in the error of a job that a worker has released, because the worker's program does not match it."""
-
-ReasonCode: TypeAlias = Literal[
-    "running", "ended", "failed", "after", "answer", "retry", "other_code", "delayed", "paused", "running_max",
-    "running_max_per_group", "rate", "rate_per_group", "no_worker", "busy",
-]  # fmt: skip
-
-
-class ReasonRequest(Document):
-    """Why no worker works on a task."""
-
-    id: Id
-    consistency: Literal["linearizable", "stale"] = "linearizable"
-
-
-class Reason(Answer, kw_only=True):
-    """Why no worker works on a task: a code, the same in words, and what to do about it, if anything.
-
-    ``until`` is when the reason ends, if that is known, and ``task`` the id of another task that is the reason. If a
-    worker does work on the task, the code is ``running``.
-    """
-
-    code: ReasonCode
-    text: str
-    do: str = ""
-    until: int = 0
-    task: str = ""
-
-
-# --- workers -------------------------------------------------------------------------------------
-
-
-class WorkersRequest(Document):
-    """The workers that ask for tasks, and those that have ended within the last day."""
-
-
-class Worker(Reply, kw_only=True):
-    """A client that waits for tasks of these queues at a node, or has done so within the last hour.
-
-    ``since`` is when the worker first asked for tasks, and ``asked_at`` when it last did. A busy worker
-    asks with ``limit`` 0. ``since`` is reset when the connection ends, unless the name identifies a process, as
-    ``vm-1.4711.0123abcd`` (host, process id, random part) does. ``ended_at`` is when the worker stopped or its connection
-    broke. Such a worker stays in the list for a day instead of an hour.
-    """
-
-    name: str
-    node: str
-    since: int
-    asked_at: int
-    queues: list[str]
-    ended_at: int = 0
-
-
-class WorkersReply(Answer, kw_only=True):
-    """The workers."""
-
-    workers: list[Worker]

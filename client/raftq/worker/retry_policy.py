@@ -23,8 +23,8 @@ from raftq.backoff import Backoff
 from raftq.errors import InvalidRequest
 from raftq.failed_tasks import error_queue
 from raftq.tasks import Change, Insert, Modification, Target, Task
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.wire.durations import Duration, duration_ms
-from raftq.wire.events import OTHER_CODE
 from raftq.worker.handlers import HandlerFunction
 
 # The size at which an error text is truncated. A node accepts 64 KiB, but both ends of a traceback are enough.
@@ -87,7 +87,7 @@ class Waits(Later):
 class OtherCodeNeeded(Later):
     """This worker's version of the code cannot run the task, but that of another worker may. No failure is counted.
 
-    ``err`` is stored as the task's error, and must end with ``OTHER_CODE``. ``value`` is stored as the task's value.
+    ``err`` is stored as the task's error, and must end with ``OTHER_CODE_SUFFIX``. ``value`` is stored as the task's value.
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
@@ -346,7 +346,9 @@ def release(
 
 def _release_change(task: Task, delay_ms: int) -> Change:
     # Keep the task's error (None), unless it is only the note that an earlier ``OtherCodeNeeded`` has left.
-    return task.change(delay=delay_ms / 1_000, err="" if task.err.endswith(OTHER_CODE) else None)
+    return task.change(
+        delay=delay_ms / 1_000, err="" if task.err.endswith(OTHER_CODE_SUFFIX) else None
+    )
 
 
 def with_lists(modification: Modification) -> Modification:

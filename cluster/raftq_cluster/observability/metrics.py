@@ -24,7 +24,8 @@ from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4, generate_late
 from prometheus_client.openmetrics import exposition as openmetrics
 from prometheus_client.registry import Collector
 
-from raftq.wire.events import OTHERS, Counts, Need, NeedKind
+from raftq.wire.diagnosis import Need, NeedKind
+from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.backends.api import Load, MemberStatus, Status
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.patterns import ERRORS

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
-from raftq.wire.events import Need
+from raftq.wire.diagnosis import Need
 from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures

@@ -17,7 +17,8 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from msgspec import MsgspecError
 from msgspec.json import decode
 
-from raftq.wire.events import Event, FailureReply, FailureRequest, Kind, PriorChange, SharedTrait
+from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange, SharedTrait
+from raftq.wire.events import Event, Kind
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.patterns import matches

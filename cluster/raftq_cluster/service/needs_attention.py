@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from raftq.wire.command_line import command_line
-from raftq.wire.events import Need
+from raftq.wire.diagnosis import Need
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftq.wire.command_line import command_line
+from raftq.wire.diagnosis import Need
 from raftq.wire.durations import format_duration
-from raftq.wire.events import Need
 from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.service.api import ServiceApi
 

@@ -5,7 +5,7 @@ from typing import Any, TypeVar
 
 from msgspec import UNSET, Raw, convert
 
-from raftq.wire import docs, events, membership
+from raftq.wire import diagnosis, docs, membership
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, value_from_json
 from raftq.wire.queue_settings import ConfigureReply, Settings
@@ -71,9 +71,9 @@ def task_document(row: TaskRow, fmt: Format, *, with_value: bool, claimed_at: in
     return task
 
 
-def failure_document(failure: Failure) -> events.Failure:
+def failure_document(failure: Failure) -> diagnosis.Failure:
     """Return the document that says how many tasks failed with one error."""
-    return convert(failure._asdict(), events.Failure)
+    return convert(failure._asdict(), diagnosis.Failure)
 
 
 def _tasks(rows: Sequence[TaskRow], fmt: Format, *, with_value: bool) -> list[wire.Task]:

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeAlias
 
 from msgspec import UNSET, convert
 
-from raftq.wire import docs, events, membership, queue_settings, queues, verification
+from raftq.wire import diagnosis, docs, events, membership, queue_settings, queues, verification
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
 from raftq_cluster.backends.api import (
@@ -242,7 +242,7 @@ def _is_newer(row: TaskRow, document: wire.TaskRequest) -> bool:
     return row.version > document.newer_than and row.queue != document.while_in
 
 
-async def _reason(service: ServiceApi, document: events.ReasonRequest, _: Format) -> Result:
+async def _reason(service: ServiceApi, document: diagnosis.ReasonRequest, _: Format) -> Result:
     check_id(document.id)
     query = _one_task(document.id, omit_values=True)
     answer = await service.read(query, stale=document.consistency == "stale")
@@ -303,28 +303,28 @@ async def _durations(service: ServiceApi, document: events.DurationsRequest, _: 
     return view.index, view.statistics().durations(document)
 
 
-async def _failures(service: ServiceApi, document: events.FailuresRequest, _: Format) -> Result:
+async def _failures(service: ServiceApi, document: diagnosis.FailuresRequest, _: Format) -> Result:
     query = queries.Failures(tuple(document.prefix), document.limit, retried=document.retried)
     answer = await service.read(query, stale=document.consistency == "stale")
     items = [responses.failure_document(row) for row in answer.value]
-    return answer.index, events.FailuresReply(failures=items)
+    return answer.index, diagnosis.FailuresReply(failures=items)
 
 
-async def _failure(service: ServiceApi, document: events.FailureRequest, _: Format) -> Result:
+async def _failure(service: ServiceApi, document: diagnosis.FailureRequest, _: Format) -> Result:
     return await explain(service, document)
 
 
-async def _needs(service: ServiceApi, _document: events.NeedsRequest, _: Format) -> Result:
+async def _needs(service: ServiceApi, _document: diagnosis.NeedsRequest, _: Format) -> Result:
     index, needs = await needs_of(service)
-    return index, events.NeedsReply(needs=needs)
+    return index, diagnosis.NeedsReply(needs=needs)
 
 
-async def _workers(service: ServiceApi, _document: events.WorkersRequest, _: Format) -> Result:
+async def _workers(service: ServiceApi, _document: diagnosis.WorkersRequest, _: Format) -> Result:
     items = [
-        convert({"node": node, **worker._asdict()}, events.Worker)
+        convert({"node": node, **worker._asdict()}, diagnosis.Worker)
         for node, worker in service.workers()
     ]
-    return service.cluster().index, events.WorkersReply(workers=items)
+    return service.cluster().index, diagnosis.WorkersReply(workers=items)
 
 
 # --- settings and the cluster ---------------------------------------------------------------------
@@ -415,11 +415,11 @@ _ALL: Final[tuple[Verb, ...]] = (
     QueryVerb("task", wire.TaskRequest, wire.Task, _task),
     QueryVerb("events", events.EventsRequest, events.EventsReply, _events),
     QueryVerb("history", events.HistoryRequest, events.HistoryReply, _history),
-    QueryVerb("reason", events.ReasonRequest, events.Reason, _reason),
-    QueryVerb("failures", events.FailuresRequest, events.FailuresReply, _failures),
-    QueryVerb("failure", events.FailureRequest, events.FailureReply, _failure),
-    QueryVerb("needs", events.NeedsRequest, events.NeedsReply, _needs),
-    QueryVerb("workers", events.WorkersRequest, events.WorkersReply, _workers),
+    QueryVerb("reason", diagnosis.ReasonRequest, diagnosis.Reason, _reason),
+    QueryVerb("failures", diagnosis.FailuresRequest, diagnosis.FailuresReply, _failures),
+    QueryVerb("failure", diagnosis.FailureRequest, diagnosis.FailureReply, _failure),
+    QueryVerb("needs", diagnosis.NeedsRequest, diagnosis.NeedsReply, _needs),
+    QueryVerb("workers", diagnosis.WorkersRequest, diagnosis.WorkersReply, _workers),
     QueryVerb("series", events.SeriesRequest, events.SeriesReply, _series),
     QueryVerb("durations", events.DurationsRequest, events.DurationsReply, _durations),
     QueryVerb("settings", queue_settings.SettingsRequest, queue_settings.SettingsReply, _settings),

@@ -7,8 +7,8 @@ for an operator. All reads use this node's own state, without asking the leader.
 from typing import Final
 
 from raftq.wire.command_line import command_line
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq.wire.durations import format_duration
-from raftq.wire.events import OTHER_CODE, Reason
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
 from raftq_cluster.core.patterns import QUESTION
 from raftq_cluster.core.queries import GroupUse, Queues, Tasks
@@ -83,7 +83,7 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
             code="retry", text=f"it has failed, and runs again in {due_in}", until=task.at
         )
     if _needs_other_code(task):
-        text = f"it {OTHER_CODE}; the next try is in {due_in}"
+        text = f"it {OTHER_CODE_SUFFIX}; the next try is in {due_in}"
         return Reason(code="other_code", text=text, until=task.at)
     return Reason(code="delayed", text=f"it is due in {due_in}", until=task.at)
 
@@ -100,7 +100,7 @@ def _has_failed_for_good(task: TaskRow) -> bool:
 
 def _needs_other_code(task: TaskRow) -> bool:
     """Return whether ``err`` is no failure, but the note that the job "waits for a worker whose code it fits"."""
-    return task.err.endswith(OTHER_CODE)
+    return task.err.endswith(OTHER_CODE_SUFFIX)
 
 
 def _has_error(task: TaskRow) -> bool:

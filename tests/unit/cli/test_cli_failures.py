@@ -6,7 +6,7 @@ from tests.support.raftq_command import NOW_MS, invoke
 from tests.support.recording_client import RecordingClient
 
 from raftq import NotFound
-from raftq.wire.events import Failure, FailureReply, PriorChange, SharedTrait
+from raftq.wire.diagnosis import Failure, FailureReply, PriorChange, SharedTrait
 
 REFUSED = Failure(
     error="Refused: order … \x1b[0m", queue="mail/err", origin="mail", tasks=7,

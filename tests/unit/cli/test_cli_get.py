@@ -8,7 +8,8 @@ from tests.support.recording_client import RecordingClient
 from raftq import NotFound
 from raftq.cli.times import local_clock
 from raftq.tasks import TaskPage
-from raftq.wire.events import Event, HistoryReply, Reason
+from raftq.wire.diagnosis import Reason
+from raftq.wire.events import Event, HistoryReply
 
 
 def test_get_writes_only_the_value_if_asked():

@@ -14,16 +14,8 @@ from raftq.cli.verbs import top as top_verb
 from raftq.cli.verbs import verify
 from raftq.cli.verbs.tail import KINDS
 from raftq.errors import ConnectionLost, EventsGone
-from raftq.wire.events import (
-    Event,
-    EventsReply,
-    HistoryReply,
-    Kind,
-    Need,
-    Percentiles,
-    QueueDurations,
-    Worker,
-)
+from raftq.wire.diagnosis import Need, Worker
+from raftq.wire.events import Event, EventsReply, HistoryReply, Kind, Percentiles, QueueDurations
 from raftq.wire.queue_settings import Settings
 from raftq.wire.verification import MemberDigest, VerifyReply
 

@@ -9,7 +9,7 @@ from tests.support.raftq_command import NOW_MS, cluster, invoke, queue, task
 from tests.support.recording_client import RecordingClient
 
 from raftq.cli import output
-from raftq.wire.events import Worker
+from raftq.wire.diagnosis import Worker
 from raftq.wire.membership import Member
 
 

@@ -11,7 +11,7 @@ from tests.support.recording_client import RecordingClient
 from raftq import App, Schedule
 from raftq.testing import AppInMemory, ManualClock, MemoryQueue
 from raftq.testing.clock import START_MS
-from raftq.wire.events import Worker
+from raftq.wire.diagnosis import Worker
 
 app = App("/shop")
 ran: list[int] = []

@@ -14,7 +14,7 @@ from tests.support.node_process import REPOSITORY
 from tests.support.raftq_command import cluster, invoke
 from tests.support.recording_client import RecordingClient
 
-from raftq.wire.events import Need, NeedKind
+from raftq.wire.diagnosis import Need, NeedKind
 from raftq_cluster.servers.http import operator_endpoints
 from raftq_cluster.service import verbs
 

@@ -20,7 +20,7 @@ from raftq import (
 )
 from raftq.jobs import job_state
 from raftq.testing import AppInMemory
-from raftq.wire.events import Reason
+from raftq.wire.diagnosis import Reason
 
 NODE_IS_DOWN = "connection refused"
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.held_backend import START_MS, HeldBackend
 from tests.support.task_table import change, claim, configure, modify
 
-from raftq.wire.events import FailureReply, FailureRequest, PriorChange
+from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange
 from raftq_cluster.backends.api import MemberStatus
 from raftq_cluster.core import operations as op
 from raftq_cluster.service import failure_causes

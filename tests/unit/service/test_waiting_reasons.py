@@ -7,7 +7,7 @@ from tests.support.doc_table import transact
 from tests.support.held_backend import HeldBackend
 from tests.support.task_table import change, claim, configure, modify
 
-from raftq.wire.events import OTHER_CODE, Reason
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.facade import Service
@@ -76,7 +76,11 @@ async def test_a_task_that_is_due_later_says_whether_it_has_failed() -> None:
         for err, code, text in (
             ("", "delayed", "it is due in 1m30s"),
             ("boom", "retry", "it has failed, and runs again in 1m30s"),
-            (f"it {OTHER_CODE}", "other_code", f"it {OTHER_CODE}; the next try is in 1m30s"),
+            (
+                f"it {OTHER_CODE_SUFFIX}",
+                "other_code",
+                f"it {OTHER_CODE_SUFFIX}; the next try is in 1m30s",
+            ),
         ):
             await shop.change("t", arrival=op.DELAY, ms=90_000, err=err)
             reason = await shop.reason("t")

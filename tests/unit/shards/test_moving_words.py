@@ -10,9 +10,9 @@ from tests.support.text_node import until
 
 from raftq import Insert
 from raftq.jobs.parts import enqueue_parts
+from raftq.wire.diagnosis import FailureRequest
 from raftq.wire.docs import DocsRequest
 from raftq.wire.documents import TasksRequest
-from raftq.wire.events import FailureRequest
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, DocsClaimed, Modified, Settled

@@ -11,8 +11,8 @@ from tests.support.text_node import until
 
 from raftq import DependencyError, Insert
 from raftq.jobs.parts import enqueue_parts
+from raftq.wire.diagnosis import NeedsRequest
 from raftq.wire.documents import TasksRequest
-from raftq.wire.events import NeedsRequest
 from raftq.wire.membership import ClusterRequest, RemoveMemberRequest
 from raftq.wire.queues import QueuesRequest
 from raftq_cluster.auth.tokens import Principal

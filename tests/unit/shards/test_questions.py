@@ -6,7 +6,8 @@ import pytest
 from tests.support.shard_pair import client_of, joined_shards, put
 
 from raftq import Unavailable
-from raftq.wire.events import HistoryRequest, NeedsRequest
+from raftq.wire.diagnosis import NeedsRequest
+from raftq.wire.events import HistoryRequest
 from raftq_cluster.core import queries
 from raftq_cluster.service.authentication import Unauthenticated
 from raftq_cluster.service.refusals import Refusal

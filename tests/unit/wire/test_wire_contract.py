@@ -5,12 +5,12 @@ import inspect
 import msgspec
 import pytest
 
-from raftq.wire import docs, documents, events, membership, queues
+from raftq.wire import diagnosis, docs, documents, events, membership, queues
 from raftq.wire.codes import CODES
 
 DOCUMENTS = [
     type_
-    for module in (documents, docs, events, membership, queues)
+    for module in (diagnosis, documents, docs, events, membership, queues)
     for _, type_ in inspect.getmembers(module, inspect.isclass)
     if issubclass(type_, documents.Document) and type_ is not documents.Document
 ]

@@ -24,7 +24,7 @@ from raftq.wire.durations import format_duration
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.wire.events import Need
+    from raftq.wire.diagnosis import Need
     from raftq.wire.membership import ClusterReply
     from raftq.wire.queues import Queue
 

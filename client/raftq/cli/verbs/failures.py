@@ -13,7 +13,7 @@ from raftq.wire.printable import printable
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.wire.events import FailureReply
+    from raftq.wire.diagnosis import FailureReply
 
 ERRORS_MAX: Final = 1_000  # the most errors that a node lists
 

@@ -13,7 +13,8 @@ from raftq.cli.output import json_text
 
 if TYPE_CHECKING:
     from raftq import Client, Task
-    from raftq.wire.events import Event, Reason
+    from raftq.wire.diagnosis import Reason
+    from raftq.wire.events import Event
 
 FOLLOWERS_SHOWN: Final = 5  # tasks to list that wait for the shown task
 DEPENDENCIES_SHOWN: Final = 5  # children to list under each task in the "waits for" tree
@@ -73,7 +74,7 @@ def _describe(client: "Client", task: "Task", now_ms: int) -> str:
 def _reason(client: "Client", id_: str) -> "Reason":
     """Return why no worker is running a task. The task may have ended since it was read."""
     from raftq.errors import NotFound
-    from raftq.wire.events import Reason
+    from raftq.wire.diagnosis import Reason
 
     try:
         return client.reason(id_)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from raftq import Client, Task
     from raftq.cli.columns import TableLayout
-    from raftq.wire.events import Worker
+    from raftq.wire.diagnosis import Worker
 
     TasksByClaimant: TypeAlias = Mapping[str, Sequence[Task]]
 

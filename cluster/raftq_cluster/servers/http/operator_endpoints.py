@@ -12,7 +12,7 @@ from typing import Final
 from aiohttp import web
 from msgspec import json
 
-from raftq.wire.events import Need
+from raftq.wire.diagnosis import Need
 from raftq_cluster.backends.api import Answer
 from raftq_cluster.core.queries import LargestQueues, Query, Time
 from raftq_cluster.observability.metrics import Reading, Sweeps

@@ -1,0 +1,248 @@
+"""The documents with which an operator finds out why work does not get done.
+
+- ``FailuresRequest`` lists the errors of failed tasks. ``FailureRequest`` looks for the cause of one of these errors.
+- ``NeedsRequest`` lists the problems of the whole cluster.
+- ``ReasonRequest`` asks why one task is not running.
+- ``WorkersRequest`` lists the workers.
+"""
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import Meta, field
+
+from raftq.wire.documents import Answer, Document, Id, Prefixes, QueueName, Reply
+
+# --- the list of errors ----------------------------------------------------------------------------
+
+
+class FailuresRequest(Document):
+    """Failed tasks by error, the most frequent errors first.
+
+    With ``retried``, the answer is about tasks that have an error and will be tried again. Their ``origin`` is empty.
+    ``prefix`` selects queues: those in which the tasks failed, or in which they are now.
+    """
+
+    prefix: Prefixes = field(default_factory=list)
+    limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
+    retried: bool = False
+    consistency: Literal["linearizable", "stale"] = "linearizable"
+
+
+class Failure(Reply, kw_only=True):
+    """A group of ``tasks`` tasks that failed with the same error in the queue ``origin``, and are now in ``queue``.
+
+    ``error`` is the first line of their errors, with numbers, ids and addresses replaced by ``…``. ``first`` and
+    ``last`` are the times of the first and last failure. ``examples`` are the ids of the newest tasks.
+
+    The node counts up to 1,000 errors separately. Beyond that, further errors share one group for each queue, whose
+    ``error`` is empty if they differ. Beyond 1,000 such groups, the rest share one last group with an empty ``queue``.
+    """
+
+    error: str
+    queue: str
+    origin: str
+    tasks: int
+    first: int
+    last: int
+    examples: list[str]
+
+
+class FailuresReply(Answer, kw_only=True):
+    """The errors."""
+
+    failures: list[Failure]
+
+
+# --- the cause of one error ------------------------------------------------------------------------
+
+
+class FailureRequest(Document):
+    """What the tasks with one error have in common, and what changed shortly before they failed.
+
+    ``queue`` is the queue in which they failed or in which they are now. ``error`` is any part of the ``error`` of a
+    :class:`Failure`; if several errors match, you get the most frequent one. With ``retried``, the answer is about the
+    tasks that have an error and will be tried again.
+    """
+
+    queue: QueueName
+    error: Annotated[str, Meta(max_length=200)] = ""
+    retried: bool = False
+    consistency: Literal["linearizable", "stale"] = "linearizable"
+
+
+class SharedTrait(Reply, kw_only=True):
+    """Something that most of the failed tasks have in common.
+
+    ``kind`` says what has the ``value``: the field ``name`` of the tasks' values, their group, their worker, or that
+    worker's host or release.
+
+    For example, the failed tasks ran on the host vm-1 in 48 (``tasks``) of 50 (``of``) cases, but the tasks that did not
+    fail only in 3 (``others``) of 40 (``others_of``).
+    """
+
+    kind: Literal["value", "group", "worker", "host", "release"]
+    name: str
+    value: str
+    tasks: int
+    of: int
+    others: int
+    others_of: int
+
+
+class PriorChange(Reply, kw_only=True):
+    """Something that changed at the time ``at``.
+
+    ``name`` is the pattern of the queues whose settings the client ``by`` changed, a worker that connected, or a node that
+    started or was lost.
+    """
+
+    kind: Literal["configured", "paused", "resumed", "connected", "started", "lost"]
+    at: int
+    name: str
+    by: str = ""
+
+
+class FailureReply(Answer, kw_only=True):
+    """An error, what its tasks have in common, and what changed in the ten minutes before the first of them failed.
+
+    To find the ``shared`` traits, the node compared the ``looked_at`` newest failed tasks, at most 50, with a number of
+    tasks that did not fail (``others``). ``before`` lacks changes of settings before the time ``since``, because the
+    node no longer has their events.
+    """
+
+    failure: Failure
+    looked_at: int
+    others: int
+    shared: list[SharedTrait]
+    before: list[PriorChange]
+    since: int
+
+
+# --- needs -----------------------------------------------------------------------------------------
+
+
+class NeedsRequest(Document):
+    """What needs an operator's attention now."""
+
+
+NeedKind: TypeAlias = Literal[
+    "leader",  # the node reaches no leader, or no PostgreSQL
+    "writes",  # there is a leader, but it cannot commit
+    "lost",  # a node does not answer
+    "behind",  # a node has many entries left to apply
+    "warning",  # another problem of a node, such as a full disk or a wrong clock
+    "unserved",  # a queue has ready tasks, and its last worker has ended
+    "failed",  # tasks have failed for good
+    "retried",  # tasks keep failing, and will be tried again
+    "late",  # ready tasks wait too long, or soon will because their queue grows
+    "paused",  # a paused queue has ready tasks
+]
+
+
+class Need(Reply, kw_only=True, omit_defaults=True):
+    """One problem: what is wrong, since when, why or with which consequence, and what to do.
+
+    If it is ``critical``, work has stopped or will be lost. A ``note`` is something that people do on purpose, such as a
+    pause. Everything else is a ``warning``.
+
+    ``before`` says what happened just before, if anything did. ``do`` is a command if there is one. ``node`` or ``queue``
+    names what the problem is about. ``error`` is what failed tasks have in common, as in a ``Failure``.
+    """
+
+    kind: NeedKind
+    severity: Literal["critical", "warning", "note"] = "warning"
+    what: str
+    why: str
+    do: str
+    before: str = ""
+    since: int = 0
+    tasks: int = 0
+    node: str = ""
+    queue: str = ""
+    error: str = ""
+
+
+class NeedsReply(Answer, kw_only=True):
+    """The problems, the worst first. The list is empty if everything is all right."""
+
+    needs: list[Need]
+
+
+# --- why a task is not running ---------------------------------------------------------------------
+
+ReasonCode: TypeAlias = Literal[
+    "running",  # a worker has the task after all
+    "ended",  # it has ended, and is kept for a while
+    "failed",  # it has failed for good
+    "after",  # it is blocked until other tasks have ended
+    "answer",  # it is a job that waits in ``job.wait_for``
+    "retry",  # it has failed, and its next attempt is not due yet
+    "other_code",  # it is a job that needs another version of the program: see ``OTHER_CODE_SUFFIX``
+    "delayed",  # its arrival time has not come
+    "paused",  # its queue is paused
+    "running_max",  # this and the next three: the queue's setting of that name allows no claim now
+    "running_max_per_group",
+    "rate",
+    "rate_per_group",
+    "no_worker",  # it is ready, but no worker claims from its queue
+    "busy",  # it is ready, but the workers run other tasks
+]
+
+OTHER_CODE_SUFFIX: Final = "waits for a worker whose code it fits"
+"""The end of an error text that does not count as a failure.
+
+During a deployment, a worker can claim a job that was made for another version of its program. The worker then
+releases the job with an error that ends in these words. Nodes and clients recognize such a job by them.
+"""
+
+
+class ReasonRequest(Document):
+    """Why no worker works on a task."""
+
+    id: Id
+    consistency: Literal["linearizable", "stale"] = "linearizable"
+
+
+class Reason(Answer, kw_only=True):
+    """Why no worker works on a task: a code, the same in words, and what to do about it, if anything.
+
+    ``until`` is when the reason ends, if that is known, and ``task`` the id of another task that is the reason.
+    """
+
+    code: ReasonCode
+    text: str
+    do: str = ""
+    until: int = 0
+    task: str = ""
+
+
+# --- workers -------------------------------------------------------------------------------------
+
+
+class WorkersRequest(Document):
+    """The workers that ask for tasks, and those that have ended within the last day."""
+
+
+class Worker(Reply, kw_only=True):
+    """A client that claims from ``queues`` at ``node``.
+
+    ``since`` is when the worker first asked for tasks, and ``asked_at`` when it last did. A busy worker keeps
+    ``asked_at`` fresh by claiming 0 tasks. ``since`` starts anew with each connection, unless ``name`` identifies a
+    process, as ``vm-1.4711.0123abcd`` (host, process id, random part) does.
+
+    ``ended_at`` is when the worker stopped or its connection broke, and otherwise 0. A worker that has ended is listed
+    for a day. Any other worker is listed until it has not asked for an hour.
+    """
+
+    name: str
+    node: str
+    since: int
+    asked_at: int
+    queues: list[str]
+    ended_at: int = 0
+
+
+class WorkersReply(Answer, kw_only=True):
+    """The workers."""
+
+    workers: list[Worker]
