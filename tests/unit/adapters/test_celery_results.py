@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery, states
@@ -195,3 +196,13 @@ def test_the_tasks_of_a_chord_can_come_one_by_one(backend):
         yield
 
     backend().apply_chord(("g", regen(results())), body=None)
+
+
+def test_a_chord_fails_if_its_results_are_too_large_for_its_body(backend, monkeypatch):
+    one, failures = backend(), []
+    monkeypatch.setattr(one.app.amqp, "_retry_publish", Mock(side_effect=raftq.TooLarge("2 MB")))
+    monkeypatch.setattr(one, "chord_error_from_stack", lambda _body, error: failures.append(error))
+    one.set_chord_size("g", 1)
+    request = SimpleNamespace(id="a", group="g", group_index=0, chord=one.app.signature("body"))
+    one.on_chord_part_return(request, states.SUCCESS, 1)
+    assert [type(error) for error in failures] == [ChordError]

@@ -228,7 +228,11 @@ class ResultBackend(KeyValueStoreBackend):
             )
             self.chord_error_from_stack(body, failure)
         else:
-            self._publish_at_least_once(group, body, results)
+            try:
+                self._publish_at_least_once(group, body, results)
+            except TooLarge as error:  # each result fits into a doc, but not all into one task
+                _log.error("chord %s: %s", group, error)
+                self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
 
     def _publish_at_least_once(self, group: str, body: Any, results: list[Any]) -> None:
         """Publish a chord's body, and again after an unknown outcome. Otherwise the chord might never end."""
