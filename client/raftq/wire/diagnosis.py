@@ -135,7 +135,7 @@ NeedKind: TypeAlias = Literal[
     "failed",  # tasks have failed for good
     "retried",  # tasks keep failing, and will be tried again
     "late",  # ready tasks wait too long, or soon will because their queue grows
-    "paused",  # a paused queue has ready tasks
+    "paused",  # ready tasks have waited long in a paused queue
 ]
 
 

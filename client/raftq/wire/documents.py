@@ -1,7 +1,7 @@
 """The documents that requests and responses contain, over HTTP and in the text protocol's ``call``.
 
 Times are integer milliseconds since the epoch. Other fields whose names end in ``_ms`` are durations. Unknown fields
-are refused, so that a spelling mistake is noticed. The value of a task is either JSON (``value``) or bytes
+of a request are refused, so that a spelling mistake is noticed. The value of a task is either JSON (``value``) or bytes
 (``value_b64``: base64 in JSON, ``bin`` in MessagePack).
 """
 
@@ -118,9 +118,9 @@ class ClaimReply(Answer, kw_only=True):
 class Insert(Document):
     """A new task. Without ``id`` the node makes one. Without ``at`` and ``delay_ms`` the task is ready at once.
 
-    With ``after``, the task becomes ready when all tasks with these ids have ended, or ``delay_ms`` later. A task has
-    ended when it is deleted, or when it is in a queue whose name ends in ``/gc=0``. An id that no task has counts as
-    ended.
+    With ``after``, the task becomes ready when all tasks with these ids have ended; ``delay_ms`` then counts from the
+    last end. A task has ended when it is deleted, or when it is in a queue whose name ends in ``/gc=0``. An id that no
+    task has counts as ended.
 
     Claims serve the tasks with different values of ``group`` in turn. A task keeps its group.
 

@@ -135,4 +135,7 @@ ClusterChange = (
     | TransferRequest
     | UpgradeClusterRequest
 )
-"""The requests that change the cluster. They need no idempotency key, because repeating them has no further effect."""
+"""The requests that change the cluster. They need no idempotency key, because repeating them has no further effect.
+
+The exception is a ``TransferRequest`` without ``to``: if it is repeated, the leadership moves once more.
+"""

@@ -64,7 +64,7 @@ class WatchedFiles(ABC):
 
 
 def signature_of(path: Path) -> object:
-    """Return a value that changes whenever the file changes, or None if the file is missing."""
+    """Return a value that changes whenever the file changes, or None if its status cannot be read."""
     try:
         status = path.stat()
     except OSError:

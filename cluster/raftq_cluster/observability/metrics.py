@@ -1,7 +1,8 @@
 """The metrics of a node for Prometheus: counters of requests, and the state at the moment of a scrape.
 
-The number of series is limited: in each metric, only the ``QUEUES_SHOWN_MAX`` largest queues get their own label, and the
-others are added up under ``OTHER_QUEUES``. Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
+The number of series is limited: only the ``QUEUES_SHOWN_MAX`` largest queues get their own label, and the others are
+added up under ``OTHER_QUEUES``. ``raftq_needs`` is limited by the service, which reports only a few needs of each kind.
+Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
 """
 
 import re

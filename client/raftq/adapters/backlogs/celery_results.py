@@ -37,7 +37,7 @@ def read_results(url: str, location: Location) -> Iterator[DocInsert]:
             is_of_group = prefix == GROUP_PREFIX
             if value is None or (is_of_group and name.endswith((ADDED_SUFFIX, CLAIM_SUFFIX))):
                 continue
-            # "Never expires" is -1 in Redis, and 0 for ExpiringDocs.
+            # "Never expires" is -1 in Redis, and 0 for ExpiringDocs. Other lifetimes are cut to 7 days.
             lifetime_ms = min(max(ttl_ms, 0), LEASE_MS_MAX)
             docs = ExpiringDocs(location.results, lifetime_ms)
             if is_of_group and name.endswith(SIZE_SUFFIX):

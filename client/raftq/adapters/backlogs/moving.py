@@ -126,7 +126,9 @@ def _translate_source_errors() -> Iterator[None]:
     except Exception as error:
         if not isinstance(error, OSError) and type(error).__module__.split(".")[0] not in DRIVERS:
             raise
-        raise RaftqError(f"the old queue cannot be read: {error}", code="not_read") from error
+        raise RaftqError(
+            f"the old queue cannot be read or changed: {error}", code="not_read"
+        ) from error
 
 
 def _insert_without_duplicates(

@@ -118,7 +118,7 @@ class HeldBinding:
         key = exchange + _SEPARATOR + client.new_key()
         self._insert = DocInsert(namespace, key, list(binding.route()), lease=LEASE_S)
         self._doc_id = ""
-        self._doc_set: DocSet | None = None  # has the lease; None while the doc is not stored
+        self._doc_set: DocSet | None = None  # what to renew; None while the doc is not stored
         self._renewing: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -159,7 +159,9 @@ class HeldBinding:
                     doc_leases=[self._doc_set.lease(lease=LEASE_S)]
                 )
                 (self._doc_set,) = modified.doc_sets
-        except DependencyError:  # the lease has expired, and the doc is gone
+        except DependencyError:
+            # The doc has expired, or the answer to a renewal was lost. In the second case the binding is then stored
+            # twice, which is harmless because a message is routed to a set of queues.
             self._doc_set = None
             return False
         except RaftqError as error:

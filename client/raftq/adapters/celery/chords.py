@@ -10,7 +10,8 @@ A chord is named by the id of its Celery group, and is stored in these docs:
   the body. If that takes too long, the others send it too, so the body is sent at least once.
 
 The docs live as long as the lease on their key (see ``expiring_docs``). All workers use the same claimant name, so the
-lease locks none of them out.
+lease locks none of them out. Each part renews the lease of the results, but not that of the size. So a chord that
+runs longer than the lifetime of the docs (Celery's ``result_expires``) never sends its body.
 """
 
 import contextlib

@@ -146,7 +146,7 @@ class Feed:
         self._resume_claiming(was_full=was_full)
 
     def _resume_claiming(self, *, was_full: bool) -> None:
-        """Restart the claim loop if the feed has just dropped below its limit."""
+        """Wake the claim loop if the feed has just dropped below its limit."""
         if was_full and self._free_slots() > 0:
             self._changed.set()
 

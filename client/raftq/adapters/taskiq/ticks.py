@@ -58,7 +58,10 @@ class Tick(NamedTuple):
 
 
 class SentTicks:
-    """Remembers the time of each schedule's last run, in one doc for each schedule."""
+    """Remembers the time of each schedule's last run, in one doc for each schedule.
+
+    The doc expires after 7 days (``LEASE_MS_MAX``). So with a longer interval, each scheduler may send its own run.
+    """
 
     def __init__(self, queue: str) -> None:
         self._docs = ExpiringDocs(f"{queue}/ticks", LEASE_MS_MAX)

@@ -210,7 +210,7 @@ def _cluster_node(options: DevOptions, layout: NodeLayout, layouts: list[NodeLay
         command += ["--shards", str(folder / _SHARDS_FILE), "--shard", layout.shard]
     members = ",".join(f"{n.node_id}={n.peer}" for n in layouts if n.shard == layout.shard)
     secret = ClusterSecret("", folder, os.environ)
-    secret.value()  # creates the file
+    secret.value()  # creates the file in the user's configuration folder, unless it exists
     command += ["--initial-cluster", members, "--cluster-secret-file", str(secret.path)]
     return Child(layout.node_id, command, folder=folder, is_node=True)
 
