@@ -427,7 +427,7 @@ class State:
     def _delete_queue(self, queue: Queue) -> None:
         """Delete an empty queue, but remember its next serial and its used rate tokens."""
         del self.queues[queue.name]
-        if self.settings.has_limits:
+        if self.settings.has_limits or self.outdated:  # ``has_limits`` inlined
             self.rate_limits.remember_queue(queue)
         if queue.next_serial > 1:
             self.numbered_queues.keep(queue.name, queue.next_serial, queue.made_by_taskq)

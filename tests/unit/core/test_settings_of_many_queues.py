@@ -5,11 +5,12 @@ from typing import Any
 
 import pytest
 from tests.support.samples import bounded
-from tests.support.task_table import TaskTable, claim, modify
+from tests.support.task_table import TaskTable, claim, configure, modify
 
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
+from raftq_cluster.core.field_types import RareFields
 from raftq_cluster.core.handlers import queue_settings
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import CHANGED_PATTERN, QUEUE
@@ -209,3 +210,19 @@ def test_a_snapshot_with_old_settings_of_no_queue_is_refused(table: TaskTable) -
     end = (records[-1][0], last)
     with pytest.raises(MachineError, match="old settings"):
         restore([[*records[:last], end]])
+
+
+def test_a_queue_that_expires_before_it_loses_its_rate_awaits_no_token(table: TaskTable) -> None:
+    table.do(configure("/a*")._replace(rate="1/s"))
+    while table.machine.is_behind():
+        table.pass_ms(0)
+    table.delete(table.claim_one("/a8"))
+    table.insert("/a8", "without a token", rare=RareFields(expires_ms=10))
+    table.configure("/a*")
+    table.pass_ms(10)
+    assert "/a8" not in table.machine.queues
+    while table.machine.outdated:
+        table.pass_ms(0)
+    table.do(configure("/b")._replace(rate="1/s"))
+    table.pass_ms(1_000)  # the time of the token
+    assert not table.machine.is_behind()
