@@ -36,7 +36,7 @@ from raftq_cluster.backends.raft.snapshots import compaction, receiver, recovery
 from raftq_cluster.backends.raft.storage import errors
 from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
-from raftq_cluster.core.handlers import job_links, quarantine
+from raftq_cluster.core.handlers import job_links, quarantine, repeated_requests
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
@@ -180,7 +180,9 @@ def forget_keys_in_snapshots(patch: Any) -> None:
 
 
 def pass_over_keys(patch: Any) -> None:
-    patch(Machine, "_run_once", lambda self, handler, operation: handler(self, operation))
+    patch(
+        repeated_requests, "run_once", lambda state, handler, operation: handler(state, operation)
+    )
 
 
 def share_keys_between_tokens(patch: Any) -> None:

@@ -3,7 +3,7 @@
 A log entry consists of *segments*, which are lists of operations. ``Machine.apply`` does three things with an entry:
 
 1. It advances the log time, and does what has become due, such as ending leases (``begin``).
-2. It calls the handler of each operation. If the operation has an idempotency key, it stores the outcome.
+2. It calls the handler of each operation. One with an idempotency key goes through ``repeated_requests``.
 3. It continues the *deferred work*. Some changes are too large for one entry, such as new settings for 100,000
    queues. The state remembers what is left, and each entry does a part.
 
@@ -38,7 +38,7 @@ from raftq_cluster.core.handlers import (
 )
 from raftq_cluster.core.hash_chain import extend_hash, extend_hash_without_effects
 from raftq_cluster.core.operations import TICK, Operation
-from raftq_cluster.core.outcomes import STORE_FULL, Done, Outcome, Refused, Renewed
+from raftq_cluster.core.outcomes import Done, Outcome, Refused
 from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
@@ -211,12 +211,15 @@ class Machine(State):
     # --- the operations of an entry --------------------------------------------------------------
 
     def _run_segment(self, segment: Sequence[Any], needs_rows: bool) -> list[Outcome]:
-        """Run the operations of one segment. ``needs_rows`` is False if no client of this node reads the outcomes."""
+        """Run the operations of one segment. ``needs_rows`` is False if no client of this node reads the outcomes.
+
+        The *fast path* calls a handler directly, and lets it omit the task rows unless ``self.needs_rows``. It is for
+        frequent operations without an idempotency key, while no queue has old settings.
+        """
         if self.import_progress is not None:
             return [self._run_while_importing(operation) for operation in segment]
         handlers = self.handlers
         self.needs_rows = needs_rows
-        # A frequent operation skips ``_run_operation`` if it has no idempotency key, and no queue has old settings.
         outcomes = [
             handlers[operation[0]](self, operation)
             if operation[0] in _FREQUENT and not operation[1] and not self.outdated
@@ -227,17 +230,21 @@ class Machine(State):
         return outcomes
 
     def _run_operation(self, operation: Any) -> Outcome:
-        """Run any operation, with the current settings of its queues, and at most once for its idempotency key."""
+        """Run any operation, with the current settings of its queues, and at most once for its idempotency key.
+
+        Only the fast path omits task rows. Here the outcome may be stored for a key, and must be equal on all nodes.
+        """
         if self.outdated:
             queue_settings.update_named(self, operation)
         kind = operation[0]
         handler = self.handlers.get(kind)
         if handler is None:
             return _UNKNOWN_KIND
-        has_key = kind not in _KEYLESS and operation[1]
-        # Here all nodes make the whole outcome, because one that is stored for a key is part of the state.
         segment_needs_rows, self.needs_rows = self.needs_rows, True
-        outcome = self._run_once(handler, operation) if has_key else handler(self, operation)
+        if kind in _KEYLESS or not operation[1]:
+            outcome = handler(self, operation)
+        else:
+            outcome = repeated_requests.run_once(self, handler, operation)
         self.needs_rows = segment_needs_rows
         return outcome
 
@@ -246,40 +253,6 @@ class Machine(State):
         if operation[0] not in _WHILE_IMPORTING:
             return state_import.UNFINISHED
         return self.handlers[operation[0]](self, operation)
-
-    def _run_once(self, handler: Handler, operation: Any) -> Outcome:
-        """Run an operation and store its outcome under its idempotency key, unless that key is already in use.
-
-        The operation's full key is "KEY", or "KEY TOKEN" with the name of an access token; see ``tables/idempotency``.
-        """
-        full_key, fingerprint = operation[1], operation[2]
-        names_token = self.rules >= 2 and " " in full_key
-        if not names_token:
-            key, token_name, record = full_key, b"", self.keys.get(full_key)
-        elif full_key[0] == " ":  # KEY is empty: a claim of docs names its token even without a key
-            return handler(self, operation)
-        else:
-            key, token_name, record = self.keys.find(full_key, fingerprint)
-
-        if record is not None:
-            if record.expires_at > self.now_ms:
-                return repeated_requests.answer(self, key, record, fingerprint)
-            self.keys.forget(key)
-        no_room = self.keys.refusal(operation)
-        if no_room is not None:
-            return no_room
-
-        outcome = handler(self, operation)
-        # These outcomes changed nothing. They are not stored, so that a retry can find a task, or room in the store.
-        is_transient = outcome is leases.NOTHING or (
-            type(outcome) is Refused and outcome.code == STORE_FULL
-        )
-        # Since version 2 of the rules, less is stored: no renewal that renewed nothing, and no error texts.
-        saves_room = self.rules >= 2
-        if is_transient or (saves_room and type(outcome) is Renewed and not outcome.renewed):
-            return outcome
-        self.keys.add(key, fingerprint + token_name, self.now_ms, outcome, shorten=saves_room)
-        return outcome
 
     # --- whether an entry is needed --------------------------------------------------------------
 
@@ -311,7 +284,8 @@ class Machine(State):
             if not leases.holds_none(self, inner):
                 return None
         # A repeated request must get its stored answer, whatever is in the queues now. So any record, even an expired
-        # one, sends the operation through the log, where ``_run_once`` decides.
+        # one, sends the operation through the log, where ``repeated_requests`` decides. ``find`` takes a key with or
+        # without the name of an access token.
         full_key, fingerprint = operation[1], operation[2]
         if full_key:
             _, _, record = self.keys.find(full_key, fingerprint)

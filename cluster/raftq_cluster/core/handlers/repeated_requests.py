@@ -1,25 +1,79 @@
-"""Answer a request whose idempotency key is already in use, without running the request again.
+"""Run an operation at most once for its idempotency key.
 
-The request is a repetition if it has the fingerprint that is stored with the key (see ``tables/idempotency``). Then it
-gets the stored outcome. Only a claim gets less, if the caller has lost some of the tasks or docs meanwhile.
+A client that gets no answer sends its request again, with the same key. So the first outcome is stored under the key,
+with a *fingerprint*, which is a hash of the request. A later request with that key is not run:
+
+- If it has the same fingerprint, it gets the stored outcome. A repeated claim gets only those tasks or docs that the
+  caller still holds.
+- If it has another fingerprint, it is refused.
+
+Since version 2 of the rules, each access token has its own keys. An operation then carries the *full key* "KEY TOKEN",
+such as "order-7 shop", and the record has the token's name behind the fingerprint (see ``tables/idempotency``).
 """
 
-from raftq_cluster.core.handlers import doc_claims
-from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, DocsClaimed, Outcome, Refused
+from collections.abc import Callable
+from typing import Any
+
+from raftq_cluster.core.handlers import doc_claims, leases
+from raftq_cluster.core.outcomes import (
+    STORE_FULL,
+    Claimed,
+    ClaimReplayed,
+    DocsClaimed,
+    Outcome,
+    Refused,
+    Renewed,
+)
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, IdempotencyRecord
 from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
 
-def answer(state: State, key: str, record: IdempotencyRecord, fingerprint: bytes) -> Outcome:
-    """Return the answer to a request that has found ``record`` under ``key``, or refuse it if it is no repetition."""
-    stored = record.fingerprint_and_token  # version 1 of the rules stores only the fingerprint
-    is_repetition = stored == fingerprint or (
-        state.rules >= 2 and stored[:FINGERPRINT_BYTES] == fingerprint
+def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: Any) -> Outcome:
+    """Run an operation and store its outcome, or answer from the record if its key is already in use."""
+    full_key, fingerprint = operation[1], operation[2]
+    names_token = state.rules >= 2 and " " in full_key
+    if not names_token:
+        key, token_name, record = full_key, b"", state.keys.get(full_key)
+    elif full_key[0] == " ":
+        # The client sent no key. A claim of docs names its token anyway, because each token has a quota of locks.
+        return handler(state, operation)
+    else:
+        key, token_name, record = state.keys.find(full_key, fingerprint)
+
+    if record is not None:
+        if record.expires_at > state.now_ms:
+            return _answer_from_record(state, key, record, fingerprint)
+        state.keys.forget(key)
+    no_room = state.keys.refusal(operation)
+    if no_room is not None:
+        return no_room
+
+    outcome = handler(state, operation)
+    # These outcomes changed nothing. They are not stored, so that a retry can find a task, or room in the store.
+    is_transient = outcome is leases.NOTHING or (
+        type(outcome) is Refused and outcome.code == STORE_FULL
     )
-    if not is_repetition:
+    # Since version 2 of the rules, less is stored: no renewal that renewed nothing, and no error texts.
+    saves_room = state.rules >= 2
+    if is_transient or (saves_room and type(outcome) is Renewed and not outcome.renewed):
+        return outcome
+    state.keys.add(key, fingerprint + token_name, state.now_ms, outcome, shorten=saves_room)
+    return outcome
+
+
+def _answer_from_record(
+    state: State, key: str, record: IdempotencyRecord, fingerprint: bytes
+) -> Outcome:
+    """Return the stored outcome for a repeated request, and a refusal for any other request."""
+    stored = record.fingerprint_and_token
+    if state.rules >= 2:  # drop the token's name, because the lookup has chosen the caller's record
+        stored = stored[:FINGERPRINT_BYTES]
+    if stored != fingerprint:
         return Refused("idempotency_key_reused", "the key was used for another request")
-    if state.rules >= 3 and record.outcome_kind == CLAIMED:  # earlier rules have no ``Withdraw``
+    # Since version 3, a node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This
+    # client has come back and gets the tasks now, so they must not be released any more.
+    if state.rules >= 3 and record.outcome_kind == CLAIMED:
         state.keys.note_repeated(key)
     outcome = record.outcome()
     if isinstance(outcome, DocsClaimed):
