@@ -7,6 +7,9 @@ A log entry consists of *segments*, which are lists of operations. ``Machine.app
 3. It continues the *deferred work*. Some changes are too large for one entry, such as new settings for 100,000
    queues. The state remembers what is left, and each entry does a part.
 
+While an import is in progress, the state must stay equal to the imported file. So the machine refuses the operations of
+clients, and the work of steps 1 and 3 that would change imported data waits until the import is over.
+
 Applying an entry is deterministic, because the time and the random seed come from the entry. Each handler checks
 everything before it changes anything, and returns a refusal instead of raising. If ``apply`` raises, the state may be
 inconsistent and the node must stop.
@@ -63,7 +66,7 @@ _UNKNOWN_KIND: Final = Refused("invalid", "unknown kind of operation")
 class ApplyResult(NamedTuple):
     """The outcomes of an entry, by segment and operation, and its effects.
 
-    ``ready`` says how many tasks became claimable, by queue, so that the service can submit as many waiting claims.
+    ``ready`` says for each queue how many waiting claims the service should submit, because tasks became claimable.
     ``wants_digest``: an operator wants to compare the digests of all nodes as of this entry. ``events`` are the changes
     that the entry made, see :mod:`raftq_cluster.core.events`.
     """
@@ -169,17 +172,22 @@ class Machine(State):
             self._run_segment(segments[position], position not in answered_elsewhere)
             for position in range(len(segments))
         ]
-        # The deferred work. An import must leave the state equal to its file, so steps that would change imported data
-        # wait until it is over, also in ``begin``. The two steps without that check find nothing to change then.
-        if self.outdated:  # changed settings have not reached all their queues yet
+        is_importing = self.import_progress is not None
+        # Two steps ignore ``is_importing``, because an import refuses the operations that would give them work.
+        if self.outdated:  # new settings have not reached all their queues
             queue_settings.update_outdated(self)
-        if self.rate_limits.rate_changed and self.import_progress is None:
-            self._announce(group_rates.settle_changed(self, self.groups_max))
-        if self.links.lost_follower:  # a task that waited for others was deleted or changed
+        if self.rate_limits.rate_changed and not is_importing:  # groups have a new rate
+            self._announce(group_rates.apply_changed_rates(self, self.groups_max))
+        if self.links.lost_follower:  # a task no longer waits for another; never deferred
             unblocking.delete_abandoned_questions(self)
-        if self.links.ended and self.import_progress is None:
+        if self.links.ended and not is_importing:  # tasks are blocked by others that have ended
             unblocking.remove_ended_links(self, self.ended_links_max)
-        ready = self.take_effects()
+
+        ready, self.claims_to_wake = self.claims_to_wake, {}
+        if self.has_limits():
+            self._recount_limited_queues(ready)
+        if is_importing:  # all claims are refused
+            ready = {}
         wants_digest, self.wants_digest = self.wants_digest, False
         events, self.events = self.events, []
         return ApplyResult(outcomes, ready, wants_digest, events)
@@ -187,11 +195,13 @@ class Machine(State):
     def begin(self, index: int, now_ms: int, seed: int) -> None:
         """Start an entry like ``State.begin``, and do the due work that needs a handler."""
         super().begin(index, now_ms, seed)
-        if self.rate_limits.resting and self.import_progress is None:
-            self._announce(group_rates.settle_due(self, self.groups_max))
-        if self.settings.has_claims_max and self.import_progress is None:
+        if self.import_progress is not None:
+            return
+        if self.rate_limits.resting:  # groups that wait for their next rate token
+            self._announce(group_rates.wake_due(self, self.groups_max))
+        if self.settings.has_claims_max:
             quarantine.quarantine_expired(self)
-        if len(self.expiring) > 0 and self.import_progress is None:
+        if len(self.expiring) > 0:
             expiry.expire_tasks(self)
 
     def extend_applied_hash(self, checksum: int, applied: ApplyResult) -> None:
@@ -207,6 +217,16 @@ class Machine(State):
         for name in names:
             if name in self.queues:
                 self.announce(self.queues[name])
+
+    def _recount_limited_queues(self, ready: dict[str, int]) -> None:
+        """Correct ``ready`` for queues with limits, where a task that ends can make another task claimable."""
+        for name in dict.fromkeys([*ready, *[event[1] for event in self.events]]):  # Event.queue
+            queue = self.queues.get(name)
+            if queue is not None and queue.is_limited:
+                ready.pop(name, None)
+                if count := queue.claimable_count(self.now_ms):
+                    ready[name] = count
+                self.rate_limits.update_waiting(queue, self.now_ms)
 
     # --- the operations of an entry --------------------------------------------------------------
 

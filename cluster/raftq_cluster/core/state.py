@@ -50,8 +50,8 @@ class State:
     """The whole state as of log index ``index`` and log time ``now_ms``."""
 
     __slots__ = (
-        "_ready", "applied_hash", "copies", "docs", "epoch", "events", "expiring", "failures", "first_versions", "freeing",
-        "gc_index", "grace", "import_progress", "imported", "index", "keys", "links", "needs_rows", "now_ms",
+        "applied_hash", "claims_to_wake", "copies", "docs", "epoch", "events", "expiring", "failures", "first_versions",
+        "freeing", "gc_index", "grace", "import_progress", "imported", "index", "keys", "links", "needs_rows", "now_ms",
         "numbered_queues", "outdated", "prng", "queues", "rate_limits", "retried_failures", "rules", "seq",
         "settings", "sorts_left", "tasks", "timers", "touched", "value_bytes", "wants_digest",
     )  # fmt: skip
@@ -86,7 +86,8 @@ class State:
         self.keys = IdempotencyTable()
         self.docs = DocStore()
 
-        # Imports. ``handlers/state_import`` sets these fields.
+        # Imports. ``handlers/state_import`` sets these fields. An import must end with a state that equals its file. So
+        # while it is in progress, tasks become ready, but whatever else time would change has to wait.
         self.import_progress: ImportProgress | None = None  # None unless an import is in progress
         self.imported = ""  # id of the file whose import was finished last
         self.freeing: Iterator[None] | None = None  # frees discarded tables, one step per entry
@@ -95,19 +96,24 @@ class State:
         self.epoch = 0  # number of the last snapshot that was started
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
 
-        # The current entry; in no snapshot. ``begin`` sets the first two. Its effects are reset when they are collected.
+        # The current entry; in no snapshot. ``begin`` sets these two.
         self.prng = Prng()
         self.sorts_left = 0  # what is left of ``SORTED_MAX``
-        self.events: list[Raw] = []
-        self._ready: dict[str, int] = {}  # queue -> tasks that the entry has made claimable
-        self.wants_digest = False  # whether the entry contains a ``Verify``
-        # For the applied hash: a number for each changed task (its ``seq``) or set of docs. ``insert`` and ``delete``
-        # add none, because the hash includes the number of tasks.
-        self.touched: list[int] = []
         # False while an operation runs whose outcome nobody on this node reads. Its handler may then omit the tasks.
         self.needs_rows = True
 
-    # --- the start and the effects of an entry ---------------------------------------------------
+        # The effects of the current entry; in no snapshot. At its end, ``Machine`` takes and resets these three.
+        self.events: list[Raw] = []
+        self.wants_digest = False  # whether the entry contains a ``Verify``
+        # Queue -> how many waiting claims to wake. A task that becomes ready adds 1. An event that can free many tasks,
+        # such as the end of a pause, sets the number of all claimable ones. Too many do no harm, but with too few, a
+        # claim goes on waiting beside a ready task.
+        self.claims_to_wake: dict[str, int] = {}
+        # ``hash_chain`` takes and resets this list. It has a number for each changed task (its ``seq``) or set of docs.
+        # ``insert`` and ``delete`` add none, because the hash includes the number of tasks.
+        self.touched: list[int] = []
+
+    # --- the start of an entry -------------------------------------------------------------------
 
     def begin(self, index: int, now_ms: int, seed: int) -> None:
         """Start an entry and advance the log time: leases and idempotency keys expire, and delayed tasks arrive."""
@@ -138,11 +144,11 @@ class State:
         # Queues that have waited for a rate token are claimable again.
         if self.has_limits() and self.import_progress is None:
             for name in self.rate_limits.advance(self.now_ms):
-                self._ready[name] = self.queues[name].claimable_count(self.now_ms)
+                self.claims_to_wake[name] = self.queues[name].claimable_count(self.now_ms)
         self._delete_expired()
 
     def _has_grace(self, task: Task) -> bool:
-        """Return whether an outage extends a task's lease. Never during an import, whose digest must match its file."""
+        """Return whether an outage extends a task's lease."""
         grace = self.grace
         is_in_grace = grace.until_ms > self.now_ms and task.work.modified < grace.resumed_ms
         return is_in_grace and self.import_progress is None
@@ -159,43 +165,21 @@ class State:
         if self.freeing is not None and next(self.freeing, True):
             self.freeing = None
 
-    def announce(self, queue: Queue) -> None:
-        """Report a queue's claimable tasks in the entry's effects, so that waiting claims are woken."""
-        if count := queue.claimable_count(self.now_ms):
-            self._ready[queue.name] = count
-
-    def take_effects(self) -> dict[str, int]:
-        """Return how many tasks became claimable since the last call, by queue."""
-        ready, self._ready = self._ready, {}
-        if self.has_limits():
-            self._recount_limited_queues(ready)
-        return ready if self.import_progress is None else {}
-
-    def _recount_limited_queues(self, ready: dict[str, int]) -> None:
-        """Correct ``ready`` for queues with limits, where a task that ends can make another task claimable."""
-        for name in dict.fromkeys([*ready, *[event[1] for event in self.events]]):  # Event.queue
-            queue = self.queues.get(name)
-            if queue is not None and queue.is_limited:
-                ready.pop(name, None)
-                if count := queue.claimable_count(self.now_ms):
-                    ready[name] = count
-                self.rate_limits.update_waiting(queue, self.now_ms)
-
     # --- tasks -----------------------------------------------------------------------------------
 
     def insert(self, insert: Insert, claimant: str) -> Task:
         """Create a task and add it to its queue. The caller has checked that the id is unused.
 
-        ``claimant`` is only for the event. Only TaskQ's protocol asks for a *serial*, its integer id of a task.
+        ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
         if len(insert) == RARE:  # it ends before ``rare``, as in log formats below 3
             insert = Insert(*insert)
-        name, id_, arrival, ms, value, kind, attempt, priority, err, is_taskq, is_new_id, group, rare = insert  # fmt: skip
+        name, id_, arrival, ms, value, kind, attempt, priority, err, needs_serial, is_new_id, group, rare = insert  # fmt: skip
         now_ms = self.now_ms
         queue = self.queues.get(name)
         if queue is None:
-            queue = self.queue_for(name, made_by_taskq=is_taskq)
+            queue = self.queue_for(name, made_by_taskq=needs_serial)
         elif self.copies is not None:
             self.save_queue(queue)
         self.tasks[id_] = task = Task()
@@ -208,7 +192,7 @@ class State:
         task.created = now_ms
         task.work = NO_WORK
         task.epoch = self.epoch
-        task.serial = queue.take_serial() if is_taskq else 0
+        task.serial = queue.take_serial() if needs_serial else 0
         queue.size += 1
         self.value_bytes += len(value)
         if attempt or priority or err or group or rare:
@@ -301,12 +285,13 @@ class State:
         queue = task.queue
         queue.add_ready(task)
         if not queue.paused:
-            self._ready[queue.name] = self._ready.get(queue.name, 0) + 1
+            self.claims_to_wake[queue.name] = self.claims_to_wake.get(queue.name, 0) + 1
 
     def delete(self, task: Task, claimant: str) -> None:
         """Delete a task. The event is ``DONE`` if its holder deletes it, and ``DELETED_EVENT`` otherwise.
 
-        The claimant "w1 ada" means that ada acts for the holder w1, for example to cancel the task: it is not done.
+        A client can act for the holder, for example to cancel the task. ``claimant`` then has both names, which contain
+        no spaces themselves: "HOLDER CLIENT" (see ``operations.Modify``). Such a task is not done.
         """
         if self.copies is not None:
             self.save(task)
@@ -442,8 +427,13 @@ class State:
         before = queue.claimable_count(self.now_ms)
         queue.apply_settings(effective)
         if (count := queue.claimable_count(self.now_ms)) > before:
-            self._ready[queue.name] = count
+            self.claims_to_wake[queue.name] = count
         self.rate_limits.update_waiting(queue, self.now_ms)
+
+    def announce(self, queue: Queue) -> None:
+        """Wake as many waiting claims as a queue has claimable tasks."""
+        if count := queue.claimable_count(self.now_ms):
+            self.claims_to_wake[queue.name] = count
 
     def has_limits(self) -> bool:
         """Return whether a queue may have limits. A queue with old settings may have some that the new ones lack."""

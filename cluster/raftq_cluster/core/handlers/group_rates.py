@@ -7,9 +7,9 @@ A group without a token *rests*: its tasks cannot be claimed until the next toke
 to decide whether it rests, from its ``spent_us``, the settings and the log time. A group's *key* is "QUEUE GROUP"; the
 names contain no spaces.
 
-A group is settled when it uses a token (``spend``), when its rest is over (``settle_due``), and when its rate has
-changed (``settle_changed``). The last two can hit very many groups at once, so each log entry settles only some of
-them. The others are *late*: they rest, or do not rest, as before.
+A group is settled when it uses a token (``spend``), when its rest is over (``wake_due``), and when its rate has
+changed (``apply_changed_rates``). The last two can hit very many groups at once, so each log entry settles only some
+of them. The others are *late*: they rest, or do not rest, as before.
 """
 
 from collections.abc import Iterable, Sequence
@@ -85,18 +85,18 @@ def restore(state: State, late: Sequence[Late]) -> None:
 
 
 def mark_rate_changed(state: State, pattern: str) -> None:
-    """Note for ``settle_changed`` that the groups of the queues that match a pattern have another rate."""
+    """Note for ``apply_changed_rates`` that the groups of the queues that match a pattern have another rate."""
     prefix = pattern[:-1] if pattern.endswith("*") else group_key(pattern, "")
     changed = [key for key in state.rate_limits.groups() if key.startswith(prefix)]
     state.rate_limits.rate_changed |= dict.fromkeys(changed)
 
 
-def settle_changed(state: State, limit: int) -> Iterable[str]:
+def apply_changed_rates(state: State, limit: int) -> Iterable[str]:
     """Settle up to ``limit`` groups whose rate has changed, and return the names of their queues."""
     return _settle_some(state, list(islice(state.rate_limits.rate_changed, limit)))
 
 
-def settle_due(state: State, limit: int) -> Iterable[str]:
+def wake_due(state: State, limit: int) -> Iterable[str]:
     """Settle up to ``limit`` resting groups whose next token is due, and return the names of their queues."""
     return _settle_some(state, list(state.rate_limits.resting.take_due(state.now_ms, limit)))
 

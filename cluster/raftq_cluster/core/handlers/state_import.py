@@ -224,7 +224,7 @@ def discard(state: State) -> None:
     docs.copies = state.copies
     state.docs = docs
     state.value_bytes = 0
-    state.take_effects()  # drops the report of tasks that became ready in the old state
+    state.claims_to_wake = {}
 
 
 _STEPS: Final[dict[str, Callable[[State, str, int, Sequence[Record]], Outcome]]] = {
