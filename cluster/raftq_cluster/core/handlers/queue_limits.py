@@ -72,7 +72,7 @@ def tasks_max_refusal(state: State, operation: op.Modify) -> Refused | None:
             added[name] -= 1
     for name, count in added.items():
         queue = _existing_or_new_queue(state, name)
-        if count > 0 and not queue.has_room_for(count):
+        if count > 0 and not queue.allows_more_tasks(count):
             return store_full("tasks_max", queue.effective.tasks_max or 0, f" for the queue {name}")
     return None
 

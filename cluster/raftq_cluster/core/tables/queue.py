@@ -41,7 +41,9 @@ _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 
 @mypyc_attr(acyclic=True)
 class Task(Item):
-    """A task: the fields of :class:`TaskRow`, and the task's position in its queue (see :class:`Item` for ``pos``).
+    """A task: the fields of :class:`TaskRow`, and the task's position in its queue.
+
+    ``pos`` counts up from 0 for ready tasks, and down from ``WAITING`` (-2) for waiting ones.
 
     Some fields are in the objects ``traits`` and ``work``, which many tasks can share; see ``task_fields``.
 
@@ -148,6 +150,7 @@ class Queue(Owner):
 
     Only ``State`` and the snapshot loader move tasks. They use the methods below for the ready tasks, and ``Timers``
     for the waiting ones. To save calls, they write ``size``, ``serials``, ``held`` and ``claimed_once`` directly.
+    Before they add a task that has a group, they call ``use_groups``.
     """
 
     __slots__ = (
@@ -180,8 +183,9 @@ class Queue(Owner):
         "waiting",
     )
 
-    # Set by ``_apply_limits``: the effective settings, and copies of those that claims and inserts read.
+    # Set by ``apply_settings``: the effective settings, and copies of those that claims and inserts read.
     effective: SettingsRow
+    paused: bool
     lease_ms: int  # for claims that ask for no particular lease
     has_lease_bounds: bool
     is_limited: bool  # whether any of the five limits below is set; None means no limit
@@ -209,8 +213,8 @@ class Queue(Owner):
         self.order_changes = 0  # tells the ready lists that their sorting is out of date
         self.is_sorted = True  # False while some ready tasks may be unsorted; see ``sort_some``
 
-        # The tasks. The first task with a group turns ``ready`` into a ``GroupedReady``. From then on ``groups`` is the
-        # same object, for callers that need its additional methods.
+        # The tasks. ``use_groups`` turns ``ready`` into a ``GroupedReady``. From then on ``groups`` is the same object,
+        # for callers that need its additional methods.
         self.ready: ReadyTasks[Task] | GroupedReady[Task] = ReadyTasks(self)
         self.groups: GroupedReady[Task] | None = None
         self.waiting = WaitingTasks[Task]()
@@ -226,12 +230,11 @@ class Queue(Owner):
         # Integer ids, for TaskQ's protocol.
         self.made_by_taskq = made_by_taskq  # then the default order is fifo
         self.next_serial = 1
-        self.serials: dict[int, Task] = {}  # may lack tasks that were never claimed
+        # Serial -> task. A claim adds its task, because TaskQ's verbs accept only the serials of claimed tasks.
+        self.serials: dict[int, Task] = {}
 
-        # What limits claims.
-        self.paused = bool(effective.paused)
         self.spent_us = 0  # the rate's tokens up to this time are used; see ``rates``
-        self._apply_limits(effective)
+        self.apply_settings(effective)
 
     def use_groups(self) -> GroupedReady[Task]:
         """Return the ready tasks by group, and switch the queue to round robin among groups on the first call."""
@@ -265,7 +268,8 @@ class Queue(Owner):
     def sort_some(self, limit: int) -> int:
         """Sort up to ``limit`` ready tasks into the queue's order, and return how many were sorted."""
         count = self.ready.sort_some(limit)
-        # With groups, only the next group's tasks were sorted, so other groups may still have unsorted tasks.
+        # A call that finds nothing to sort proves that all is sorted. With groups it does not, because it looks only at
+        # the group whose turn it is. So such a queue keeps calling this for each claim, which is cheap.
         self.is_sorted = not count and self.groups is None
         return count
 
@@ -319,25 +323,38 @@ class Queue(Owner):
         return serial
 
     def apply_settings(self, effective: SettingsRow) -> None:
-        """Apply changed settings. After a change of order, later claims sort the ready tasks (see ``sort_some``)."""
-        order = effective.order or (FIFO if self.made_by_taskq else RANDOM)
+        """Store the queue's settings. After a change of order, later claims sort the ready tasks (``sort_some``)."""
+        self.effective = effective
         self.paused = bool(effective.paused)
-        self._apply_limits(effective)
+        self.has_lease_bounds = effective.has_bounds
+        self.running_max = effective.running_max
+        self.running_max_per_group = effective.running_max_per_group
+        self.tasks_max = effective.tasks_max
+        self.is_limited = effective.has_limits
+        if self.groups is not None:
+            self.groups.set_held_max(self.running_max_per_group or maxsize)
+        self.rate = None if effective.rate is None else parse_rate(effective.rate)
+        if self.rate is None:
+            self.spent_us = 0  # so a rate that is set later begins with all its tokens
+        rate = effective.rate_per_group
+        self.rate_per_group = None if rate is None else parse_rate(rate)
+        self.lease_ms = effective.clamp_lease_ms(0)
+        order = effective.order or (FIFO if self.made_by_taskq else RANDOM)
         if order != self.order:
             self.order = order
             self.order_changes += 1
             self.is_sorted = False
 
+    def allows_more_tasks(self, count: int) -> bool:
+        """Return whether ``count`` additional tasks stay within ``tasks_max``."""
+        return self.tasks_max is None or self.size + count <= self.tasks_max
+
     def room(self) -> int:
         """Return how many more tasks ``running_max`` allows to be held; can be negative after it was lowered."""
         return maxsize if self.running_max is None else self.running_max - self.held
 
-    def has_room_for(self, more: int) -> bool:
-        """Return whether ``more`` additional tasks stay within ``tasks_max``."""
-        return self.tasks_max is None or self.size + more <= self.tasks_max
-
     def group_room(self, group: str) -> int:
-        """Return how many more tasks of a group may be held."""
+        """Return how many more tasks of a group ``running_max_per_group`` allows to be held."""
         if self.running_max_per_group is None or not group:
             return maxsize
         return self.running_max_per_group if self.groups is None else self.groups.room(group)
@@ -357,23 +374,6 @@ class Queue(Owner):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return max(0, min(free, self.room(), self.tokens(now_ms))) if self.is_limited else free
-
-    def _apply_limits(self, effective: SettingsRow) -> None:
-        """Store the settings, and copy those on limits and leases into attributes of the queue."""
-        self.effective = effective
-        self.has_lease_bounds = effective.has_bounds
-        self.running_max = effective.running_max
-        self.running_max_per_group = effective.running_max_per_group
-        self.tasks_max = effective.tasks_max
-        self.is_limited = effective.has_limits
-        if self.groups is not None:
-            self.groups.set_held_max(self.running_max_per_group or maxsize)
-        self.rate = None if effective.rate is None else parse_rate(effective.rate)
-        if self.rate is None:
-            self.spent_us = 0
-        rate = effective.rate_per_group
-        self.rate_per_group = None if rate is None else parse_rate(rate)
-        self.lease_ms = effective.clamp_lease_ms(0)
 
     def clear(self) -> None:
         """Drop all references to tasks, without changing the tasks. The queue is unusable afterwards."""
@@ -418,9 +418,9 @@ class Queue(Owner):
             paused=self.paused,
             running_max=self.running_max,
             rate=self.effective.rate,
-            running_max_per_group=self.effective.running_max_per_group,
+            running_max_per_group=self.running_max_per_group,
             next_claim_at=self.rate.next_ms(self.spent_us) if self.rate and self.spent_us else None,
-            tasks_max=self.effective.tasks_max,
+            tasks_max=self.tasks_max,
             claims_max=self.effective.claims_max,
             rate_per_group=self.effective.rate_per_group,
         )
