@@ -36,7 +36,7 @@ def test_names_that_have_gone_leave_nothing_behind() -> None:
     for name, from_ms in moments.items():
         gc_index.remove(name, from_ms)
     assert len(gc_index) == 0
-    assert gc_index.tables() == []
+    assert gc_index.buckets() == []
     assert gc_index.due(99 * HOUR_MS, 3) == ([], 3)
     gc_index.add("n1", 0)
     assert gc_index.due(0, 0) == (["n1"], 0)

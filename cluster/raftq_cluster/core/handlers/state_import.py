@@ -204,7 +204,7 @@ def _abandon(state: State, _id: str, _number: int, _: Sequence[Record]) -> Outco
 def discard(state: State) -> None:
     """Replace the state's tables with empty ones. The following entries free the old tables in small steps."""
     old: list[MutableMapping[Any, Any]] = [state.queues, state.tasks]
-    old += [*state.gc_index.tables(), *state.keys.tables(), *state.docs.tables()]
+    old += [*state.gc_index.buckets(), *state.keys.tables(), *state.docs.tables()]
     state.freeing = chain(free_in_steps(old, state.save_queue), state.timers.free())
     state.queues = ByName()
     state.tasks = {}

@@ -304,7 +304,7 @@ class DocStore:
         """Return the large tables. If an import drops this store, later log entries empty them bit by bit."""
         spaces = self._namespaces.values()
         return [
-            *self.gc_index.tables(),
+            *self.gc_index.buckets(),
             *[table for space in spaces for table in (space.sets, space.docs)],
         ]
 

@@ -4,9 +4,18 @@ Names are in buckets of about 17 minutes, so adding and removing one takes the s
 order within a bucket can differ between nodes. That is safe, because only the leader reads the index, and
 then logs the names that it has found.
 
-One query must not block the node, so it examines only one *window* of ``SCANNED_MAX`` names, and the next query the
-next window. If each query began at the start, queues whose tasks are all held would hide the later ones.
-``handlers/queue_gc`` goes through the docs of the namespaces in windows too, with ``rotating_slice``.
+One query must not block the node, so it examines only one *window* of ``SCANNED_MAX`` names. The next query examines
+the next window, and after the last window a new *pass* begins. Queries cannot always begin at the start, because a
+queue whose tasks are all held stays in the index. Enough such queues would fill the first window and hide the others.
+
+A window of namespaces can have too many sets of docs for one query. So ``handlers/queue_gc`` divides those into windows
+too, and moves on to the next window of sets only with each pass. With two windows of each kind:
+
+    query                   0  1  2  3
+    window of namespaces    0  1  0  1
+    window of their sets    0  0  1  1
+
+If both moved on with each query, the second window of sets in the first window of namespaces would never be examined.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -16,7 +25,7 @@ from typing import Any, Final, TypeVar
 
 from raftq_cluster.core.tables.gc_names import MALFORMED
 
-SCANNED_MAX: Final = 10_000  # the items in a window (2 to 5 ms of work)
+SCANNED_MAX: Final = 10_000  # the items in a window (2 to 5 ms to examine them)
 _SHIFT: Final = 20  # a bucket covers 2**20 ms
 _Item = TypeVar("_Item")
 
@@ -62,11 +71,9 @@ class GcIndex:
             del self._numbers[bisect_left(self._numbers, number)]
 
     def due(self, now_ms: int, query_number: int) -> tuple[list[str], int]:
-        """Return ``(names, passes)``: the names in one window whose gc time has come, and the passes made so far.
+        """Return the names in one window whose gc time has come, and the number of complete passes before this query.
 
-        ``query_number`` counts the caller's queries, and selects the window. ``passes`` is how often earlier queries
-        have gone through all windows. A caller that divides the contents of these names into windows again selects with
-        ``passes``. With ``query_number`` on both levels of two windows each, the pairs 0/1 and 1/0 would never come up.
+        The caller increases ``query_number`` with each query.
         """
         numbers = self._numbers[: bisect_right(self._numbers, now_ms >> _SHIFT)]
         buckets = [self._buckets[number] for number in numbers]
@@ -77,13 +84,16 @@ class GcIndex:
         passes = query_number // _window_count(count)
         return names, passes
 
-    def tables(self) -> list[MutableMapping[str, Any]]:
+    def buckets(self) -> list[MutableMapping[str, Any]]:
         """Return the buckets, so that the caller can free them in steps when it discards this index."""
         return [*self._buckets.values()]
 
 
 def rotating_slice(items: Iterable[_Item], count: int, number: int) -> Iterator[_Item]:
-    """Divide ``count`` items into windows of ``SCANNED_MAX``, and return the window ``number``, wrapping around."""
+    """Divide ``count`` items into windows of ``SCANNED_MAX``, and return the window ``number``, wrapping around.
+
+    The items before that window are skipped one by one, which is much faster than examining them.
+    """
     start = (number % _window_count(count)) * SCANNED_MAX
     return islice(items, start, start + SCANNED_MAX)
 
