@@ -16,7 +16,7 @@ from typing import Annotated, Final, NamedTuple
 
 from raftq_cluster.core.field_types import Number
 
-# ``operations`` has the other kinds of operations and the other arrival modes, and leaves 4 free in each.
+# ``operations`` has the other kinds of operations and the other arrival modes, and uses the number 4 for neither.
 SETTLE: Final = 4  # the ``kind`` of ``Settle``
 # An arrival mode. In a change, the caller holds the task until the time ``ms``; a past time releases the task now.
 HOLD_UNTIL: Final = 4

@@ -31,7 +31,7 @@ CLAIMED: Final = "claimed"
 # An insert belongs to another shard; only nodes that know other shards refuse it.
 SHARD: Final = "shard"
 
-STORE_FULL: Final = "store_full"
+STORE_FULL: Final = "store_full"  # a ``Refused.code``
 
 
 class TaskRow(NamedTuple):
@@ -238,7 +238,7 @@ def store_full(limit_name: str, limit: int, advice: str = "") -> Refused:
 
 
 class NotDone(NamedTuple):
-    """The operation was not done, or it is not known whether it was. Only backends use it, never the state machine.
+    """The operation was not done, or it is not known whether it was. The state machine never returns it.
 
     ``code`` is ``unavailable`` (certainly not done) or ``outcome_unknown``.
     """

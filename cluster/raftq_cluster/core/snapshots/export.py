@@ -47,7 +47,7 @@ _NOT_EXPORTED: Final = (HEAD, IMPORT, GRACE, LATE, LOCKED_BY, END)
 # Kinds that are exported, but can differ after an import. The importing store merges ``FIRST_VERSIONS`` with its own,
 # and the rate tokens in ``SPENT`` depend on its clock.
 _NOT_HASHED: Final = (FIRST_VERSIONS, SPENT)
-# The other kinds, with the names under which they are counted.
+# Kinds that are counted, with the names of their counts.
 _COUNTED: Final = {
     SETTING: "settings",
     QUEUE: "queues",

@@ -102,7 +102,7 @@ class RecordLoader:
         task = self._create_task(record)
         task.queue.add_ready(task)
         # If the queue has used up its rate tokens, waiting claims must be woken at the next one. Only imports rely on
-        # this call, because ``core.restore`` repeats it for all queues. They have no ``UNSORTED`` records.
+        # this call, because ``core.restore`` repeats it for all queues. Imports have no ``UNSORTED`` records.
         if task.queue.spent_us:
             self._state.rate_limits.update_waiting(task.queue, self._state.now_ms)
 

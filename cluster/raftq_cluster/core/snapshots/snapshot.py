@@ -51,7 +51,7 @@ GRACE: Final = 17  # only while leases are extended because of an outage; see ``
 UNSORTED: Final = 12  # a ready task that is not yet sorted into its queue's new order
 LATE: Final = 14  # a queue or group whose next rate token is due, or a group whose rate has changed
 CHANGED_PATTERN: Final = 15  # a pattern whose new settings have not reached all its queues
-OLD_SETTINGS: Final = 13  # the settings that one of these queues has; they may be the new ones
+OLD_SETTINGS: Final = 13  # the settings in force for a queue that such a pattern matches
 
 # The field types of a SettingsRow. They are read from ``Configure``, because the compiled build drops the annotations
 # of SettingsRow.

@@ -72,7 +72,7 @@ class Lock(NamedTuple):
 class DocSet:
     """One set: its lock, and its docs by id.
 
-    ``token`` is the access token that last claimed the set, or "" if that token has no quota. While the set is empty,
+    ``token`` names the access token that last claimed the set, or is "" if that has no quota. While the set is empty,
     it counts against this token's quota of empty sets.
     """
 

@@ -1,7 +1,7 @@
 """Mask the parts of an error that vary from task to task, so that errors with the same cause become equal.
 
-Numbers, ids and mail addresses are replaced with "…". Codes such as ``status 404`` and servers such as
-``db1.example.org:5432`` are not masked, because they identify the cause.
+Numbers, ids and mail addresses are replaced with "…". Codes such as ``status 404`` and servers with a dot or
+scheme, such as ``db1.example.org:5432``, are not masked, because they identify the cause.
 """
 
 import re

@@ -3,7 +3,7 @@
 A *serial* is the integer id that a task has in TaskQ's protocol. Each queue counts its serials from 1.
 
 The queues that became empty most recently are *kept* exactly. To limit the memory, all others are *folded*: names are
-hashed to slots, and a slot has the highest serial of its queues. So a folded queue may skip some serials.
+hashed to slots, and a slot has the highest next serial of its queues. So a folded queue may skip some serials.
 """
 
 from collections import OrderedDict
@@ -18,7 +18,7 @@ FOLDS_PER_ENTRY_MAX: Final = 1_000  # half a millisecond of work
 class NumberedQueues:
     """A queue's name -> its next serial, and whether TaskQ's protocol created the queue.
 
-    That flag makes fifo the queue's default order. A folded queue loses it, and is then created like a new one.
+    That flag makes fifo the queue's default order. A folded queue loses the flag.
     """
 
     __slots__ = ("first_serials", "kept")

@@ -87,7 +87,7 @@ class RateLimits:
         )
 
     def advance(self, now_ms: int) -> Iterator[str]:
-        """Let time pass. Remove and return some of the waiting queues whose token is available."""
+        """Let time pass, and yield some waiting queues whose token is available. Iterating removes them."""
         # Forget the ``spent_us`` of those whose tokens have refilled. Above ``KEPT_MAX``, forget others too, which
         # gives them all their tokens early.
         for name in self._spent.take_due(now_ms, _STEPS_MAX, kept_max=KEPT_MAX):
