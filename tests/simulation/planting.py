@@ -180,9 +180,7 @@ def forget_keys_in_snapshots(patch: Any) -> None:
 
 
 def pass_over_keys(patch: Any) -> None:
-    patch(
-        repeated_requests, "run_once", lambda state, handler, operation: handler(state, operation)
-    )
+    patch(repeated_requests, "run_once", lambda state, run, operation: run(state, operation))
 
 
 def share_keys_between_tokens(patch: Any) -> None:

@@ -172,8 +172,8 @@ class Machine(State):
             self._run_segment(segments[position], position not in answered_elsewhere)
             for position in range(len(segments))
         ]
+        # ``outdated`` and ``lost_follower`` ignore this flag, because an import refuses the operations that fill them.
         is_importing = self.import_progress is not None
-        # Two steps ignore ``is_importing``, because an import refuses the operations that would give them work.
         if self.outdated:  # new settings have not reached all their queues
             queue_settings.update_outdated(self)
         if self.rate_limits.rate_changed and not is_importing:  # groups have a new rate

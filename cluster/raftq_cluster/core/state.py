@@ -7,6 +7,12 @@ Frequent paths avoid calls: they first test ``self.copies is not None``, and the
 
 ``task.work.claimant and task.version`` tests whether a task has a lease. The version matters, because for EntroQ,
 ``handlers/transaction`` records the inserting client as claimant. It does so only at version 0, which a claim raises.
+
+``claims_to_wake`` says how many waiting claims of each queue the node wakes after the entry. A task that becomes ready
+adds 1. A change that can free many tasks, such as the end of a pause, sets it to the number of all claimable tasks.
+
+An import must end with a state that equals its file. So while ``import_progress`` is set, tasks become ready, but
+whatever else time would change has to wait.
 """
 
 from collections.abc import Iterator
@@ -83,11 +89,9 @@ class State:
         self.outdated: dict[str, str] = {}
 
         # Tables that are independent of tasks, and that keep themselves consistent.
-        self.keys = IdempotencyTable()
-        self.docs = DocStore()
+        self.keys, self.docs = IdempotencyTable(), DocStore()
 
-        # Imports. ``handlers/state_import`` sets these fields. An import must end with a state that equals its file. So
-        # while it is in progress, tasks become ready, but whatever else time would change has to wait.
+        # Imports. ``handlers/state_import`` sets these fields.
         self.import_progress: ImportProgress | None = None  # None unless an import is in progress
         self.imported = ""  # id of the file whose import was finished last
         self.freeing: Iterator[None] | None = None  # frees discarded tables, one step per entry
@@ -96,19 +100,15 @@ class State:
         self.epoch = 0  # number of the last snapshot that was started
         self.copies: CopyOnWrite | None = None  # for the newest snapshot in progress
 
-        # The current entry; in no snapshot. ``begin`` sets these two.
+        # The current entry; in no snapshot. ``begin`` sets the first two fields.
         self.prng = Prng()
         self.sorts_left = 0  # what is left of ``SORTED_MAX``
-        # False while an operation runs whose outcome nobody on this node reads. Its handler may then omit the tasks.
-        self.needs_rows = True
+        self.needs_rows = True  # if False, nobody here reads the outcome, so it may omit the tasks
 
         # The effects of the current entry; in no snapshot. At its end, ``Machine`` takes and resets these three.
         self.events: list[Raw] = []
         self.wants_digest = False  # whether the entry contains a ``Verify``
-        # Queue -> how many waiting claims to wake. A task that becomes ready adds 1. An event that can free many tasks,
-        # such as the end of a pause, sets the number of all claimable ones. Too many do no harm, but with too few, a
-        # claim goes on waiting beside a ready task.
-        self.claims_to_wake: dict[str, int] = {}
+        self.claims_to_wake: dict[str, int] = {}  # by queue; see the top of the module
         # ``hash_chain`` takes and resets this list. It has a number for each changed task (its ``seq``) or set of docs.
         # ``insert`` and ``delete`` add none, because the hash includes the number of tasks.
         self.touched: list[int] = []

@@ -10,7 +10,7 @@ one line for each number of held (claimed) tasks. An example with three groups a
     2 held:  c (turn 4)
 
 A claim compares only the first groups of the lines that are below the limit. So it takes a task of a, which then gets
-turn 10 (``take``) and moves to the line "1 held" (``add_held``). With a limit of 3, the claim would have taken a task of c.
+turn 10 (``take``) and moves to the line "1 held" (``add_held``). With a limit of 3, it would have taken a task of c.
 Each step takes about the same time for any number of groups and tasks. A new limit moves no group; it only changes
 which lines are compared.
 
