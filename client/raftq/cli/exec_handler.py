@@ -169,12 +169,21 @@ async def _terminate(process: asyncio.subprocess.Process) -> None:
         async with asyncio.timeout(_GRACE_S):
             await process.wait()
             # Children can outlive the shell.
-            while was_running and _signal_group(process, 0):  # noqa: ASYNC110 - no event reports their end
+            while was_running and _has_survivors(process):  # noqa: ASYNC110 - no event reports their end
                 await asyncio.sleep(_POLL_S)
     except TimeoutError:
         _signal_group(process, signal.SIGKILL)
         await process.wait()
     orphan_guard.release(process.pid)
+
+
+def _has_survivors(process: asyncio.subprocess.Process) -> bool:
+    """Return whether a process of the command is left. Call it only after the shell has been waited for."""
+    # As process 1 of a container, the worker inherits the shell's children. Reap them, or their zombies would count.
+    with suppress(ChildProcessError):
+        while os.waitpid(-process.pid, os.WNOHANG)[0]:
+            pass
+    return _signal_group(process, 0)
 
 
 async def _collect_stderr(copying: "asyncio.Task[bytes]") -> bytes:
