@@ -1,6 +1,7 @@
 """``raftq token new``: create a token, and print its entry for the nodes' tokens file."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -91,13 +92,23 @@ def _append(path: Path, entry: str) -> None:
         with open(
             temporary, "x", opener=lambda name, flags: os.open(name, flags, _PRIVATE_MODE)
         ) as file:
-            if path.exists():  # keep owner and mode, so that the node can still read the file
-                old = path.stat()
-                os.fchown(file.fileno(), old.st_uid, old.st_gid)
-                os.fchmod(file.fileno(), old.st_mode & 0o777)
+            if path.exists():
+                _copy_permissions(path, file.fileno())
             file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
             file.flush()
             os.fsync(file.fileno())
         temporary.replace(path)
     except (OSError, UnicodeDecodeError) as error:
         raise click.ClickException(f"{path}: {getattr(error, 'strerror', error)}") from None
+
+
+def _copy_permissions(path: Path, fd: int) -> None:
+    """Give the new file ``fd`` the owner, group and mode of ``path``, so that the node can still read it."""
+    old = path.stat()
+    try:
+        os.fchown(fd, old.st_uid, old.st_gid)
+    except PermissionError:  # only root may give a file away
+        with suppress(PermissionError):
+            os.fchown(fd, -1, old.st_gid)
+        click.echo(f"{path} gets another owner or group: check that the node can read it", err=True)
+    os.fchmod(fd, old.st_mode & 0o777)
