@@ -2,12 +2,14 @@
 
 import os
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from structlog.testing import capture_logs
 from tests.support.raftq_command import invoke
 from tests.support.recording_client import RecordingClient
 
+from raftq.cli.verbs.token import _append
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.core import rights
 
@@ -131,3 +133,12 @@ def test_a_user_who_may_not_keep_the_owner_gets_a_token_and_a_warning(
     assert TokenStore(file).identify(ran.out.strip())[1].name == "a"
     assert groups == [file.stat().st_gid] * is_in_group
     assert file.stat().st_mode & 0o777 == 0o664
+
+
+@pytest.mark.slow
+def test_commands_that_run_at_the_same_time_lose_no_entry(tmp_path):
+    file = tmp_path / "tokens.toml"
+    entries = [f"entry-{number}" for number in range(16)]
+    with ThreadPoolExecutor(8) as threads:
+        list(threads.map(_append, [file] * len(entries), entries))
+    assert sorted(file.read_text().split()) == sorted(entries)

@@ -1,7 +1,9 @@
 """``raftq token new``: create a token, and print its entry for the nodes' tokens file."""
 
+import fcntl
 import os
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -86,20 +88,33 @@ def _append(path: Path, entry: str) -> None:
     """Add an entry by replacing the file atomically, so that a node never reads a partial file."""
     try:
         path = path.resolve()  # replace the target of a symbolic link, and not the link
-        before = path.read_text() if path.exists() else ""
-        temporary = path.with_name(f".{path.name}.new")
-        temporary.unlink(missing_ok=True)
-        with open(
-            temporary, "x", opener=lambda name, flags: os.open(name, flags, _PRIVATE_MODE)
-        ) as file:
-            if path.exists():
-                _copy_permissions(path, file.fileno())
-            file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
+        with _locked(path.parent):
+            before = path.read_text() if path.exists() else ""
+            temporary = path.with_name(f".{path.name}.new")
+            temporary.unlink(missing_ok=True)
+            with open(
+                temporary, "x", opener=lambda name, flags: os.open(name, flags, _PRIVATE_MODE)
+            ) as file:
+                if path.exists():
+                    _copy_permissions(path, file.fileno())
+                file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(path)
     except (OSError, UnicodeDecodeError) as error:
         raise click.ClickException(f"{path}: {getattr(error, 'strerror', error)}") from None
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Make other runs of this command wait. The lock is on the folder, because the file is replaced."""
+    fd = os.open(folder, os.O_RDONLY)
+    try:
+        with suppress(OSError):  # some file systems have no locks
+            fcntl.flock(fd, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(fd)
 
 
 def _copy_permissions(path: Path, fd: int) -> None:
