@@ -5,7 +5,7 @@ import pytest
 from tests.support.raftq_command import cluster, invoke
 from tests.support.recording_client import RecordingClient
 
-from raftq.errors import ConnectionLost
+from raftq.errors import ConnectionLost, TooBusy
 
 
 def in_turn(*members_applied):
@@ -74,3 +74,9 @@ def test_a_learner_that_is_behind_does_not_keep_a_voter_from_stopping():
     ]
     ran = invoke(RecordingClient(cluster=told), "cluster", "wait", "--for", "0s", "--without", "n1")
     assert (ran.code, ran.err) == (0, "the other nodes can go on without n1\n")
+
+
+def test_a_node_that_answers_with_an_error_has_not_stopped():
+    client = RecordingClient(cluster=TooBusy("too many connections"))
+    ran = invoke(client, "cluster", "wait", "--for", "0s", "--without", "n1")
+    assert (ran.code, ran.err) == (5, "too many connections\n")

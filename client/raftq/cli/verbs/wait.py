@@ -57,7 +57,7 @@ def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
     that NODE has stopped, and succeeds. It also succeeds at once if NODE is a learner or no member,
     or if there are only one or two voters, because waiting would not help.
     """
-    from raftq.errors import RaftqError
+    from raftq.errors import ConnectionLost, RaftqError
 
     began_s = time.monotonic()
     target_index = 0
@@ -68,7 +68,7 @@ def wait(invocation: Invocation, timeout_s: float, leaving: str) -> int:
             except RaftqError as error:
                 if not error.retryable:
                     raise
-                if leaving:
+                if leaving and isinstance(error, ConnectionLost):
                     invocation.say(f"assuming that {leaving} has stopped: {error}")
                     return OK
                 missing = [str(error)]
