@@ -143,6 +143,8 @@ def test_certificates_are_good_for_the_days_that_are_asked_for(tmp_path):
         (("n 1",), "is not a valid name"),
         (("../n1",), "is not a valid name"),
         (("n1=a b",), "neither a host name"),
+        (("n1=10.0.0.1:7000",), "neither a host name"),
+        (("n1=[fe80::1],::ffff:10.0.0.1,2001:db8:0:0:0:0:0:1",), ""),
         (("n1=",), ""),
         (("n1", "n1"), "named twice"),
         (("client",), "named twice"),

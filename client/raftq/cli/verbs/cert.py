@@ -17,7 +17,8 @@ _VERBS: Final = {
     "Verbs": {"dev": Entry("cert:dev", "Make a private authority and certificates of nodes")}
 }
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # the format of a node id
-_HOST: Final = re.compile(r"[A-Za-z0-9*._:-]{1,253}")
+# A name or an IPv4 address; or an IPv6 address, which has at least two colons. HOST:PORT is neither.
+_HOST: Final = re.compile(r"[A-Za-z0-9*._-]{1,253}|([0-9A-Fa-f]*:){2,}[0-9A-Fa-f.]*")
 
 
 class _Node(NamedTuple):
