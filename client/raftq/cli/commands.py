@@ -270,7 +270,7 @@ class LazyGroup(click.Group):
         name = args[0]
         if name in self.entries or name.startswith("-") or ctx.resilient_parsing:
             return super().resolve_command(ctx, args)
-        wanted = _SYNONYMS.get(name, name)
+        wanted = _SYNONYMS[name] if _SYNONYMS.get(name) in self.entries else name
         matches = get_close_matches(wanted, self.entries, n=1)
         hint = f" Did you mean {matches[0]}?" if matches else ""
         raise click.UsageError(f"There is no command {name}.{hint}", ctx)

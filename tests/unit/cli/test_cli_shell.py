@@ -112,6 +112,7 @@ def test_an_unknown_verb_suggests_the_nearest():
         (("status",), "cluster"),
         (("schedules", "delete"), "rm"),
         (("worker", "shop"), "work"),
+        (("cluster", "stats"), "status"),
     ],
 )
 def test_the_name_of_a_verb_in_other_programs_is_understood(words, verb):
