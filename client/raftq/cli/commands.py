@@ -202,8 +202,8 @@ class BranchingVerb(Verb):
     ) -> click.Context:
         """Parse the arguments for the subcommand that they name, or for this verb if they name none."""
         index = 0
-        while index < len(args) and args[index] in self.leading_options:
-            index += 2  # the option and its value
+        while index < len(args) and args[index].partition("=")[0] in self.leading_options:
+            index += 1 if "=" in args[index] else 2  # the option and its value
         # `raftq jobs` accepts the commands of PerfectQueue, another queue, which spells them like force_finish.
         name = args[index].replace("_", "-") if index < len(args) else ""
         if name not in self.entries:

@@ -99,6 +99,7 @@ def test_the_settings_of_workers_are_options_of_raftq_work():
     [
         (["list", "-e", "production"], "KeyError: 'production'"),
         (["list", "-c", "none.yml"], "none.yml: FileNotFoundError"),
+        (["--config=none.yml", "list"], "none.yml: FileNotFoundError"),
         (["submit", "k1"], "raftq jobs submit: Missing argument 'TYPE'"),
         (["submit", "k1", "mail", "7"], "DATA is a JSON object"),
     ],
