@@ -83,6 +83,7 @@ def test_namespaces_are_counted():
     client = RecordingClient(namespaces=[counts])
     ran = invoke(client, "doc", "namespaces", "--prefix", "/n")
     assert json.loads(ran.out) == {"name": "/ns", "docs": 2, "claimed": 1, "sets": 1}
+    assert client.asked("namespaces")[0]["limit"] == 100_000
 
 
 def test_a_document_of_parts_about_docs_is_applied_as_it_stands(tmp_path):

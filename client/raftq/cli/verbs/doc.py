@@ -175,7 +175,7 @@ def namespaces(invocation: Invocation, prefix: tuple[str, ...]) -> None:
     from raftq.cli.columns import NAMESPACES
 
     with invocation.client() as client:
-        counts = client.namespaces(prefix=prefix)
+        counts = client.namespaces(prefix=prefix, limit=100_000)  # the most that a node lists
         invocation.printer.rows(NAMESPACES, counts)
 
 
