@@ -110,10 +110,10 @@ def explain(error: "RaftqError") -> Iterator[str]:
 
 def _describe_failed_part(part: "FailedPart") -> str:
     reasons = {
-        "exists": "a task with this id exists",
+        "exists": "this id is in use",
         "missing": "it does not exist",
         "version": f"it has changed and has version {part.version} now",
         "shard": "it belongs to another shard, so insert it by itself",
         "claimed": f"{part.claimant} has claimed it",
     }
-    return f"{part.part} {part.id}: {reasons.get(part.reason, part.reason)}"
+    return f"{part.part} {part.id or part.key or ''}: {reasons.get(part.reason, part.reason)}"

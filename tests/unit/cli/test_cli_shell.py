@@ -283,3 +283,14 @@ def test_a_foreign_error_with_a_code_is_not_taken_for_one_of_the_cluster():
     client = RecordingClient(cluster=ForeignError("gone"))
     assert invoke(client, "check")[:2] == (3, "UNKNOWN: gone\n")
     assert invoke(client, "cluster").err.startswith("raftq: ForeignError: gone\n")
+
+
+def test_a_conflict_about_docs_names_the_doc_or_the_key_of_the_set():
+    failed = [
+        FailedPart(part="doc_insert", index=0, id="d", reason="exists", namespace="/ns"),
+        FailedPart(part="doc_claim", index=0, id="", reason="claimed", claimant="bob", key="ada"),
+    ]
+    error = errors.DependencyError("a part does not hold", failed=failed)
+    ran = invoke(RecordingClient(modify=error), "doc", "put", "/ns", "ada", "1")
+    assert "doc_insert d: this id is in use" in ran.err
+    assert "doc_claim ada: bob has claimed it" in ran.err
