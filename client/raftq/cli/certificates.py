@@ -48,7 +48,7 @@ class Authority:
 
     Args:
         folder: created if it does not exist.
-        now: the time from which new certificates are valid.
+        now: the current time.
 
     Raises:
         AuthorityError: the existing authority cannot be used.

@@ -133,7 +133,7 @@ def job_counts_document(counts: "JobCounts") -> Document:
 
 
 def queue_document(queue: "Queue") -> Document:
-    """Describe the counts and settings of a queue."""
+    """Describe the counts of a queue, its order, and whether it is paused."""
     return _fields(queue, _QUEUE_FIELDS)
 
 

@@ -64,7 +64,7 @@ _ADVICE: Final[dict[str, Advice]] = {
     "import_refused": Advice(CONFLICT, "see docs/backup.md"),
     "events_gone": Advice(NOTHING, "follow the events from now on: leave --since out"),
     "dependency": Advice(CONFLICT, "look at the task: raftq get ID"),
-    # Also the answer to a repeat of `raftq fail` that was done, because the repeat names the task's new version.
+    # A repeat of `raftq fail` that was done gets this too: it reads the task's new version, so it is another request.
     "idempotency_key_reused": Advice(
         CONFLICT,
         "see whether your change is done already; if not, choose another --idempotency-key",

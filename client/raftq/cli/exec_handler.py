@@ -120,7 +120,7 @@ class _StderrPipe:
             tail = b""
             try:
                 while chunk := await reader.read(_CHUNK_BYTES):
-                    with suppress(OSError):  # our own stderr may be closed
+                    with suppress(OSError):  # the reader of our stderr may have gone
                         sys.stderr.buffer.write(chunk)
                         sys.stderr.flush()
                     tail = (tail + chunk)[-ERR_BYTES_MAX:]

@@ -63,7 +63,7 @@ def served_functions(client: "Client") -> set[str]:
 
 
 def functions_under(client: "Client", path: str) -> list[str]:
-    """Return the queues of an app's functions, or of one function. The leading slash is optional; "" means all."""
+    """Return the queues of an app's functions, or of one function. "shop" also finds /shop; "" means all."""
     from raftq.jobs.counts import count_jobs
 
     spellings = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []  # shop and /shop

@@ -30,10 +30,11 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
     apps = load_apps(modules)
     with client_for_apps(apps, invocation) as client:
         for app in apps:
-            # As in a worker, an app that names no nodes sends its requests here.
+            # As in a worker, an app that names no nodes uses this client.
             app.adopt_client(client)
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
-        # Ask the cluster, because it may have jobs of functions that the new code lacks.
+        # Ask the cluster, because it may have jobs of functions that the new code lacks. A nested app, such
+        # as /shop/admin, counts as a part of /shop, so ``modules`` must include it.
         queues = {queue for app in apps for queue in functions_under(client, app.path)}
         return [_replay_queue(client, queue, functions.get(queue)) for queue in sorted(queues)]
 

@@ -112,7 +112,8 @@ def _state_fields(task: "Task", reason: "Reason", now_ms: int) -> Iterator[tuple
     yield "state", f"{state}: {printable(reason.text)}" if is_blocked_or_ready else state
     if reason.do:
         yield "next", printable(reason.do)
-    if task.expires_ms and not (task.claims or task.after):  # claimed or blocked: no deadline
+    # A task that is blocked, or was ever claimed, has no deadline.
+    if task.expires_ms and not (task.claims or task.after):
         yield "expires", local_clock(task.at + task.expires_ms)
     if not is_blocked_or_ready:
         label = "until" if _has_claimant(task) else "due"

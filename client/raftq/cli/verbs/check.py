@@ -193,7 +193,7 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
         stats = client.queues(exact=list(queues), limit=_QUEUES_MAX)
         cluster_ms = client.time()
     except RaftqError as error:
-        # A finding, such as a hanging disk of this one node, may explain the error. Then its severity counts.
+        # A finding, such as a hanging disk of this one node, may explain the error. The error is then only a warning.
         return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
     findings += _check_time(cluster_ms)
     # Failed tasks stay until a person handles them, so error queues count only if --queue names them.

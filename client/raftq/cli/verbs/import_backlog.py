@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 @click.option(
     "--results",
     metavar="REDIS_URL",
-    help="The old result_backend, if it is not the same database as the broker.",
+    help="The old result_backend, unless it is the Redis database of the broker.",
 )
 @click.option(
     "--management",

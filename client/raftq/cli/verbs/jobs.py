@@ -80,7 +80,7 @@ def command(
     """Show how many jobs of each function are in each state, or list the jobs in one state.
 
     PATH is the path of an app or of a function. For the counts, the beginning of any queue's name
-    will do. A function without jobs is shown while a worker runs it.
+    will do. A function without jobs is shown while a worker serves its queue.
     """
     if err and not (state or text):
         state = "failed"

@@ -17,8 +17,8 @@ from raftq.cli.invocation import Invocation, claimant_option, connection_options
 def command(invocation: Invocation, queue: str, to: str) -> int:
     """Move all tasks of QUEUE to the queue TO, except claimed ones.
 
-    Each task keeps its id, value, priority and due time, but loses its last error. So you can
-    move the jobs of a function that has a new name.
+    Each task keeps its id, value, priority and due time, but loses its last error. Use it,
+    for example, to move the jobs of a function that has a new name.
     """
     from raftq.cli.close_names import warn_if_unknown_queue
     from raftq.cli.reports import report_count

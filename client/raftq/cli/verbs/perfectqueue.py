@@ -120,7 +120,7 @@ def submit(
     user: str,
     time: int | None,
 ) -> None:
-    """Enqueue a job with the id KEY, unless there is one.
+    """Enqueue a job with the id KEY. The command fails if that id is in use.
 
     TYPE is /APP/FUNCTION, or a function of the table in the configuration file. DATA is a JSON
     object with its arguments.
@@ -173,7 +173,7 @@ def run(invocation: Invocation, config: dict[str, Any], module: str) -> None:
 @_config_options
 def init(config: dict[str, Any]) -> None:
     """Do nothing, because raftq needs no tables. It exists so that PerfectQueue's setup scripts keep working."""
-    del config  # accepted as in PerfectQueue, but an id is unique in the whole cluster
+    del config  # accepted as in PerfectQueue
 
 
 def worker_args(config: Mapping[str, Any], module: str) -> list[str]:

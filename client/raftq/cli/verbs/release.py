@@ -1,4 +1,4 @@
-"""``raftq release``: release claimed tasks, so that others can claim them."""
+"""``raftq release``: release claimed or delayed tasks, so that others can claim them."""
 
 import click
 

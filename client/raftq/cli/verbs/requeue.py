@@ -54,9 +54,9 @@ def command(
 ) -> int:
     """Move failed tasks back to the queues in which they failed, and run them again.
 
-    Their failure counts are reset to 0. Claimed tasks are skipped, except with --step. QUEUE is an
-    error queue, or the path of an app or function. With a path, jobs that are waiting for a retry
-    also run at once.
+    Their failure counts are reset to 0. Without --step, ids are requeued all or none. QUEUE is an
+    error queue, or the path of an app or function; its claimed tasks are skipped. With a path, jobs
+    that are waiting for a retry also run at once.
     """
     from raftq.cli.reports import report_count
 
