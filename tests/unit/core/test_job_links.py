@@ -164,6 +164,15 @@ def test_an_unblocked_task_that_only_shows_its_inserter_is_not_held(table: Table
     assert (table.stats("/b").claimed, table.stats("/b").delayed) == (0, 1)
 
 
+def test_a_late_nack_does_not_release_a_blocked_task(table: Table) -> None:
+    table.insert("/a", "parent")
+    table.enq("/b")
+    held = table.claim_one("/b")
+    table.transact(changes=[op.Change(held.id, held.version)], links=[(0, ("parent",))])
+    assert table.refusal(settle(dialect.NACK, "/b", held.serial)).code == "task_not_found"
+    assert restore(table.machine.snapshot()).tasks[held.id].at == BLOCKED_FROM_MS
+
+
 def test_a_change_with_links_fails_if_its_task_is_missing(table: Table) -> None:
     operation = transact(changes=[op.Change("gone", 0)], links=[(0, ("a",))])
     assert table.refusal(operation).code == "dependency"

@@ -3,6 +3,7 @@
 Each limit on the work of one entry is one step here, so that there is nearly always something left.
 """
 
+from collections.abc import Callable, Sequence
 from itertools import islice
 from random import Random
 from typing import Any
@@ -10,10 +11,11 @@ from typing import Any
 import pytest
 from tests.support.doc_table import NS, doc, transact
 from tests.support.moves import cut
-from tests.support.task_table import TaskTable, claim, modify
+from tests.support.task_table import TaskTable, claim, modify, settle
 
 from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
+from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import state
 from raftq_cluster.core.handlers import queue_settings
@@ -22,7 +24,11 @@ from raftq_cluster.core.outcomes import Imported
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.tables import docs, idempotency, rate_tokens
+from raftq_cluster.core.tables.queue import Task
 
+Maker = Callable[[Random, TaskTable, int], op.Operation]
+
+ARRIVALS = [op.KEEP, op.AT, op.DELAY, op.LEASE, dialect.HOLD_UNTIL]
 QUEUES = ["/a1", "/a2", "/b", "/b/gc=0", "/a1/err"]
 PATTERNS = ["*", "/a*", "/a1", "/b*"]
 SETTINGS: dict[str, list[Any]] = {
@@ -99,10 +105,18 @@ def test_queues_that_get_tokens_together_hear_of_them_one_by_one_on_all_nodes() 
     assert copy.apply(*entry) == table.machine.apply(*entry)
 
 
-def _compare(random: Random, table: TaskTable, copy: TaskTable, steps: int) -> None:
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
+def test_so_does_one_whose_tasks_are_blocked_and_then_changed_in_every_way(seed: int) -> None:
+    _compare(Random(seed), TaskTable(seed), TaskTable(seed), steps=70, makers=ON_BLOCKED_TASKS)
+
+
+def _compare(
+    random: Random, table: TaskTable, copy: TaskTable, steps: int, makers: Sequence[Maker] = ()
+) -> None:
     """Do the same in two tables, of which one is replaced by what a snapshot of the other gives, now and then."""
     for step in range(100, 100 + steps):
-        operations = random.choices(OPERATIONS, k=2)
+        operations = random.choices(makers or OPERATIONS, k=2)
         entry = [make(random, table, step * 2 + n) for n, make in enumerate(operations)]
         passed_ms = random.choice([0, 0, 10, 700])
         for one in (table, copy):
@@ -200,4 +214,38 @@ def _configure(random: Random, _table: TaskTable, _step: int) -> op.Operation:
     return op.Configure(op.CONFIGURE, "", b"", random.choice(PATTERNS), **fields)
 
 
-OPERATIONS = [_insert, _insert, _claim, _claim, _claim, _end, _collect, _configure]
+def _insert_few(random: Random, _table: TaskTable, _step: int) -> op.Operation:
+    """Insert a task with a serial. There are few ids, so they are used again."""
+    queue, arrival = random.choice(QUEUES), random.choice(ARRIVALS)
+    insert = op.Insert(queue, random.choice("abcdefgh"), arrival, serial=True)
+    return transact(inserts=[insert], links=[(0, tuple(random.sample("abcdefgh", 1)))])
+
+
+def _block(random: Random, table: TaskTable, _step: int) -> op.Operation:
+    tasks = table.machine.tasks
+    ids = random.sample(sorted(tasks), min(2, len(tasks)))
+    changes = [op.Change(id_, tasks[id_].version) for id_ in ids]
+    links = [(position, tuple(random.sample("abcdefgh", 3))) for position in range(len(ids))]
+    return transact(changes=changes, links=links, resets=ids[: random.choice([0, 0, 0, 1])])
+
+
+def _disturb(random: Random, table: TaskTable, _step: int) -> op.Operation:
+    """Return an operation that can set the time of a task, of a blocked one if there is any."""
+    tasks: list[Task] = [table.machine.tasks[id_] for id_ in sorted(table.machine.tasks)]
+    if not tasks:
+        return op.Tick()
+    task = random.choice([task for task in tasks if task.traits.after] or tasks)
+    queue, ms = random.choice([None, *QUEUES]), random.choice([0, 500, task.at])
+    change = op.Change(task.id, task.version, queue, random.choice(ARRIVALS), ms)
+    target = op.Target(task.id, task.version)
+    operations: list[op.Operation] = [
+        modify(changes=[change]),
+        op.Renew(op.RENEW, "", b"", task.work.claimant, (target,), 500),
+        settle(dialect.TOUCH, task.queue.name, task.serial),
+        settle(dialect.NACK, task.queue.name, task.serial),
+    ]
+    return random.choice(operations)
+
+
+OPERATIONS: list[Maker] = [_insert, _insert, _claim, _claim, _claim, _end, _collect, _configure]
+ON_BLOCKED_TASKS: list[Maker] = [_insert_few, _claim, _block, _disturb] * 4 + [_end, _configure]

@@ -31,7 +31,8 @@ def settle(state: State, operation: dialect.Settle) -> Outcome:
             return _NO_SUCH_TASK
         return Settled(leases.extend(state, task, task.work.claimant, queue.lease_ms))
     if action == dialect.NACK:
-        return Settled(_release(state, task, delay_ms))
+        # A change may have blocked the task since its claim. A release would let it run before its links are gone.
+        return _NO_SUCH_TASK if task.traits.after else Settled(_release(state, task, delay_ms))
     return Refused("invalid", "unknown way to settle a task")
 
 
