@@ -173,6 +173,14 @@ def test_a_late_nack_does_not_release_a_blocked_task(table: Table) -> None:
     assert restore(table.machine.snapshot()).tasks[held.id].at == BLOCKED_FROM_MS
 
 
+def test_links_out_of_order_are_refused(table: Table) -> None:
+    inserts = [op.Insert("/b", "one"), op.Insert("/b", "two")]
+    operation = transact(inserts=inserts, links=[(1, ("a",)), (0, ("a",))])
+    assert table.refusal(operation).code == "invalid"
+    table.machine.rules = 2
+    assert len(table.do(operation).inserted) == 2
+
+
 def test_a_change_with_links_fails_if_its_task_is_missing(table: Table) -> None:
     operation = transact(changes=[op.Change("gone", 0)], links=[(0, ("a",))])
     assert table.refusal(operation).code == "dependency"

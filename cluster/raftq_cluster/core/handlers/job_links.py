@@ -37,7 +37,8 @@ _BAD_POSITION_OF_INSERT: Final = Refused(
     "invalid", "links begin at a task that is not inserted, or twice at one that is"
 )
 _BAD_POSITION: Final = Refused(
-    "invalid", "each item of links must have the position of a different insert or change"
+    "invalid",
+    "the items of links must have the positions of inserts or changes, in ascending order",
 )
 _TOO_MANY: Final = Refused(
     "too_large",
@@ -60,12 +61,16 @@ def refusal(
 
     ``hidden`` has the ids of tasks that the caller may not read. Only version 1 of the rules refuses links to them.
     """
-    positions = {position for position, _ in links}
-    changes_can_link = state.rules >= 3  # before, only inserted tasks could get links
+    if not links:
+        return None
+    positions = [position for position, _ in links]
     _, _, _, _, inserts, changes, _, _ = modify
-    count = len(inserts) + (len(changes) if changes_can_link else 0)
-    if len(positions) < len(links) or max(positions, default=-1) >= count:
-        return _BAD_POSITION if changes_can_link else _BAD_POSITION_OF_INSERT
+    last = max(positions)
+    if state.rules < 3:  # only inserts could have links, in any order
+        if len(set(positions)) < len(positions) or last >= len(inserts):
+            return _BAD_POSITION_OF_INSERT
+    elif positions != sorted(set(positions)) or last >= len(inserts) + len(changes):
+        return _BAD_POSITION
     if changes and _total_renumbering_cost(state, len(inserts), changes, links) > RENUMBERED_MAX:
         return _TOO_MANY
     if state.rules < 2 and any(awaited in hidden for _, ids in links for awaited in ids):
