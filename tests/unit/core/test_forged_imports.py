@@ -15,9 +15,10 @@ from tests.unit.core.test_state_import import full
 from raftq_cluster.codec.checks import check_export
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.handlers import state_import
-from raftq_cluster.core.outcomes import Imported, Refused
+from raftq_cluster.core.outcomes import Imported, Refused, TaskRow
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.snapshots.snapshot import DOC_SET, QUEUE
+from raftq_cluster.core.snapshots.snapshot import DOC_SET, QUEUE, READY, WAITING
+from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 
 Q: Any = (QUEUE, "/a", 1, False)
 IDS = tuple(f"t{number}" for number in range(10))
@@ -84,6 +85,17 @@ def test_a_made_up_file_is_refused_or_lived_with(first: int) -> None:
             continue
         assert outcomes[-1] == Imported(2)
         live(table, random)
+
+
+@pytest.mark.parametrize(("kind", "claimant"), [(READY, ""), (WAITING, "w1")])
+def test_a_blocked_task_that_is_ready_or_held_is_refused(kind: int, claimant: str) -> None:
+    row = TaskRow("t", 1, "/a", BLOCKED_FROM_MS, b"", 0, claimant, 1, 0, 0, "", 1, 1, 0, after="u")
+    records: Any = [Q, (kind, 1, row.stored())]
+    state, table = Cut([], "0" * 32), DocTable()
+    state.seq, state.cut = 1, [records]
+    outcomes = [table.do(step) for step in state.steps()]
+    assert "waits for others and has a time" in outcomes[1].detail
+    assert not table.machine.tasks
 
 
 def live(table: DocTable, random: Random) -> None:

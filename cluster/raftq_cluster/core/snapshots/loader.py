@@ -123,6 +123,11 @@ class RecordLoader:
         state, queue = self._state, self._queue
         if row.queue != self._queue_name or row.id in state.tasks:
             raise MachineError(f"task {row.id!a} stands where it cannot")
+        if row.after and state.rules >= 3:
+            # A claim or a renewal would give the task a time, and then no snapshot could be loaded.
+            has_lease = row.claimant and row.version
+            if record[0] != snapshot.WAITING or has_lease:
+                raise MachineError(f"task {row.id!a} waits for others and has a time")
         if queue is None:
             self._queue = queue = state.queue_for(
                 row.queue, effective=self.old_settings.get(row.queue)
