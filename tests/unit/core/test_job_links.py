@@ -10,7 +10,7 @@ from tests.support.task_table import START_MS, claim, modify, settle, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.job_links import RENUMBERED_MAX
+from raftq_cluster.core.handlers.renumbering import COST_MAX
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.queries import DryRun
@@ -125,7 +125,7 @@ def test_a_task_for_which_very_many_wait_cannot_wait_itself(table: Table) -> Non
     table.insert("/a", "other")
     parent = table.insert("/a", "parent")
     operation = transact(changes=[op.Change("parent", parent.version)], links=[(0, ("other",))])
-    for number in range(RENUMBERED_MAX // 2 + 1):
+    for number in range(COST_MAX // 2 + 1):
         table.insert_after(f"child{number}", "parent")
     for number in range(2):
         assert table.refusal(operation).code == "too_large"
@@ -142,7 +142,7 @@ def test_a_task_that_ends_and_begins_to_wait_at_once_lets_its_followers_go(table
     assert table.claim_one("/b").id == "child"
 
 
-@pytest.mark.parametrize("children", [RENUMBERED_MAX // 2 - 1, RENUMBERED_MAX // 2 + 1])
+@pytest.mark.parametrize("children", [COST_MAX // 2 - 1, COST_MAX // 2 + 1])
 @pytest.mark.slow
 def test_followers_that_the_same_modification_adds_count_in_that_limit(
     table: Table, children: int
@@ -154,7 +154,7 @@ def test_followers_that_the_same_modification_adds_count_in_that_limit(
     changes = [op.Change("parent", parent.version)]
     outcome = table.do(transact(inserts=inserts, changes=changes, links=links))
     assert not restore(table.machine.snapshot()).links.ended  # it would let a child go too early
-    assert isinstance(outcome, Refused) == (children > RENUMBERED_MAX // 2)
+    assert isinstance(outcome, Refused) == (children > COST_MAX // 2)
 
 
 def test_an_unblocked_task_that_only_shows_its_inserter_is_not_held(table: Table) -> None:

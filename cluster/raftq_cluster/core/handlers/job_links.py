@@ -4,26 +4,25 @@ A *link* says that one task, the *follower*, waits for another task to *end*: to
 ``gc=0``. The follower's field ``after`` has the ids that it waits for. Until ``unblocking`` has removed all of them, the
 follower is *blocked* by an arrival time in the year 9900.
 
-Each item of ``links`` is ``(position, ids)``. Positions count the inserts first, then the changes, and come in
-ascending order. With one insert and one change, ``(1, ("a", "b"))`` makes the changed task wait for "a" and "b". An id
-is ignored if its task is missing or has ended, or if the link could form a cycle. ``transaction`` takes three steps:
+Each item of ``links`` is ``(position, ids)``. Positions count the inserts first, then the changes. With one insert and
+one change, ``(1, ("a", "b"))`` makes the changed task wait for "a" and "b", instead of the tasks that it waited for
+before. An id is ignored if its task is missing or has ended, or if the link could form a cycle.
+
+``transaction`` takes three steps:
 
 1. ``refusal`` checks the items.
 2. ``block_linked_tasks`` puts the blocking arrival times into the modification, which is then committed.
 3. ``add_links`` stores the links. For a dry run, ``preview`` calculates the result instead.
 
-Every follower must have a higher insertion number (``seq``) than the tasks that it waits for. Ids can be reused, and a
-lower number means that the follower waits for an earlier task with the same id. A newly inserted task has the highest
-number anyway. But if a change makes task 3 wait for task 8, then task 3 is *renumbered*: it gets the next free
-number, and then so do its direct and indirect followers. ``RENUMBERED_MAX`` limits that work.
+A changed task that gets links also needs a new insertion number; ``renumbering`` explains why.
 """
 
 from collections.abc import Container, Sequence
-from operator import attrgetter
 from typing import Final, TypeAlias
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import renumbering
 from raftq_cluster.core.handlers.unblocking import remove_ended_links_of, unblock, unblocked_at_ms
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.state import State
@@ -42,14 +41,12 @@ _BAD_POSITION: Final = Refused(
 )
 _TOO_MANY: Final = Refused(
     "too_large",
-    "a changed task cannot wait for others while so many tasks wait for it:"
-    " these tasks and the ids in their field after can be 1,000 together",
+    "a changed task cannot wait for others, because too many tasks wait for it, directly or indirectly:"
+    f" the limit is {renumbering.COST_MAX:,}, where each task and each id in its field 'after' counts as one",
 )
 _HIDDEN: Final = Refused(
     "forbidden", "this needs the right read on the queues of the tasks to wait for"
 )
-
-RENUMBERED_MAX: Final = 1_000  # limits the tasks that a change renumbers, plus their links
 
 Links: TypeAlias = Sequence[tuple[int, tuple[str, ...]]]
 
@@ -71,7 +68,7 @@ def refusal(
             return _BAD_POSITION_OF_INSERT
     elif positions != sorted(set(positions)) or last >= len(inserts) + len(changes):
         return _BAD_POSITION
-    if changes and _total_renumbering_cost(state, len(inserts), changes, links) > RENUMBERED_MAX:
+    if changes and renumbering.is_too_costly(state, len(inserts), changes, links):
         return _TOO_MANY
     if state.rules < 2 and any(awaited in hidden for _, ids in links for awaited in ids):
         return _HIDDEN
@@ -90,8 +87,8 @@ def block_linked_tasks(modify: op.Modify, links: Links, now_ms: int) -> op.Modif
         else:
             change = op.Change(*changes[position - len(inserts)])
             at_ms = _blocked_at_ms(change.arrival, change.ms, now_ms)
-            # With ``DELAY``, ``modification`` drops the links that the task has now, so that the new ones replace them.
-            # With ``AT`` and such a late time, it would keep them.
+            # The change must drop the task's old links, as ``DELAY`` always does. ``AT`` would not, because
+            # ``modification._changed_row`` reads ``AT`` with a time in the year 9900 as "stay blocked as before".
             changes[position - len(inserts)] = change._replace(arrival=op.DELAY, ms=at_ms - now_ms)
     return op.Modify(kind, key, mark, claimant, inserts, changes, deletes, depends)
 
@@ -131,7 +128,7 @@ def _link_inserted(
 
 def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
     """Make a changed task wait for ``ids``, but not for itself or for its followers."""
-    task_and_followers = _with_followers(state, task)
+    task_and_followers = renumbering.with_followers(state, task)
     after = " ".join(_live_ids(state, ids, {other.id for other in task_and_followers}))
     if not after:
         unblock(state, task)
@@ -143,7 +140,7 @@ def _link_changed(state: State, task: Task, ids: Sequence[str]) -> None:
     _set_after(state, task, after)
     for other in task_and_followers:
         if other.traits.after:  # a follower that has just lost its last link keeps its number
-            _renumber(state, other)
+            renumbering.renumber(state, other)
 
 
 def _set_after(state: State, task: Task, after: str) -> None:
@@ -173,7 +170,8 @@ def preview(
         row = rows[position]
         ignored = {other.id for other in inserted}
         if position >= insert_count:  # as in ``_link_changed``
-            ignored |= {task.id for task in _with_followers(state, state.tasks[row.id])}
+            task_and_followers = renumbering.with_followers(state, state.tasks[row.id])
+            ignored |= {task.id for task in task_and_followers}
         # The inserted tasks are not in the state yet. Those before this task count as live.
         earlier_inserts = [other.id for other in inserted[:position]]
         live = {*_live_ids(state, ids, ignored), *earlier_inserts}
@@ -194,70 +192,3 @@ def without_hidden_links(
         at = unblocked_at_ms(row.at, now_ms) if looks_unblocked else row.at
         visible_rows.append(row._replace(after=after, at=at))
     return tuple(visible_rows)
-
-
-# --- renumbering ---------------------------------------------------------------------------------
-
-
-def _with_followers(state: State, task: Task) -> list[Task]:
-    """Return a task and its direct and indirect followers, sorted by insertion number.
-
-    Once their cost exceeds ``RENUMBERED_MAX``, the search stops with an incomplete, unsorted result. ``add_links``
-    never gets such a result, because ``refusal`` has checked ``_total_renumbering_cost``.
-    """
-    by_id = {task.id: task}
-    to_visit = [task]
-    cost = 1
-    while to_visit:
-        awaited = to_visit.pop()
-        for follower in state.links.followers.get(awaited.id, {}).values():
-            if cost > RENUMBERED_MAX:
-                return list(by_id.values())
-            # A follower with a lower number waits for an earlier task that had the same id.
-            if follower.seq > awaited.seq and follower.id not in by_id:
-                by_id[follower.id] = follower
-                to_visit.append(follower)
-                cost += _renumbering_cost(follower)
-    return sorted(by_id.values(), key=attrgetter("seq"))
-
-
-def _renumbering_cost(task: Task) -> int:
-    """Return the cost of renumbering a task: 1 for the task, and 1 for each of its links."""
-    return 1 + len(task.traits.after or ())
-
-
-def _renumber(state: State, task: Task) -> None:
-    """Give a blocked task the next insertion number, and move it to the end of the follower lists that contain it."""
-    state.touched.append(task.seq)  # for the applied hash
-    state.save(task)  # for snapshots in progress
-    state.timers.remove(task)
-    state.seq = task.seq = state.seq + 1
-    state.timers.add(task)
-    for id_ in task.traits.after or ():
-        followers = state.links.followers[id_]
-        followers[task.id] = followers.pop(task.id)
-
-
-def _total_renumbering_cost(
-    state: State, insert_count: int, changes: Sequence[op.Change], links: Links
-) -> int:
-    """Return a cost that no single call of ``_with_followers`` in ``add_links`` can exceed.
-
-    Say that one item makes B wait for C, and the next makes C wait for D. The call for C then finds C's present
-    followers, B, and B's followers. ``earlier_cost`` covers B, and the item for B has already added B's followers to
-    ``total``. These are renumbered twice but counted once, so the result does not bound the work of all items together.
-    """
-    total = 0
-    earlier_cost = 0  # of the tasks and links of the items so far, without their followers
-    awaited_earlier: set[str] = set()
-    for position, ids in links:
-        is_change = position >= insert_count
-        task = state.tasks.get(changes[position - insert_count][0]) if is_change else None
-        if task is not None:
-            renumbered = _with_followers(state, task)
-            total += sum(map(_renumbering_cost, renumbered))
-            if not awaited_earlier.isdisjoint([other.id for other in renumbered]):
-                total += earlier_cost
-        awaited_earlier.update(ids)
-        earlier_cost += 1 + len(ids)
-    return total

@@ -1,7 +1,7 @@
 """Remove the links to tasks that have ended, and unblock the tasks that have no link left.
 
-A *link* says that one task, the *follower*, waits for another task to end; ``job_links`` adds links. A task has *ended*
-when it is deleted, or when it is in a queue with ``gc=0``, such as ``/shop/report/done/gc=0``. Every other task is
+A *link* says that one task, the *follower*, waits for another task to end; ``handlers/job_links`` adds links. A task has
+*ended* when it is deleted, or is in a queue with ``gc=0``, such as ``/shop/report/done/gc=0``. Every other task is
 *live*, also one in an error queue. A follower is *blocked* until its last link is removed: its arrival time is
 ``BLOCKED_FROM_MS``, in the year 9900, plus the delay that begins once it is unblocked.
 

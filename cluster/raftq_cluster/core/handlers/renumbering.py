@@ -1,0 +1,93 @@
+"""Give new insertion numbers to a changed task that begins to wait for others, and to its followers.
+
+A link stores only an id, and ids can be reused. ``unblocking`` tells by insertion numbers (``seq``) which task is meant:
+a follower with a lower number than the task "a" waits for an earlier "a", which has ended. So a follower must get a
+higher number than the tasks that it waits for.
+
+A newly inserted task has the highest number anyway. But if a change makes task 3 wait for task 8, then task 3 is
+*renumbered* to the next free number, say 9. Now its own followers have too low numbers, so they are renumbered too, and
+so are theirs.
+
+One log entry must not take long. So a transaction is refused if the *cost* of renumbering is above ``COST_MAX``. A task
+costs 1, plus 1 for each of its links.
+"""
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
+
+COST_MAX: Final = 1_000
+
+
+def renumber(state: State, task: Task) -> None:
+    """Give a blocked task the next insertion number. The timers and the lists of followers stay sorted by number."""
+    state.touched.append(task.seq)  # for the applied hash
+    state.save(task)  # for snapshots in progress
+    state.timers.remove(task)
+    state.seq = task.seq = state.seq + 1
+    state.timers.add(task)
+    for id_ in task.traits.after or ():
+        followers = state.links.followers[id_]
+        followers[task.id] = followers.pop(task.id)  # move it to the end
+
+
+def with_followers(state: State, task: Task) -> list[Task]:
+    """Return a task and its direct and indirect followers, in the order in which to renumber them.
+
+    If they cost more than ``COST_MAX``, the search stops early and returns only some of them. That cannot happen in a
+    transaction that has passed ``is_too_costly``.
+    """
+    by_id = {task.id: task}
+    to_visit = [task]
+    cost = 1
+    while to_visit:
+        awaited = to_visit.pop()
+        for follower in state.links.followers.get(awaited.id, {}).values():
+            if cost > COST_MAX:
+                return list(by_id.values())
+            # A follower with a lower number waits for an earlier task that had the same id.
+            if follower.seq > awaited.seq and follower.id not in by_id:
+                by_id[follower.id] = follower
+                to_visit.append(follower)
+                cost += _cost(follower)
+    return sorted(by_id.values(), key=attrgetter("seq"))
+
+
+def is_too_costly(
+    state: State,
+    insert_count: int,
+    changes: Sequence[op.Change],
+    links: Sequence[tuple[int, tuple[str, ...]]],
+) -> bool:
+    """Return whether a transaction renumbers too much. ``job_links`` describes the items of ``links``.
+
+    Each changed task counts together with the followers that it has now. But the transaction itself can add followers:
+    if one item makes B wait for C, and a later item makes C wait for D, then B is renumbered with C. So if an earlier
+    item waits for a task that is renumbered, the tasks of all earlier items count too, which is simple and safe.
+
+    In that example, B's followers are renumbered twice but counted once. Such a chain of items raises the cost with
+    the square of its length, so no task is renumbered more than about 30 times.
+    """
+    cost = 0
+    cost_of_earlier_items = 0
+    awaited_by_earlier_items: set[str] = set()
+    for position, ids in links:
+        is_change = position >= insert_count
+        task = state.tasks.get(changes[position - insert_count][0]) if is_change else None
+        if task is not None:  # neither an insert, nor a change that will fail
+            renumbered = with_followers(state, task)
+            cost += sum(map(_cost, renumbered))
+            gets_followers = not awaited_by_earlier_items.isdisjoint([one.id for one in renumbered])
+            if gets_followers:
+                cost += cost_of_earlier_items
+        awaited_by_earlier_items.update(ids)
+        cost_of_earlier_items += 1 + len(ids)
+    return cost > COST_MAX
+
+
+def _cost(task: Task) -> int:
+    return 1 + len(task.traits.after or ())
