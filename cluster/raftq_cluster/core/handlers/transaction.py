@@ -1,16 +1,16 @@
 """The operation ``Transact``, which changes tasks and docs together, and can make tasks wait for others.
 
-A ``Transact`` begins with the fields of a ``Modify``, and ends with ``queues``, ``resets``, ``docs`` and ``links``;
-``operations.Transact`` explains them. It arrives as a plain tuple, so its fields are read by position. This module
-checks everything first. Then ``modification`` changes the tasks, ``job_links`` makes them wait as ``links`` asks, and
-``doc_modification`` changes the docs.
+A ``Transact`` has the fields of a ``Modify``, and four more:
+
+    queues    pairs of a task's id and a queue; the task counts as missing if it is in another queue
+    resets    the ids of changed tasks whose counts of claims and of expired leases start again at 0
+    docs      the parts about docs, for ``doc_modification``
+    links     which inserted or changed tasks wait for which others, for ``job_links``
+
+Everything is checked before anything changes, so a transaction is applied as a whole or not at all.
 
 ``hidden`` has the ids of the tasks that the caller's access token may not read (``authorization``). To change, delete
 or depend on such a task fails as if it were missing. A task can wait for it, but the answer does not show that.
-
-EntroQ's clients expect a task that they insert with a lease to show them as its claimant. So such a task gets a
-claimant if it starts at version 0, where a claimant holds nothing. A task that reuses an id can start at a higher
-version. It gets no claimant, because there it would count as claimed.
 """
 
 from collections.abc import Sequence
@@ -25,6 +25,7 @@ from raftq_cluster.core.outcomes import Failed, Outcome, Refused, TaskRow, Trans
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.task_fields import work_of
 
+_new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
 _WITH_LEASE: Final = frozenset({op.LEASE, dialect.HOLD_UNTIL})  # arrival modes
 _SAME_DOC_TWICE: Final = Refused(
     "invalid", "a doc or a set stands in more than one part of the modification"
@@ -35,22 +36,23 @@ def transact(
     state: State, operation: op.Transact, hidden: AbstractSet[str] = frozenset()
 ) -> Outcome:
     """Apply a transaction, or refuse it."""
-    modify, caller = _modify_and_caller(operation)
+    operation, modify, caller = _unpack(operation)
     refused = _refusal(state, operation, modify, caller, hidden)
     if refused is not None:
         return refused
-    *_, resets, docs, links = operation
-    planned = doc_modification.plan(state.docs, docs, caller, state.now_ms)
-    for id_ in resets:
+    planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
+    for id_ in operation.resets:
         state.reset_claims(state.tasks[id_])
-    blocked = job_links.block_linked_tasks(modify, links, state.now_ms) if links else modify
-    inserted, changed = modification.commit(state, blocked)
-    if links:
+    if links := operation.links:
+        blocking_modify = job_links.block_linked_tasks(modify, links, state.now_ms)
+        inserted, changed = modification.commit(state, blocking_modify)
         inserted, changed = job_links.add_links(state, inserted, changed, links)
-    inserted = _with_claimants(inserted, modify, caller)
+    else:
+        inserted, changed = modification.commit(state, modify)
+    inserted = _with_shown_claimants(inserted, operation.inserts, caller)
     for row in inserted:
-        if row.claimant:  # ``commit`` inserts every task without one
-            state.tasks[row.id].work = work_of(row)  # ``work`` has the claimant of a task
+        if row.claimant:
+            _store_claimant(state, row)
     doc_modification.apply_plan(state.docs, planned)
     state.touched += doc_modification.change_hash(planned)  # for the applied hash
     return _answer(inserted, changed, planned, hidden, state.now_ms)
@@ -61,34 +63,45 @@ def preview(state: State, operation: op.Transact, hidden: AbstractSet[str]) -> O
 
     The rows can differ from the real ones in details, which ``modification.preview`` and ``job_links.preview`` name.
     """
-    modify, caller = _modify_and_caller(operation)
+    operation, modify, caller = _unpack(operation)
     refused = _refusal(state, operation, modify, caller, hidden)
     if refused is not None:
         return refused
-    *_, resets, docs, links = operation
-    planned = doc_modification.plan(state.docs, docs, caller, state.now_ms)
-    blocked = job_links.block_linked_tasks(modify, links, state.now_ms)
-    inserted, changed = modification.preview(state, blocked)
-    inserted, changed = job_links.preview(state, inserted, changed, links)
-    inserted = _with_claimants(inserted, modify, caller)
+    planned = doc_modification.plan(state.docs, operation.docs, caller, state.now_ms)
+    if links := operation.links:
+        blocking_modify = job_links.block_linked_tasks(modify, links, state.now_ms)
+        inserted, changed = modification.preview(state, blocking_modify)
+        inserted, changed = job_links.preview(state, inserted, changed, links)
+    else:
+        inserted, changed = modification.preview(state, modify)
+    inserted = _with_shown_claimants(inserted, operation.inserts, caller)
+    resets = operation.resets
     changed = tuple(
         [row._replace(claims=0, expired_leases=0) if row.id in resets else row for row in changed]
     )
     return _answer(inserted, changed, planned, hidden, state.now_ms)
 
 
-def _modify_and_caller(operation: op.Transact) -> tuple[op.Modify, str]:
-    """Return the fields that form a ``Modify``, and the first name in ``claimant``; see ``modification``."""
-    modify: op.Modify = operation[:8]  # type: ignore[assignment] # the same positions
-    claimant = operation[3]  # Transact.claimant
-    return modify, claimant.partition(" ")[0] or ANONYMOUS
+def _unpack(operation: op.Transact) -> tuple[op.Transact, op.Modify, str]:
+    """Return the operation as a named tuple, the ``Modify`` within it, and the caller.
+
+    An operation from the log is a plain tuple, and so are its inserts and changes. Its ``claimant`` can have two names:
+    with "worker-1 alice", Alice acts for the caller worker-1.
+    """
+    named: op.Transact = _new(op.Transact, operation)
+    modify: op.Modify = operation[:8]  # type: ignore[assignment] # both begin with the same fields
+    return named, modify, named.claimant.partition(" ")[0] or ANONYMOUS
 
 
-def _with_claimants(
-    rows: tuple[TaskRow, ...], modify: op.Modify, caller: str
+def _with_shown_claimants(
+    rows: tuple[TaskRow, ...], inserts: Sequence[op.Insert], caller: str
 ) -> tuple[TaskRow, ...]:
-    """Return the inserted rows, with the caller as the claimant of those that have a lease and version 0."""
-    inserts = modify[4]  # Modify.inserts
+    """Return the inserted rows, with the caller as the claimant of those that were inserted with a lease.
+
+    EntroQ's clients expect to see that name. It must not lock out other clients, and it does not, because a task is
+    held only if it has a claimant and a version above 0. New tasks have version 0, unless they reuse an id. Those with
+    a higher version would be held, so they get no claimant.
+    """
     if all(insert[2] not in _WITH_LEASE for insert in inserts):  # Insert.arrival
         return rows
     result = []
@@ -96,6 +109,14 @@ def _with_claimants(
         shows_claimant = insert[2] in _WITH_LEASE and row.version == 0
         result.append(row._replace(claimant=caller) if shows_claimant else row)
     return tuple(result)
+
+
+def _store_claimant(state: State, row: TaskRow) -> None:
+    """Copy the claimant of a row to its new task, which ``modification`` has inserted without one.
+
+    ``Task.work`` is replaced as a whole, because all new tasks share one. Its other fields are equal in row and task.
+    """
+    state.tasks[row.id].work = work_of(row)
 
 
 def _answer(
@@ -115,33 +136,29 @@ def _refusal(
     state: State, operation: op.Transact, modify: op.Modify, caller: str, hidden: AbstractSet[str]
 ) -> Refused | None:
     """Return the first reason to refuse a transaction, or None: it is invalid, a check fails, or a queue is full."""
-    *_, queues, resets, docs, links = operation
-    refused = _invalid(state, modify, resets, docs)
-    refused = refused or job_links.refusal(state, modify, links, hidden)
+    refused = _invalid(state, operation, modify)
+    refused = refused or job_links.refusal(state, modify, operation.links, hidden)
     if refused is not None:
         return refused
-    # A task counts as missing if it is hidden, or if it is not in the queue that ``queues`` gives for it.
-    missing = {id_ for id_, queue in queues if _is_elsewhere(state, id_, queue)}
+    missing = {id_ for id_, queue in operation.queues if _is_elsewhere(state, id_, queue)}
     missing |= hidden
     failed: list[Failed] = list(modification.failures(state, modify, missing))
-    failed += doc_modification.failures(state.docs, docs, caller, state.now_ms)
+    failed += doc_modification.failures(state.docs, operation.docs, caller, state.now_ms)
     if failed:
-        part_count = modification.count_parts(modify) + sum(map(len, docs))
+        part_count = modification.count_parts(modify) + sum(map(len, operation.docs))
         return modification.dependency_refusal(failed, part_count)
     return queue_limits.tasks_max_refusal(state, modify)
 
 
-def _invalid(
-    state: State, modify: op.Modify, resets: Sequence[str], docs: op.DocParts
-) -> Refused | None:
+def _invalid(state: State, operation: op.Transact, modify: op.Modify) -> Refused | None:
     """Return a refusal if an id is repeated or reserved, or if ``resets`` names a task that is not changed."""
     refused = modification.id_refusal(state, modify)
     if refused is not None:
         return refused
-    if not doc_modification.are_distinct(docs):
+    if not doc_modification.are_distinct(operation.docs):
         return _SAME_DOC_TWICE
-    changed_ids = {change[0] for change in modify[5]}  # Change.id, Modify.changes
-    if not changed_ids.issuperset(resets):
+    changed_ids = {change[0] for change in operation.changes}  # Change.id
+    if not changed_ids.issuperset(operation.resets):
         return Refused("invalid", "claims are reset of a task that is not changed")
     return None
 
