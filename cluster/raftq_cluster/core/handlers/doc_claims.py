@@ -68,7 +68,7 @@ def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
     unchanged, omit_docs = [], []
     for row in outcome.sets:
         doc_set = state.docs.set_of(row.namespace, row.key)
-        has_expired = state.rules >= 2 and row.at <= state.now_ms
+        has_expired = state.rules >= 2 and row.at <= state.now_ms  # version 1 ignores expiry
         if doc_set is not None and doc_set.row() == row and not has_expired:
             unchanged.append(doc_set)
             omit_docs.append((row.namespace, row.key) not in with_docs)

@@ -249,7 +249,7 @@ def _existing_doc(store: DocStore, namespace: str, id_: str) -> Doc:
 
 
 def _lease_end_ms(arrival: int, ms: int, now_ms: int) -> int:
-    """Return the end of the lease that an arrival mode asks for. Most modes ask for none, also ``KEEP``."""
+    """Return the end of the lease that an arrival mode asks for. The other modes, even ``KEEP``, release the set."""
     if arrival == op.LEASE:
         return now_ms + ms
     return ms if arrival == dialect.HOLD_UNTIL else _RELEASED

@@ -3,9 +3,10 @@
 Ids are unique in the whole cluster, and the id of a job with a key can be guessed. Without this rule, a client that may
 insert into some other queue could take that id, and so prevent the job from being enqueued.
 
-An id names a queue if it begins with ``/`` and contains a colon. Schedules are an exception: an id that ends in
-``:schedule`` is not for the queue that it names, but for a queue ``schedules`` in any folder above it. So
-``/shop/send_mail:schedule`` can be inserted into ``/shop/schedules`` or ``/schedules``.
+An id names a queue if it begins with ``/`` and contains a colon. Schedules are an exception: ``QUEUE:schedule`` is not
+for that queue, but for a queue ``schedules`` in any folder above it. So ``/shop/send_mail:schedule`` can be inserted
+into ``/shop/schedules`` or ``/schedules``. These and ``/shop/send_mail`` all accept ``/shop/send_mail:x:schedule``,
+because it can be a job with the key "x:schedule", or the schedule of a queue ``/shop/send_mail:x``.
 """
 
 from collections.abc import Iterator

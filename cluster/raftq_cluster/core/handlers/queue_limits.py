@@ -39,8 +39,8 @@ class _Budget:
 def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[FailedPart]:
     """Return the changes that do not fit into the limits on held tasks and rates. All changed tasks must exist.
 
-    The budgets are those from before the modification, so its own releases and deletes make no room here. The API has
-    no reason for a limit, so a failure has the closest one, ``CLAIMED``: the caller cannot hold the task now.
+    The budgets are those from before the modification, so its own releases and deletes make no room here. No reason in
+    the API means "limit reached", so a failure has the closest one, ``CLAIMED``: the caller cannot hold the task now.
     """
     queue_budgets: dict[str, _Budget] = {}
     group_budgets: dict[tuple[str, str], _Budget] = {}

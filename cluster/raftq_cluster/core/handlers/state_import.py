@@ -172,7 +172,10 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
 
 
 def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) -> Outcome:
-    """End the import with all queues paused. Queues that were paused in the file stay paused when ``*`` is resumed."""
+    """End the import with all queues paused. Queues that were paused in the file stay paused when ``*`` is resumed.
+
+    The file's exceptions from a pause are lost: if ``/a/*`` was paused and ``/a/b`` was not, ``/a/b`` stays paused too.
+    """
     if state.rules < 3:  # version 3 of ``core.rules`` added this step
         return _UNKNOWN_ACTION
     if state.import_progress is None:  # a retry must not pause what an operator has resumed since
