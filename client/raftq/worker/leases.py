@@ -290,7 +290,7 @@ class LeaseRenewer:
             renewing.add_done_callback(partial(self._end_request, batch))
 
     async def _renew(self, batch: list[Lease]) -> None:
-        """Renew leases. If the token no longer has the right to claim from a queue, the leases there are lost."""
+        """Renew leases. A lease is lost if the token has no right to claim from the queue in which its task is now."""
         tasks = [lease.task for lease in batch]
 
         def renew(key: str) -> Awaitable[Renewed]:
@@ -299,13 +299,12 @@ class LeaseRenewer:
         try:
             await self._send(batch, renew, is_renewal=True)
         except Denied:
-            queues = {task.queue for task in tasks}
-            if len(queues) == 1:
-                for lease in batch:
-                    self._mark_lost(lease, "forbidden")
-            else:  # one such queue makes the node refuse the whole batch, so try each queue alone
-                for queue in queues:
-                    await self._renew([lease for lease in batch if lease.task.queue == queue])
+            if len(batch) == 1:
+                self._mark_lost(batch[0], "forbidden")
+            else:  # one such task makes the node refuse the whole batch, so try each half alone
+                half = len(batch) // 2
+                await self._renew(batch[:half])
+                await self._renew(batch[half:])
 
     async def _write_forever(self) -> None:
         while True:

@@ -363,3 +363,23 @@ async def test_a_shard_that_is_down_holds_up_no_renewal_in_another(client, clock
     renewing.cancel()
     await asyncio.wait({renewing})
     assert counts.renewed == 2
+
+
+@pytest.mark.asyncio
+async def test_a_forbidden_renewal_of_one_task_keeps_the_other_leases_of_its_queue(client, clock):
+    handler, renew = Held(), client.renew
+
+    async def after_a_move(tasks, **options):
+        if any(task.id == "moved" for task in tasks):  # the node looks at the task's current queue
+            raise raftq.Denied("this needs the right claim on queue q/err")
+        return await renew(tasks, **options)
+
+    client.renew = after_a_move
+    await client.put_many([Insert("q", id=id_) for id_ in ("a", "moved", "b")])
+    worker = Worker(client, "q", handler=handler, concurrency=3, lease=LEASE_MS / 1_000)
+    async with serving(worker):
+        await until(lambda: len(handler.started) == 3)
+        await clock.advance(LEASE_MS // 2)
+        await until(lambda: worker.counts.renewed + worker.counts.lost == 3)
+        handler.go_on.set()
+    assert [task.id for task in handler.cancelled] == ["moved"]
