@@ -26,7 +26,7 @@ from raftq.jobs.arguments import HEADER
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.handles import Job
 from raftq.tasks import Insert
-from raftq.worker.retry_policy import Later
+from raftq.worker.exceptions import Later
 
 _W3C: Final = TraceContextTextMapPropagator()
 

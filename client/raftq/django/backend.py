@@ -29,7 +29,7 @@ from raftq.errors import NotFound, NotKept
 from raftq.jobs import App, Job, JobFunction, Reject, current_job
 from raftq.jobs.arguments import decode_custom
 from raftq.jobs.job_state import RESULT, header_of, state_of
-from raftq.worker.retry_policy import format_error
+from raftq.worker.error_text import format_error
 
 try:
     from django.tasks import task_backends

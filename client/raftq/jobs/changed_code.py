@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftq.jobs import job_state
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.worker.retry_policy import MoveError, OtherCodeNeeded
+from raftq.worker.exceptions import MoveError, OtherCodeNeeded
 
 if TYPE_CHECKING:
     from raftq.jobs.current import CurrentJob

@@ -21,15 +21,9 @@ from raftq.jobs.enqueue import send
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, HintsForeignNames
 from raftq.tasks import Change, Insert, Modification, Task
 from raftq.wire.durations import Duration
+from raftq.worker.exceptions import FatalWorker, Later, MoveError, StopWorker, only_error
 from raftq.worker.handlers import Context, HandlerFunction
-from raftq.worker.retry_policy import (
-    FatalWorker,
-    Later,
-    MoveError,
-    StopWorker,
-    only_error,
-    with_lists,
-)
+from raftq.worker.settlements import with_lists
 
 if TYPE_CHECKING:
     from raftq.jobs.functions import JobFunction

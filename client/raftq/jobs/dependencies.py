@@ -11,7 +11,7 @@ from raftq.jobs.current import Reject
 from raftq.jobs.handles import KEEP_HINT, Job
 from raftq.tasks import Task
 from raftq.wire.durations import Duration
-from raftq.worker.retry_policy import Later
+from raftq.worker.exceptions import Later
 
 if TYPE_CHECKING:
     from raftq.jobs.app import App

@@ -27,10 +27,12 @@ from raftq.jobs.job_state import replacement
 from raftq.page_calls import FIRST
 from raftq.tasks import Change, Insert, Modification, Task
 from raftq.worker.contexts import with_own_sentry_scopes
+from raftq.worker.error_text import format_error
+from raftq.worker.exceptions import Later, Waits, only_error
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import InterruptibleCall
-from raftq.worker.retry_policy import Later, Replacement, Waits, format_error, only_error
+from raftq.worker.settlements import Replacement
 
 if TYPE_CHECKING:
     from raftq.jobs.app import App

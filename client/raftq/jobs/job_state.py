@@ -26,7 +26,7 @@ from raftq.failed_tasks import QUEUE_BYTES_MAX, error_queue
 from raftq.jobs.arguments import HEADER, Arguments
 from raftq.tasks import Change, Insert, Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.worker.retry_policy import Replacement
+from raftq.worker.settlements import Replacement
 
 State: TypeAlias = Literal[
     "waiting", "scheduled", "blocked", "running", "failed", "finished", "cancelled"

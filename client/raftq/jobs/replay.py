@@ -15,7 +15,8 @@ from raftq.jobs.dependencies import is_job
 from raftq.jobs.handler import handler_of
 from raftq.jobs.steps import ReplayContext
 from raftq.tasks import Task
-from raftq.worker.retry_policy import Later, OtherCodeNeeded, headline
+from raftq.worker.error_text import headline
+from raftq.worker.exceptions import Later, OtherCodeNeeded
 
 if TYPE_CHECKING:
     from raftq.jobs.functions import JobFunction

@@ -10,8 +10,8 @@ from raftq.jobs.schedules import Schedule
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN
+from raftq.worker.exceptions import MoveError, RetryError
 from raftq.worker.execution import WorkTimeoutError
-from raftq.worker.retry_policy import MoveError, RetryError
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

@@ -29,7 +29,7 @@ from raftq.jobs.job_state import BEGIN_BY, has_failed, is_held
 from raftq.jobs.schedules import Schedule
 from raftq.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
-from raftq.worker.retry_policy import MoveError
+from raftq.worker.exceptions import MoveError
 
 if TYPE_CHECKING:
     from raftq.jobs.functions import JobFunction

@@ -16,8 +16,8 @@ from threading import get_ident
 from typing import Any, Final, NoReturn, TypeGuard
 
 from raftq.jobs import parts
+from raftq.worker.exceptions import Later, OtherCodeNeeded, Waits
 from raftq.worker.interrupts import FunctionStopped
-from raftq.worker.retry_policy import Later, OtherCodeNeeded, Waits
 
 # How many iterations of the event loop an asyncio task gets to reach its next step. This is an estimate: each level of
 # ``gather`` or ``TaskGroup`` needs a few.

@@ -21,8 +21,8 @@ from raftq.jobs.current import Reject
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.step_rows import Step
 from raftq.tasks import Insert, Task
+from raftq.worker.exceptions import Later, Waits
 from raftq.worker.handlers import HandlerFunction
-from raftq.worker.retry_policy import Later, Waits
 
 if TYPE_CHECKING:
     from raftq.jobs.steps import Steps

@@ -48,9 +48,10 @@ from raftq.jobs.step_waits import collect_answer, collect_results
 from raftq.jobs.time_zones import with_zones
 from raftq.tasks import Task
 from raftq.wire.durations import Duration, duration_ms
+from raftq.worker.error_text import format_error
+from raftq.worker.exceptions import Later, only_error
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped
-from raftq.worker.retry_policy import Later, format_error, only_error
 
 if TYPE_CHECKING:
     from raftq.jobs.current import CurrentJob

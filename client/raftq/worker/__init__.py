@@ -1,7 +1,7 @@
 """Workers: claim tasks, renew their leases, run a handler on each, and commit the result in one step."""
 
+from raftq.worker.exceptions import FatalWorker, Later, MoveError, RetryError, StopWorker
 from raftq.worker.handlers import Context
-from raftq.worker.retry_policy import FatalWorker, Later, MoveError, RetryError, StopWorker
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import Worker
 

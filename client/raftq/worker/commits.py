@@ -20,7 +20,7 @@ from raftq.clock import Clock
 from raftq.errors import OutcomeUnknown, RaftqError, TooBusy
 from raftq.tasks import Change, Insert, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_ROOM
-from raftq.worker.retry_policy import Parts
+from raftq.worker.settlements import Parts
 from raftq.worker.stats import WorkerStats
 
 # The most commits that are merged into one request. If all of them only delete their tasks, the limit is PARTS_MAX.

@@ -31,21 +31,13 @@ from raftq.errors import DependencyError, TooBusy
 from raftq.tasks import Task
 from raftq.worker.commits import Committer
 from raftq.worker.contexts import TaskContexts
+from raftq.worker.exceptions import FatalWorker, Later, StopWorker, only_error
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, TaskLog
-from raftq.worker.retry_policy import (
-    FatalWorker,
-    Later,
-    QueueRules,
-    Replacement,
-    Settlement,
-    StopWorker,
-    only_error,
-    postpone,
-    release,
-)
+from raftq.worker.queue_rules import QueueRules
+from raftq.worker.settlements import Replacement, Settlement, postpone, release
 from raftq.worker.stats import WorkerStats
 from raftq.worker.threads import DaemonThreads
 

@@ -15,7 +15,8 @@ from raftq.tasks import Change, Task
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
 from raftq.worker.contexts import run_in_copy
-from raftq.worker.retry_policy import Settlement, frames_of, headline, own_message
+from raftq.worker.error_text import frames_of, headline, own_message
+from raftq.worker.settlements import Settlement
 
 # The most "done" lines per second. More would cost as much time as the tasks themselves.
 LINES_PER_S: Final = 100

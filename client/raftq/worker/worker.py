@@ -33,7 +33,9 @@ from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, abbreviate_queues, logging_to_stderr
 from raftq.worker.outages import log_outages
 from raftq.worker.presence import show_presence
-from raftq.worker.retry_policy import QueueRules, Replacement, RetryPolicy, error_queue_of
+from raftq.worker.queue_rules import QueueRules
+from raftq.worker.retry_policy import RetryPolicy, error_queue_of
+from raftq.worker.settlements import Replacement
 from raftq.worker.signals import call_on_stop_signals, restoring_signal_handlers
 from raftq.worker.slots import Slots
 from raftq.worker.stats import WorkerStats

@@ -4,14 +4,9 @@ import pytest
 
 from raftq import Insert, Modification, MoveError, RetryError, Target, Task
 from raftq.backoff import Backoff
-from raftq.worker.retry_policy import (
-    ERR_BYTES_MAX,
-    RetryPolicy,
-    Settlement,
-    error_queue_of,
-    format_error,
-    release,
-)
+from raftq.worker.error_text import ERR_BYTES_MAX, format_error
+from raftq.worker.retry_policy import RetryPolicy, error_queue_of
+from raftq.worker.settlements import Settlement, release
 
 
 def task(**fields: object) -> Task:

@@ -1,0 +1,49 @@
+"""Format a handler's exception for the field ``err`` of its task, and for the worker's log. Pure."""
+
+import traceback
+from types import TracebackType
+from typing import Final
+
+from raftq.worker.exceptions import MoveError, RetryError
+
+# The size at which an error text is truncated. A node accepts 64 KiB, but both ends of a traceback are enough.
+ERR_BYTES_MAX: Final = 16 * 1024
+
+
+def format_error(error: BaseException) -> str:
+    """Format an error for the task's ``err``. Only a RetryError or MoveError with a message has no traceback."""
+    head = headline(error)
+    if own_message(error):
+        return head
+    stack = "".join(traceback.format_exception(type(error), error, frames_of(error))).strip()
+    return truncate(head if stack == head else f"{head}\n\n{stack}")
+
+
+def headline(error: BaseException) -> str:
+    """Format an error without its traceback. For a RetryError or MoveError, the type is left out, too."""
+    return truncate(own_message(error) or "".join(traceback.format_exception_only(error)).strip())
+
+
+def frames_of(error: BaseException) -> TracebackType | None:
+    """Return the traceback of an error without the leading frames of raftq, which do not help to debug a handler."""
+    frames = error.__traceback__
+    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("raftq."):
+        frames = frames.tb_next
+    return frames
+
+
+def own_message(error: BaseException) -> str:
+    """Return the message that a handler has given its RetryError or MoveError. Return "" for any other error."""
+    try:
+        return str(error) if isinstance(error, RetryError | MoveError) else ""
+    except Exception:  # noqa: BLE001 - the user's class may raise anything
+        return ""
+
+
+def truncate(text: str) -> str:
+    """Keep the beginning and the end of a long text."""
+    data = text.encode(errors="replace")
+    if len(data) <= ERR_BYTES_MAX:
+        return data.decode()
+    half = ERR_BYTES_MAX // 2 - 8  # leave room for the marker in the middle
+    return f"{data[:half].decode(errors='ignore')}\n[…]\n{data[-half:].decode(errors='ignore')}"

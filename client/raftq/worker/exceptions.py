@@ -1,0 +1,88 @@
+"""The exceptions with which a handler says what becomes of its task. ``docs/worker.md`` has examples.
+
+Users raise all but ``Waits`` and ``OtherCodeNeeded``, which only the handler that runs jobs (``raftq.jobs``) raises.
+"""
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+from msgspec import UNSET
+
+from raftq.tasks import Insert
+from raftq.wire.durations import Duration, duration_ms
+
+
+class RetryError(Exception):
+    """Raise this to run the task again later. It counts as a failure, and the message is stored in the task.
+
+    ``delay`` replaces the pause of the worker. After ``attempts`` failures, the task moves
+    to the error queue. ``then_stop`` also stops the worker.
+    """
+
+    def __init__(
+        self, err: str = "", *, delay: Duration | None = None, then_stop: bool = False
+    ) -> None:
+        super().__init__(err)
+        self.delay_ms = None if delay is None else duration_ms(delay)
+        self.then_stop = then_stop
+
+
+class MoveError(Exception):
+    """Raise this to move the task to the error queue, or to ``queue``, with the message as its error."""
+
+    is_failure: ClassVar[bool] = False
+    """Whether the move increments ``attempt``. Not by default, as in EntroQ, because a move can be a normal step."""
+
+    def __init__(self, err: str = "", *, queue: str | None = None, then_stop: bool = False) -> None:
+        super().__init__(err)
+        self.queue = queue
+        self.then_stop = then_stop
+
+
+class Later(Exception):  # noqa: N818 - not an error: nothing has failed
+    """Raise this to run the task or job again after ``delay``, without counting a failure."""
+
+    value: object = UNSET
+    """The new value of the task. UNSET keeps the last value that the handler has set."""
+
+    def __init__(self, delay: Duration) -> None:
+        super().__init__(f"later: {delay}")
+        self.delay_ms = duration_ms(delay)
+
+
+class Waits(Later):
+    """The job waits for other tasks: insert ``inserts``, and run it again ``delay_ms`` after those in ``after`` end."""
+
+    def __init__(
+        self, *, after: Sequence[str] = (), inserts: Sequence[Insert] = (), delay_ms: int = 0
+    ) -> None:
+        Exception.__init__(self, f"later: after {', '.join(after)}")  # not the message of Later
+        self.after, self.inserts, self.delay_ms = after, inserts, delay_ms
+
+
+class OtherCodeNeeded(Later):
+    """This worker's version of the code cannot run the task, but that of another worker may. No failure is counted.
+
+    ``value`` is stored as the task's value, and ``err`` as its error. ``err`` must end with the text
+    ``raftq.wire.diagnosis.OTHER_CODE_SUFFIX``, by which a later release recognizes this note and clears it.
+    """
+
+    def __init__(self, err: str, delay_ms: int, value: object) -> None:
+        Exception.__init__(self, err)  # not the message of Later
+        self.delay_ms = delay_ms
+        self.value = value
+
+
+class StopWorker(Exception):  # noqa: N818 - an order, not an error
+    """Raise this to stop the worker. The task is ready again at once, without a failure counted."""
+
+
+class FatalWorker(Exception):  # noqa: N818 - an order, not an error
+    """Raise this to stop the worker with an error. The task is ready again when its lease expires."""
+
+
+def only_error(error: BaseException | None) -> BaseException | None:
+    """Unwrap an exception group with a single error, because ``asyncio.TaskGroup`` always raises a group."""
+    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
+        error = error.exceptions[0]
+    return error

@@ -1,0 +1,23 @@
+"""Hold what a worker knows about one queue: the arguments of ``Worker.handle``, or else the worker's defaults."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from raftq.tasks import Task
+from raftq.worker.handlers import HandlerFunction
+from raftq.worker.retry_policy import RetryPolicy
+from raftq.worker.settlements import Replacement
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class QueueRules:
+    """The handler and the rules for the tasks of a queue. With ``timeout_s`` None a handler can take any time."""
+
+    handler: HandlerFunction
+    policy: RetryPolicy
+    timeout_s: float | None
+    replacement: Callable[[Task], Replacement | None] | None = None
+    """Gets a running task that another client may have changed, and returns what that client asks for, if anything.
+
+    The queues of jobs have this function. In a queue without it, any such change makes the worker give the task up.
+    """

@@ -1,0 +1,144 @@
+"""Describe what a worker commits at the end of a run: a :class:`Settlement`. Pure.
+
+A settlement is the modification that ends the worker's hold on its task, together with whatever else the handler wants
+to change. This module builds those that only release the task; ``retry_policy`` builds those for results and failures.
+
+The task can change between the choice of a settlement and its commit, so the worker adapts it just before sending:
+
+    a renewal has raised the task's version        ``Settlement.for_version``
+    another client has asked for a replacement     ``Settlement.replaced_by``
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields, replace
+from typing import Final, Literal
+
+from msgspec import UNSET
+
+from raftq.tasks import Change, Insert, Modification, Target, Task
+from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
+from raftq.worker.error_text import truncate
+from raftq.worker.exceptions import Later, OtherCodeNeeded, Waits
+
+Kind = Literal["done", "retried", "moved", "released", "lost"]
+"""Which counter of ``WorkerStats`` a commit raises. A cancelled task counts as "lost", like one whose lease is lost."""
+Parts = Modification | Target
+"""What a run commits. A ``Target`` is a task to delete: most runs need no more, and it is much cheaper to build."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Replacement:
+    """What another client wants to become of a running task, in place of what its handler decides.
+
+    A client cancels a running job, or enqueues it again with new arguments, by writing a mark into the task's value.
+    The worker keeps the lease. It sees the new version, turns the mark into a replacement (``QueueRules.replacement``),
+    and commits that when the handler has ended.
+    """
+
+    change: Change | None
+    """The change to commit for the task; None deletes the task."""
+    is_cancelled: bool
+    """If true, the handler is interrupted and its result discarded. If false, the handler runs to its end."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Settlement:
+    """What to commit for a task. If ``modification`` neither changes nor deletes the task, the commit deletes it."""
+
+    kind: Kind
+    modification: Modification
+    then_stop: bool = False
+    error: BaseException | None = None
+    """Why the task has failed."""
+
+    def for_version(self, version: int, id_: str, value: object = UNSET) -> Parts:
+        """Return what to commit, updated to the task's version after all renewals.
+
+        ``value`` is from ``Context.change_value`` and not written yet. A value in the task's change overrides it.
+        """
+        modification = self.modification
+        if modification is _EMPTY:
+            return Target(id_, version)
+        changes = [
+            _update_own_change(change, version, value) if change.id == id_ else change
+            for change in modification.changes
+        ]
+        deletes = [
+            Target(id_, version) if target.id == id_ else target for target in modification.deletes
+        ]
+        depends = [target for target in modification.depends if target.id != id_]
+        touched = {part.id for part in (*modification.changes, *modification.deletes)}
+        if id_ not in touched:
+            deletes.append(Target(id_, version))
+        return replace(modification, changes=changes, deletes=deletes, depends=depends)
+
+    def replaced_by(self, replacement: Replacement, id_: str) -> "Settlement":
+        """Return the settlement to commit instead, because another client has changed the handler's task."""
+        # Without a change of its own, the task is deleted.
+        own_changes = [] if replacement.change is None else [replacement.change]
+        if replacement.is_cancelled:
+            return Settlement(kind="lost", modification=Modification(changes=own_changes))
+        # Keep the rest of the handler's result, but let the replacement decide what happens to the task itself. So a
+        # failed task does not move to an error queue: it runs again, with its new arguments.
+        modification = self.modification
+        return replace(
+            self,
+            kind="retried" if self.kind == "moved" else self.kind,
+            modification=replace(
+                modification,
+                changes=[
+                    *(change for change in modification.changes if change.id != id_),
+                    *own_changes,
+                ],
+                deletes=[target for target in modification.deletes if target.id != id_],
+            ),
+        )
+
+
+_MODIFICATION_FIELDS: Final = tuple(field.name for field in fields(Modification))
+_EMPTY: Final = Modification()
+DONE: Final = Settlement(kind="done", modification=_EMPTY)
+
+
+def _update_own_change(change: Change, version: int, value: object) -> Change:
+    """Update a change of the worker's own task. If the change sets no time, the task becomes ready at once."""
+    sets_time = (change.at, change.delay_ms, change.lease_ms) != (None, None, None)
+    return replace(
+        change,
+        version=version,
+        delay_ms=change.delay_ms if sets_time else 0,
+        value=value if change.value is UNSET else change.value,
+    )
+
+
+def postpone(task: Task, later: Later) -> Settlement:
+    """Release a task as the handler has requested with ``Later``, without counting a failure."""
+    change = replace(_release_change(task, later.delay_ms), value=later.value)
+    inserts: Sequence[Insert] = []
+    if isinstance(later, OtherCodeNeeded):
+        change = replace(change, err=truncate(str(later)))
+    if isinstance(later, Waits):
+        change, inserts = replace(change, after=later.after), later.inserts
+    return Settlement(kind="released", modification=Modification(changes=[change], inserts=inserts))
+
+
+def release(
+    task: Task, *, delay_ms: int = 0, then_stop: bool = False, was_started: bool = True
+) -> Settlement:
+    """Release a task without counting a failure. One that was not started is ready at once: see ``Task.unclaim``."""
+    change = _release_change(task, delay_ms) if was_started else task.unclaim()
+    modification = Modification(changes=[change])
+    return Settlement(kind="released", modification=modification, then_stop=then_stop)
+
+
+def _release_change(task: Task, delay_ms: int) -> Change:
+    # Keep the task's error (None), unless it is only the note that an earlier ``OtherCodeNeeded`` has left.
+    return task.change(
+        delay=delay_ms / 1_000, err="" if task.err.endswith(OTHER_CODE_SUFFIX) else None
+    )
+
+
+def with_lists(modification: Modification) -> Modification:
+    """Copy each field into a list, because a commit reads it several times and a generator can be read once."""
+    lists = {name: list(getattr(modification, name)) for name in _MODIFICATION_FIELDS}
+    return Modification(**lists)
