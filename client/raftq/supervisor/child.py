@@ -108,8 +108,8 @@ class SupervisedWorker:
         self._retire_if_stuck(worker)
 
     def _retire_if_stuck(self, worker: Worker) -> None:
-        # The worker clears ``delays_shutdown`` when it gives up waiting for a handler that it has told to stop.
-        is_stuck = any(not run.delays_shutdown for run in worker.active_runs)
+        # A run stops delaying the shutdown when the worker gives up waiting for a handler that it has told to stop.
+        is_stuck = any(not run.delays_shutdown() for run in worker.active_runs)
         self._stuck_checks = self._stuck_checks + 1 if is_stuck else 0
         if self._stuck_checks >= STUCK_CHECKS_MAX:
             self._retire(worker, "a handler is still running after it was told to stop")

@@ -1,10 +1,16 @@
 """Handle one task from its claim to its commit: run the handler while the lease is renewed, then commit the result.
 
-A *run* (:class:`TaskRun`) has a *work phase*, in which the handler runs, and a *commit phase*, which commits a
-``Settlement``. If that commit fails on another task or a doc, the user's dependency handler gets a second work phase.
-The run is *settled* when it will commit nothing more.
+A *run* (:class:`TaskRun`) goes through these phases. It can skip some, for example if its lease is lost.
 
-Four events make the worker *interrupt* a handler. They decide what is committed; the first line that applies wins:
+    unstarted    it waits for a free slot of the worker
+    working      the handler runs
+    cut_short    the lease is lost or the drain is over, and the handler has CANCEL_S to end
+    committing   a ``Settlement`` is sent; if it fails on another task or a doc, the run is "working" once more, with
+                 the user's dependency handler
+    settled      it will commit nothing more
+
+The *drain* is the time that a stopping worker gives its handlers. Four events make the worker *interrupt* a handler.
+They decide what is committed; the first line that applies wins:
 
     event                       the worker waits      and commits
     the lease is lost           up to CANCEL_S        nothing
@@ -12,9 +18,11 @@ Four events make the worker *interrupt* a handler. They decide what is committed
     the timeout                 until it has ended    a complete result, or else a failure
     the end of the drain        up to CANCEL_S        a complete result, or else a release
 
-The *drain* is the time that a stopping worker gives its handlers; its end cuts any longer wait short. A result is
-*complete* if the handler has returned it without noticing the interruption. For example, a ``def`` handler that returns
-just as its time is over has done all its work, so its task is done.
+A result is *complete* if the handler has returned it without noticing the interruption. For example, a ``def`` handler
+that returns just as its time is over has done all its work, so its task is done.
+
+A ``Replacement`` is what another client wants to become of the task: it cancels a job, or gives it new arguments for
+another run. Only the former interrupts the handler. ``_send`` applies both to whatever the run commits.
 """
 
 import asyncio
@@ -50,7 +58,8 @@ STUCK_S: Final = 10.0
 # The delay before a task runs again if a full queue has refused its commit. Other tasks may make room meanwhile.
 FULL_QUEUE_DELAY_MS: Final = 1_000
 
-_StopCause = Literal["timeout", "task_cancelled"]
+Phase = Literal["unstarted", "working", "cut_short", "committing", "settled"]
+_Interruption = Literal["timeout", "task_cancelled", "lease_end"]
 
 
 class WorkTimeoutError(Exception):
@@ -61,7 +70,7 @@ class WorkTimeoutError(Exception):
 
 
 class HandlerCancelledError(Exception):
-    """The handler has raised ``CancelledError`` itself, or was interrupted for a cancellation that was undone."""
+    """The handler has raised ``CancelledError`` itself, or another client has cancelled the task and withdrawn that."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -98,11 +107,8 @@ class TaskRun:
         self.lease = services.leases.hold(task, claimed_s)
         self._context_vars = services.contexts.new()
         self._log = TaskLog(task, self._context_vars)
-        self.is_committing = False
-        """Whether the handler has ended and the commit is on its way: the next task can be claimed."""
-        self.is_settled = False
-        self.delays_shutdown = True
-        """Whether a stopping worker waits for this run. It does not while the run only waits for a stuck handler."""
+        self.phase: Phase = "unstarted"
+        self.allows_next_claim = False  # the handler has ended, and the commit is on its way
         self._services = services
         self._rules = services.rules(task.queue)
         # The function that runs now: the handler, or later the dependency handler. ``_start`` sets these fields.
@@ -110,9 +116,9 @@ class TaskRun:
         self._handler = self._rules.handler
         self._work: asyncio.Future[Any] | None = None  # the handler's result; None before it starts
         self._call: InterruptibleCall | None = None  # interrupts a ``def`` handler in its thread
-        self._stopped_by: _StopCause | None = None  # set by ``_stop_work``
+        self._interrupted_by: _Interruption | None = None
+        self._is_stuck = False  # it still runs STUCK_S after its interruption
         self._timer: asyncio.Future[None] | None = None  # first for the timeout, then for STUCK_S
-        self._is_in_work_phase = False
         # What to commit, and the progress of the commit.
         self._replacement: Replacement | None = None
         if self._rules.replacement is not None:
@@ -124,6 +130,12 @@ class TaskRun:
     def is_overtime(self) -> bool:
         """Return whether the handler has timed out but the event loop is too blocked to notice. Thread-safe."""
         return self._services.clock.monotonic() > self._deadline_s
+
+    def delays_shutdown(self) -> bool:
+        """Return whether a stopping worker waits for this run: until it is settled, but not for a stuck handler."""
+        if self.phase == "working" and self.lease.ending is None:
+            return not self._is_stuck
+        return self.phase != "settled"
 
     def begin(self) -> None:
         """Start the handler, unless the task has failed too often."""
@@ -138,13 +150,13 @@ class TaskRun:
         for future in (self._work, self._waiting):
             if future is not None:
                 future.cancel()
-        if not self.is_settled:
+        if self.phase != "settled":
             self._settle()
         self._services.on_ended(self)
 
     def _run_step(self, step: Callable[..., None], *arguments: object) -> None:
         """Call the next step of the run. An error in it stops the worker, because the run would never end otherwise."""
-        if self.is_settled:
+        if self.phase == "settled":
             return
         try:
             step(*arguments)
@@ -167,10 +179,8 @@ class TaskRun:
 
     def _settle(self) -> None:
         """Mark the run as settled, and stop renewing its lease."""
-        self.is_settled = True
-        self.delays_shutdown = False
+        self._leave_work_phase("settled")
         self.lease.on_task_changed = None  # break the reference cycle, which keeps the error alive
-        self._leave_work_phase()
         self._services.leases.drop(self.lease)
         self._services.notify()
         if self._work is None or self._work.done() or self.lease.ending == "drain":
@@ -190,9 +200,10 @@ class TaskRun:
             self._commit(settlement)
 
     def _start(self, function: HandlerFunction, second_argument: object) -> None:
-        """Begin a work phase with the handler or the dependency handler."""
+        """Start the handler or the dependency handler."""
         self._handler = function
-        self._stopped_by = None
+        self._interrupted_by = None
+        self._is_stuck = False
         context = self.lease.context
         if not function.is_async:
             self._call = InterruptibleCall()
@@ -214,15 +225,18 @@ class TaskRun:
             self._deadline_s = self._services.clock.monotonic() + self._rules.timeout_s
             self._timer = asyncio.ensure_future(self._services.clock.sleep(self._rules.timeout_s))
             self._timer.add_done_callback(self._on_timeout)
-        self._is_in_work_phase = True
+        self.phase = "working"
         self.lease.on_end = self._on_lease_end
         if self.lease.ending is not None:
             self._on_lease_end()
 
-    def _leave_work_phase(self) -> None:
+    def _leave_work_phase(self, next_phase: Phase) -> None:
         """Stop watching for the timeout and for the end of the lease."""
-        self._is_in_work_phase = False
+        self.phase = next_phase
         self.lease.on_end = None
+        self._cancel_timer()
+
+    def _cancel_timer(self) -> None:
         self._deadline_s = math.inf
         if self._timer is not None:
             self._timer.cancel()
@@ -230,7 +244,7 @@ class TaskRun:
     def _on_timeout(self, timer: asyncio.Future[None]) -> None:
         assert self._rules.timeout_s is not None
         if not timer.cancelled():
-            self._stop_work("timeout", WorkTimeoutError(self._rules.timeout_s))
+            self._interrupt("timeout", WorkTimeoutError(self._rules.timeout_s))
 
     def _on_task_changed(self, task: Task) -> None:
         """React to another client's change of the task. If the task was cancelled, interrupt the handler."""
@@ -238,28 +252,24 @@ class TaskRun:
         self._replacement = self._rules.replacement(task)
         self.lease.is_replaced = self._replacement is not None
         if self._replacement is not None and self._replacement.is_cancelled:
-            self._stop_work("task_cancelled", FunctionStopped("the task was cancelled"))
+            self._interrupt("task_cancelled", FunctionStopped("the task was cancelled"))
 
-    def _stop_work(self, cause: _StopCause, reason: BaseException) -> None:
-        """Interrupt the handler. Its lease is renewed until it has ended, so that runs of a task never overlap."""
-        if self._work is None or self._work.done() or self._stopped_by:
+    def _interrupt(self, cause: _Interruption, reason: BaseException) -> None:
+        """Interrupt a running handler, but only once: a second exception could break off its ``finally`` block."""
+        if self._work is None or self._work.done() or self._interrupted_by:
             return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._deadline_s = math.inf
-        self.lease.context.lost.set()  # despite its name, this flag only means "stop"
-        self._interrupt(self._work, reason)
-        self._stopped_by = cause
-        self._timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
-        self._timer.add_done_callback(self._on_stuck)
-
-    def _interrupt(self, work: asyncio.Future[Any], reason: BaseException) -> None:
-        """Interrupt the handler at most once, because a second exception could cut its ``finally`` block short."""
-        if not self._handler.is_async:
+        self._interrupted_by = cause
+        self.lease.context.lost.set()  # the handler's flag for any interruption, despite its name
+        if self._handler.is_async:
+            self._work.cancel(reason)
+        else:
             assert self._call is not None
-            self._call.interrupt(reason)  # ignores all calls but the first
-        elif not self._stopped_by:  # otherwise ``_stop_work`` has cancelled it
-            work.cancel(reason)
+            self._call.interrupt(reason)
+        if self.phase == "working":
+            # The lease is renewed until the handler has ended, so that two runs of a task never overlap.
+            self._cancel_timer()
+            self._timer = asyncio.ensure_future(self._services.clock.sleep(STUCK_S))
+            self._timer.add_done_callback(self._on_stuck)
 
     def _on_stuck(self, timer: asyncio.Future[None]) -> None:
         if timer.cancelled():
@@ -270,32 +280,28 @@ class TaskRun:
             " something outside of Python, or takes long to clean up. Until it ends, the task cannot run again",
             self.lease.task.id,
         )
-        self.delays_shutdown = False
+        self._is_stuck = True
         self._services.notify()
 
     def _on_work_done(self, work: asyncio.Future[Any]) -> None:
-        if self._is_in_work_phase and self.lease.ending != "lost":
+        if self.phase == "working":
             self._run_step(self._commit_work, work)
         else:
-            _ignore_result(work)  # the run is abandoned, or ``_on_lease_end`` has taken over
+            _ignore_result(work)  # the run was cut short or abandoned
 
     def _on_lease_end(self) -> None:
-        self.delays_shutdown = True  # even a stuck run now settles soon, and a stop waits for that
         # Deferred, because the caller may be iterating over the leases.
         asyncio.get_running_loop().call_soon(self._run_step, self._cut_work_short)
 
     def _cut_work_short(self) -> None:
-        """End the work phase, because the lease is lost or the drain is over."""
+        """Interrupt the handler, because the lease is lost or the drain is over, and wait for it only briefly."""
         work = self._work
         assert work is not None
-        if not self._is_in_work_phase or (work.done() and self.lease.ending != "lost"):
-            return  # the handler has ended first, so ``_on_work_done`` commits its result
-        self._leave_work_phase()
-        if work.done():
-            self._settle_as_lost()
-            return
-        self._interrupt(work, FunctionStopped("the task is not held any more"))
-        self._wait_for(self._wait_for_interrupted(work), partial(self._commit_work, work, True))
+        if work.done() or self.phase != "working":
+            return  # the handler has ended first, which is left to ``_on_work_done``
+        self._leave_work_phase("cut_short")
+        self._interrupt("lease_end", FunctionStopped("the task is not held any more"))
+        self._wait_for(self._wait_for_interrupted(work), partial(self._commit_work, work))
 
     async def _wait_for_interrupted(self, work: asyncio.Future[Any]) -> None:
         """Wait up to ``CANCEL_S`` for an interrupted handler to end, and log a warning if it does not."""
@@ -307,11 +313,12 @@ class TaskRun:
 
     # --- what to commit -----------------------------------------------------------------------
 
-    def _commit_work(self, work: asyncio.Future[Any], was_cut_short: bool = False) -> None:
-        """Go from the work phase to the commit phase, by the table at the top of this module."""
-        self._leave_work_phase()
-        self.delays_shutdown = True  # also if the handler was considered stuck
+    def _commit_work(self, work: asyncio.Future[Any]) -> None:
+        """Choose what to commit, by the table of events at the top of this module."""
+        was_cut_short = self.phase == "cut_short"
+        self._leave_work_phase("committing")
         if self.lease.ending == "lost":
+            _ignore_result(work)
             self._settle_as_lost()
         elif self._replacement is not None and self._replacement.is_cancelled:
             _ignore_result(work)
@@ -327,7 +334,7 @@ class TaskRun:
         has_returned = work.done() and not work.cancelled() and work.exception() is None
         if has_returned and not self._has_noticed_interruption():
             return self._rules.policy.after_result(task, work.result())
-        if self._stopped_by:  # it was interrupted before, for a reason that counts as a failure
+        if self._interrupted_by != "lease_end":  # an earlier interruption, which is a failure
             return self._rules.policy.retry_or_move(task, self._interruption_error())
         return release(task)
 
@@ -346,7 +353,7 @@ class TaskRun:
         error = work.exception()
         if error is not None:
             error = only_error(error)
-        may_have_skipped_work = self._stopped_by and self._has_noticed_interruption()
+        may_have_skipped_work = self._interrupted_by and self._has_noticed_interruption()
         if may_have_skipped_work and (error is None or isinstance(error, Later)):
             error = self._interruption_error()
         if error is None:
@@ -357,13 +364,15 @@ class TaskRun:
             return release(task, then_stop=True)
         if isinstance(error, Later):
             return postpone(task, error)
-        if self._stopped_by:  # after an interruption, retry even if the error is not in retry_on
+        if (
+            self._interrupted_by
+        ):  # after an interruption, retry even if the error is not in retry_on
             return self._rules.policy.retry_or_move(task, error)
         return self._rules.policy.after_raise(task, error)
 
     def _interruption_error(self) -> Exception:
         """Return the error to record for a handler that did not finish, but has raised no error of its own."""
-        if self._stopped_by != "timeout":
+        if self._interrupted_by != "timeout":
             return HandlerCancelledError()
         assert self._rules.timeout_s is not None
         return WorkTimeoutError(self._rules.timeout_s)
@@ -372,6 +381,7 @@ class TaskRun:
 
     def _commit(self, settlement: Settlement) -> None:
         """Send the commit as soon as no renewal is in progress. Give up after ``COMMITS_MAX`` attempts."""
+        self.phase = "committing"
         self._commit_attempts += 1
         if self._commit_attempts > COMMITS_MAX:
             text = "task %s cannot be committed; its lease will expire"
@@ -386,7 +396,9 @@ class TaskRun:
             )
 
     def _commit_replacement(self) -> None:
-        """Commit only another client's change: ``_send`` puts it in place of this release, unless it is undone."""
+        """Commit the replacement and nothing else."""
+        # ``_send`` puts the replacement in place of this release. The release is sent only if the other client has
+        # withdrawn its request by then, with another change of the task.
         self._commit(release(self.lease.task))
 
     def _send(self, settlement: Settlement) -> None:
@@ -406,7 +418,7 @@ class TaskRun:
         self._services.commits.submit(parts, on_outcome, self.lease.expires_at)
         # An interrupted handler that still runs keeps its slot, so the worker must not claim another task for it.
         if (self._work is None or self._work.done()) and not settlement.then_stop:
-            self.is_committing = True
+            self.allows_next_claim = True
             self._services.notify()
 
     def _on_commit_outcome(self, settlement: Settlement, error: Exception | None) -> None:
@@ -470,7 +482,7 @@ class TaskRun:
             self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
             return
         self._has_called_on_dependency = True
-        self.is_committing = False
+        self.allows_next_claim = False
         self._services.leases.unfreeze(self.lease)
         self._start(on_dependency, error)
 

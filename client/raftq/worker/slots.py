@@ -36,7 +36,7 @@ class Slots:
 
     def room(self) -> int:
         """Return how many tasks to claim: one for each slot that is free, or whose run is committing."""
-        return self._concurrency - len([run for run in self.runs if not run.is_committing])
+        return self._concurrency - len([run for run in self.runs if not run.allows_next_claim])
 
     def are_all_started(self) -> bool:
         """Return whether no run waits for a slot."""

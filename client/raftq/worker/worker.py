@@ -411,13 +411,13 @@ class Worker:
             run.lease.context.is_worker_stopping = True
         await self._wait_for_runs(services.clock.sleep(self._drain_s), self._drain_over.wait())
         for run in self.active_runs:
-            if run.is_settled:
+            if run.phase == "settled":
                 run.abandon()  # only its handler still runs: stop waiting for it
             else:
                 run.lease.end("drain")
         await self._wait_for_runs(services.clock.sleep(GRACE_S))
         for run in self.active_runs:
-            if not run.is_settled:
+            if run.phase != "settled":
                 _log.warning(
                     "no node has confirmed the end of task %s: it runs again when its lease is over",
                     run.lease.task.id,
@@ -436,7 +436,7 @@ class Worker:
                 wait.cancel()
 
     async def _until_no_run_delays_shutdown(self) -> None:
-        while any(run.delays_shutdown for run in self._slots.runs):
+        while any(run.delays_shutdown() for run in self._slots.runs):
             await self._slots.wait_for_change()
 
     async def _serve_with_signals(self) -> None:
