@@ -132,7 +132,8 @@ class Context:
 
         ``on_stored`` is called, possibly in another thread: with None when a majority of the nodes has the value, or
         with the error if it will not be written. The write counts as progress: it resets ``attempt`` and extends the
-        lease.
+        lease. If another client has cancelled the job or given it new arguments, no later run needs the value: then it
+        is not written, and ``on_stored`` gets None.
         """
         # Set the value before the append, because the writer reads ``stores`` first.
         self.latest_value = value

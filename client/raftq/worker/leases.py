@@ -37,7 +37,7 @@ from raftq.values import encode_value
 from raftq.worker.alarm import Alarm
 from raftq.worker.handlers import Context
 from raftq.worker.stats import WorkerStats
-from raftq.worker.value_writes import ValueWrites, write_at
+from raftq.worker.value_writes import ValueWrites, first_batch, resolve_needless_stores, write_at
 
 T = TypeVar("T")
 
@@ -319,16 +319,17 @@ class LeaseRenewer:
 
     async def _write(self, due: list[Lease]) -> None:
         """Write the new values of these tasks, or as many as fit into one request."""
-        writes = ValueWrites(self._client, self._clock, self._lease_s, due)
-        if not writes.batch:
+        batch = first_batch(resolve_needless_stores(due))
+        if not batch:
             return
-        self._begin_request(writes.batch)
+        writes = ValueWrites(self._client, self._clock, self._lease_s, batch)
+        self._begin_request(batch)
         try:
-            await self._send(writes.batch, writes.send, is_renewal=False)
+            await self._send(batch, writes.send, is_renewal=False)
         finally:
-            self._end_request(writes.batch)
+            self._end_request(batch)
         if writes.needs_splitting:
-            for lease in writes.batch:
+            for lease in batch:
                 if lease.is_idle():
                     await self._write([lease])
 

@@ -2,10 +2,14 @@
 
 A handler sets a value in one of two ways. After ``Context.change_value`` it goes on, and its latest value is written at
 most once in ``WRITE_S``. ``Context.store_value`` makes a *store*: the value is written at once, and the handler waits
-until its callback in ``context.stores`` is called with the outcome.
+until the store is *resolved*, which calls its callback in ``context.stores`` with the outcome.
 
-:mod:`raftq.worker.leases` sends and retries the request. A write changes the versions of its tasks as a renewal does, so
-its outcome has the same form: ``Renewed``.
+The write loop in :mod:`raftq.worker.leases` takes these steps:
+
+    1. ``write_at`` says which leases are due.
+    2. ``resolve_needless_stores`` answers those that have nothing to write.
+    3. ``first_batch`` chooses as many of the others as fit into one request.
+    4. ``ValueWrites`` sends that request. The loop retries it, and records the new versions as after a renewal.
 """
 
 import logging
@@ -47,17 +51,42 @@ def write_at(lease: "Lease") -> float:
     return lease.written_at + max(WRITE_S, _value_bytes(lease) / WRITE_BYTES_PER_S)
 
 
+def resolve_needless_stores(leases: list["Lease"]) -> list["Lease"]:
+    """Let the stores succeed that need no write. Return the other leases, which have a value to write.
+
+    No write is needed if the value is written already, or if another client has cancelled the job or given it new
+    arguments (``Lease.is_replaced``). A write would then overwrite that client's request. The store succeeds all the
+    same, so that the handler can finish: no later run continues from its value.
+    """
+    unwritten = []
+    for lease in leases:
+        store_count = len(lease.context.stores)  # before the value is read; see ``_take_value``
+        if lease.unwritten_value() is UNSET:
+            lease.context.resolve_stores(store_count)
+        else:
+            unwritten.append(lease)
+    return unwritten
+
+
+def first_batch(leases: list["Lease"]) -> list["Lease"]:
+    """Return the first leases whose values fit into one request; at least one, if there is any."""
+    totals = accumulate([_value_bytes(lease) for lease in leases])
+    fitting = [
+        lease for lease, total in zip(leases, totals, strict=True) if total <= BATCH_BYTES_MAX
+    ]
+    return fitting or leases[:1]
+
+
 class ValueWrites:
-    """One request, with the latest values of as many ``due`` leases as fit into it."""
+    """One request. It takes the latest value of each lease in ``batch``, which must not be empty."""
 
     def __init__(
-        self, client: AsyncClient, clock: Clock, lease_s: float, due: list["Lease"]
+        self, client: AsyncClient, clock: Clock, lease_s: float, batch: list["Lease"]
     ) -> None:
         self._client = client
         self._clock = clock
         self._lease_s = lease_s
-        self.batch = _first_batch(_skip_written(due))
-        self._writes = [self._take_value(lease) for lease in self.batch]
+        self._writes = [self._take_value(lease) for lease in batch]
         self.needs_splitting = False
         """Whether several values were refused together. The caller writes them one by one, to find the bad one."""
 
@@ -74,13 +103,20 @@ class ValueWrites:
         return _Write(lease, store_count, change)
 
     async def send(self, key: str) -> Renewed:
-        """Send the request once. Return the written or lost tasks; none after a refusal. Raise to be retried."""
+        """Send the request once, with the idempotency key ``key``. It has four outcomes.
+
+        - All values are written: ``renewed`` has the new versions of the tasks.
+        - Some tasks have changed or are gone: ``lost`` names them. Nothing is written, so the others stay due.
+        - The node refuses a value, or is full: both lists are empty. See ``_record_refusal``.
+        - A retryable error is raised, and the caller sends the request again.
+        """
         changes = [write.change for write in self._writes]
-        # Waiting for room would keep these leases from being renewed.
+        # If the cluster is full (``store_full``), neither the client nor the caller may retry until there is room,
+        # because these leases are not renewed meanwhile.
         token = WAITS_FOR_ROOM.set(False)
         try:
             modified = await self._client.modify(changes=changes, idempotency_key=key)
-        except DependencyError as error:  # nothing is written; the other values are tried next
+        except DependencyError as error:
             return Renewed(renewed=[], lost=_lost_tasks(error))
         except RaftqError as error:
             if error.retryable and error.code != "store_full":
@@ -95,7 +131,7 @@ class ValueWrites:
         return Renewed(renewed=modified.changed, lost=[])
 
     def _record_refusal(self, error: RaftqError) -> None:
-        """Have several values split. Postpone a single one if the cluster is full; otherwise drop it."""
+        """Ask for a batch to be split. Postpone a single value if the cluster is full, and otherwise drop it."""
         if len(self._writes) > 1:  # the error does not say which value is bad
             self.needs_splitting = True
             return
@@ -107,27 +143,6 @@ class ValueWrites:
             _log.warning("the new value of task %s was refused: %s", lease.task.id, error)
             lease.written = change.value  # so that it is not sent again
             lease.context.resolve_stores(store_count, error)
-
-
-def _skip_written(leases: list["Lease"]) -> list["Lease"]:
-    """Return the leases that have a value to write. The stores of the others succeed at once."""
-    unwritten = []
-    for lease in leases:
-        store_count = len(lease.context.stores)  # before the value is read; see ``_take_value``
-        if lease.unwritten_value() is UNSET:  # already written, or replaced by another client
-            lease.context.resolve_stores(store_count)
-        else:
-            unwritten.append(lease)
-    return unwritten
-
-
-def _first_batch(leases: list["Lease"]) -> list["Lease"]:
-    """Return the first leases whose values fit into one request; at least one, if there is any."""
-    totals = accumulate([_value_bytes(lease) for lease in leases])
-    fitting = [
-        lease for lease, total in zip(leases, totals, strict=True) if total <= BATCH_BYTES_MAX
-    ]
-    return fitting or leases[:1]
 
 
 def _value_bytes(lease: "Lease") -> int:
