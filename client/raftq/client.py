@@ -111,7 +111,7 @@ class AsyncClient(PageCalls, DocCalls, EventCalls, ClusterCalls):
         self.claimant = claimant or default_claimant()
         self.clock = clock
         self._value_bytes_max = value_bytes_max
-        body_bytes_max = max(BODY_BYTES_MAX, 2 * value_bytes_max)  # base64 adds a third
+        body_bytes_max = max(BODY_BYTES_MAX, 2 * value_bytes_max)  # for base64 and other fields
         transport = transport or open_transport(urls, body_bytes_max, credentials=credentials)
         self._calls = Calls(transport, duration_s(timeout), self._release_unstarted, clock)
 

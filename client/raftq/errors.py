@@ -182,7 +182,7 @@ class ConnectionLost(RaftqError, ConnectionError):  # noqa: N818 - public name
 class OutcomeUnknown(RaftqError):  # noqa: N818 - public name
     """The call may or may not have been done. To find out, repeat it with the same idempotency key.
 
-    The nodes remember the key for five minutes. Changes of the cluster have no key, and can be
+    The nodes remember the key for five minutes. Changes of the cluster's members have no key, and can be
     repeated as they are.
     """
 

@@ -70,7 +70,7 @@ def change_document(change: Change, value_bytes_max: int) -> documents.Change:
     """Return the wire document for a change of a task.
 
     Raises:
-        InvalidRequest: the value is not valid JSON, or more than one of ``at``, ``delay`` and ``lease`` is given.
+        InvalidRequest: the value cannot be encoded, or more than one of ``at``, ``delay`` and ``lease`` is given.
         TooLarge: the value is too large.
     """
     arrivals = (change.at, change.delay_ms, change.lease_ms)

@@ -1,7 +1,8 @@
 """Choose the error that the caller gets when all attempts of a call have failed: the *verdict*. Pure.
 
 If an attempt may have changed something, the verdict is OutcomeUnknown, because the caller must not take the call for
-not done. Otherwise it is the most informative error of all attempts:
+not done. The exception is a last error that proves that nothing was done (``_proves_not_done``). In all other cases the
+verdict is the most informative error of all attempts:
 
 1. An attempt that has reached a node says more than one that could not connect.
 2. Among those, any other error says more than a timeout.

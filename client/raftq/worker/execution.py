@@ -364,9 +364,7 @@ class TaskRun:
             return release(task, then_stop=True)
         if isinstance(error, Later):
             return postpone(task, error)
-        if (
-            self._interrupted_by
-        ):  # after an interruption, retry even if the error is not in retry_on
+        if self._interrupted_by:  # retry even if the error is not in retry_on
             return self._rules.policy.retry_or_move(task, error)
         return self._rules.policy.after_raise(task, error)
 

@@ -12,7 +12,7 @@ from raftq.client import AsyncClient
 from raftq.clock import SYSTEM_CLOCK, Clock
 from raftq.errors import ConnectionLost, RaftqError, Unavailable
 
-PROBE_INTERVAL_S: Final = 9.0  # the pause between a response and the next probe
+PROBE_INTERVAL_S: Final = 9.0  # the shortest pause between a response and the next probe
 SILENCE_S: Final = 5  # a probe unanswered for this long is an outage; an election is shorter
 RETRY_PAUSE_S: Final = 1.0  # the pause before a failed probe is repeated
 
