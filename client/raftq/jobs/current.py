@@ -17,7 +17,7 @@ from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.arguments import HEADER, encode
 from raftq.jobs.end_size import FinalCommitSize
-from raftq.jobs.enqueue import send
+from raftq.jobs.enqueue import send_follow_up
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, HintsForeignNames
 from raftq.tasks import Change, Insert, Modification, Task
 from raftq.wire.durations import Duration
@@ -308,7 +308,7 @@ class CurrentJob(HintsForeignNames):
         conflicting_ids = {failed.id for failed in error.failed} & follow_up_ids
         for job, insert in self._follow_ups:
             if job.id in conflicting_ids:
-                await job.function.app.client.arun(partial(send, job=job, insert=insert))
+                await job.function.app.client.arun(partial(send_follow_up, job=job, insert=insert))
         return replace(
             commit,
             inserts=[insert for insert in commit.inserts if insert.id not in conflicting_ids],

@@ -23,6 +23,11 @@ from raftq.tasks import Insert, Task
 # How often to try while other clients keep changing the task with the job's id. A task that the token may not read looks
 # like one that was just deleted, so it uses up all tries too.
 TRIES_MAX: Final = 50
+POLL_S: Final = 0.5  # how often a follow-up checks whether the old job has stopped
+
+
+class OldJobStillRuns(DependencyError):  # noqa: N818 - named like the other errors of the client
+    """The new job has ``after=``, which cannot be set on the task of the old job while a worker holds it."""
 
 
 async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
@@ -45,6 +50,15 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
     )
 
 
+async def send_follow_up(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
+    """Like :func:`send`, but wait for an old job that still runs. An error would repeat the job that has succeeded."""
+    while True:
+        try:
+            return await send(client, job, insert)
+        except OldJobStillRuns:
+            await client.clock.sleep(POLL_S)
+
+
 async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) -> bool:
     """Keep or replace the old job. Return False if the caller has to try the insert again."""
     queue = job.function.queue
@@ -64,7 +78,7 @@ async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) 
         return True
     # A held task cannot be made to wait for other jobs. ``rerun=True`` excludes ``after=``, so the old job is cancelled.
     if is_held and _has_after_option(insert):
-        raise DependencyError(
+        raise OldJobStillRuns(
             f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
         )
     try:

@@ -331,3 +331,33 @@ async def test_a_job_that_replaces_a_requeued_running_one_has_a_unique_id_of_its
     assert unique_id(second) != unique_id(first)
     await enqueue(2)
     assert await client.task(job.id) == second
+
+
+@pytest.mark.asyncio
+async def test_a_follow_up_waits_for_the_cancelled_job_with_its_key(app, client, monkeypatch):
+    @app.job
+    def charge(order: int) -> None: ...
+
+    @app.job(keep="1h", attempts=1)
+    async def order() -> None:
+        raftq.current_job().then(charge.options(key="a", after=[other]), 3)
+
+    job = await charge.options(key="a").aenqueue(1)
+    await client.claim("/shop/charge")
+    await job.acancel()
+    other = await charge.options(delay="1h").aenqueue(2)
+    read_task = raftq.AsyncClient.task
+
+    async def read_and_end(self, id_):
+        task = await read_task(self, id_)
+        if id_ == job.id and not task.after:
+            await self.modify(deletes=[task], claimant=task.claimant)
+        return task
+
+    monkeypatch.setattr(raftq.AsyncClient, "task", read_and_end)
+    monkeypatch.setattr("raftq.jobs.enqueue.POLL_S", 0, raising=False)
+    parent = await order.aenqueue()
+    async with serving(worker := app.worker()):
+        await until(lambda: worker.counts.done)
+    assert (await parent.astatus()).state == "finished"
+    assert (await job.astatus()).state == "blocked"
