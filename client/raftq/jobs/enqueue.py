@@ -77,7 +77,7 @@ async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) 
         job.is_new = False
         return True
     # A held task cannot be made to wait for other jobs. ``rerun=True`` excludes ``after=``, so the old job is cancelled.
-    if is_held and _has_after_option(insert):
+    if is_held and job_state.has_after_option(insert):
         raise OldJobStillRuns(
             f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
         )
@@ -102,16 +102,6 @@ def _is_job_of(task: Task, queue: str) -> bool:
         in queues_for_state(queue, None)  # the queue, its error queue and its done queue
         or task.origin == queue  # it has failed there, and was moved to another error queue
     )
-
-
-def _has_after_option(insert: Insert) -> bool:
-    """Return whether the user has given ``after=``.
-
-    ``insert.after`` also has the jobs that are passed as arguments. Those need no help from the cluster, because a worker
-    delays a job until it can read their results.
-    """
-    argument_ids = job_state.header_of_value(insert.value).get(job_state.JOBS, ())
-    return not set(insert.after).issubset(argument_ids)
 
 
 async def _replace_when_ended(client: AsyncClient, old: Task, insert: Insert, now_ms: int) -> None:

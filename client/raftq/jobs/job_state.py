@@ -273,8 +273,18 @@ def reuse_for_new_job(task: Task, job: Insert) -> Change:
         priority=job.priority,
         err="",
         reset_claims=True,
-        after=job.after,
+        after=job.after if has_after_option(job) else (),
     )
+
+
+def has_after_option(job: Insert) -> bool:
+    """Return whether the user has given ``after=``, as opposed to only passing jobs as arguments.
+
+    ``job.after`` has both kinds. For the arguments it only saves polling: a worker that claims the job too early delays
+    it until it can read their results.
+    """
+    argument_ids = header_of_value(job.value).get(JOBS, ())
+    return not set(job.after).issubset(argument_ids)
 
 
 def value_for_reuse(task: Task, value: object) -> dict[str, Any]:
