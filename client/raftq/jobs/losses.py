@@ -63,7 +63,7 @@ def _compare_scalars(original: Any, decoded: Any, path: list[str | int], _zones:
     are_numbers = isinstance(original, int | float) and isinstance(decoded, int | float)
     if not (are_numbers or (type(original) is type(decoded) and has_equals)):
         if isinstance(decoded, bytes) and isinstance(original, str):  # it was read as Base64
-            raise TypeError(f"{_format_path(path)}: Expected `bytes`, got `str`")
+            raise _base64_error(path)
         return
     try:
         differs = bool(original != decoded and original == original)  # noqa: PLR0124 - NaN differs from itself
@@ -95,7 +95,9 @@ def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zo
         if isinstance(item, datetime) and _comparison_key(item) in decoded_times:
             continue
         has_changed = type(item) in decoded_classes  # as opposed to converted
-        if has_changed or _is_record(item):  # a record of another class may lack fields
+        is_read_as_base64 = isinstance(item, str) and bytes in decoded_classes
+        # A record that was converted to another class may lack fields.
+        if has_changed or is_read_as_base64 or _is_record(item):
             raise TypeError(f"{_format_path(path)}: {item!r} would arrive as something else")
 
 
@@ -150,6 +152,8 @@ def _compare_mappings(
     for key, key_at_same_position in zip(original, decoded, strict=True):
         # JSON or the type hint may convert a key, such as 1 to "1" or back. The order of the keys stays.
         decoded_key = key if key in decoded else key_at_same_position
+        if isinstance(key, str) and isinstance(decoded_key, bytes):
+            raise _base64_error(path)
         compare(original[key], decoded[decoded_key], [*path, decoded_key], zones)
 
 
@@ -205,6 +209,11 @@ def _comparison_key(moment: datetime | time) -> object:
 
 def _changed_error(original: Any, decoded: Any, path: list[str | int]) -> TypeError:
     return TypeError(f"{_format_path(path)}: {original!r:.100} would arrive as {decoded!r:.100}")
+
+
+def _base64_error(path: list[str | int]) -> TypeError:
+    """Return the error for a string under the type hint ``bytes``, which the decoder would read as Base64."""
+    return TypeError(f"{_format_path(path)}: Expected `bytes`, got `str`")
 
 
 def _format_path(path: list[str | int]) -> str:

@@ -279,3 +279,11 @@ def test_a_set_may_have_a_time_of_the_repeated_hour() -> None:
 def test_text_is_not_read_as_base64(hint: Any, value: object) -> None:
     with pytest.raises(TypeError, match="Expected `bytes`, got `str`"):
         sent(hint, value)
+
+
+def test_text_is_not_taken_for_bytes_in_a_key_or_a_set() -> None:
+    with pytest.raises(TypeError, match="Expected `bytes`, got `str`"):
+        sent(dict[bytes, int], {"abcd": 1})
+    with pytest.raises(TypeError, match="would arrive as something else"):
+        sent(set[bytes], {"abcd"})
+    assert sent(dict[bytes, int], {b"abcd": 1}) == {b"abcd": 1}
