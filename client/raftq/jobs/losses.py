@@ -149,8 +149,10 @@ def _compare_mappings(
         return
     if original.keys() != decoded.keys():
         _check_no_key_is_lost(original, decoded, path)
-    for key, key_at_same_position in zip(original, decoded, strict=True):
-        # JSON or the type hint may convert a key, such as 1 to "1" or back. The order of the keys stays.
+    # A key may be converted, such as 1 to "1", and is then found by its position. The encoder takes the order of the
+    # underlying dict, which ``OrderedDict.move_to_end`` does not change.
+    keys = dict.keys(original) if isinstance(original, dict) else original.keys()
+    for key, key_at_same_position in zip(keys, decoded, strict=True):
         decoded_key = key if key in decoded else key_at_same_position
         if isinstance(key, str) and isinstance(decoded_key, bytes):
             raise _base64_error(path)

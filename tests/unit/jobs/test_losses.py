@@ -1,6 +1,7 @@
 """What a function gets, and what it gives, is what was given: nothing of it is lost on the way through JSON."""
 
 import dataclasses
+from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, datetime, time, timedelta
 from itertools import count
@@ -287,3 +288,9 @@ def test_text_is_not_taken_for_bytes_in_a_key_or_a_set() -> None:
     with pytest.raises(TypeError, match="would arrive as something else"):
         sent(set[bytes], {"abcd"})
     assert sent(dict[bytes, int], {b"abcd": 1}) == {b"abcd": 1}
+
+
+def test_the_keys_of_a_reordered_dict_may_be_converted() -> None:
+    reordered = OrderedDict({1: "a", 2: "b"})
+    reordered.move_to_end(1)
+    assert sent(Any, reordered) == {"1": "a", "2": "b"}
