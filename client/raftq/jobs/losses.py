@@ -12,6 +12,7 @@ A *record* is an object with named fields: a dataclass, an attrs class, a msgspe
 are recognised by the attributes of their classes, because attrs and pydantic may not be installed.
 """
 
+import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, time
@@ -250,7 +251,7 @@ def _compared_field_names(cls: Any) -> tuple[str, ...] | None:
         return tuple(cls.model_fields)
     if hasattr(cls, "__struct_fields__"):  # msgspec
         return tuple(cls.__struct_fields__)
-    dataclass_fields = getattr(cls, "__dataclass_fields__", {}).values()
+    dataclass_fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
     fields = dataclass_fields or getattr(cls, "__attrs_attrs__", None)
     if fields is None:
         return None

@@ -5,7 +5,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, datetime, time, timedelta
 from itertools import count
-from typing import Any
+from typing import Any, ClassVar
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -294,3 +294,12 @@ def test_the_keys_of_a_reordered_dict_may_be_converted() -> None:
     reordered = OrderedDict({1: "a", 2: "b"})
     reordered.move_to_end(1)
     assert sent(Any, reordered) == {"1": "a", "2": "b"}
+
+
+def test_a_class_variable_is_no_field_that_could_be_lost() -> None:
+    @dataclasses.dataclass
+    class Plugin:
+        _registry: ClassVar[dict[str, str]] = {}
+        name: str
+
+    assert sent(Any, Plugin("a")) == {"name": "a"}
