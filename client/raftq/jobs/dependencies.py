@@ -50,7 +50,8 @@ def reference(job: Job[Any]) -> dict[str, str]:
     Raises:
         NotKept: the job's result is not kept.
     """
-    if job.function.keep_ms() is None:
+    # An ``EndedJob`` was found in the done queue, so it is kept, whatever its function says.
+    if job.function.keep_ms() is None and not isinstance(job, EndedJob):
         raise NotKept(f"{job} is an argument, and its result is not kept; {KEEP_HINT}")
     return {JOB: job.id, QUEUE: job.function.queue}
 

@@ -158,3 +158,24 @@ def test_a_follower_with_the_own_key_takes_a_job_before_the_cluster_is_upgraded(
         poll.options(key="a").enqueue()
         jobs.advance("1m")
     assert results == [7]
+
+
+def test_a_job_can_pass_on_a_job_that_was_kept_by_an_option() -> None:
+    app, results = App("/relay"), list[int]()
+
+    @app.job
+    def fetch() -> int:
+        return 7
+
+    @app.job
+    def show(fetched: raftq.Job[int]) -> None:
+        results.append(fetched.result())
+
+    @app.job
+    def relay(fetched: raftq.Job[int]) -> None:
+        current_job().then(show, fetched)
+
+    with AppInMemory(app) as jobs:
+        relay.enqueue(fetch.options(keep="1h").enqueue())
+        jobs.advance()
+    assert results == [7]
