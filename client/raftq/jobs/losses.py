@@ -5,23 +5,39 @@ would arrive without the fields that only dogs have. To find such losses before 
 :mod:`raftq.jobs.arguments` encodes the *original*, decodes it again, and calls :func:`compare` with this copy. That
 walks through both values side by side. Results are checked in the same way.
 
-A type hint may also *convert* a value on purpose, such as a string to a ``UUID``. So a copy of another kind is accepted
-if the two have no items or fields to compare.
+Only the following pairs are compared. A *record* is an object with named fields (:mod:`raftq.jobs.records`).
 
-A *record* is an object with named fields: a dataclass, an attrs class, a msgspec struct or a pydantic model. Records
-are recognised by the attributes of their classes, because attrs and pydantic may not be installed.
+    original       copy               what must hold
+    list, tuple    list, tuple        no item is lost or changed
+    set            set                the same
+    mapping        mapping            no key is lost, and no value is changed
+    mapping        record             each key names a field
+    record         record             the class is the same, and no field is changed
+    record         dict               no private field is lost; for pydantic, no field at all
+    time           time               it is the same moment
+    number         number             they are equal
+    other          the same class     they are equal
+
+Any other pair counts as a *conversion* that the type hint asks for, such as a string to a ``UUID`` or a list to a set,
+and is accepted unchecked. There are two exceptions: a conversion to or from None, and one from a string to bytes.
 """
 
-import dataclasses
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, time
 from functools import lru_cache
 from typing import Any, Final
 
+from raftq.jobs.records import (
+    CLASSES_CACHED_MAX,
+    accepted_keys,
+    class_of,
+    compared_field_names,
+    fields_of,
+    is_record,
+)
 from raftq.jobs.time_zones import Zones, record_zone
 
-CLASSES_CACHED_MAX: Final = 1_000  # how many classes each of the caches below holds
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
@@ -49,7 +65,7 @@ def _comparison_of(cls: Any) -> Callable[[Any, Any, list[str | int], Zones], Non
     """Choose how values of a class are compared."""
     if issubclass(cls, datetime | time):
         return _compare_times
-    if _compared_field_names(cls) is not None:
+    if compared_field_names(cls) is not None:
         return _compare_records
     if issubclass(cls, Mapping):
         return _compare_mappings
@@ -59,13 +75,14 @@ def _comparison_of(cls: Any) -> Callable[[Any, Any, list[str | int], Zones], Non
 
 
 def _compare_scalars(original: Any, decoded: Any, path: list[str | int], _zones: Zones) -> None:
-    """Compare two numbers, or two values of a class that defines ``==``. Accept a conversion, except str to bytes."""
-    has_equals = getattr(type(original), "__eq__", None) is not object.__eq__
-    are_numbers = isinstance(original, int | float) and isinstance(decoded, int | float)
-    if not (are_numbers or (type(original) is type(decoded) and has_equals)):
-        if isinstance(decoded, bytes) and isinstance(original, str):  # it was read as Base64
-            raise _base64_error(path)
-        return
+    """Compare two numbers, or two values of the same class."""
+    if type(original) is type(decoded):
+        if getattr(type(original), "__eq__", None) is object.__eq__:
+            return  # ``==`` only tests identity, so a copy always differs
+    elif isinstance(original, str) and isinstance(decoded, bytes):
+        raise _base64_error(path)
+    elif not (isinstance(original, int | float) and isinstance(decoded, int | float)):
+        return  # a conversion
     try:
         differs = bool(original != decoded and original == original)  # noqa: PLR0124 - NaN differs from itself
     except Exception:  # noqa: BLE001 - comparing arrays yields no single bool
@@ -98,7 +115,7 @@ def _compare_sets(original: Any, decoded: Any, path: list[str | int], _zones: Zo
         has_changed = type(item) in decoded_classes  # as opposed to converted
         is_read_as_base64 = isinstance(item, str) and bytes in decoded_classes
         # A record that was converted to another class may lack fields.
-        if has_changed or is_read_as_base64 or _is_record(item):
+        if has_changed or is_read_as_base64 or is_record(item):
             raise TypeError(f"{_format_path(path)}: {item!r} would arrive as something else")
 
 
@@ -107,13 +124,13 @@ def _compare_records(original: Any, decoded: Any, path: list[str | int], zones: 
     if isinstance(decoded, dict):
         _compare_record_with_dict(original, decoded, path, zones)
         return
-    fields, decoded_fields = _fields_of(original) or {}, _fields_of(decoded)
+    fields, decoded_fields = fields_of(original) or {}, fields_of(decoded)
     if decoded_fields is None:  # converted to something that is no record
         return
-    if _class_of(original) is not _class_of(decoded):
+    if class_of(original) is not class_of(decoded):
         lost = [name for name in fields if name not in decoded_fields]
         without = f", without {', '.join(lost)}" if lost else ""
-        sent, received = _class_of(original).__name__, _class_of(decoded).__name__
+        sent, received = class_of(original).__name__, class_of(decoded).__name__
         raise TypeError(
             f"{_format_path(path)}: this {sent} would arrive as {received}{without}, because the type hint says so;"
             f" write {sent} there"
@@ -135,9 +152,9 @@ def _compare_record_with_dict(
         with suppress(ValueError):  # the model refuses the dict, so there is nothing to compare
             _compare_records(original, type(original).model_validate(decoded), path, zones)
         return
-    for name in _fields_of(original) or ():
+    for name in fields_of(original) or ():
         if name.startswith("_") and name not in decoded:
-            class_name = _class_of(original).__name__
+            class_name = class_of(original).__name__
             raise TypeError(f"{_format_path(path)}: {name} of {class_name} would be lost")
 
 
@@ -163,7 +180,11 @@ def _compare_mappings(
 def _check_no_key_is_lost(
     original: Mapping[Any, Any], decoded: Mapping[Any, Any], path: list[str | int]
 ) -> None:
-    """Refuse a string key that is missing among strings, as in a ``TypedDict``. Converted keys are only counted."""
+    """Check a copy that has other keys than the original.
+
+    A ``TypedDict`` drops the keys that it does not declare, and the error names such a key. A hint that converts keys
+    can merge two of them, such as ``"1"`` and ``"1.0"`` for ``dict[float, …]``, and then the copy is shorter.
+    """
     has_string_keys = all(isinstance(key, str) for key in decoded)
     lost = [key for key in original if isinstance(key, str) and key not in decoded]
     if has_string_keys and lost:
@@ -178,16 +199,16 @@ def _compare_mapping_with_record(
     original: Mapping[Any, Any], decoded: Any, path: list[str | int], zones: Zones
 ) -> None:
     """Compare a mapping with the record that its type hint has made of it. Each key must name a field."""
-    decoded_fields = _fields_of(decoded)
+    decoded_fields = fields_of(decoded)
     if decoded_fields is None:
         return
     for key in map(str, original):
-        if key not in _accepted_keys(decoded):
-            class_name = _class_of(decoded).__name__
+        if key not in accepted_keys(decoded):
+            class_name = class_of(decoded).__name__
             raise TypeError(f"{_format_path(path)}: {class_name} has no field {key}")
-    # Compare only nested records, because the record's validators may change plain values on purpose.
+    # The record's validators may change values on purpose. So compare only a field whose value is itself a record.
     for key, value in original.items():
-        if _is_record(decoded_fields.get(key)):
+        if is_record(decoded_fields.get(key)):
             compare(value, decoded_fields[key], [*path, key], zones)
 
 
@@ -223,64 +244,3 @@ def _format_path(path: list[str | int]) -> str:
     first, *rest = path
     steps = [f"[{step}]" if isinstance(step, int) else f".{step}" for step in rest]
     return f"{first}{''.join(steps)}"
-
-
-# --- the fields of records ----------------------------------------------------------------------
-
-
-def _is_record(value: Any) -> bool:
-    return _fields_of(value) is not None
-
-
-def _fields_of(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a record by name, or None for any other value."""
-    cls: Any = type(value)
-    names = _compared_field_names(cls)
-    if names is None:
-        return None
-    fields = {name: getattr(value, name, None) for name in names}
-    for attribute in ("model_extra", "__pydantic_private__"):  # pydantic keeps these apart
-        fields |= getattr(value, attribute, None) or {}
-    return fields
-
-
-@lru_cache(CLASSES_CACHED_MAX)
-def _compared_field_names(cls: Any) -> tuple[str, ...] | None:
-    """Return the names of the fields to compare, or None if ``cls`` is not a class of records."""
-    if hasattr(cls, "model_fields") and hasattr(cls, "model_validate"):  # pydantic
-        return tuple(cls.model_fields)
-    if hasattr(cls, "__struct_fields__"):  # msgspec
-        return tuple(cls.__struct_fields__)
-    dataclass_fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
-    fields = dataclass_fields or getattr(cls, "__attrs_attrs__", None)
-    if fields is None:
-        return None
-    return tuple([field.name for field in fields if field.init and _is_compared(field)])
-
-
-def _is_compared(field: Any) -> bool:
-    """Return whether a field takes part in comparisons. Fields that hold caches usually do not."""
-    return bool(getattr(field, "compare", getattr(field, "eq", True)))
-
-
-def _accepted_keys(decoded: Any) -> Iterator[str]:
-    """Yield each key that may stand for a field of a record: the Python names and the JSON aliases."""
-    cls = type(decoded)
-    yield from _fields_of(decoded) or ()
-    yield from getattr(cls, "__dataclass_fields__", ())  # also those that are not compared
-    # msgspec: renamed fields, and the field that names the class in a tagged union.
-    yield from getattr(cls, "__struct_encode_fields__", ())
-    struct_config = getattr(cls, "__struct_config__", None)
-    if tag_field := getattr(struct_config, "tag_field", None):
-        yield tag_field
-    # pydantic: computed fields and aliases.
-    yield from getattr(cls, "model_computed_fields", ())
-    for field in getattr(cls, "model_fields", {}).values():
-        yield from map(str, filter(None, (field.alias, field.validation_alias)))
-
-
-def _class_of(value: Any) -> type[Any]:
-    """Return the class of a value; for a generic pydantic model, the class without type parameters."""
-    generic = getattr(type(value), "__pydantic_generic_metadata__", None) or {}
-    cls: type[Any] = generic.get("origin") or type(value)
-    return cls
