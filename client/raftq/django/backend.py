@@ -1,6 +1,6 @@
 """The class ``RaftqBackend``, which runs each Django task as a raftq job.
 
-In this module, a *task* is always Django's: a function with ``@task``. Each of Django's queues gets two job functions,
+In this module, a *task* is usually Django's: a function with ``@task``. Each of Django's queues gets two job functions,
 ``NAME`` for ``def`` tasks and ``NAME-async`` for ``async def`` tasks, which import a task and call it. So
 ``send_mail.enqueue("ada")`` becomes a job with the arguments ``TaskReference(path="shop.send_mail", …), ["ada"], {}``.
 

@@ -284,7 +284,10 @@ def read_result(result: object, type_: Any, zones: Zones | None) -> Any:
 
 
 def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
-    """Refuse an object that was encoded as a string or a dict. Without its type hint, it would arrive in that form."""
+    """Refuse an object that was encoded as a string or a dict. Without its type hint, it would arrive in that form.
+
+    The items of a list or dict are not checked.
+    """
     if isinstance(encoded, str | dict) and not isinstance(original, type(encoded)):
         raise TypeError(
             f"{name}: workers could not decode it as {type(original).__name__}, because its type hint"

@@ -49,9 +49,9 @@ class Batch:
         self._token = current_batch.set(self)
 
     def add(self, job: Job[Any], insert: Insert) -> bool:
-        """Add a job to this batch or an outer one. Return False if no open batch can take it.
+        """Add a job to this batch or an outer one. Return False if the caller has to enqueue it.
 
-        That happens if the job is for another cluster, or comes from a task or thread that has outlived the block.
+        That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
         """
         app = job.function.app
         # Within ``app.inline()``, an app's cluster is the one in the memory of its runner.
@@ -205,9 +205,8 @@ class _Unsent:
         except OutcomeUnknown as error:
             self._idempotency_key = error.idempotency_key
             raise
-        except (
-            DependencyError
-        ) as error:  # the request has only inserts, so it names some of their ids
+        except DependencyError as error:
+            # The request has only inserts, so the error names some of their ids.
             conflicting_ids = {part.id for part in error.failed}
             self._conflicting = [
                 (job, insert) for job, insert in prepared if job.id in conflicting_ids

@@ -23,7 +23,7 @@ def unfit_error(
     job: "CurrentJob", function: "JobFunction[..., Any]", error: TypeError
 ) -> Exception:
     """Return the exception that releases an unfit job or moves it to the error queue. ``error`` is the mismatch."""
-    # The arguments of a job are always a dict, so other code would not help.
+    # No version of the code accepts a value that is not a dict, so waiting would not help.
     if not isinstance(job.task.value, dict):
         return MoveError(str(error))
     unfit_ms = job_state.unfit_ms(job.task)

@@ -1,7 +1,7 @@
 """The handler with which a worker runs the jobs of a function: it calls the middlewares and the function.
 
 Everything here exists twice, for ``def`` and for ``async def``. What both share is in :mod:`raftq.jobs.runs`,
-which describes the methods of ``Run``. The ``async`` twin of a function has the prefix ``a``, as in ``aask``.
+which describes the methods of ``Run``. The name of each ``async`` twin ends in "_async".
 """
 
 import asyncio
