@@ -17,7 +17,7 @@ from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.arguments import HEADER, encode
 from raftq.jobs.end_size import FinalCommitSize
-from raftq.jobs.enqueue import send_follow_up
+from raftq.jobs.enqueue import reuse_for_new_job, send_follow_up
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, HintsForeignNames
 from raftq.tasks import Change, Insert, Modification, Task
 from raftq.wire.durations import Duration
@@ -275,7 +275,8 @@ class CurrentJob(HintsForeignNames):
     def final_commit(self, kept: Change | None) -> Modification | None:
         """Return the modification that finishes the job, or None if the task only has to be deleted.
 
-        ``kept`` is the change that moves the task to the done queue, if the job is kept.
+        ``kept`` is the change that moves the task to the done queue, if the job is kept. If there are follow-ups, this
+        also tells the worker what to do if their keys are taken.
         """
         if kept is None and not self._follow_ups and not self._modifications:
             return None
@@ -283,7 +284,7 @@ class CurrentJob(HintsForeignNames):
         inserts = []
         for _, insert in self._follow_ups:
             if insert.id == self.id:  # this job's own key: the id is taken, so reuse the task
-                own_change = job_state.reuse_for_new_job(self.task, insert)
+                own_change = reuse_for_new_job(self.task, insert)
             else:
                 inserts.append(insert)
         own = Modification(inserts=inserts, changes=[] if own_change is None else [own_change])

@@ -1,24 +1,28 @@
-"""Enqueue a job, and handle an existing job with the same key.
+"""Enqueue a job, and handle an existing job with the same ``key=``.
 
-The id of a job's task is made from its key, so the insert fails if a job with this key exists. What happens then depends
-on that *old job*:
+The id of a job's task is made from its key, so the insert fails if a job with this key exists. This *old job* is
+replaced if it has failed, waits for a retry or was cancelled, or if the new job has ``rerun=True``. Otherwise it is kept,
+and the new job is not enqueued.
 
-- It is *replaced* if it has failed, waits for a retry or was cancelled, or if the new job has ``rerun=True``.
-- Otherwise it is kept, and the new job is not enqueued.
+There are three ways to replace an old job:
 
-A worker may still hold an old job that is to be replaced: with ``rerun=True``, or because the function of a cancelled
-job has not stopped yet. The new arguments are then written into the held task, and its worker makes that task ready
-again when the function has ended (``job_state.request_rerun``).
+1. If a worker still holds it, write the new arguments into its task. The worker makes the task ready again when the
+   function has stopped (:mod:`raftq.jobs.cancel_and_rerun`).
+2. Otherwise *reuse* its task: a single change turns it into the new job.
+3. If no change can do that, delete the task and repeat the insert. That takes two requests, because a modify may name an
+   id only once. If the second fails, the old job is gone and the caller gets the error.
 """
 
+from contextlib import suppress
 from typing import Any, Final
 
 from raftq.client import AsyncClient
 from raftq.errors import DependencyError, NotFound
 from raftq.jobs import job_state
+from raftq.jobs.cancel_and_rerun import request_rerun
 from raftq.jobs.handles import Job
 from raftq.jobs.listing import queues_for_state
-from raftq.tasks import Insert, Task
+from raftq.tasks import Change, Insert, Task
 
 # How often to try while other clients keep changing the task with the job's id. A task that the token may not read looks
 # like one that was just deleted, so it uses up all tries too.
@@ -35,23 +39,44 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
     Raises:
         DependencyError: the id belongs to a task that is not a job of this function, or that the token may not read.
-            Or the job has ``after=``, and a worker still holds the old job.
+            Or the job has ``after=``, and the old job was cancelled but still runs.
     """
     for _ in range(TRIES_MAX):
         try:
             await client.modify(inserts=[insert])
         except DependencyError:
-            if await _resolve_conflict(client, job, insert):
-                return
+            old = await _read_old_job(client, job)
         else:
             return
+        if old is None:
+            continue
+        now_ms = await client.time()
+        if not _should_replace(job, old, now_ms):
+            job.is_new = False
+            return
+        is_held = job_state.is_held(old, job.function.queue, now_ms)
+        if is_held and _has_after_option(insert):
+            raise OldJobStillRuns(
+                f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
+            )
+        with suppress(DependencyError):  # the old job has changed meanwhile, so start over
+            if is_held:
+                await _replace_when_stopped(client, old, insert, now_ms)
+                return
+            if _can_reuse_task(old, insert):
+                await client.modify(changes=[reuse_for_new_job(old, insert)])
+                return
+            await client.delete(old)  # the next try inserts the new job
     raise DependencyError(
         f"{job} is not enqueued: a task that this token may not read has its id, or that task keeps changing"
     )
 
 
 async def send_follow_up(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-    """Like :func:`send`, but wait for an old job that still runs. An error would repeat the job that has succeeded."""
+    """Send a job of ``current_job().then(…)``. Wait instead of raising ``OldJobStillRuns``.
+
+    The job that has called ``then`` has succeeded by now, and an error would make it run again.
+    """
     while True:
         try:
             return await send(client, job, insert)
@@ -59,63 +84,78 @@ async def send_follow_up(client: AsyncClient, job: Job[Any], insert: Insert) -> 
             await client.clock.sleep(POLL_S)
 
 
-async def _resolve_conflict(client: AsyncClient, job: Job[Any], insert: Insert) -> bool:
-    """Keep or replace the old job. Return False if the caller has to try the insert again."""
-    queue = job.function.queue
+async def _read_old_job(client: AsyncClient, job: Job[Any]) -> Task | None:
+    """Return the task with the job's id, or None if it is gone. Raise DependencyError if it is an unrelated task."""
     try:
-        old = await client.task(job.id)
+        task = await client.task(job.id)
     except NotFound:
-        return False
-    if not _is_job_of(old, queue):
-        raise DependencyError(f"{job} is not enqueued: a task in the queue {old.queue} has its id")
-    now_ms = await client.time()
-    is_held = job_state.is_held(old, queue, now_ms)
+        return None
+    queue = job.function.queue
+    own_queues = queues_for_state(queue, None)  # the queue, its error queue and its done queue
+    has_own_id = task.id.startswith(f"{queue}:")  # QUEUE:KEY; a long key gets a hashed id instead
+    has_failed_here = task.origin == queue  # and may be in another error queue
+    if not (task.queue in own_queues or has_own_id or has_failed_here):
+        raise DependencyError(f"{job} is not enqueued: a task in the queue {task.queue} has its id")
+    return task
+
+
+def _should_replace(job: Job[Any], old: Task, now_ms: int) -> bool:
+    queue = job.function.queue
     state = job_state.state_of(old, queue, now_ms)
-    waits_for_retry = job_state.has_failed(old) and not is_held
-    is_replaced = state in {"failed", "cancelled"} or waits_for_retry or job.is_rerun
-    if not is_replaced:
-        job.is_new = False
-        return True
-    # A held task cannot be made to wait for other jobs. ``rerun=True`` excludes ``after=``, so the old job is cancelled.
-    if is_held and job_state.has_after_option(insert):
-        raise OldJobStillRuns(
-            f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
-        )
-    try:
-        if is_held:
-            await _replace_when_ended(client, old, insert, now_ms)
-        elif _can_reuse_task(old, insert):
-            await client.modify(changes=[job_state.reuse_for_new_job(old, insert)])
-        else:
-            await client.delete(old)  # if the caller's insert then fails, neither job exists
-            return False
-    except DependencyError:  # the old job has changed meanwhile
-        return False
-    return True
+    waits_for_retry = job_state.has_failed(old) and not job_state.is_held(old, queue, now_ms)
+    return state in {"failed", "cancelled"} or waits_for_retry or job.is_rerun
 
 
-def _is_job_of(task: Task, queue: str) -> bool:
-    """Return whether a task is a job of the function with this queue, and not an unrelated task with the same id."""
-    return (
-        task.id.startswith(f"{queue}:")  # QUEUE:KEY; a long key gets a hashed id instead
-        or task.queue
-        in queues_for_state(queue, None)  # the queue, its error queue and its done queue
-        or task.origin == queue  # it has failed there, and was moved to another error queue
-    )
+def _has_after_option(insert: Insert) -> bool:
+    """Return whether the user has given ``after=``.
+
+    ``insert.after`` also lists the jobs that are passed as arguments, to save polling. Those may be left out, because a
+    worker that claims the job too early delays it until their results exist.
+    """
+    argument_ids = job_state.header_of_value(insert.value).get(job_state.JOBS, ())
+    return not set(insert.after).issubset(argument_ids)
 
 
-async def _replace_when_ended(client: AsyncClient, old: Task, insert: Insert, now_ms: int) -> None:
+async def _replace_when_stopped(
+    client: AsyncClient, old: Task, insert: Insert, now_ms: int
+) -> None:
     """Ask the worker that holds ``old`` to turn it into the new job. The task keeps its priority, group and expiry."""
     at = insert.at or (now_ms + insert.delay_ms if insert.delay_ms else None)
-    change = job_state.request_rerun(old, job_state.value_for_reuse(old, insert.value), at)
+    change = request_rerun(old, _value_for_reuse(old, insert), at)
     if change is not None:
         await client.modify(changes=[change], claimant=old.claimant)
 
 
 def _can_reuse_task(old: Task, insert: Insert) -> bool:
-    """Return whether a single change can turn the task of the old job into that of the new one."""
-    if insert.after:  # a cluster with an older log format refuses ``after`` in a change
+    """Return whether a single change can give the old job's task all fields of ``insert``, on every cluster."""
+    if insert.after:  # a cluster with a log format below 3 accepts it only in an insert
         return False
     # No change can set these fields.
     wanted = (insert.group, insert.expires_ms or 0, insert.keep_ms or 0)
     return wanted == (old.group, old.expires_ms, old.keep_ms)
+
+
+def reuse_for_new_job(old: Task, insert: Insert) -> Change:
+    """Return the change that turns the task of an old job into the new job. Its group and expiry stay as they are.
+
+    A job that enqueues a follow-up with its own key calls this too, without asking ``_can_reuse_task``, because its
+    task must change in the same commit that finishes it.
+    """
+    return old.change(
+        queue=insert.queue,
+        delay=None if insert.at is not None else insert.delay or 0,
+        at=insert.at,
+        value=_value_for_reuse(old, insert),
+        attempt=0,
+        priority=insert.priority,
+        err="",
+        reset_claims=True,
+        after=insert.after if _has_after_option(insert) else (),
+    )
+
+
+def _value_for_reuse(old: Task, insert: Insert) -> dict[str, Any]:
+    """Return the value of the new job. ``LIFE`` is incremented, so that its ``unique_id`` differs from the old job's."""
+    life = job_state.header_of(old).get(job_state.LIFE, 0) + 1
+    header = job_state.header_of_value(insert.value) | {job_state.LIFE: life}
+    return job_state.with_header(insert.value, header)

@@ -35,7 +35,7 @@ from raftq.errors import (
     RaftqError,
     TooLarge,
 )
-from raftq.jobs import job_state, questions
+from raftq.jobs import cancel_and_rerun, job_state, questions
 from raftq.jobs.held_tasks import DELETE, RETRY_PAUSE_S, Decision, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
@@ -236,7 +236,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         before = await change_held(
             client,
             partial(self._fetch_task, client),
-            lambda task: job_state.requeued(task, queue, now_ms, step),
+            lambda task: cancel_and_rerun.requeued(task, queue, now_ms, step),
         )
         if before is not None and step is not None:
             await cancel_parts(client, before, step)
@@ -379,7 +379,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             if job_state.is_over(task, queue):
                 return None
             if leaves_end_to_worker and job_state.is_held(task, queue, now_ms):
-                return job_state.cancel_running(task)
+                return cancel_and_rerun.cancel_running(task)
             keep_ms = job_state.header_of(task).get(job_state.KEEP_MS, self.function.rules.keep_ms)
             if keep_ms is None:
                 return DELETE

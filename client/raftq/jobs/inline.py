@@ -18,12 +18,12 @@ from msgspec.structs import replace
 
 from raftq.client import AsyncClient
 from raftq.errors import DependencyError
+from raftq.jobs.cancel_and_rerun import replacement
 from raftq.jobs.current import CurrentJob, check_may_wait, current_job_or_none
 from raftq.jobs.enqueue import send
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.handler import handler_of
 from raftq.jobs.handles import Job
-from raftq.jobs.job_state import replacement
 from raftq.page_calls import FIRST
 from raftq.tasks import Change, Insert, Modification, Task
 from raftq.worker.contexts import with_own_sentry_scopes

@@ -16,6 +16,7 @@ from raftq.client import AsyncClient
 from raftq.errors import DependencyError, NotFound, TooLarge
 from raftq.failed_tasks import modify_skipping_conflicts
 from raftq.jobs import job_state
+from raftq.jobs.cancel_and_rerun import cancel_running
 from raftq.jobs.held_tasks import DELETE, Decision, change_held
 from raftq.jobs.time_zones import Zones
 from raftq.tasks import Insert, Task
@@ -113,7 +114,7 @@ async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
 def _cancellation(part: Task) -> Decision:
     """Return how to cancel a part. A claimed one is told to stop even if its lease has expired: it may still run."""
     is_claimed = job_state.is_held(part, part.queue, now_ms=0)  # in any queue, with any lease
-    return job_state.cancel_running(part) if is_claimed else DELETE
+    return cancel_running(part) if is_claimed else DELETE
 
 
 def has_ended(part: Task) -> bool:

@@ -78,7 +78,7 @@ class Run:
     def _commit_if_expired(self) -> Modification | None:
         """Return the commit that ends a job which has missed its start deadline, or None if it has not.
 
-        This also ends a job that was cancelled while it ran, and whose worker has died. ``job_state.cancel_running``
+        This also ends a job that was cancelled while it ran, and whose worker has died. ``cancel_running``
         makes such a job look as if it had never begun and missed its deadline.
         """
         function, task = self._function, self._task

@@ -4,7 +4,7 @@ The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task b
 The worker that claims it inserts the job and sets the time of the next run, in one modification. So no crash
 loses a run or doubles it. If runs were missed because no worker was there, one job makes up for all of them.
 
-A schedule that comes from ``@app.job`` is written by the workers whose code is current (:mod:`raftq.jobs.stored_code`).
+A schedule that comes from ``@app.job`` is written by the workers whose code is current (:mod:`raftq.jobs.schedules_and_limits`).
 They keep its state, such as a pause. If the code no longer has the schedule, it is deleted after a week:
 
 - If the function still exists, its workers set ``unused_since``, and no more jobs are enqueued.
@@ -123,7 +123,7 @@ class ScheduleRunner:
     def __init__(self, functions: Mapping[str, "JobFunction[..., Any]"]) -> None:
         self._functions = functions  # by queue
         # For ``run_due``, because handlers get no client. ``write`` sets it: it is the worker's ``at_start`` hook, by way
-        # of ``StoredCode``, and so runs before the first claim.
+        # of ``SchedulesAndLimits``, and so runs before the first claim.
         self._client: AsyncClient | None = None
 
     async def write(
@@ -259,7 +259,7 @@ async def _store_schedule(
     """Store a function's schedule as the code defines it.
 
     While other workers change the same task, retry, and in the end give up silently: if the function has a schedule,
-    ``StoredCode`` writes it again a minute later.
+    ``SchedulesAndLimits`` writes it again a minute later.
     """
     id_ = function.schedule_id()
     for _ in range(TRIES_MAX):

@@ -1,4 +1,9 @@
-"""Set up a ``Worker`` for the jobs of some apps: a handler for each function, and one for each app's schedules."""
+"""Set up a ``Worker`` for the jobs of some apps.
+
+The worker claims from the queue of each function, and from each app's queue of schedules, whose tasks become ready when
+a scheduled job is due. It also stores the schedules and limits from ``@app.job`` in the cluster. An *external* function
+is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
+"""
 
 from collections.abc import Sequence
 from functools import partial
@@ -6,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 
 from raftq.client import AsyncClient
 from raftq.errors import InvalidRequest
-from raftq.jobs import job_state
+from raftq.jobs import cancel_and_rerun, job_state
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import handler_of
 from raftq.jobs.schedule_tasks import ScheduleRunner, schedules_queue
-from raftq.jobs.stored_code import StoredCode
+from raftq.jobs.schedules_and_limits import SchedulesAndLimits
 from raftq.sync_client import Client
 from raftq.worker.worker import Worker
 
@@ -46,14 +51,18 @@ def worker_of(
     ]
     queues = [function.queue for _, function in runnable]
     if not queues:
-        raise InvalidRequest("a worker needs at least one queue")
+        raise InvalidRequest(
+            "a worker needs at least one queue: its apps have no @app.job that is not external"
+        )
     schedule_queues = dict.fromkeys(schedules_queue(app.path) for app in apps)
     worker = Worker(client or apps[0].client, *queues, *schedule_queues, **options)
     for queue in schedule_queues:
         worker.handle(queue, schedules.run_due, attempts=0)  # retry a schedule without limit
-    stored_code = StoredCode(all_functions, schedules)
-    worker.at_start, worker.background = stored_code.write, stored_code.keep_updated
+    schedules_and_limits = SchedulesAndLimits(all_functions, schedules)
+    worker.at_start = schedules_and_limits.write
+    worker.background = schedules_and_limits.keep_updated
     for app, function in runnable:
+        # The worker calls ``failed_value``, ``expired_leases`` and ``replacement`` with the job's task.
         worker.handle(
             function.queue,
             handler_of(function, app.middlewares),
@@ -61,9 +70,9 @@ def worker_of(
             backoff=function.rules.backoff_s,
             retry_on=function.rules.retry_on,
             failed_value=job_state.failed_value,
-            expired_leases=job_state.silent_ends,  # a function; unlike the task's count, it survives writes
+            expired_leases=job_state.expired_leases,
             replacement=partial(
-                job_state.replacement, queue=function.queue, keep_ms=function.rules.keep_ms
+                cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.rules.keep_ms
             ),
             timeout=function.rules.timeout_s,
         )

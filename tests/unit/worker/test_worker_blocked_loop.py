@@ -7,7 +7,7 @@ import pytest
 from tests.support.working import until
 
 from raftq import App, AsyncClient, Insert, Task, Worker
-from raftq.jobs.job_state import request_rerun
+from raftq.jobs.cancel_and_rerun import request_rerun
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.stats import WorkerStats

@@ -156,8 +156,9 @@ def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     A running job is marked as cancelled, and its worker ends it. Any other task is deleted, because only workers of
     jobs understand that mark. Other workers stop when their task is gone.
     """
+    from raftq.jobs.cancel_and_rerun import cancel_running
     from raftq.jobs.held_tasks import DELETE
-    from raftq.jobs.job_state import CANCELLED, cancel_running, header_of, is_held
+    from raftq.jobs.job_state import CANCELLED, header_of, is_held
 
     # With now_ms=0, a job counts as running even if its lease has expired: its function may not have ended.
     is_running_job = task.queue in job_queues and is_held(task, task.queue, now_ms=0)

@@ -94,9 +94,9 @@ def _requeue_ids(
 
 def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
     """Requeue a job so that it repeats its steps from number ``step`` on. Return whether it was requeued."""
+    from raftq.jobs.cancel_and_rerun import requeued
     from raftq.jobs.counts import queue_of_function
     from raftq.jobs.held_tasks import change_held
-    from raftq.jobs.job_state import requeued
     from raftq.jobs.parts import cancel_parts
 
     now_ms = client.time()

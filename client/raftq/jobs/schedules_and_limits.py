@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _log: Final = logging.getLogger("raftq.worker")
 
 
-class StoredCode:
+class SchedulesAndLimits:
     """Keeps the stored schedules and limits of one worker's functions up to date."""
 
     def __init__(

@@ -1,0 +1,124 @@
+"""Make the changes that cancel a running job or run a job again. Pure.
+
+A running job cannot just be moved or deleted. Its task must stay until the function has stopped, because otherwise a new
+job with the same ``key=`` could run at the same time. So another client only writes a request into the job's header
+(:mod:`raftq.jobs.job_state`). The worker notices the change, and asks :func:`replacement` what to commit instead of the
+result. A request names a run by its *number*, which is ``task.claims``. For a job in its third run:
+
+- ``{CANCELLED: True}``: stop the function, then move the job to the done queue or delete it.
+- ``{AGAIN: 3}``: let the function return, then make the job ready again, or due at ``RUN_AT`` if that is set.
+- ``{AGAIN: 3, STOP: 3}``: the same, but stop the function. The job was cancelled first, and then enqueued or requeued.
+
+If the worker dies, the next run has the number 4. It ignores ``AGAIN`` and ``STOP``, and so is itself the rerun.
+"""
+
+from typing import Any
+
+from msgspec import UNSET
+
+from raftq.jobs.job_state import (
+    AGAIN,
+    BEGIN_BY,
+    CANCELLED,
+    KEEP_MS,
+    LIFE,
+    NOTE,
+    RESULT,
+    RESULT_ZONES,
+    RUN_AT,
+    STEPS,
+    STOP,
+    TEMPORARY_FIELDS,
+    UNFIT_SINCE,
+    header_of,
+    header_of_value,
+    is_held,
+    is_over,
+    move_to_done,
+    with_header,
+    without_fields,
+)
+from raftq.tasks import Change, Task
+from raftq.worker.settlements import Replacement
+
+
+def cancel_running(task: Task) -> Change:
+    """Return the change that cancels a running job. The job keeps its queue and its lease."""
+    # If the worker dies, the next one must not run the job, even if it is too old to know CANCELLED. Every worker cancels
+    # a job that has missed its start deadline (BEGIN_BY) and has not begun (UNFIT_SINCE), so make the job look like that.
+    fields = {CANCELLED: True, BEGIN_BY: 0, UNFIT_SINCE: 0}
+    header = without_fields(header_of(task), *TEMPORARY_FIELDS) | fields
+    return task.change(value=with_header(task.value, header))
+
+
+def request_rerun(task: Task, value: object, at: int | None = None) -> Change | None:
+    """Return the change that makes a running job run again with ``value``; None if just that is requested already."""
+    header = header_of_value(value) | {AGAIN: task.claims}
+    before = header_of(task)
+    # The new header replaces the old one, but a run that was cancelled must stay cancelled.
+    if before.get(CANCELLED) or before.get(STOP) == task.claims:
+        header[STOP] = task.claims
+    if at is not None:
+        header[RUN_AT] = at
+    # LIFE counts the enqueues that have reused the task, so it differs even between equal requests.
+    requested = with_header(task.value, without_fields(before, LIFE))
+    if with_header(value, without_fields(header, LIFE)) == requested:
+        return None
+    return task.change(value=with_header(value, header), attempt=0, err="")
+
+
+def replacement(task: Task, queue: str, keep_ms: int | None) -> Replacement | None:
+    """Return what to commit if another client has cancelled a running job or requested a rerun; otherwise None.
+
+    ``keep_ms`` is the ``keep`` of the function. If neither it nor the job has one, a cancelled job is deleted.
+    """
+    header = header_of(task)
+    if header.get(CANCELLED):
+        keep_ms = header.get(KEEP_MS, keep_ms)
+        change = None if keep_ms is None else move_to_done(task, queue, keep_ms)
+        return Replacement(change=change, is_cancelled=True)
+    if header.get(AGAIN) != task.claims:
+        return None
+    at = header.get(RUN_AT)
+    change = task.change(
+        at=at,
+        delay=0 if at is None else None,
+        value=with_header(task.value, without_fields(header, *TEMPORARY_FIELDS)),
+        attempt=0,
+        err="",
+        reset_claims=True,
+    )
+    return Replacement(change=change, is_cancelled=header.get(STOP) == task.claims)
+
+
+def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Change | None:
+    """Return the change that runs a job again with ``attempt`` reset, or None if there is nothing to change.
+
+    With ``step``, any job resumes at that step, counted from 1. Without it, a job that has failed or waits for a retry
+    resumes after its last stored step, a finished or cancelled job starts from the beginning, and others are left alone.
+    """
+    was_over = is_over(task, queue)
+    waits_for_retry = task.err and not task.claimant
+    is_on_its_way = task.queue == queue and not was_over and not waits_for_retry
+    if is_on_its_way and step is None:
+        return None
+    value = task.value
+    if isinstance(value, dict):
+        value = with_header(value, _requeued_header(task, step, was_over=was_over))
+    if is_held(task, queue, now_ms):
+        return request_rerun(task, value)
+    # Leave out an unchanged value, because only a token with the permission ``change`` may write a value with steps.
+    if value == task.value:
+        value = UNSET
+    return task.change(queue=queue, delay=0, value=value, attempt=0, err="")
+
+
+def _requeued_header(task: Task, step: int | None, *, was_over: bool) -> dict[str, Any]:
+    """Return the header without what earlier runs have left in it, except the steps that are not to be repeated."""
+    header = without_fields(header_of(task), BEGIN_BY, *TEMPORARY_FIELDS)
+    if was_over:
+        header = without_fields(header, RESULT, RESULT_ZONES, CANCELLED, NOTE)
+    if STEPS in header and (was_over or step is not None):
+        first_repeated = max(step or 1, 1)
+        header[STEPS] = header[STEPS][: first_repeated - 1]
+    return header
