@@ -221,7 +221,8 @@ class TaskRun:
             self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
             return
         self._work.add_done_callback(self._on_work_done)
-        if self._rules.timeout_s is not None:
+        # ``on_id_conflict`` is raftq's own code. If it timed out, a job that has succeeded would run again.
+        if self._rules.timeout_s is not None and function is not context.on_id_conflict:
             self._deadline_s = self._services.clock.monotonic() + self._rules.timeout_s
             self._timer = asyncio.ensure_future(self._services.clock.sleep(self._rules.timeout_s))
             self._timer.add_done_callback(self._on_timeout)

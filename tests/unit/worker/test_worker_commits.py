@@ -18,6 +18,7 @@ from raftq import (
     Worker,
 )
 from raftq.worker import execution
+from raftq.worker.handlers import wrap_handler
 
 
 class KeysOf:
@@ -329,6 +330,30 @@ async def test_the_lease_is_renewed_while_the_dependency_handler_works(client, o
         await until(lambda: thinking.started)
         await clock.advance(10_000)
         assert worker.counts.renewed == 3
+        thinking.go_on.set()
+        await until(lambda: worker.counts.done)
+
+
+@pytest.mark.asyncio
+async def test_the_timeout_of_a_handler_does_not_end_the_solving_of_an_id_conflict(
+    client, other, clock
+):
+    thinking = Held()
+
+    async def on_id_conflict(task, _error):
+        return await thinking(task)
+
+    async def work(_: Task, context: raftq.Context) -> Modification:
+        context.on_id_conflict = wrap_handler(on_id_conflict)
+        return Modification(inserts=[raftq.Insert("next", id="taken")])
+
+    await other.put("next", id="taken")
+    await other.put("q", id="t")
+    worker = Worker(client, "q", handler=work, timeout=5.0)
+    async with serving(worker):
+        await until(lambda: thinking.started)
+        await clock.advance(10_000)
+        assert thinking.cancelled == []
         thinking.go_on.set()
         await until(lambda: worker.counts.done)
 
