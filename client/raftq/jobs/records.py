@@ -38,8 +38,8 @@ def compared_field_names(cls: Any) -> tuple[str, ...] | None:
         return tuple(cls.model_fields)
     if hasattr(cls, "__struct_fields__"):  # msgspec
         return tuple(cls.__struct_fields__)
-    dataclass_fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
-    fields = dataclass_fields or getattr(cls, "__attrs_attrs__", None)
+    is_dataclass = dataclasses.is_dataclass(cls)
+    fields = dataclasses.fields(cls) if is_dataclass else getattr(cls, "__attrs_attrs__", None)
     if fields is None:
         return None
     return tuple([field.name for field in fields if _holds_data(field)])

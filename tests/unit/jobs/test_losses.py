@@ -303,3 +303,16 @@ def test_a_class_variable_is_no_field_that_could_be_lost() -> None:
         name: str
 
     assert sent(Any, Plugin("a")) == {"name": "a"}
+
+
+def test_a_dataclass_without_fields_loses_those_of_its_subclass() -> None:
+    @dataclasses.dataclass
+    class Shape:
+        corners: ClassVar[int] = 0
+
+    @dataclasses.dataclass
+    class Circle(Shape):
+        radius: int
+
+    with pytest.raises(TypeError, match="without radius"):
+        sent(Shape, Circle(1))
