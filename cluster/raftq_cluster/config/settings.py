@@ -79,7 +79,7 @@ NODE_ID: Final = "[A-Za-z0-9][A-Za-z0-9._-]{0,62}"
 # The places of a password in a DSN. Each group is the text before the password.
 _PASSWORD_FIELD: Final = re.compile(
     r"([?&]\w*password=)[^&]*"  # in the query of a URL
-    r"|((?<![^\s'])\w*password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)"  # password=VALUE, quoted or not
+    r"|((?<![^\s;,'\"])\w*password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)"  # password=VALUE, quoted or not
 )
 _PASSWORD_BEFORE_HOST: Final = re.compile(r"(//[^:@/]*:).*(?=@)")  # //USER:PASSWORD@
 
