@@ -112,27 +112,20 @@ def test_a_token_goes_into_the_file_that_a_link_names(tmp_path):
     assert "[[token]]" in file.read_text()
 
 
-@pytest.mark.parametrize("is_in_group", [True, False])
-def test_a_user_who_may_not_keep_the_owner_gets_a_token_and_a_warning(
-    tmp_path, monkeypatch, is_in_group
+def test_a_user_who_may_not_keep_the_owner_changes_nothing_and_is_told_what_to_do(
+    tmp_path, monkeypatch
 ):
     file = tmp_path / "tokens.toml"
     file.write_text("# ours\n")
-    file.chmod(0o664)
-    groups = []
 
-    def fchown(_fd, user, group):
-        if user != -1 or not is_in_group:
-            raise PermissionError
-        groups.append(group)
+    def fchown(*_):
+        raise PermissionError
 
     monkeypatch.setattr(os, "fchown", fchown)
     ran = new("a", "--file", str(file))
-    assert ran.code == 0
-    assert "check that the node can read" in ran.err
-    assert TokenStore(file).identify(ran.out.strip())[1].name == "a"
-    assert groups == [file.stat().st_gid] * is_in_group
-    assert file.stat().st_mode & 0o777 == 0o664
+    assert (ran.code, ran.out) == (2, "")
+    assert "as root" in ran.err
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["# ours\n"]
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -91,16 +92,17 @@ def _append(path: Path, entry: str) -> None:
         with _locked(path.parent):
             before = path.read_text() if path.exists() else ""
             temporary = path.with_name(f".{path.name}.new")
-            temporary.unlink(missing_ok=True)
-            with open(
-                temporary, "x", opener=lambda name, flags: os.open(name, flags, _PRIVATE_MODE)
-            ) as file:
-                if path.exists():
-                    _copy_permissions(path, file.fileno())
-                file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(path)
+            temporary.unlink(missing_ok=True)  # from a run that was killed
+            try:
+                with open(temporary, "x", opener=partial(os.open, mode=_PRIVATE_MODE)) as file:
+                    if path.exists():
+                        _copy_permissions(path, file.fileno())
+                    file.write(f"{before.rstrip()}\n\n{entry}".lstrip())
+                    file.flush()
+                    os.fsync(file.fileno())
+                temporary.replace(path)
+            finally:
+                temporary.unlink(missing_ok=True)
     except (OSError, UnicodeDecodeError) as error:
         raise click.ClickException(f"{path}: {getattr(error, 'strerror', error)}") from None
 
@@ -123,7 +125,7 @@ def _copy_permissions(path: Path, fd: int) -> None:
     try:
         os.fchown(fd, old.st_uid, old.st_gid)
     except PermissionError:  # only root may give a file away
-        with suppress(PermissionError):
-            os.fchown(fd, -1, old.st_gid)
-        click.echo(f"{path} gets another owner or group: check that the node can read it", err=True)
+        raise click.ClickException(
+            f"{path}: you cannot keep its owner and group, so the node could no longer read it; run this as root"
+        ) from None
     os.fchmod(fd, old.st_mode & 0o777)
