@@ -154,8 +154,7 @@ class PolicyService(AuthorizedService):
             needs.update(_needs(request, queues, self._service.log_format()))
         missing = [need for need in needs if not covers(self._grants, need.right, need.pattern)]
         # The agent takes one claimant. It is that of the last request, because only a ``Forget`` can come before it.
-        # "HOLDER BY" means that the client BY acts for the holder of a task (see ``op.Modify``). The agent is told BY.
-        claimant = getattr(_unwrap(requests[-1]), "claimant", "").rpartition(" ")[2]
+        claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted = (
             await self._granted_rights(claimant, missing, is_listing=is_listing) if missing else ()
@@ -216,6 +215,14 @@ def _unwrap(request: Any) -> Any:
     if isinstance(request, queries.DryRun):
         return request.modify
     return request.query if isinstance(request, TaskPage) else request
+
+
+def _caller_of(request: Any) -> str:
+    """Return the name that the client has given itself in a request, or ""."""
+    if isinstance(request, queries.Tasks):  # its ``claimant`` is a filter
+        return ""
+    # "HOLDER BY" means that the client BY acts for the holder of a task; see ``op.Modify``.
+    return getattr(request, "claimant", "").rpartition(" ")[2]
 
 
 def _tasks_in(request: Any) -> Sequence[str]:

@@ -133,6 +133,15 @@ async def test_nobody_can_use_the_name_of_another_client(tmp_path: Path) -> None
         assert await room.ask("alice", "modify", **insert, claimant="bob#1", dry_run=True) != "ok"
 
 
+@pytest.mark.parametrize("paging", [{}, {"cursor": "0"}])
+async def test_a_listing_may_filter_by_the_name_of_another_client(
+    tmp_path: Path, paging: dict[str, str]
+) -> None:
+    async with example_agent() as url, room_with(tmp_path, url) as room:
+        fields = {"queue": "/shared/inbox", "claimant": "bob#1", **paging}
+        assert await room.ask("alice", "tasks", **fields) == "ok"
+
+
 async def test_the_agent_is_told_the_claimant_although_keys_are_deleted_first(
     tmp_path: Path,
 ) -> None:
