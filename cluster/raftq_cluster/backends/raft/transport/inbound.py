@@ -98,7 +98,7 @@ class InboundConnection(asyncio.Protocol):
         self._hello: Hello | None = None
         self._seals: Seals | None = None
         self.peer = ""  # the member's id, once the handshake is complete
-        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.check``
+        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.authenticate``
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
         self._loop = asyncio.get_running_loop()
         self.last_received_s = 0.0  # event loop time at which data last arrived

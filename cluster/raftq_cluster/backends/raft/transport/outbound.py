@@ -138,7 +138,7 @@ class OutboundConnection(asyncio.Protocol):
         self._secret = secret
         self._expects_challenge = bool(secret)
         self._seals: Seals | None = None  # set if the peer has sent a challenge
-        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.check``
+        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.authenticate``
         self.is_ready = False
         # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
