@@ -98,6 +98,19 @@ def test_a_blocked_task_that_is_ready_or_held_is_refused(kind: int, claimant: st
     assert not table.machine.tasks
 
 
+def test_a_restored_node_agrees_after_a_blocked_task_with_an_early_time_was_refused() -> None:
+    row = TaskRow("t", 0, "/a", START_MS + 1_000, b"", 0, "", 0, 0, 0, "", 1, 1, 0, after="u")
+    records: Any = [Q, (WAITING, 1, row.stored())]
+    state, table = Cut([], "0" * 32), DocTable()
+    state.seq, state.cut = 1, [records]
+    outcomes = [table.do(step) for step in state.steps()]
+    assert "waits for others and has a time" in outcomes[1].detail
+    original, restored = table.machine, restore(table.machine.snapshot())
+    for machine in (original, restored):
+        machine.apply(machine.index + 1, machine.now_ms, 0, [])
+    assert restored.applied_hash == original.applied_hash
+
+
 def live(table: DocTable, random: Random) -> None:
     """Go on with what is there: an exception would have stopped every node."""
     maker = Pair(random.choice, IDS).maker

@@ -126,7 +126,7 @@ class RecordLoader:
         if row.after and state.rules >= 3:
             # A claim or a renewal would give the task a time, and then no snapshot could be loaded.
             has_lease = row.claimant and row.version
-            if record[0] != snapshot.WAITING or has_lease:
+            if record[0] != snapshot.WAITING or has_lease or row.at < BLOCKED_FROM_MS:
                 raise MachineError(f"task {row.id!a} waits for others and has a time")
         if queue is None:
             self._queue = queue = state.queue_for(
@@ -146,7 +146,7 @@ class RecordLoader:
         state.tasks[task.id] = task
         state.value_bytes += len(row.value) + len(row.err)
         if row.after:
-            if row.at < BLOCKED_FROM_MS:
+            if row.at < BLOCKED_FROM_MS:  # before version 3; see ``_create_task``
                 raise MachineError(f"task {row.id!a} waits for others and has a time")
             state.add_links(task)
         queue.size += 1
