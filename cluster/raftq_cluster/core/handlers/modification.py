@@ -10,7 +10,7 @@ task. ``transaction`` stores such a claimant at version 0, where it holds nothin
 
 The operation's ``claimant`` is one name or two. With "worker-1 alice", Alice acts in the name of worker-1, for example
 to cancel its task. The first name is the ``caller``, which is compared with a task's holder. The last name is ``by``,
-which events show.
+which events show. The service sends two names only in a modification that has changes or deletes.
 
 A task whose field ``after`` has ids is *blocked*: it waits for those tasks to end, with an arrival time of at least
 ``BLOCKED_FROM_MS``, in the year 9900. Each such id is a *link*; see ``unblocking``.
@@ -85,7 +85,7 @@ def modify(state: State, operation: op.Modify) -> Outcome:
             is_allowed = not may_be_reserved or can_use_id(queue, id_)
             if is_allowed and id_ not in state.tasks and not state.settings.has_tasks_max:
                 inserted = state.insert(insert, claimant)
-                if not state.needs_rows:
+                if not state.needs_rows:  # no client of this node reads the outcome
                     return _WITHOUT_ROWS
                 return _new(Modified, ((inserted.row(),), _NO_ROWS))
         elif not inserts and len(deletes) == 1:
@@ -93,8 +93,8 @@ def modify(state: State, operation: op.Modify) -> Outcome:
             task = state.tasks.get(id_)
             if task is not None and task.version == version:
                 holder = task.work.claimant
-                # The caller holds the task, or no client does. A claimant with two names equals no holder, and so
-                # leaves a held task to the general path below.
+                # The caller holds the task, or the task is not held: it has no claimant, is ready, or has version 0.
+                # A claimant with two names never equals ``holder``, so the general path decides about its held task.
                 is_by_holder = holder == (claimant or ANONYMOUS)
                 if is_by_holder or not holder or task.pos > WAITING or not version:
                     state.delete(task, claimant)
@@ -103,7 +103,7 @@ def modify(state: State, operation: op.Modify) -> Outcome:
 
 
 def refusal(state: State, operation: op.Modify, hidden: Container[str] = ()) -> Refused | None:
-    """Return a refusal if the modification cannot be applied, or None. Tasks with ``hidden`` ids count as missing."""
+    """Return a refusal, or None. ``hidden`` has the ids of tasks that the client may not see; they count as missing."""
     refused = id_refusal(state, operation)
     if refused is not None:
         return refused
@@ -156,6 +156,7 @@ def commit(state: State, operation: op.Modify) -> Modified:
         return _WITHOUT_ROWS
     changed = _NO_ROWS
     if changes:
+        # A change that makes a task newly held in a queue counts as a claim; see ``queue_limits``.
         rate_tokens: Sequence[tuple[str, str]] = ()
         if state.settings.has_limits:
             caller = claimant.partition(" ")[0] or ANONYMOUS
@@ -271,11 +272,11 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     and enters them again with the new ones.
     """
     task = state.tasks[change[0]]
-    caller, _, by = claimant.partition(" ")
+    caller, _, proxy = claimant.partition(" ")  # ``proxy`` is "" unless it acts for the caller
     row = _changed_row(task.row(), change, caller, state.now_ms)
     is_moved = row.queue != task.queue.name
-    is_by_holder = not by and caller == task.work.claimant
-    state.events.append(_event(task, row, by or caller, state.now_ms, is_by_holder=is_by_holder))
+    is_by_holder = not proxy and caller == task.work.claimant
+    state.events.append(_event(task, row, proxy or caller, state.now_ms, is_by_holder=is_by_holder))
 
     # Leave the tables. ``take_out`` must be first, because it also saves the old task for snapshots in progress.
     state.take_out(task)
@@ -341,8 +342,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     at = row.at
     holder = row.claimant if row.version else ""
     if row.after and arrival in _ABSOLUTE_ARRIVALS and ms >= BLOCKED_FROM_MS:
-        # No client chooses the year 9900. It has read this time from the blocked task and sent it back unchanged, so
-        # the task stays blocked.
+        # A client that sends a time in the year 9900 has read it from the blocked task, so the task stays blocked.
         arrival = op.KEEP
     if arrival == op.AT:
         at, holder = max(ms, now_ms), ""

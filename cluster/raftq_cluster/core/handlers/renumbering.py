@@ -43,7 +43,7 @@ def with_followers(state: State, task: Task) -> list[Task]:
     """
     by_id = {task.id: task}
     to_visit = [task]
-    cost = 1
+    cost = 1  # only to end the search; ``is_too_costly`` also counts the links of ``task``
     while to_visit:
         awaited = to_visit.pop()
         for follower in state.links.followers.get(awaited.id, {}).values():
@@ -63,14 +63,15 @@ def is_too_costly(
     changes: Sequence[op.Change],
     links: Sequence[tuple[int, tuple[str, ...]]],
 ) -> bool:
-    """Return whether a transaction renumbers too much. ``job_links`` describes the items of ``links``.
+    """Return whether a transaction renumbers too much.
 
+    An *item* of ``links`` is a task's position among the inserts followed by the changes, and the ids that it awaits.
     Each changed task counts together with the followers that it has now. But the transaction itself can add followers:
     if one item makes B wait for C, and a later item makes C wait for D, then B is renumbered with C. So if an earlier
     item waits for a task that is renumbered, the tasks of all earlier items count too, which is simple and safe.
 
-    In that example, B's followers are renumbered twice but counted once. Such a chain of items raises the cost with
-    the square of its length, so no task is renumbered more than about 30 times.
+    The real work can exceed the cost: above, B's followers are renumbered twice but counted once. But each item of such
+    a chain adds the cost of all earlier ones, so n items cost about n * n, and ``COST_MAX`` allows about 30 of them.
     """
     cost = 0
     cost_of_earlier_items = 0
@@ -78,7 +79,7 @@ def is_too_costly(
     for position, ids in links:
         is_change = position >= insert_count
         task = state.tasks.get(changes[position - insert_count][0]) if is_change else None
-        if task is not None:  # neither an insert, nor a change that will fail
+        if task is not None:  # found by ``Change.id``; inserts and missing tasks are not renumbered
             renumbered = with_followers(state, task)
             cost += sum(map(_cost, renumbered))
             gets_followers = not awaited_by_earlier_items.isdisjoint([one.id for one in renumbered])

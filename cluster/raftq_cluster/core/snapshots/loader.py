@@ -8,7 +8,7 @@ table of empty queues. If a task follows, ``State.queue_for`` takes the queue fr
 
 The message of a failed import becomes part of the state. So the messages here must be the same in every version of raftq
 and of Python: they are never reworded, and they format names with ``!a``. In them, "stands where it cannot" means that
-a record is a duplicate or out of order, and "has a time" that a task which waits for others is not blocked.
+a record is a duplicate or out of order.
 """
 
 from collections.abc import Callable, Iterable
@@ -30,8 +30,8 @@ MALFORMED = (KeyError, IndexError, TypeError, ValueError, AttributeError)
 class RecordLoader:
     """Puts records into a state.
 
-    An import calls ``take``. A snapshot has more kinds of records, so ``core.restore`` has a loop of its own, which
-    uses the functions in ``load_by_kind``. At the end, it checks ``old_settings``.
+    An import calls ``take``. A snapshot has more kinds of records, so ``core.restore`` calls the functions in
+    ``load_by_kind`` from a loop of its own. Afterwards it checks that each queue in ``old_settings`` exists.
 
     Args:
         state: the state to fill.
@@ -101,8 +101,8 @@ class RecordLoader:
     def _load_ready(self, record: Record) -> None:
         task = self._create_task(record)
         task.queue.add_ready(task)
-        # If the queue has used up its rate tokens, waiting claims must be woken at the next one. Only imports rely on
-        # this call, because ``core.restore`` repeats it for all queues. Imports have no ``UNSORTED`` records.
+        # If an imported queue has no rate token left, schedule the wake-up of its waiting claims for the next token.
+        # For a snapshot, ``core.restore`` does this for all queues at the end.
         if task.queue.spent_us:
             self._state.rate_limits.update_waiting(task.queue, self._state.now_ms)
 
@@ -123,8 +123,10 @@ class RecordLoader:
         state, queue = self._state, self._queue
         if row.queue != self._queue_name or row.id in state.tasks:
             raise MachineError(f"task {row.id!a} stands where it cannot")
+        # A task that waits for others must be *blocked*: not ready, without a lease, and with an arrival time of at
+        # least ``BLOCKED_FROM_MS``. Otherwise a claim or a renewal could lower that time, and later snapshots would be
+        # refused here. Rules before version 3 check only the time, in ``_add_to_tables``; old logs must replay alike.
         if row.after and state.rules >= 3:
-            # A claim or a renewal would give the task a time, and then no snapshot could be loaded.
             has_lease = row.claimant and row.version
             if record[0] != snapshot.WAITING or has_lease or row.at < BLOCKED_FROM_MS:
                 raise MachineError(f"task {row.id!a} waits for others and has a time")

@@ -6,7 +6,7 @@ order of their list positions, so that a restored machine makes the same random 
 At the start, only the lists of queues, sets of docs and blocks of idempotency keys are copied, as references. If a
 queue, set, block or task changes before the snapshot has read it, its old version is copied first (copy on write). The
 task lists of a queue can have a million members, so they are not copied: a ``ListView`` records only the positions that
-change. So a snapshot neither doubles the memory nor causes a long pause.
+change. So a snapshot neither doubles the memory nor causes a long pause. For *epochs*, see ``copy_on_write``.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -42,14 +42,14 @@ END: Final = 6
 DOC_SET: Final = 7  # the doc records that follow belong to this set
 DOC: Final = 8
 IMPORT: Final = 9  # only if an import is in progress or has finished
-FIRST_VERSIONS: Final = 10  # where numbers start, so that none is used twice for the same name
+FIRST_VERSIONS: Final = 10  # where versions and serials start if a name is used again
 SPENT: Final = 11  # the used rate tokens of a queue or group; see ``tables/rate_tokens``
 LOCKED_BY: Final = 16  # after a ``DOC_SET``: the name of the access token that last locked the set
 GRACE: Final = 17  # only while leases are extended because of an outage; see ``tables/lease_grace``
 
 # One log entry does a limited amount of work. These kinds describe what is left for later entries.
 UNSORTED: Final = 12  # a ready task that is not yet sorted into its queue's new order
-LATE: Final = 14  # a queue or group whose next rate token is due, or a group whose rate has changed
+LATE: Final = 14  # a queue or group that is not yet woken for its rate token, or lacks its new rate
 CHANGED_PATTERN: Final = 15  # a pattern whose new settings have not reached all its queues
 OLD_SETTINGS: Final = 13  # the settings in force for a queue that such a pattern matches
 
@@ -81,10 +81,10 @@ RECORDS: Final[Mapping[int, Any]] = {
     # queue or group, time up to which its tokens are used, time at which it has all of them again
     SPENT: tuple[str, _SpentUs, Moment],
     LOCKED_BY: tuple[str],
-    # end of the outage, end of the extension, whether the next entry ends another outage
+    # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
     UNSORTED: _Task,
-    # queue or group, time of the token that it waits for (or 0), whether its rate has changed
+    # queue or group, time of its next rate token (0 if it does not wait), whether a new rate is still to be applied
     LATE: tuple[str, Count, bool],
     CHANGED_PATTERN: tuple[str, str],  # pattern, name of the queue at which the next entry goes on
     OLD_SETTINGS: _Setting,  # with the queue's name instead of a pattern
@@ -111,9 +111,9 @@ class Snapshot:
     def _sources(self, state: State) -> list[Iterable[Record]]:
         """Return the sources of all records but ``END``, in the order of the snapshot.
 
-        The sources are read later, while the state changes. So a source must not refer to a table of ``state``, but to
-        a copy that is made now: each call on ``state`` below returns one, and Python evaluates the expression after the
-        ``in`` of a generator expression at once. The copies hold only references, so this takes a few milliseconds.
+        The sources are read later, while the state changes. So each table is copied now, which takes milliseconds: the
+        ``items``, ``rows`` and similar methods below return copies, not views. A generator expression calls the method
+        after its ``in`` at once, but a generator function runs later, and so must get its copies as arguments.
         Queues, tasks, sets and blocks can change behind these references, so they are read with ``_copies.take``.
         """
         queues = list(state.queues.values())
@@ -124,9 +124,9 @@ class Snapshot:
             ((GRACE, *grace) for grace in state.grace.records(state.now_ms)),
             _first_version_records(state),
             # Rate tokens and settings, which must be known when the queues are created.
-            # ``rate_limits`` has the used tokens of groups and of empty queues. Any other queue has its own.
+            # Used tokens are in ``rate_limits`` for groups and empty queues, and in ``Queue.spent_us`` for the rest.
             ((SPENT, *spent) for spent in state.rate_limits.items()),
-            self._spent_records(queues) if state.has_limits() else [],  # no limits, so no rates
+            self._spent_records(queues) if state.has_limits() else [],
             ((LATE, *late) for late in state.rate_limits.late(state.now_ms)),
             self._changed_pattern_records(queues, dict(state.outdated)) if state.outdated else [],
             ((SETTING, *row) for row in state.settings.rows()),
@@ -155,9 +155,9 @@ class Snapshot:
     def _spent_records(self, queues: list[Queue]) -> Iterator[Record]:
         """Yield a ``SPENT`` record for each queue that has used rate tokens."""
         for queue in queues:
-            # A queue that has changed since the start may have had used tokens then, even if it has none now.
-            has_changed = queue.epoch >= self._copies.epoch
-            if queue.spent_us or has_changed:
+            # If the queue was copied for this snapshot, the copy can have used tokens although the queue has none now.
+            was_copied = queue.epoch >= self._copies.epoch
+            if queue.spent_us or was_copied:
                 spent = self._read_queue(queue).spent
                 if spent is not None:
                     yield (SPENT, *spent)

@@ -4,9 +4,9 @@ A record is deleted after ``WINDOW_MS`` of log time, or when the caller confirms
 evicted earlier, because a repeated request would then be done twice. So if the table is full, new tasks are refused.
 Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limits.
 
-Each access token has its own keys; "token" means nothing else in this module. So an operation carries a *full key*: the
-client's key, a space, and the token's name. Log format 1 has only the key, and a request can be repeated across the
-upgrade to format 2. So the first token that uses a key has its record under the bare key, where both formats find it:
+Each access token has its own keys. So an operation carries a *full key*: the client's key, a space, and the token's
+name. Log format 1 has only the *bare key*, without a name, and a request can be repeated across the upgrade to format
+2. So the first token that uses a key has its record under the bare key, where both formats find it:
 
     full key     sent by                                  record is under    token's name in the record
     "k"          any client, in log format 1              "k"                none
@@ -14,8 +14,8 @@ upgrade to format 2. So the first token that uses a key has its record under the
     "k mail"     another token, while "k" is in use       "k mail"           "mail"
     "k *ops"     another token, which has all rights      "k ops"            "*ops"
 
-The service puts "*" (``UNLIMITED``) before the name of a token while that has all rights. Every other token has a
-quota, its *share*: half of ``KEY_BYTES_MAX`` for requests that only insert, and three quarters for other requests.
+A "*" (``UNLIMITED``) before the name marks a token that has all rights. Every other token has a quota, its *share*:
+half of ``KEY_BYTES_MAX`` for requests that only insert, and three quarters for other requests.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -62,7 +62,7 @@ class IdempotencyRecord(NamedTuple):
     outcome_fields: Fields
 
     def outcome(self) -> Outcome:
-        """Return the stored outcome. Its rows have no values."""
+        """Return the stored outcome. The values of its tasks and docs are empty, because they are not stored."""
         return unpack_outcome(self.outcome_kind, self.outcome_fields)
 
 
@@ -110,10 +110,10 @@ class IdempotencyTable:
 
         See the table at the top of the module. If you have no fingerprint, pass b"".
         """
-        key, _, name = full_key.partition(" ")
-        token = name.encode()
+        key, _, token_text = full_key.partition(" ")
+        token = token_text.encode()
         # Without the "*", so that a retry finds its record even if the token has gained or lost rights meanwhile.
-        key_with_name = f"{key} {name[1:]}" if name[:1] == UNLIMITED else full_key
+        key_with_name = f"{key} {token_text[1:]}" if token_text[:1] == UNLIMITED else full_key
         if key not in self._block_of and key_with_name not in self._block_of:
             return key, token, None  # the common case: no token uses the key
         bare_record = self.get(key)
@@ -125,6 +125,7 @@ class IdempotencyTable:
             stored = bare_record.fingerprint_and_token
             if stored[FINGERPRINT_BYTES:] == token or stored[:FINGERPRINT_BYTES] == fingerprint:
                 return key, token, bare_record
+        # Another token has the bare key, or had it when the caller's record was stored.
         return key_with_name, token, self.get(key_with_name)
 
     def refusal(self, operation: Operation) -> Refused | None:
@@ -156,7 +157,7 @@ class IdempotencyTable:
         self.restore(key, _new(IdempotencyRecord, record))
 
     def restore(self, key: str, record: IdempotencyRecord) -> None:
-        """Append a record as the newest one. Records from a snapshot must be added in their original order."""
+        """Append a record under an unused key, as the newest one. A snapshot's records must keep their order."""
         block = self._last
         if len(block.records) >= BLOCK_RECORDS:
             block = self._last = self._add_block()
@@ -171,13 +172,13 @@ class IdempotencyTable:
             self._bytes_by_token[token] = self._bytes_by_token.get(token, 0) + record.size_bytes
 
     def note_repeated(self, key: str) -> None:
-        """Mark a claim as repeated, so that ``Withdraw`` does not release its tasks."""
+        """Record that a claim's client has come back for its tasks, so that ``leases.withdraw`` leaves them held."""
         block = self._block_of[key]
         save_before_change(self.copies, block)
         block.records[key] = block.records[key]._replace(outcome_kind=REPEATED_CLAIM)
 
     def forget(self, key: str) -> None:
-        """Delete the record under a key, if there is one. This undoes ``restore``."""
+        """Delete the record under a key, if there is one."""
         block = self._block_of.pop(key, None)
         if block is None:
             return
@@ -204,9 +205,9 @@ class IdempotencyTable:
             self.forget(key)
 
     def forget_refusals(self) -> None:
-        """Delete the records of refused requests, which changed nothing, so that an import finds the store empty.
+        """Delete the records of refused requests, because ``raftq import`` begins only in a store without keys.
 
-        Only the oldest blocks are searched, to limit the work of one log entry.
+        To limit the work of one log entry, only the oldest blocks are searched. If keys remain, the import is refused.
         """
         oldest = list(self._blocks)[: EXPIRED_MAX // BLOCK_RECORDS]
         for key, record in [item for block in oldest for item in block.records.items()]:
@@ -233,14 +234,14 @@ class IdempotencyTable:
                 self.restore(key, record._replace(expires_at=latest))
 
     def tables(self) -> list[MutableMapping[Any, Any]]:
-        """Return dicts that hold all data. If an import drops this table, later log entries empty them bit by bit.
+        """Return dicts that keep the records alive after an import has dropped this table, to free them bit by bit.
 
-        Each block gets a dict of its own, so that one step of ``discarded.free_in_steps`` frees only one block.
+        ``discarded.free_in_steps`` empties them. Each block is the only key of a new dict, so a step frees one block.
         """
         return [self._block_of, *[{block: None} for block in self._blocks]]
 
     def free_memory(self) -> None:
-        """Free all records now, for ``State.free_memory``. The table is unusable afterwards."""
+        """Free all records in this call, because the whole state is dropped. The table is unusable afterwards."""
         while self._block_of:
             self._block_of.popitem()
         while self._blocks:
