@@ -320,3 +320,11 @@ def test_a_dry_run_of_requeue_ends_as_the_real_run_does(queue, jobs, states, cod
     ids = [jobs[state].id if state in jobs else state for state in states]
     assert run(queue, "requeue", "--dry-run", *ids).code == code
     assert run(queue, "requeue", *ids).code == code
+
+
+@pytest.mark.parametrize("state", ["finished", "cancelled"])
+def test_cancelling_a_job_that_is_over_leaves_it_kept(queue, jobs, state):
+    job = jobs[state]
+    assert run(queue, "cancel", job.id, "--dry-run").code == 4
+    assert run(queue, "cancel", job.id).code == 4
+    assert job.status().state == state

@@ -57,6 +57,7 @@ def command(
     that is already done is not undone.
     """
     from raftq.cli.reports import report_count
+    from raftq.jobs.parts import has_ended
 
     if (everything or state) and len(args) > 1:
         raise click.UsageError("Name one app or function with --all or a state.")
@@ -64,7 +65,8 @@ def command(
         if everything or state:
             cancelled = _cancel_matching(invocation, client, args[0], state)
         elif invocation.dry_run:
-            cancelled = len(client.tasks(id=args, limit=len(args), omit_values=True))
+            tasks = client.tasks(id=args, limit=len(args), omit_values=True)
+            cancelled = sum(not has_ended(task) for task in tasks)
         else:
             cancelled = sum(map(_Canceller(client).cancel, args))
     report_count(invocation, cancelled, "cancelled")
@@ -122,7 +124,7 @@ class _Canceller:
         return len(deletable) + sum(self.cancel(task.id) for task in others)
 
     def cancel(self, id_: str) -> bool:
-        """Cancel one task. Return False if it has already ended or been cancelled."""
+        """Cancel one task. Return False if it is gone, has finished or was already cancelled."""
         from raftq import NotFound
 
         cancel_task = partial(_cancel, id_=id_, job_queues=self._job_queues)
@@ -137,7 +139,7 @@ class _Canceller:
 
 
 async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool:
-    """Cancel a task, and the parts that it has started with ``job.map``. Return False if it was already cancelled."""
+    """Cancel a task, and the parts that it has started with ``job.map``. Return False if nothing was changed."""
     from raftq.jobs.held_tasks import change_held
     from raftq.jobs.parts import cancel_parts
 
@@ -153,13 +155,17 @@ async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool
 def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     """Return what ``change_held`` should do to cancel a task.
 
-    A running job is marked as cancelled, and its worker ends it. Any other task is deleted, because only workers of
-    jobs understand that mark. Other workers stop when their task is gone.
+    A job that is kept as finished or cancelled is left alone. A running job is marked as cancelled, and its worker ends
+    it. Any other task is deleted, also a failed one. Workers of plain tasks do not know the mark, but stop when their
+    task is gone.
     """
     from raftq.jobs.cancel_and_rerun import cancel_running
     from raftq.jobs.held_tasks import DELETE
     from raftq.jobs.job_state import CANCELLED, header_of, is_held
+    from raftq.jobs.parts import has_ended
 
+    if has_ended(task):
+        return None
     # With now_ms=0, a job counts as running even if its lease has expired: its function may not have ended.
     is_running_job = task.queue in job_queues and is_held(task, task.queue, now_ms=0)
     if not is_running_job:
