@@ -302,6 +302,10 @@ def test_a_task_with_a_wrong_type_does_not_reach_celerys_worker(headers, body):
         check_celery_task(headers, body)
 
 
+def test_a_task_may_have_null_for_its_links_as_in_celerys_own_example():
+    check_celery_task(TASK, [[2, 2], {}, None])
+
+
 def test_greenlets_are_refused_with_a_way_out(monkeypatch):
     monkeypatch.setattr(layout, "detect_environment", lambda: "gevent")
     with pytest.raises(raftq.MisuseError, match="gevent: start the worker with --pool threads"):

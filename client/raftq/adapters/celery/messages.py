@@ -84,7 +84,7 @@ def check_celery_task(headers: dict[str, Any], body: Any) -> None:
             args, kwargs, links = body
         else:
             args, kwargs, links = body.get("args", []), body.get("kwargs", {}), body
-        convert((args, kwargs, links), tuple[list[Any], dict[str, Any], _Links])
+        convert((args, kwargs, links), tuple[list[Any], dict[str, Any], _Links | None])
     except (ValidationError, TypeError, ValueError) as error:
         raise DecodeError(f"this is not a Celery task: {error}") from error
 
