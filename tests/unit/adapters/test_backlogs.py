@@ -152,6 +152,14 @@ def test_celery_tasks_of_the_old_protocol_are_moved_too(cluster, client, redis_s
     assert error == "1 not moved: not a Celery task, in the queue celery\n"
 
 
+@pytest.mark.slow
+def test_a_list_of_other_json_with_properties_is_not_taken_for_a_queue(redis_server):
+    url = f"{redis_server}/12"
+    with Redis.from_url(url) as redis:
+        redis.rpush("places", '{"type": "Feature", "properties": {}}')
+    assert list(celery_redis.read_tasks(url, parse_location("raftq://"), Counter())) == []
+
+
 def test_rq_jobs_become_calls_of_functions(cluster, client, redis_server):
     url = f"{redis_server}/2"
     queue = Queue("rooms", connection=Redis.from_url(url))

@@ -73,7 +73,7 @@ def _read_messages(redis: Any, key: bytes) -> Iterator[Message]:
                 message = json.loads(text)
             except ValueError:
                 return
-            if not (isinstance(message, dict) and "properties" in message):
+            if not (isinstance(message, dict) and "properties" in message and "body" in message):
                 return
             yield message
         end -= PAGE_SIZE
