@@ -22,7 +22,9 @@ from tests.support.backlog_import import run_import
 import raftq
 from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_results, tables
 from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, move
+from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import parse_location
+from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.docs import DocInsert
 from raftq.testing import MemoryQueue
 from raftq.wire.documents import FailedPart
@@ -325,6 +327,21 @@ def test_the_parts_of_an_unordered_chord_are_read(redis_server):
         redis.rpush("celery-taskset-meta-g.j", '[1, "a", "SUCCESS", 7]')
     docs = celery_results.read_results(url, parse_location("raftq://"))
     assert [doc.value for doc in docs] == ['["a", "SUCCESS", 7]', 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefix", ["shop:", "shop"])
+def test_results_and_chords_with_a_key_prefix_are_moved(cluster, client, redis_server, prefix):
+    url = f"{redis_server}/13"
+    app = Celery("shop", set_as_current=False, backend=url)
+    app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
+    app.backend.client.flushdb()
+    app.backend.mark_as_done("a", 7)
+    app.backend.set_chord_size("g", 2)
+    run_import(cluster, "celery", url, "--key-prefix", prefix, "--url", "raftq://n1:7979/shop")
+    size = Chords(ExpiringDocs("/shop/results", 1)).size_doc("g", 2)
+    ids = {doc.id for doc in client.docs(size.namespace)}
+    assert ids == {app.backend.get_key_for_task("a").decode(), size.id}
 
 
 def test_a_chord_whose_parts_are_not_json_is_named(redis_server):

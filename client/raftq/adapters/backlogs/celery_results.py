@@ -26,11 +26,22 @@ RESULTS_SUFFIX: Final = ".j"  # the results of the parts that have ended
 CLAIM_SUFFIX: Final = ".c"  # the lock of the worker that sends the final task; not imported
 
 
-def read_results(url: str, location: Location) -> Iterator[DocInsert]:
-    """Yield all results as docs for raftq's result backend, without changing anything in Redis."""
+def read_results(url: str, location: Location, key_prefix: str = "") -> Iterator[DocInsert]:
+    """Yield all results as docs for raftq's result backend, without changing anything in Redis.
+
+    ``key_prefix`` is Celery's ``global_keyprefix``. Keys without it are read too, because it may be set only for the
+    broker. It stays in the ids of results, because raftq's result backend follows that option too.
+    """
     redis = import_driver("redis", "redis").Redis.from_url(url)
+    yield from _read_keys(redis, location, "")
+    if key_prefix:
+        separator = "" if key_prefix[-1] in ":_-." else "_"  # as Celery's result backends add it
+        yield from _read_keys(redis, location, key_prefix + separator)
+
+
+def _read_keys(redis: Any, location: Location, key_prefix: str) -> Iterator[DocInsert]:
     for prefix in (TASK_PREFIX, GROUP_PREFIX):
-        for key in redis.scan_iter(match=f"{prefix}*", count=PAGE_SIZE, _type="string"):
+        for key in redis.scan_iter(match=f"{key_prefix}{prefix}*", count=PAGE_SIZE, _type="string"):
             name = key.decode()
             value, ttl_ms = redis.pipeline().get(key).pttl(key).execute()
             # A suffix counts only in the key of a group, because the id of a task may end in ".s" too.
@@ -49,7 +60,7 @@ def read_results(url: str, location: Location) -> Iterator[DocInsert]:
 
 def _read_chord(redis: Any, chords: Chords, key: str, size: int) -> Iterator[DocInsert]:
     """Yield a doc for each finished part of a chord, and one for the chord's size."""
-    group = key.removeprefix(GROUP_PREFIX)
+    _, _, group = key.partition(GROUP_PREFIX)
     for part_json, index in _read_parts(redis, key + RESULTS_SUFFIX):
         try:
             _, part_id, state, result = json.loads(part_json)  # the first item is always 1

@@ -42,7 +42,11 @@ if TYPE_CHECKING:
     metavar="URL",
     help="RabbitMQ's management plugin.  [http://HOST:15672, HOST being that of the broker]",
 )
-@click.option("--key-prefix", default="", help="The broker's global_keyprefix, if you have set it.")
+@click.option(
+    "--key-prefix",
+    default="",
+    help="The global_keyprefix of the broker and the results, if you have set it.",
+)
 @dry_run_option
 @table_options
 @connection_options
@@ -68,12 +72,12 @@ def celery(
     location = parse_location(invocation.resolved_url)
     invocation.url = location.nodes or ""  # "" means the default URL
     if source.startswith(("amqp://", "amqps://", "pyamqp://")):
-        result_docs = read_results(results, location) if results else ()
+        result_docs = read_results(results, location, key_prefix) if results else ()
         return _move_from_rabbitmq(invocation, source, management, location, result_docs)
     not_moved = Counter[str]()
     # Import results first, because workers that are already running need the progress of chords.
     items: Iterable[PendingTask | DocInsert] = chain(
-        read_results(results or source, location),
+        read_results(results or source, location, key_prefix),
         read_tasks(source, location, not_moved, key_prefix),
     )
     return _move(invocation, items, not_moved=not_moved)
