@@ -4,6 +4,8 @@
 - ``NeedsRequest`` lists the problems of the whole cluster.
 - ``ReasonRequest`` asks why one task is not running.
 - ``WorkersRequest`` lists the workers.
+
+Times are in ms since the epoch.
 """
 
 from typing import Annotated, Final, Literal, TypeAlias
@@ -73,8 +75,8 @@ class FailureRequest(Document):
 class SharedTrait(Reply, kw_only=True):
     """Something that most of the failed tasks have in common.
 
-    ``kind`` says what has the ``value``: the field ``name`` of the tasks' values, their group, their worker, or that
-    worker's host or release.
+    ``kind`` says what they share, and ``value`` is its text: a group, a worker, or a worker's host or release. The kind
+    "value" is a field in the tasks' values. Only this kind has a ``name``, which is that of the field.
 
     For example, the failed tasks ran on the host vm-1 in 48 (``tasks``) of 50 (``of``) cases, but the tasks that did not
     fail only in 3 (``others``) of 40 (``others_of``).
@@ -92,8 +94,8 @@ class SharedTrait(Reply, kw_only=True):
 class PriorChange(Reply, kw_only=True):
     """Something that changed at the time ``at``.
 
-    ``name`` is the pattern of the queues whose settings the client ``by`` changed, a worker that connected, or a node that
-    started or was lost.
+    For "configured", "paused" and "resumed", ``name`` is a pattern of queues, and ``by`` is the client that did it. For
+    "connected", ``name`` is a worker. For "started" and "lost", it is a node.
     """
 
     kind: Literal["configured", "paused", "resumed", "connected", "started", "lost"]
@@ -105,9 +107,9 @@ class PriorChange(Reply, kw_only=True):
 class FailureReply(Answer, kw_only=True):
     """An error, what its tasks have in common, and what changed in the ten minutes before the first of them failed.
 
-    To find the ``shared`` traits, the node compared the ``looked_at`` newest failed tasks, at most 50, with a number of
-    tasks that did not fail (``others``). ``before`` lacks changes of settings before the time ``since``, because the
-    node no longer has their events.
+    To find the traits in ``shared``, the node compared the newest failed tasks with tasks that did not fail.
+    ``looked_at`` counts the former (at most 50), and ``others`` the latter. ``before`` lists the changes. The node has
+    events only from the time in ``since`` on, so earlier changes of settings are missing.
     """
 
     failure: Failure

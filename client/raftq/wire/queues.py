@@ -10,7 +10,7 @@ QueueSort = Literal["name", "tasks"]
 
 
 class QueuesRequest(Document):
-    """Queues that match any ``prefix`` or any ``exact`` name; without both, all.
+    """Queues that match any ``prefix`` or any ``exact`` name; with neither, all queues.
 
     With ``sort=tasks``, those with the most tasks come first, and the answer has a ``total``.
     """
@@ -23,32 +23,32 @@ class QueuesRequest(Document):
 
 
 class Queue(Answer, kw_only=True):
-    """Counts of one queue. ``tasks`` = ``ready`` + ``claimed`` + ``delayed``."""
+    """The counts and settings of one queue. ``tasks`` = ``ready`` + ``claimed`` + ``delayed``."""
 
     name: str
     tasks: int
-    ready: int  # can be claimed now
+    ready: int  # due and not claimed, even if the queue is paused
     claimed: int  # under a lease that has not expired
-    delayed: int  # unclaimed, with an arrival time in the future
-    max_claims: int  # the largest claim count of any task in it
+    delayed: int  # blocked, or unclaimed with an arrival time in the future
+    max_claims: int  # the largest claim count of any task in it; not the limit ``claims_max``
     oldest_ready_at: int | None  # arrival time of the oldest ready task, to about a second
     order: Order
     paused: bool
     running_max: int | UnsetType = UNSET  # how many tasks can be claimed at the same time
     rate: str | UnsetType = UNSET  # the rate limit of claims, such as "100/s"
-    running_max_per_group: int | UnsetType = UNSET
+    running_max_per_group: int | UnsetType = UNSET  # ``running_max`` for each group
     # When the rate allows the next claim; may be in the past.
     next_claim_at: int | UnsetType = UNSET
     tasks_max: int | UnsetType = UNSET  # inserts beyond this many tasks are refused
     claims_max: int | UnsetType = UNSET  # how many leases of a task may expire in a row
-    rate_per_group: str | UnsetType = UNSET
+    rate_per_group: str | UnsetType = UNSET  # ``rate`` for each group
 
 
 class QueuesTotal(Answer, kw_only=True):
     """The numbers of tasks in all queues that match, by state. Each task is counted once."""
 
     queues: int
-    ready: int  # in queues that are not paused
+    ready: int  # unlike ``Queue.ready``, only in queues that are not paused
     paused: int  # ready, in paused queues
     claimed: int
     delayed: int

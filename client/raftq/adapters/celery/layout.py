@@ -1,6 +1,7 @@
-"""Derive the names of a Celery application's queues and docs from its URL, and create the shared client.
+"""What Celery's broker and result backend both make of their URL and options: names in the cluster, and a client.
 
-The URL is ``raftq://HOST:PORT[,HOST:PORT…][/PATH]``. Applications with different paths are isolated from each other.
+The URL is ``raftq://HOST:PORT[,HOST:PORT…][/PATH]``. The hosts select the client, and the path begins the names of all
+queues and namespaces. With ``raftq://n1:7979/shop``, Celery's queue ``mail`` is ``/shop/mail``.
 """
 
 import hashlib
@@ -45,12 +46,12 @@ class Location(NamedTuple):
         return f"{self.path}/{quote(name, safe=_SAFE_CHARS)}"
 
     def transient_queue(self, name: str) -> str:
-        """Return the raftq name of a transient queue. The cluster deletes its tasks unless they are claimed at once."""
+        """Return the raftq name of an auto-delete or exclusive queue, whose messages are dropped if no consumer waits."""
         return f"{self.path}/transient/gc=0/{quote(name, safe=_SAFE_CHARS)}"
 
     @property
     def bindings(self) -> str:
-        """The namespace of bindings."""
+        """The namespace of bindings. A binding is kombu's link from an exchange to a queue, stored as a doc."""
         return f"{self.path}/bindings"
 
     @property
@@ -60,7 +61,7 @@ class Location(NamedTuple):
 
     @property
     def results(self) -> str:
-        """The path of results."""
+        """The namespace of results that never expire. The others are in this namespace plus ``/gc=0``."""
         return f"{self.path}/results"
 
 

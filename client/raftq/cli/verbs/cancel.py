@@ -112,7 +112,11 @@ class _Canceller:
         self._client = client
 
     def cancel_all(self, tasks: Sequence["Task"]) -> int:
-        """Cancel tasks and return how many. Tasks that are neither claimed nor blocked are deleted in one request."""
+        """Cancel tasks and return how many.
+
+        Claimed and blocked tasks are cancelled one by one, because they may be running or waiting for parts. All others
+        are deleted in one request.
+        """
         from raftq import DependencyError
 
         deletable = [task for task in tasks if not (task.claimant or task.after)]
@@ -166,8 +170,9 @@ def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
 
     if has_ended(task):
         return None
-    # With now_ms=0, a job counts as running even if its lease has expired: its function may not have ended.
-    is_running_job = task.queue in job_queues and is_held(task, task.queue, now_ms=0)
+    # A job counts as running even if its lease has expired, because its function may not have ended.
+    is_claimed = is_held(task, task.queue, now_ms=0)  # in any queue, with any lease
+    is_running_job = is_claimed and task.queue in job_queues
     if not is_running_job:
         return DELETE
     if CANCELLED in header_of(task):
