@@ -93,9 +93,11 @@ async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Except
 
 
 async def _finish(steps: "Steps", step: Step, sources: Iterable[Task]) -> Step | Exception:
-    """Store a step that has its result, and then delete the tasks from which the result came."""
+    """Store a step that has its result, and if that succeeds, delete the tasks from which the result came."""
     step.until = 0
     stored = await steps.store(step)
+    if isinstance(stored, Exception):  # ``sources`` have the only copy of the result
+        return stored
     with suppress(RaftqError):  # they expire anyway
         deletes = [task.delete() for task in sources]
         await steps.request(partial(modify_skipping_conflicts, deletes=deletes))

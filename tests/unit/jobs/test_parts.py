@@ -8,7 +8,7 @@ import pytest
 from tests.support.raftq_command import Opened, invoke
 
 from raftq import App, AsyncClient, Insert, JobFailed, Reject, current_job
-from raftq.jobs import job_state, parts
+from raftq.jobs import job_state, parts, steps
 from raftq.testing import AppInMemory
 
 app = App("/shop")
@@ -86,6 +86,18 @@ def test_finished_parts_are_kept_until_the_others_have_ended(jobs):
     jobs.advance("2h")
     assert job.result() == [1, 2, 3]
     assert sorted(packed) == [1, 2, 2, 3]
+
+
+def test_parts_are_kept_if_their_results_cannot_be_stored(jobs, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(steps, "BYTES_MAX", 200)
+        job = order.enqueue(5)
+        jobs.advance()
+    with pytest.raises(JobFailed, match="larger than"):
+        job.result()
+    job.requeue()
+    jobs.advance("2h")
+    assert job.result() == sorted(packed) == [1, 2, 3, 4, 5]
 
 
 def test_the_parts_of_a_cancelled_job_do_not_run(jobs):
