@@ -321,12 +321,15 @@ class _Execution:
     def _store_wait(self, later: Later) -> None:
         """Delay the job. If it waits for the parts of a ``map`` or for a question, also block it until they end."""
         value = self._handler_context.latest_value if later.value is UNSET else later.value
+        is_replaced = self._replacement() is not None
         self._store(self._task.change(delay=later.delay_ms / 1_000, value=value))
-        if isinstance(later, Waits):
-            # A second write, because ``_store`` cannot insert the question.
+        if not isinstance(later, Waits):
+            return
+        if not is_replaced:
+            # Block the job in the same write that inserts its question, which ``_store`` cannot do.
             changes, inserts = [self._newest_task().change(after=later.after)], later.inserts
             self._runner.request(lambda client: client.modify(changes=changes, inserts=inserts))
-            self._next_ids += later.after  # the parts run next
+        self._next_ids += later.after  # the parts, which ``map`` has inserted, run next
 
     def _store_success(self, commit: Modification) -> None:
         """Store a successful run. Run its follow-ups next, unless it was cancelled, and the jobs that waited for it."""

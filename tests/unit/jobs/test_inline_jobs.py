@@ -1,6 +1,7 @@
 """Jobs that run where they are enqueued, for tests: their handles answer as those of real jobs, and ask no node."""
 
 import asyncio
+import contextvars
 from functools import partialmethod
 from typing import Any
 
@@ -199,6 +200,37 @@ def test_a_job_can_be_cancelled_or_enqueued_again_while_it_runs() -> None:
         job = reindex.options(key="a").enqueue(1)
         assert began == [1, 2, 100]
         assert job.status().state == "cancelled"
+
+
+@pytest.mark.parametrize("keep", [None, "1h"])
+def test_a_job_that_is_cancelled_while_it_runs_asks_no_question(keep: str | None) -> None:
+    app = App("/shop")
+
+    @app.job(keep=keep)
+    def order() -> None:
+        order.job("a").cancel()
+        current_job().wait_for("approval")
+
+    with app.inline():
+        order.options(key="a").enqueue()
+        queues = app.ask(lambda client: client.queues("/shop"))
+    assert [queue.name for queue in queues if queue.tasks] == (
+        ["/shop/order/done/gc=0"] if keep else []
+    )
+
+
+def test_a_rerun_does_not_wait_for_the_question_of_the_run_before() -> None:
+    app = App("/shop")
+
+    @app.job(keep="1h")
+    def order(number: int) -> int:
+        if number == 1:
+            contextvars.Context().run(order.options(key="a", rerun=True).enqueue, 2)
+            current_job().wait_for("approval")
+        return number
+
+    with app.inline():
+        assert order.options(key="a").enqueue(1).result() == 2
 
 
 def test_the_jobs_of_a_batch_run_at_its_end_unless_it_is_given_up() -> None:
