@@ -35,7 +35,8 @@ def with_zones(value: Any, name: str, zones: Zones) -> Any:
         for first, *rest in paths:
             if first == name:
                 # The path may no longer exist, if the type hint has changed or another program wrote the value.
-                with suppress(LookupError, ValueError, AttributeError, TypeError):
+                # A time near ``datetime.max`` or ``datetime.min`` can overflow, and then keeps only its offset.
+                with suppress(LookupError, ValueError, AttributeError, TypeError, OverflowError):
                     value = _with_zone(value, rest, ZoneInfo(zone))
     return value
 

@@ -216,6 +216,11 @@ def test_a_time_keeps_its_zone(hint: Any, value: object, find: Callable[[Any], d
     assert (tomorrow.hour, tomorrow.astimezone(UTC).hour) == (12, 10)
 
 
+def test_a_time_beyond_the_range_of_utc_keeps_its_offset() -> None:
+    never = datetime.max.replace(tzinfo=ZoneInfo("America/New_York"))
+    assert sent(datetime, never).isoformat() == never.isoformat()
+
+
 def test_a_time_of_day_keeps_its_zone() -> None:
     assert sent(time, time(12, tzinfo=BERLIN)) == time(12, tzinfo=BERLIN)
 
