@@ -176,11 +176,11 @@ class Supervisor:
         for slot in self._slots:
             for worker in list(slot.workers):
                 code = worker.check(now)
+                if self._working_since is None and worker.has_started:
+                    self._working_since = now
                 if code is not None:
                     self._on_exit(slot, worker, code, now)
             slot.stop_outdated(now)
-        if self._working_since is None and any(worker.has_started for worker in self.workers):
-            self._working_since = now
         # Fill only the first slot until a worker is up, so that a wrong command line is reported once and not N times.
         slots = self._slots[:1] if self._working_since is None else self._slots
         for slot in slots:

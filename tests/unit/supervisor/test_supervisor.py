@@ -132,6 +132,13 @@ def test_the_first_worker_starts_alone_and_its_refusal_ends_the_supervisor() -> 
     assert machine.supervisor.exit_code == 2
 
 
+def test_a_first_worker_that_works_and_exits_between_two_checks_lets_the_others_start() -> None:
+    machine = Machine(count=3, beat=STARTING)
+    machine.started[0].beat, machine.started[0].code = LEAVING, 0
+    machine.pass_s(1)
+    assert len(machine.supervisor.workers) == 3
+
+
 def test_a_later_refusal_is_tried_again() -> None:
     machine = Machine()
     machine.pass_s(PROVEN_S)
