@@ -44,8 +44,8 @@ from raftq.worker.settlements import Replacement
 
 def cancel_running(task: Task) -> Change:
     """Return the change that cancels a running job. The job keeps its queue and its lease."""
-    # If the worker dies, the next one must not run the job, even if it is too old to know CANCELLED. Every worker cancels
-    # a job that has missed its start deadline (BEGIN_BY) and has not begun (UNFIT_SINCE), so make the job look like that.
+    # If the worker dies, the next one must not run the job, even if its release does not know CANCELLED. Every release
+    # cancels a job that has not begun by BEGIN_BY, and a job with the field UNFIT_SINCE counts as not begun (``has_begun``).
     fields = {CANCELLED: True, BEGIN_BY: 0, UNFIT_SINCE: 0}
     header = without_fields(header_of(task), *TEMPORARY_FIELDS) | fields
     return task.change(value=with_header(task.value, header))
@@ -61,8 +61,9 @@ def request_rerun(task: Task, value: object, at: int | None = None) -> Change | 
     if at is not None:
         header[RUN_AT] = at
     # LIFE counts the enqueues that have reused the task, so it differs even between equal requests.
-    requested = with_header(task.value, without_fields(before, LIFE))
-    if with_header(value, without_fields(header, LIFE)) == requested:
+    stored = with_header(task.value, without_fields(before, LIFE))
+    wanted = with_header(value, without_fields(header, LIFE))
+    if wanted == stored:
         return None
     return task.change(value=with_header(value, header), attempt=0, err="")
 
@@ -96,14 +97,15 @@ def requeued(task: Task, queue: str, now_ms: int, step: int | None = None) -> Ch
 
     With ``step``, any job resumes at that step, counted from 1. Without it, a job that has failed or waits for a retry
     resumes after its last stored step, a finished or cancelled job starts from the beginning, and others are left alone.
+    If a worker holds the job, the change is only a request to that worker.
     """
     was_over = is_over(task, queue)
     waits_for_retry = task.err and not task.claimant
-    is_on_its_way = task.queue == queue and not was_over and not waits_for_retry
-    if is_on_its_way and step is None:
+    has_stopped = task.queue != queue or was_over or waits_for_retry
+    if step is None and not has_stopped:
         return None
     value = task.value
-    if isinstance(value, dict):
+    if isinstance(value, dict):  # another program may have inserted any value
         value = with_header(value, _requeued_header(task, step, was_over=was_over))
     if is_held(task, queue, now_ms):
         return request_rerun(task, value)

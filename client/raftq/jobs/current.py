@@ -2,6 +2,8 @@
 
 A run changes its job in two ways. Header fields, such as the note and the steps, are written while the function runs.
 Follow-ups and other changes are only collected, and become part of the *final commit*, which finishes the job.
+
+The functions at the end apply two rules to code inside a job: ``defer_if_same_key`` and ``check_may_wait``.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -74,8 +76,8 @@ class CurrentJob(HintsForeignNames):
         self._function = function
         self._context = context
         self.enqueued: set[str] = set()
-        """The ids of the jobs that this run has enqueued, up to ``ENQUEUED_IDS_MAX``."""
-        self._base_value: dict[str, Any] | None = None  # the cache of set_field
+        """The ids of the jobs that this run has enqueued, which ``defer_if_same_key`` records for ``check_may_wait``."""
+        self._base_value: dict[str, Any] | None = None  # caches ``job_state.base_value``
         # For the final commit: what ``then`` and ``also`` have collected, and its size.
         self._follow_ups: list[tuple[Job[Any], Insert]] = []
         self._modifications: list[Modification] = []
@@ -85,7 +87,7 @@ class CurrentJob(HintsForeignNames):
 
     @property
     def created(self) -> datetime:
-        """When the job was enqueued. It is the same in each run, so you can test it to add a step for new jobs only."""
+        """When the job was enqueued. Jobs from before a deploy can skip a new step with ``if job.created > DEPLOYED:``."""
         return datetime.fromtimestamp(self.task.created / 1_000, UTC)
 
     @property
@@ -241,8 +243,8 @@ class CurrentJob(HintsForeignNames):
     def store(self, name: str, value: object) -> None:
         """Store a field in the job's header, where the next run finds it. For adapters.
 
-        A full node refuses a write that makes the value grow by more than 400 bytes. The note may use
-        ``NOTE_BYTES_MAX`` of them, so let the field grow by less than the rest.
+        Let the field grow by less than 100 bytes, because the note may take 300 of the 400 bytes by which
+        ``Context.change_value`` can grow a value on a full node.
         """
         self._context.change_value(self.set_field(name, value))
 
@@ -254,10 +256,10 @@ class CurrentJob(HintsForeignNames):
         return {**self._base_value, HEADER: {**self._base_value[HEADER], **self.new_fields}}
 
     def reset_failures(self) -> None:
-        """Reset this object's counts of failures and expired leases, as storing a step has done in the cluster."""
+        """Reset the counts of failures and expired leases in memory. Storing a step has reset them in the cluster."""
         if self.attempt or self.task.expired_leases:
             self.attempt = 0
-            self._base_value = None  # it has the old count of expired leases
+            self._base_value = None  # its header has the old count of expired leases
             self.task = msgspec.structs.replace(self.task, attempt=0, expired_leases=0)
 
     def add(self, job: "Job[Any]", insert: Insert) -> None:
@@ -304,7 +306,7 @@ class CurrentJob(HintsForeignNames):
     async def _enqueue_conflicting(
         self, commit: Modification, _task: Task, error: DependencyError
     ) -> Modification:
-        """Enqueue the follow-ups whose keys are taken separately, like ``enqueue``. Return ``commit`` without them."""
+        """Return ``commit`` without the follow-ups whose keys are taken. Enqueue those now, before the job finishes."""
         follow_up_ids = {job.id for job, _ in self._follow_ups}
         conflicting_ids = {failed.id for failed in error.failed} & follow_up_ids
         for job, insert in self._follow_ups:

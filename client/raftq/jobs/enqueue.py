@@ -27,7 +27,7 @@ from raftq.tasks import Change, Insert, Task
 # How often to try while other clients keep changing the task with the job's id. A task that the token may not read looks
 # like one that was just deleted, so it uses up all tries too.
 TRIES_MAX: Final = 50
-POLL_S: Final = 0.5  # how often a follow-up checks whether the old job has stopped
+POLL_S: Final = 0.5  # how often ``send_follow_up`` checks whether the old job has stopped
 
 
 class OldJobStillRuns(DependencyError):  # noqa: N818 - named like the other errors of the client
@@ -55,6 +55,7 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
             job.is_new = False
             return
         is_held = job_state.is_held(old, job.function.queue, now_ms)
+        # Then the old job was cancelled, because ``prepare`` refuses ``rerun=True`` together with ``after=``.
         if is_held and _has_after_option(insert):
             raise OldJobStillRuns(
                 f"{job} is not enqueued: it has after=, and the cancelled job with its key is still running; try again later"
@@ -73,7 +74,7 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
 
 
 async def send_follow_up(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
-    """Send a job of ``current_job().then(…)``. Wait instead of raising ``OldJobStillRuns``.
+    """Send a *follow-up*, a job from ``current_job().then(…)``. Wait instead of raising ``OldJobStillRuns``.
 
     The job that has called ``then`` has succeeded by now, and an error would make it run again.
     """
@@ -109,8 +110,8 @@ def _should_replace(job: Job[Any], old: Task, now_ms: int) -> bool:
 def _has_after_option(insert: Insert) -> bool:
     """Return whether the user has given ``after=``.
 
-    ``insert.after`` also lists the jobs that are passed as arguments, to save polling. Those may be left out, because a
-    worker that claims the job too early delays it until their results exist.
+    ``insert.after`` has two sources: that option, and the jobs that are passed as arguments. Replacing an old job may drop
+    the second kind, because a worker that claims the job too early delays it until the results of those jobs exist.
     """
     argument_ids = job_state.header_of_value(insert.value).get(job_state.JOBS, ())
     return not set(insert.after).issubset(argument_ids)
@@ -128,7 +129,7 @@ async def _replace_when_stopped(
 
 def _can_reuse_task(old: Task, insert: Insert) -> bool:
     """Return whether a single change can give the old job's task all fields of ``insert``, on every cluster."""
-    if insert.after:  # a cluster with a log format below 3 accepts it only in an insert
+    if insert.after:  # a cluster with a log format below 3 accepts ``after`` only in an insert
         return False
     # No change can set these fields.
     wanted = (insert.group, insert.expires_ms or 0, insert.keep_ms or 0)
@@ -139,7 +140,7 @@ def reuse_for_new_job(old: Task, insert: Insert) -> Change:
     """Return the change that turns the task of an old job into the new job. Its group and expiry stay as they are.
 
     A job that enqueues a follow-up with its own key calls this too, without asking ``_can_reuse_task``, because its
-    task must change in the same commit that finishes it.
+    task must change in the same commit that finishes it. Only in that case can ``insert`` have ``after``.
     """
     return old.change(
         queue=insert.queue,
@@ -155,7 +156,7 @@ def reuse_for_new_job(old: Task, insert: Insert) -> Change:
 
 
 def _value_for_reuse(old: Task, insert: Insert) -> dict[str, Any]:
-    """Return the value of the new job. ``LIFE`` is incremented, so that its ``unique_id`` differs from the old job's."""
+    """Return the new job's value. ``LIFE`` counts the reuses of the task, so that each job has its own ``unique_id``."""
     life = job_state.header_of(old).get(job_state.LIFE, 0) + 1
     header = job_state.header_of_value(insert.value) | {job_state.LIFE: life}
     return job_state.with_header(insert.value, header)

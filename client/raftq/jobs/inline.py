@@ -43,7 +43,7 @@ CLAIMANT: Final = "inline"
 LEASE_S: Final = 3_600  # a job is claimed only so that its state shows as running
 
 _is_in_client_loop: Final = ContextVar("raftq_is_in_client_loop", default=False)
-"""True inside a job that runs in the client's event loop."""
+"""True inside a job that runs in the event loop of the first app's own client (``run_coroutine``)."""
 
 
 _runners: Final[list["InlineRunner"]] = []
@@ -83,7 +83,7 @@ class InlineRunner:
         """Raise ``Reject`` if the running job has enqueued ``job``, because in a worker it may not wait for that job."""
         current = current_job_or_none()
         if current is not None and self._enqueued_in.get(job.id) is current:
-            check_may_wait(job)
+            check_may_wait(job, is_over=False)  # always raises
 
     def enqueue(self, jobs: Iterable[tuple[Job[Any], Insert]]) -> None:
         """Insert jobs and run them, except those whose keys are taken."""
@@ -108,7 +108,7 @@ class InlineRunner:
                 waiting += await execution.arun()
 
     def run_coroutine(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine in the client's event loop, or in a new one if the calling job is blocking that loop.
+        """Run a coroutine in the event loop of the first app's client, or in a new one if the calling job blocks that loop.
 
         That happens if an ``async def`` job calls the blocking ``enqueue`` of another ``async def`` job.
         """
@@ -223,8 +223,9 @@ def inlined(app: "App") -> Iterator[None]:
 class _Execution:
     """One run of a claimed job, in place of a worker.
 
-    It makes no second attempt. Of the job's commit, it applies only the change of the job itself and the inserts of jobs,
-    because the in-memory cluster holds nothing but jobs.
+    It makes no second attempt. The handler returns a *commit*: the ``Modification`` that finishes the job. Only its change
+    of the job itself and its inserts of jobs are applied, because the in-memory cluster holds nothing but jobs. If the job
+    is cancelled or enqueued again during the run, a *replacement* decides what becomes of its task.
     """
 
     def __init__(self, runner: InlineRunner, function: JobFunction[..., Any], task: Task) -> None:
@@ -302,9 +303,9 @@ class _Execution:
             timer.cancel()
 
     def _write_steps(self) -> None:
-        """Do the work of a worker's write loop: write the task's new value, and tell the steps that wait for that.
+        """Write the task's value, and wake the steps that have put their results into it and wait until it is written.
 
-        The context calls this when it gets a new value. A value for which no step waits is not written now.
+        The context calls this for each new value. If no step waits (``context.stores``), as for a note, nothing is written.
         """
         context = self._handler_context
         if waiting_steps := len(context.stores):
@@ -341,10 +342,11 @@ class _Execution:
         self._next_ids += dependents
 
     def _store(self, change: Change | None) -> None:
-        """Apply ``change`` to the job's task, or delete the task if it is None. A replacement wins over both."""
+        """Apply ``change`` to the job's task, or delete the task if it is None. If there is a replacement, apply that instead."""
         if requested := self._replacement():
             self._change_or_delete(self._newest_task(), requested.change)
-            self._next_ids.append(self._task.id)  # a rerun is ready now; a cancelled job is skipped
+            # A rerun runs next. If the job was only cancelled, ``_claim`` will skip it.
+            self._next_ids.append(self._task.id)
             return
         if change is not None:  # its version may be from before a step wrote the task
             change = dataclasses.replace(change, version=self._task.version)

@@ -9,7 +9,8 @@ A job is a task, and the task's queue shows most of its state. For the function 
 The task's value holds the arguments by name, and the *header* with raftq's own fields under ``#``. So a finished job
 may have the value ``{"to": "ada", "#": {"result": 7}}``.
 
-A job with ``expires=`` has a *start deadline*: a worker that claims it later cancels it, unless it has begun before.
+A job with ``expires=`` has a *start deadline*: unless it has begun by then, it is cancelled. The cluster does that
+by the task's ``expires_ms``. Where it cannot, the worker that claims the job does it, by ``BEGIN_BY`` in the header.
 A job is *unfit* if its arguments or steps do not match a worker's code (:mod:`raftq.jobs.changed_code`). A claim that
 only finds it unfit is no beginning, so the deadline still applies.
 """
@@ -54,12 +55,12 @@ CANCELLED: Final = "cancelled"
 
 # Temporary header fields. They are removed when a run writes its progress, and when the job fails or is over.
 # The exception is EXPIRED_LEASES, which a run that writes its progress sets anew (``base_value``).
-EXPIRED_LEASES: Final = "silent_ends"  # see ``expired_leases``
+EXPIRED_LEASES: Final = "silent_ends"  # the count that ``expired_leases`` saves across such writes
 UNFIT_SINCE: Final = "unfit_since"  # in ms since the epoch
 # A request to run a running job again (:mod:`raftq.jobs.cancel_and_rerun`).
-AGAIN: Final = "again"
-STOP: Final = "stop"
-RUN_AT: Final = "run_at"
+AGAIN: Final = "again"  # the number (``task.claims``) of the run after which the job runs again
+STOP: Final = "stop"  # the same number, if that run has to be stopped first
+RUN_AT: Final = "run_at"  # when the job runs again, in ms since the epoch
 TEMPORARY_FIELDS: Final = (EXPIRED_LEASES, UNFIT_SINCE, AGAIN, STOP, RUN_AT)
 
 
@@ -104,7 +105,7 @@ def has_failed(task: Task) -> bool:
 
 
 def has_begun(task: Task) -> bool:
-    """Return whether a worker has started the job before this claim. Claims that found it unfit do not count."""
+    """Return whether a job that was just claimed has begun earlier. While it is marked as unfit, always return False."""
     return task.claims > 1 and UNFIT_SINCE not in header_of(task)
 
 
@@ -118,7 +119,7 @@ def unique_id(task: Task) -> str:
 
 
 def header_of(task: Task) -> dict[str, Any]:
-    """Return the header of a job. If the cluster has expired the job, the header marks it as cancelled."""
+    """Return the header of a job. Add ``CANCELLED`` if the cluster has cancelled the job at its start deadline."""
     header = header_of_value(task.value)
     # A job that has finished always has RESULT, even if that is None.
     if task.expires_ms and task.queue.endswith(DONE_SUFFIX) and RESULT not in header:
@@ -166,7 +167,7 @@ def expired_leases(task: Task) -> int:
     ``task.expired_leases`` is not enough, because the node resets it when a run writes its progress, even if that run
     then crashes. So each such write saves the count in the header.
     """
-    if not task.expired_leases:  # the last run committed, or the job was requeued since
+    if not task.expired_leases:  # the last run ended in time, or the job was requeued since
         return 0
     earlier: int = header_of(task).get(EXPIRED_LEASES, 0)
     return task.expired_leases + earlier

@@ -4,11 +4,12 @@ The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task b
 The worker that claims it inserts the job and sets the time of the next run, in one modification. So no crash
 loses a run or doubles it. If runs were missed because no worker was there, one job makes up for all of them.
 
-A schedule that comes from ``@app.job`` is written by the workers whose code is current (:mod:`raftq.jobs.schedules_and_limits`).
-They keep its state, such as a pause. If the code no longer has the schedule, it is deleted after a week:
+A schedule that comes from ``@app.job`` is written by the workers with the newest code (:mod:`raftq.jobs.newest_code`).
+They leave its state, such as a pause, unchanged. If the code no longer has the schedule, it is deleted after a week:
 
 - If the function still exists, its workers set ``unused_since``, and no more jobs are enqueued.
-- If the function is gone too, the only sign is that no worker ever claims the last job.
+- If the function is gone too, the only sign is that no worker ever claims the last job. A paused schedule
+  enqueues no job that could show this, so it usually stays.
 """
 
 import asyncio
@@ -122,8 +123,7 @@ class ScheduleRunner:
 
     def __init__(self, functions: Mapping[str, "JobFunction[..., Any]"]) -> None:
         self._functions = functions  # by queue
-        # For ``run_due``, because handlers get no client. ``write`` sets it: it is the worker's ``at_start`` hook, by way
-        # of ``SchedulesAndLimits``, and so runs before the first claim.
+        # For ``run_due``, because handlers get no client. ``write`` sets it, which a worker calls before its first claim.
         self._client: AsyncClient | None = None
 
     async def write(
@@ -176,7 +176,7 @@ class ScheduleRunner:
             if waits_for_retry:  # retry it now instead of adding a job that would run beside it
                 return _advance(task, schedule, enqueue=False, retry=last)
         elif not last.claims:
-            # This worker does not have the function, and no other one seems to have it. So do not pile up jobs.
+            # This worker lacks the function, and the others lack it too or are behind. So add no job, even with ``overlap``.
             if schedule.in_code and now_ms - last.created > UNUSED_LIFETIME_MS:
                 return Modification(deletes=[last])  # the worker adds the delete of ``task``
             return _advance(task, schedule, enqueue=False)
@@ -212,7 +212,8 @@ def _advance(
             inserts.append(schedule.job(updated.last_job))
     at = updated.due
     if at is None and schedule.in_code and schedule.paused:
-        at = now_ms + UNUSED_LIFETIME_MS  # keep the pause, in case new code extends the schedule
+        # Keep the task, and look again each week, so that the pause still holds if new code extends the schedule.
+        at = now_ms + UNUSED_LIFETIME_MS
     if at is not None:  # otherwise there is no further run, and the worker deletes ``task``
         changes.append(task.change(at=at, value=updated.value(), attempt=0, err=""))
     return Modification(inserts=inserts, changes=changes)

@@ -9,6 +9,8 @@ After a failure, no new step starts. After a wait, the other steps may get furth
 before the job begins its three days without a worker:
 
     await gather(job.asleep("3d"), job.astep(ship))
+
+``OtherCodeNeeded`` is a third kind of reason: it lets other steps go on like a wait, but wins over waits like a failure.
 """
 
 import asyncio
@@ -25,7 +27,10 @@ LOOP_ITERATIONS: Final = 10
 
 
 class RunControl:
-    """Knows which steps of one run are running, whether more may start, and why the run ends."""
+    """Knows which steps of one run are running, whether more may start, and why the run ends.
+
+    ``Steps.open`` sets ``main_caller`` and ``may_start_steps``, and ``Steps`` checks that flag before each step.
+    """
 
     def __init__(self, *, is_async: bool) -> None:
         self._is_async = is_async  # whether the job's function is an ``async def``
@@ -54,14 +59,16 @@ class RunControl:
             entry.set_result(None)
 
     def is_other_step_unfinished(self) -> bool:
-        """Tell a running step whether another one is running too, or has stopped to end the run."""
+        """Return whether a step other than the caller has no result yet: it still runs, or has called ``end``."""
         return len(self._running) > 1 or bool(self.end_reasons)
 
     async def end(self, reason: Exception) -> NoReturn:
-        """Record a reason to end the run, and stop the calling asyncio task or thread with ``FunctionStopped``."""
+        """Record a reason to end the run, and stop the calling asyncio task or thread with ``FunctionStopped``.
+
+        In a ``def`` job this never suspends, so ``Steps.run_sync`` can run it without an event loop.
+        """
         self.end_reasons.append(reason)
-        # A failure stops new steps at once. Only ``OtherCodeNeeded``, a ``Later``, lets them go on as a wait does.
-        if not isinstance(reason, Later):
+        if not isinstance(reason, Later):  # neither a wait nor ``OtherCodeNeeded``
             self.may_start_steps = False
         if self._is_async:
             # Let the other asyncio tasks finish their steps, because a ``TaskGroup`` cancels them when this one raises.
@@ -100,6 +107,7 @@ def combine_reasons(reasons: list[Exception]) -> Exception:
     delays_ms = [wait.delay_ms for wait in waits if not isinstance(wait, Waits)]
     inserts = [insert for wait in for_tasks for insert in wait.inserts]
     if not delays_ms:
+        # If the ids are too many for one request, the next run waits for the rest.
         after = [id_ for wait in for_tasks for id_ in wait.after]
         return Waits(after=after[: parts.IDS_PER_REQUEST_MAX], inserts=inserts)
     # The run after the delay checks the tasks again. Questions are inserted now, so that people can answer meanwhile.

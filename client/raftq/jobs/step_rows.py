@@ -60,13 +60,14 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
     the next run that the missing row of ``send_mail`` is no sign of changed code.
     """
     is_alone: bool = False
-    """For ``sleep``: whether the job waits for nothing else. Then the next run passes the sleep even before ``until``,
-    because someone must have made the job ready to cut the sleep short. Otherwise another wait may have ended."""
+    """For ``sleep``: whether the job waits for nothing else. If so, a run before ``until`` means that someone has cut
+    the sleep short. If not, the end of another wait may have caused that run, so the sleep goes on."""
 
     def must_run_again(self) -> bool:
         """Return whether this row is of a cancelled concurrent step, which a later run tries again.
 
-        Its cause need not have been a timeout: a ``TaskGroup`` also cancels its asyncio tasks if one of them fails.
+        A cancelled sequential step counts as timed out. A concurrent one may have been cancelled only because another
+        asyncio task of its ``TaskGroup`` failed.
         """
         return self.error == CANCELLED_ERROR and self.beside
 
@@ -78,7 +79,7 @@ class Step(msgspec.Struct, omit_defaults=True, kw_only=True, eq=False):
 class StepRows:
     """The steps of one job. A ``def`` function can call steps in several threads, so changes need ``lock``.
 
-    The methods take it themselves, except ``add``.
+    The methods that change something take it themselves, except ``add``.
     """
 
     def __init__(self, stored: Sequence[object]) -> None:
@@ -164,9 +165,9 @@ class StepRows:
         """Record that the function has cancelled ``step``. That becomes a row only when another step is added.
 
         For example, ``pay()`` times out, and the function calls the step ``refund()`` instead. Once ``refund()`` has a
-        row, later runs must take the same path. Until then, they may try ``pay()`` again.
+        row, later runs must take the same path, unless ``Step.must_run_again``. Until then, they may try ``pay()`` again.
         """
-        # A step that was cancelled while it waited for its row to be stored has not given its result to the function.
+        # If the step was cancelled while its result was being stored, take that row back: the function never got the result.
         self.remove(step)
         with self.lock:
             self._follows_cancellation = True

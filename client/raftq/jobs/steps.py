@@ -18,7 +18,7 @@ Every kind of step (``call``, ``sleep``, ``map``, ``wait_for``) does the same th
 3. The step returns the result in the row.
 
 A step ends the run if the job has to wait, needs a retry, exceeds a limit, or no longer fits the code. The function must
-not catch that, so it goes through :mod:`raftq.jobs.step_control`. Only two things are raised in the function itself:
+not catch that, so the step calls ``RunControl.end``, which never returns. Only two things are raised in the function itself:
 the stored failure of a step, and wrong use of a method, such as a step inside a step.
 """
 
@@ -83,7 +83,7 @@ class ReplayContext(Context):
 
     def __init__(self, task: Task) -> None:
         super().__init__(task)
-        self.is_worker_stopping = True
+        self.is_worker_stopping = True  # makes ``Steps._run_step`` end the run at a new step
 
 
 class Steps:
@@ -158,15 +158,15 @@ class Steps:
 
     # --- the kinds of steps -------------------------------------------------------------------
 
-    def run_sync(self, step: Any) -> Any:
+    def run_sync(self, coroutine: Any) -> Any:
         """Run the coroutine of a step synchronously, for a ``def`` job. In such a job it blocks and never suspends."""
         if self._is_async:
-            step.close()
+            coroutine.close()
             raise Reject(
                 f"{self.function.name} is an async def: write await job.astep(…), asleep(…)"
             )
         try:
-            step.send(None)
+            coroutine.send(None)
         except StopIteration as stop:
             return stop.value
         raise RuntimeError("a step of a def function has waited in an event loop")
@@ -177,7 +177,7 @@ class Steps:
         """Call a function unless an earlier run has done so. Either way, return the result as decoded from JSON.
 
         If the job's function has cancelled the step in an earlier run, usually by a timeout, raise ``TimeoutError`` at
-        once, so that the function takes the same path. ``Step.must_run_again`` has the exception.
+        once, so that the function takes the same path. Only a concurrent step runs again (``Step.must_run_again``).
         """
         call = format_call(function, args, kwargs)
         is_concurrent = self._control.is_concurrent()
@@ -297,14 +297,14 @@ class Steps:
         return cached[1]
 
     async def _is_new_in_code(self) -> bool:
-        """Return whether a call was added to the code: it has no row, although a later sequential step has one.
+        """Return whether a call was added to the code, given that it has no row and a sequential row is still unreached.
 
-        For a sequential call, that is proof enough. A concurrent call may just have been slow, and then the row of the
-        later step says so (``Step.overtakes``).
+        For a sequential call, that is proof enough. A concurrent call may instead have been unfinished when that row was
+        stored. Then the row has the flag ``Step.overtakes``.
         """
         if not self._control.is_concurrent():
             return True
-        # The next sequential row need not be a later step: the function may be about to reach it. Let it go first.
+        # The unreached row need not be of a later step. Give the job's function time to reach it first.
         if self._is_async:
             for _ in range(LOOP_ITERATIONS):
                 await asyncio.sleep(0)
@@ -327,7 +327,7 @@ class Steps:
 
     async def _run_step(self, action: Callable[[], Coroutine[Any, Any, Step | Exception]]) -> Step:
         """Run the action of a step, and return its row. If it returns an exception instead, end the run for that reason."""
-        if self.context.is_worker_stopping:  # leave the rest of the job to another worker
+        if self.context.is_worker_stopping:  # leave the rest to another worker, or end a trial run
             await self._control.end(Later(0))
         if self.context.lost.is_set():  # the run was told to stop; start nothing new
             raise FunctionStopped("this run of the job is over")
