@@ -138,7 +138,7 @@ class TaskRun:
         return self.phase != "settled"
 
     def begin(self) -> None:
-        """Start the handler, unless the task has failed too often."""
+        """Start the handler, unless the task is lost, has a replacement, or has failed too often."""
         self._run_step(self._begin)
 
     def release_unstarted(self) -> None:
@@ -191,6 +191,10 @@ class TaskRun:
     # --- work ---------------------------------------------------------------------------------
 
     def _begin(self) -> None:
+        if self.lease.ending == "lost":  # while the run waited for a slot
+            # Deferred, because settling begins the next run: many lost runs in a row would overflow the stack.
+            asyncio.get_running_loop().call_soon(self._run_step, self._settle_as_lost)
+            return
         settlement = self._rules.policy.before_work(self.lease.task)
         if self._replacement is not None:  # the task was changed between its claim and its start
             self._commit_replacement()

@@ -79,6 +79,39 @@ async def test_a_job_that_is_cancelled_before_it_begins_does_not_begin(
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize("slots", [1, 300])
+async def test_a_task_that_is_lost_before_it_begins_does_not_begin(
+    monkeypatch: pytest.MonkeyPatch, slots: int
+) -> None:
+    clock = ManualClock()
+    queue = MemoryQueue(clock=clock)
+    began, may_commit = list[str](), asyncio.Event()
+
+    async def note(task: Task) -> None:
+        began.append(task.id)
+
+    async with queue.async_client("me") as client, queue.async_client("me") as other:
+        modify = client.modify
+
+        async def modify_later(**parts: Any) -> Modified:
+            await may_commit.wait()
+            return await modify(**parts)
+
+        monkeypatch.setattr(client, "modify", modify_later)
+        await other.put_many(Insert("q") for _ in range(2 * slots))
+        worker = Worker(client, "q", handler=note, concurrency=slots)
+        async with serving(worker):
+            await until(lambda: worker.counts.claimed == 2 * slots)
+            waiting = [run.lease for run in worker.active_runs if run.phase == "unstarted"]
+            await other.modify(deletes=[lease.task for lease in waiting])
+            await clock.advance(20_000)
+            await until(lambda: all(lease.ending == "lost" for lease in waiting))
+            may_commit.set()
+            await until(lambda: worker.counts.done == worker.counts.lost == slots)
+    assert len(began) == slots
+
+
+@pytest.mark.asyncio
 async def test_the_next_claim_leaves_in_the_same_write_as_the_commits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
