@@ -184,10 +184,11 @@ class TextChannel:
             async with asyncio.timeout(self._connect_s):
                 sock = await _connect_socket(self._address)
                 connection = await self._start_protocol(sock)
-                await self._authenticate(connection)
-                if self._tls is None:  # these have no TLS; they take only the address from ``sock``
+                secret = await self._authenticate(connection)
+                # ``BlockingConnections`` have no TLS. They take only the address from ``sock``.
+                if self._tls is None:
                     connection.blocking = BlockingConnections(
-                        self.name, sock, self._credentials.secret(), self._quiet_s, self._pong_s
+                        self.name, sock, secret, self._quiet_s, self._pong_s
                     )
         except TimeoutError as error:
             raise ConnectionLost(f"{self._address} did not accept a connection in time") from error
@@ -210,18 +211,18 @@ class TextChannel:
         )
         return connection
 
-    async def _authenticate(self, connection: "_Connection") -> None:
-        """Send the token, if there is one, before any other request.
+    async def _authenticate(self, connection: "_Connection") -> str:
+        """Send the token before any other request, and return it. Return "" if there is none.
 
         Raises:
             Denied: the node does not know the token.
             TooBusy: the token has too many connections.
             Unavailable: an identity provider signed the token with a new key, which the node does not have yet.
         """
-        secret = self._credentials.secret()
-        if not secret:
-            return
         try:
+            secret = self._credentials.secret()  # raises if a token file is unreadable or empty
+            if not secret:
+                return ""
             reply = await connection.authenticate(secret, self._connect_s)
         except BaseException:
             connection.abort_if_open("authentication was interrupted")
@@ -229,6 +230,7 @@ class TextChannel:
         if reply.word != "authed":
             connection.abort_if_open("the token was refused")
             raise auth_error(reply, self.name)
+        return secret
 
 
 class _Connection(asyncio.Protocol):
