@@ -1,6 +1,7 @@
 """The exceptions with which a handler says what becomes of its task. ``docs/worker.md`` has examples.
 
-Users raise all but ``Waits`` and ``OtherCodeNeeded``, which only the handler that runs jobs (``raftq.jobs``) raises.
+``Waits`` and ``OtherCodeNeeded`` are internal: only ``raftq.jobs`` raises them. ``only_error`` finds any of these
+exceptions inside an exception group.
 """
 
 from collections.abc import Sequence
@@ -15,8 +16,8 @@ from raftq.wire.durations import Duration, duration_ms
 class RetryError(Exception):
     """Raise this to run the task again later. It counts as a failure, and the message is stored in the task.
 
-    ``delay`` replaces the pause of the worker. After ``attempts`` failures, the task moves
-    to the error queue. ``then_stop`` also stops the worker.
+    ``delay`` is the time until the retry (default: by the worker's ``backoff``). ``then_stop`` also stops the worker.
+    A task that has used up the worker's ``attempts`` moves to the error queue instead.
     """
 
     def __init__(
@@ -43,7 +44,7 @@ class Later(Exception):  # noqa: N818 - not an error: nothing has failed
     """Raise this to run the task or job again after ``delay``, without counting a failure."""
 
     value: object = UNSET
-    """The new value of the task. UNSET keeps the last value that the handler has set."""
+    """A new value for the task, which ``raftq.jobs`` assigns before it raises. UNSET keeps the task's latest value."""
 
     def __init__(self, delay: Duration) -> None:
         super().__init__(f"later: {delay}")
@@ -51,7 +52,10 @@ class Later(Exception):  # noqa: N818 - not an error: nothing has failed
 
 
 class Waits(Later):
-    """The job waits for other tasks: insert ``inserts``, and run it again ``delay_ms`` after those in ``after`` end."""
+    """The job waits for other tasks. The worker releases the job, and inserts the tasks ``inserts`` in the same commit.
+
+    ``after`` has the ids of the tasks to wait for. Once they have ended, the job runs again with the delay ``delay_ms``.
+    """
 
     def __init__(
         self, *, after: Sequence[str] = (), inserts: Sequence[Insert] = (), delay_ms: int = 0
@@ -63,8 +67,8 @@ class Waits(Later):
 class OtherCodeNeeded(Later):
     """This worker's version of the code cannot run the task, but that of another worker may. No failure is counted.
 
-    ``value`` is stored as the task's value, and ``err`` as its error. ``err`` must end with the text
-    ``raftq.wire.diagnosis.OTHER_CODE_SUFFIX``, by which a later release recognizes this note and clears it.
+    ``value`` is stored as the task's value, and ``err`` as its error. ``err`` must end with ``OTHER_CODE_SUFFIX`` from
+    ``raftq.wire.diagnosis``, because nodes, clients and workers tell such a note from a real failure by that text.
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:

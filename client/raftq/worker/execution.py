@@ -6,7 +6,7 @@ A *run* (:class:`TaskRun`) goes through these phases. It can skip some, for exam
     working      the handler runs
     cut_short    the lease is lost or the drain is over, and the handler has CANCEL_S to end
     committing   a ``Settlement`` is sent; if it fails on another task or a doc, the run is "working" once more, with
-                 the user's dependency handler
+                 a *dependency handler*: the user's ``on_dependency``, or raftq's own ``Context.on_id_conflict``
     settled      it will commit nothing more
 
 The *drain* is the time that a stopping worker gives its handlers. Four events make the worker *interrupt* a handler.
@@ -19,10 +19,12 @@ They decide what is committed; the first line that applies wins:
     the end of the drain        up to CANCEL_S        a complete result, or else a release
 
 A result is *complete* if the handler has returned it without noticing the interruption. For example, a ``def`` handler
-that returns just as its time is over has done all its work, so its task is done.
+that returns just as its time is over has done all its work, so its task is done. ``StopWorker`` and ``FatalWorker``
+are orders to the worker, so they keep their effect after a timeout.
 
-A ``Replacement`` is what another client wants to become of the task: it cancels a job, or gives it new arguments for
-another run. Only the former interrupts the handler. ``_send`` applies both to whatever the run commits.
+Another client can cancel a running job, or give it new arguments. The run gets either request as a ``Replacement``,
+which a later change of the task can withdraw. New arguments do not interrupt the handler: the rest of its result is
+committed, but the task itself stays, to run again with these arguments.
 """
 
 import asyncio
@@ -70,7 +72,7 @@ class WorkTimeoutError(Exception):
 
 
 class HandlerCancelledError(Exception):
-    """The handler has raised ``CancelledError`` itself, or another client has cancelled the task and withdrawn that."""
+    """The handler has raised ``CancelledError`` itself, or was interrupted for a cancellation that no longer holds."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -180,7 +182,7 @@ class TaskRun:
     def _settle(self) -> None:
         """Mark the run as settled, and stop renewing its lease."""
         self._leave_work_phase("settled")
-        self.lease.on_task_changed = None  # break the reference cycle, which keeps the error alive
+        self.lease.on_task_changed = None  # this cycle would keep an exception in ``_work`` alive
         self._services.leases.drop(self.lease)
         self._services.notify()
         if self._work is None or self._work.done() or self.lease.ending == "drain":
@@ -225,7 +227,7 @@ class TaskRun:
             self._commit(self._rules.policy.retry_or_move(self.lease.task, error))
             return
         self._work.add_done_callback(self._on_work_done)
-        # ``on_id_conflict`` is raftq's own code. If it timed out, a job that has succeeded would run again.
+        # raftq's own dependency handler has no timeout, because a job that has succeeded would then run again.
         if self._rules.timeout_s is not None and function is not context.on_id_conflict:
             self._deadline_s = self._services.clock.monotonic() + self._rules.timeout_s
             self._timer = asyncio.ensure_future(self._services.clock.sleep(self._rules.timeout_s))
@@ -319,8 +321,8 @@ class TaskRun:
     # --- what to commit -----------------------------------------------------------------------
 
     def _commit_work(self, work: asyncio.Future[Any]) -> None:
-        """Choose what to commit, by the table of events at the top of this module."""
-        was_cut_short = self.phase == "cut_short"
+        """Choose what to commit, by the table at the top of this module. The last branch includes the timeout."""
+        was_cut_short = self.phase == "cut_short"  # by the drain, unless the lease is lost
         self._leave_work_phase("committing")
         if self.lease.ending == "lost":
             _ignore_result(work)
@@ -446,7 +448,7 @@ class TaskRun:
             self._on_own_task_conflict(settlement, error)
         elif isinstance(error, DependencyError):
             self._call_on_dependency(error)
-        elif isinstance(error, TooBusy):
+        elif isinstance(error, TooBusy):  # ``store_full``; the committer retries the other kind
             self._log(logging.WARNING, "task %s has to run again: %s", self.lease.task.id, error)
             self._commit(release(self.lease.task, delay_ms=FULL_QUEUE_DELAY_MS))
         else:  # a refusal, or an error such as TypeError from encoding the handler's result

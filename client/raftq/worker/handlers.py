@@ -1,7 +1,8 @@
-"""Call handlers in the same way, whether they are ``async def`` or not, and take one parameter or two.
+"""Start a handler, and connect it with the worker while it runs.
 
-:class:`HandlerFunction` starts a handler. :class:`Context` is the handler's second argument: through it, the worker
-tells the handler to stop (:class:`Lost`), and the handler gives the worker new values for its task.
+:class:`HandlerFunction` starts a handler, which can be ``async def`` or not, and takes one parameter or two.
+:class:`Context` is the second argument: through it, the worker tells the handler to stop (:class:`Lost`), and the
+handler sets new values for its task. :mod:`raftq.worker.value_writes` explains how these are written.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ from raftq.worker.threads import DaemonThreads
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
 Stored: TypeAlias = Callable[[BaseException | None], object]
-"""A callback for the outcome of a write. It gets None if the value is stored, and otherwise the error."""
+"""A callback for the outcome of a write. It gets None if the handler may go on, and otherwise the error."""
 
 _USES_CONTEXT_CALL: Final = "uses_context_call"
 
@@ -104,7 +105,10 @@ class Context:
         self.on_id_conflict: HandlerFunction | None = None
         """Called instead of the worker's ``on_dependency`` if a commit fails only because ids of its inserts exist."""
         self.call: Callable[..., Any] = call_directly
-        """Calls a function in the handler's thread. The worker can interrupt the thread only during this call."""
+        """``call(function, *args)`` calls the function. The worker can interrupt a thread only during such a call.
+
+        The default cannot be interrupted. ``TaskRun`` replaces it by ``InterruptibleCall.run`` for a ``def`` handler.
+        """
 
         # New values of the task, on their way to the *writer*: the write loop in :mod:`raftq.worker.leases`.
         # They need no lock, because handlers only append to ``stores``, and until ``is_over`` only the writer removes.
@@ -120,7 +124,7 @@ class Context:
         """Set a new value for the task while the handler runs. You can call it from any thread, as often as you like.
 
         The worker writes the latest value at most once a second, and the next attempt gets the last one. The value must
-        be JSON. It should grow by at most 400 bytes, because a full node refuses larger changes.
+        be JSON. While the node is full, a value that has grown by over 400 bytes since the last write has to wait.
         """
         self.latest_value = value
         if self._wake_writer is not None and not self._is_writer_woken:
@@ -132,8 +136,8 @@ class Context:
 
         ``on_stored`` is called, possibly in another thread: with None when a majority of the nodes has the value, or
         with the error if it will not be written. The write counts as progress: it resets ``attempt`` and extends the
-        lease. If another client has cancelled the job or given it new arguments, no later run needs the value: then it
-        is not written, and ``on_stored`` gets None.
+        lease. ``on_stored`` also gets None, without a write, if the task is a job that another client has cancelled or
+        given new arguments, because no later run needs the value.
         """
         # Set the value before the append, because the writer reads ``stores`` first.
         self.latest_value = value
@@ -148,7 +152,7 @@ class Context:
     def resolve_stores(self, count: int, error: BaseException | None = None) -> None:
         """Remove the first ``count`` store callbacks, and call them with the outcome of the write."""
         if self.is_over:
-            return  # ``fail_stores`` has removed these callbacks; any that are left belong to later values
+            return  # ``fail_stores`` has already answered these callbacks, and answers all later ones
         answered = self.stores[:count]
         del self.stores[:count]
         for on_stored in answered:

@@ -72,7 +72,7 @@ class Worker:
 
         worker.run()
 
-    The function gets the task, and a :class:`~raftq.worker.Context` if it has a second parameter.
+    The function gets the task, and a :class:`~raftq.worker.Context` if it requires a second argument.
     It can be ``async def``; otherwise it runs in a thread. ``docs/worker.md`` lists what it can
     return and raise.
 
@@ -142,9 +142,9 @@ class Worker:
         self._rules: dict[str, QueueRules] = {}  # by queue: from ``handle``, or the defaults above
         # Stopping. Other threads set these events through the loop.
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._stop_claiming = asyncio.Event()  # stage 1: handlers may finish at their pace
-        self._stop_requested = asyncio.Event()  # stage 2: they have ``drain`` to finish
-        self._drain_over = asyncio.Event()  # stage 3: they are interrupted
+        self._stop_claiming = asyncio.Event()  # ``stop_when_done``: handlers finish at their pace
+        self._stop_requested = asyncio.Event()  # ``stop``: they have ``drain`` to finish
+        self._drain_over = asyncio.Event()  # ``stop_now``: they are interrupted
         self._fatal_error: Exception | None = None  # what ``serve`` raises when it has stopped
         # Claims and runs.
         self._slots = Slots(concurrency)
@@ -173,10 +173,11 @@ class Worker:
         """Give one of the worker's queues its own handler and retry rules. Call this before the worker runs.
 
         ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
-        not in ``retry_on`` moves the task to the error queue at once. ``failed_value`` returns the value to store in a
-        failed task. ``expired_leases`` returns how many leases of a task have expired in a row (default:
-        ``task.expired_leases``). ``replacement`` is called if another client changes a task while its handler runs, and
-        returns what to commit for the task.
+        not in ``retry_on`` moves the task to the error queue at once.
+
+        The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value`` returns
+        the value to store in a failed task. ``expired_leases`` returns how many of its leases have expired in a row.
+        ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
         """
         overrides = {
             "attempts": attempts,
@@ -321,7 +322,7 @@ class Worker:
     async def _shut_down(
         self, claiming: list[asyncio.Task[None]], services: WorkerServices
     ) -> None:
-        """Stop claiming, and go through the three stages of a stop until the runs are settled."""
+        """Stop claiming, and wait for the runs: without a limit until ``stop`` is called, and then as ``_drain`` does."""
         self.state = "draining"
         for claims in claiming:
             claims.cancel()
@@ -377,8 +378,8 @@ class Worker:
     def _is_fatal(self, error: RaftqError) -> bool:
         """Return whether the node refuses the claim for a reason that a retry cannot fix.
 
-        A refusal of what was accepted earlier is not fatal: a rotated token will soon be in its file, and a right can
-        be granted again. Any successful call shows that the token was valid, but only a claim shows the right to claim.
+        An unknown token is fatal only if no call has succeeded yet; later, it may just be in the middle of a rotation.
+        A missing right is fatal only if no claim has succeeded yet; later, an operator may grant the right again.
         """
         if error.code == "unauthenticated":
             return not (self._is_authenticated or self._has_claimed)
@@ -402,7 +403,7 @@ class Worker:
         self.stop()
 
     async def _drain(self, services: WorkerServices) -> None:
-        """Wait up to ``drain`` for running handlers, then interrupt the rest and release their tasks."""
+        """Wait up to ``drain`` for running handlers, then interrupt the rest and wait ``GRACE_S`` for the commits."""
         if self._slots.runs and not self._drain_over.is_set():
             _log.info(
                 "waiting up to %g s for them to end; then other workers get them", self._drain_s
@@ -447,7 +448,7 @@ class Worker:
             await self.serve()
 
     def _on_stop_signal(self) -> None:
-        # The first signal never shortens a drain, because a supervisor and a service manager may both request it.
+        # Only a second signal ends the drain. The supervisor may have called ``stop`` just before the first arrives.
         if self.is_interrupted:
             self.stop_now()
         else:
