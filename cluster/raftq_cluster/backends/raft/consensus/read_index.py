@@ -143,18 +143,26 @@ class ReadIndex:
 
         Steady new reads put off that retry. This is harmless, because an answer also covers all earlier questions.
         """
+        is_retry = False
         if self._asked and now_s - self._asked_s >= RETRY_S:
-            for asked in self._asked:
-                self._new_reads.extend(asked.reads)
-            self._asked = []
+            # The reads keep their old numbers, because the answers to those may only be slow.
+            self._drop_cancelled()
+            is_retry = bool(self._asked)
         self._new_reads = [future for future in self._new_reads if not future.done()]
-        if not self._new_reads:
+        if not (self._new_reads or is_retry):
             return
         self._last_number += 1
         if self._send(leader, ReadIndexRequest(self._last_number)):
-            self._asked.append(_AskedReads(self._last_number, self._new_reads))
             self._asked_s = now_s
-            self._new_reads = []
+            if self._new_reads:
+                self._asked.append(_AskedReads(self._last_number, self._new_reads))
+                self._new_reads = []
+
+    def _drop_cancelled(self) -> None:
+        """Forget the questions for which no read waits any more."""
+        self._asked = [
+            asked for asked in self._asked if [read for read in asked.reads if not read.done()]
+        ]
 
     # --- at both ------------------------------------------------------------------------------
 

@@ -1,0 +1,58 @@
+"""A follower repeats its question for a read index, and takes only answers to questions that followed the read."""
+
+import asyncio
+
+import pytest
+
+from raftq_cluster.backends.raft.consensus.read_index import RETRY_S, ReadIndex
+
+pytestmark = pytest.mark.asyncio
+
+
+class Follower:
+    def __init__(self):
+        self.questions = []
+        self.reads = ReadIndex(self._send)
+
+    def _send(self, _leader, request):
+        self.questions.append(request.number)
+        return True
+
+    def read(self, now_s):
+        future = asyncio.get_running_loop().create_future()
+        self.reads.add(future)
+        self.reads.ask("n1", now_s)
+        return future
+
+    def answer(self, number):
+        self.reads.on_answer(number, 7)
+        self.reads.release(7)
+
+
+@pytest.mark.parametrize("answered", [1, 2])
+async def test_the_answer_to_a_question_or_to_its_repetition_releases_a_read(answered):
+    follower = Follower()
+    read = follower.read(0.0)
+    for now_s in (RETRY_S / 2, RETRY_S, RETRY_S):
+        follower.reads.ask("n1", now_s)
+    assert follower.questions == [1, 2]
+    follower.answer(answered)
+    assert read.done()
+    assert not follower.reads.is_waiting
+
+
+async def test_a_slow_answer_does_not_release_a_read_that_began_after_its_question():
+    follower = Follower()
+    early, late = follower.read(0.0), follower.read(RETRY_S)
+    follower.answer(1)
+    assert (early.done(), late.done()) == (True, False)
+    follower.answer(2)
+    assert late.done()
+
+
+async def test_the_question_of_a_cancelled_read_is_not_repeated():
+    follower = Follower()
+    follower.read(0.0).cancel()
+    follower.reads.ask("n1", RETRY_S)
+    assert follower.questions == [1]
+    assert not follower.reads.is_waiting
