@@ -78,3 +78,19 @@ async def test_a_repeated_change_is_not_done_before_the_first_is_committed(
     await three.settle()
     polls.set()
     await asyncio.gather(first, second)
+
+
+async def test_a_change_that_waits_at_a_deposed_leader_goes_to_the_next_leader(
+    three: EngineGroup, polls: asyncio.Event
+) -> None:
+    engine, rpc = three["n1"].engine, mock.Mock(ask=mock.AsyncMock())
+    membership = changes.MembershipChanges(engine, rpc, mock.Mock(), three.members[0], lambda: 0.0)
+    engine.transfer.begin("n2")  # a leader appends no change during a transfer
+    change = asyncio.create_task(membership.add(Member("n4", "n4:1", False, "b-n4"), NEWEST))
+    await three.until(lambda: engine.consensus.leader == "n2")
+    for _ in range(2):
+        polls.set()
+        polls.clear()
+        await three.settle()
+    assert [call.args[0] for call in rpc.ask.await_args_list] == ["n2"]
+    await change

@@ -255,7 +255,9 @@ class MembershipChanges:
             if isinstance(result, _Appended):
                 await self._wait_for_commit(result.log_index, deadline_s)
                 return
-            if result.code != "unavailable" or self._monotonic() >= deadline_s:
+            # A deposed leader gives up, so that ``_send_to_leader`` has time left to ask the next one.
+            may_retry = result.code == "unavailable" and self._engine.is_established_leader
+            if not may_retry or self._monotonic() >= deadline_s:
                 raise RpcError(result.code, result.detail, is_retryable=result.is_retryable)
             await asyncio.sleep(_POLL_S)
 
