@@ -89,25 +89,32 @@ class Locator:
         if not sought:
             return Located(homes, set())
         # An awaited task that is overlooked counts as ended, and its follower would start early.
-        found, all_answered = await self._ask_all_shards(sought, must_be_exact=bool(awaited))
+        is_lax = not awaited
+        found, all_answered = await self._ask_all_shards(sought, stale=is_lax, is_partial=is_lax)
+        missing = tuple(id_ for id_ in sought if id_ not in found)
+        if missing and all_answered and is_lax:
+            # A stale state can lack a new task, whose worker would take it for lost. So ask for the current state,
+            # unless a shard has no leader: waiting for one would hold up the renewal of the other tasks.
+            all_answered = all(self._shard(name).status().leader for name in self.file.shards)
+            if all_answered:
+                new, all_answered = await self._ask_all_shards(
+                    missing, stale=False, is_partial=True
+                )
+                found |= new
         for id_, shards in found.items():
             homes[id_] = self._choose(id_, shards, will_change=id_ in to_change)
         return Located(homes, set() if all_answered else set(sought).difference(found))
 
     async def _ask_all_shards(
-        self, ids: tuple[str, ...], *, must_be_exact: bool
+        self, ids: tuple[str, ...], *, stale: bool, is_partial: bool
     ) -> tuple[dict[str, list[str]], bool]:
         """Return the shards that have each id, and whether all shards have answered.
 
-        With ``must_be_exact``, each shard must answer, and from its current state. Otherwise shards that cannot answer
-        are skipped, and the others may answer from a stale state.
+        With ``is_partial``, shards that cannot answer are skipped. Otherwise their refusal is raised.
         """
         query = queries.Tasks("", "", ids, len(ids), omit_values=True)
-        reads = {
-            name: self._shard(name).read(query, stale=not must_be_exact)
-            for name in self.file.shards
-        }
-        answers = await answers_of(reads, is_partial=not must_be_exact)
+        reads = {name: self._shard(name).read(query, stale=stale) for name in self.file.shards}
+        answers = await answers_of(reads, is_partial=is_partial)
         found = defaultdict[str, list[str]](list)
         for shard, answer in answers.items():
             for id_, *_ in answer.value:

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import pytest
 from tests.support.shard_pair import LONG_MS, claimed, client_of, do, ids_in, joined_shards, put
@@ -199,6 +200,36 @@ async def test_a_renewal_of_tasks_in_several_shards_has_one_answer():
         answer = await do(shards["main"], renew(op.Target("c", 1), *map(target, tasks)))
         assert [row.id for row in answer.renewed] == ["b", "a"]
         assert answer.lost == (LostTask("c", "missing"),)
+
+
+def lag_behind(service):
+    """Let the stale reads of a service find nothing."""
+    read = service.read
+
+    async def lagging(query, *, stale=False, **more):
+        answer = await read(query, stale=stale, **more)
+        return replace(answer, value=[]) if stale else answer
+
+    service.read = lagging
+
+
+async def test_a_task_is_not_lost_because_a_node_of_its_shard_lags():
+    async with joined_shards(mail="mail") as shards:
+        await put(shards.own("mail"), ("/mail", "x"))
+        task = await claimed(shards.own("mail"), "/mail")
+        lag_behind(shards.own("mail"))
+        answer = await do(shards["main"], renew(target(task)))
+        assert ([row.id for row in answer.renewed], answer.lost) == (["x"], ())
+
+
+async def test_a_task_is_not_missing_while_a_shard_has_no_leader():
+    async with joined_shards(mail="mail") as shards:
+        await put(shards["main"], ("/shop", "a"))
+        task = await claimed(shards["main"], "/shop")
+        link = shards.nodes["main"].router.links["mail"]
+        link.status = lambda: Mock(leader="")
+        answer = await do(shards["main"], renew(target(task), op.Target("x", 1)))
+        assert ([row.id for row in answer.renewed], answer.lost) == (["a"], ())
 
 
 async def test_settings_of_all_queues_are_set_in_all_shards():
