@@ -22,7 +22,7 @@ WAIT_MAX_S: Final = 0.002
 # The group commit timer is set this long after the end of the wait, so that its round finds the wait over. If it fires
 # too early all the same, as with uvloop (findings/uvloop-timers-ring-early.sh), that round sets it again.
 TIMER_SLACK_S: Final = 0.0001
-BACKOFF_ENTRIES_MAX: Final = 63  # the most entries in a row that skip the wait
+BACKOFF_ENTRIES_MAX: Final = 63  # the longest backoff, counting the entry that has waited in vain
 # With this many unapplied entries, applying is the bottleneck: a leader stops appending, a follower stops delaying.
 ENTRIES_AHEAD_MAX: Final = 16
 # The longest time that a follower delays applying while its disk syncs. This is short, because claims that
@@ -72,7 +72,7 @@ class GroupCommit:
     For each entry, the leader calls ``note_answered`` when it has applied the previous one, ``keep_waiting`` until that
     returns False, and ``note_appended``. ``callback`` starts a round when the wait times out.
 
-    If clients do not ask again, waiting only adds latency. So after useless waits in a row, the next 1, 3, 7, ...
+    If clients do not ask again, waiting only adds latency. So after useless waits in a row, the next 0, 2, 6, ...
     entries skip the wait. This is the *backoff*. The leader does not call ``note_answered`` during it.
     """
 
@@ -97,7 +97,7 @@ class GroupCommit:
         self._is_waiting = False
         self._queued_at_wait_start = 0
         self._timer: asyncio.TimerHandle | None = None  # fires at the deadline
-        # The backoff, counted in entries.
+        # The backoff, counted in entries: 1, 3, 7, ... The first of them is the entry that has just waited in vain.
         self._backoff = 0  # its last length; 0 after a useful wait
         self._backoff_left = 0
 
