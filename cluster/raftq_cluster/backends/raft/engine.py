@@ -58,8 +58,8 @@ STALL_S: Final = 1.0
 class Engine:
     """Runs member ``node_id`` of a Raft group. ``applier`` holds the state of the snapshot that the log continues.
 
-    ``consensus`` speaks Raft with the peers. Its ``leading_term`` is the current term if ``is_leader``, else 0. Its part
-    ``core`` holds the commit index and the election timer. The state machine is ``applier.machine``.
+    ``consensus`` speaks Raft with the peers. Its ``leading_term`` is 0 until it has set itself up as the leader, which
+    follows ``is_leader``. ``core`` is Raft's core, with the commit index; the state machine is ``applier.machine``.
     """
 
     def __init__(
@@ -94,8 +94,8 @@ class Engine:
 
         self._formats = environment.formats
         self.max_log_format = max(self._formats)  # the highest log format that this node can read
-        formats = {"log_format": applier.machine.rules, "max_format": self.max_log_format}
-        log = ConfigLog(disk, applier.members, self._on_members_changed, **formats)
+        versions = {"log_format": applier.machine.rules, "max_format": self.max_log_format}
+        log = ConfigLog(disk, applier.members, self._on_members_changed, **versions)
         self._config_log = log  # ``disk``, and the member list and format that its entries set
         self.consensus = consensus = Consensus(node_id, log, self.send, snapshots, environment)
         self.core = consensus.core
@@ -128,7 +128,7 @@ class Engine:
     def on_disk_hang(self, reason: str) -> None:
         """Fail waiting and new requests until the hanging sync completes, so that clients try another node."""
         self._disk_hang_reason = reason
-        self._forwarding.stop(reason)
+        self._forwarding.stop(reason)  # this only fails what is pending, and needs no restart
         self.consensus.reads.fail(StoppedError(reason))
         self.claims.fail_all(reason)  # the node stays up, so they would go on waiting here
 
@@ -336,17 +336,17 @@ class Engine:
         self._guard(self._after_sync)
 
     def _after_sync(self) -> None:
-        """Run a round, unless this leader has nothing left to sync and can only wait for acknowledgements of peers."""
+        """Run a round on any node, except on a leader that still needs acknowledgements and has nothing to sync."""
         if not self.consensus.leading_term:
             self.consensus.finish_election()  # a winner leads only once its vote is on disk
         if not self.consensus.needs_peer_acks or self._disk.is_dirty:
-            # A follower delays applying while it syncs. But a busy one always syncs, so it must apply now.
+            # This round may begin the next sync at once. If that delayed step 5 again, a busy follower would lag.
             self._round(may_delay_applying=False)
 
     def _round(self, *, may_delay_applying: bool = True) -> None:
-        """Run the five steps. Step 5 runs at most once: last, or on a leader usually before step 2.
+        """Run the five steps. Step 5 runs at most once, and a follower may put it off during a sync (``ApplyDelay``).
 
-        The leader answers its clients first, so that their next requests can get into the entry of step 2.
+        A leader runs step 5 before step 2 if that entry may wait for the answered clients' next requests (``GroupCommit``).
         """
         self._will_send_soon = True  # so ``_wake`` schedules nothing for what this round will send
         self.consensus.tick()  # step 1
@@ -357,7 +357,7 @@ class Engine:
             return
         self._forwarding.update_leadership()  # on the leader, this queues its clients' proposals
         if has_applied:
-            self._group_commit.note_answered()
+            self._group_commit.note_answered()  # only now, because it counts the queued proposals
         if self.transfer.transferee:
             self.transfer.advance()  # this can end the transfer
         if self.consensus.leading_term and not self.transfer.transferee:
@@ -369,7 +369,8 @@ class Engine:
             self._network.flush()
         self._begin_sync()  # step 4
         self._will_send_soon = False  # what step 5 submits or sends needs another round
-        if not self._apply_delay.is_waiting(is_syncing=may_delay_applying and self._is_syncing):
+        should_wait_for_sync = may_delay_applying and self._is_syncing
+        if not self._apply_delay.is_waiting(is_syncing=should_wait_for_sync):
             if not has_applied:
                 has_applied = self._apply()  # step 5, while the disk works
             if self.core.last_applied < self.core.commit_index:
@@ -418,13 +419,13 @@ class Engine:
 
     def _append_queued(self) -> None:
         """Append the queued proposals, unless they should wait for more to share their entry (group commit)."""
-        queue, log = self._forwarding.queue, self._config_log.memory
+        queue, entries = self._forwarding.queue, self._config_log.memory
         while queue.operations and not self._stop_reason:
-            if log.last_index > self.core.commit_index and not queue.is_entry_full():
+            if entries.last_index > self.core.commit_index and not queue.is_entry_full():
                 if self._blocked_since_s is None:
                     self._blocked_since_s = self._monotonic()
                 return  # until the previous entry is committed
-            if self._apply_delay.is_behind(log.last_index) or self._group_commit.keep_waiting():
+            if self._apply_delay.is_behind(entries.last_index) or self._group_commit.keep_waiting():
                 return
             self._append_entry(queue.take_entry())
 

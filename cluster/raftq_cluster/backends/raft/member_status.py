@@ -106,6 +106,7 @@ class MemberStatuses:
         self._engine.send(peer, self._status_update())
 
     def _status_update(self) -> StatusUpdate:
+        """Return this node's report, which ``_on_status`` reads. Other versions read it too, so never rename a key."""
         workers = self._workers()
         return StatusUpdate(
             {
@@ -115,16 +116,18 @@ class MemberStatuses:
                 "version": VERSION,
                 "clock": self._clocks.status_fields(),
                 "held": self._rollback_detector.status_fields(),  # the durable end of the log
-                "reads": self._engine.max_log_format,
+                "reads": self._engine.max_log_format,  # read as ``max_format``
                 "full": self.is_full,
                 "disk_hangs": self.disk_hangs,
-                # Nodes that know only log format 1 read the first four fields of each item in "workers", which are
-                # those before ``ended_at``. They take each item for a running worker, so ended ones are sent apart.
+                # Nodes that know only log format 1 expect four fields for each worker, and take all "workers" for
+                # running ones. So workers that have ended have their own key, with all fields.
                 "workers": [worker[:4] for worker in workers if not worker.ended_at],
                 "ended_workers": [worker for worker in workers if worker.ended_at],
                 "up_ms": self._up_ms(),
                 "gap": next(iter(self._missing_proofs()), ""),  # read as ``missing_proof``
-                "newest_kind": CHANGE_SETTINGS,  # for nodes of log format 1; do not raise it
+                # Only nodes that know no log format above 1 read this. They refuse to change settings unless all
+                # members report that they know this kind of operation. Log formats now do that job for newer kinds.
+                "newest_kind": CHANGE_SETTINGS,
             }
         )
 
@@ -149,7 +152,8 @@ class MemberStatuses:
             commit_index=self._engine.core.commit_index,
         )
         self._rollback_detector.on_status(peer, fields.get("held"))
-        if self._clocks.on_status(peer, fields.get("clock")):
+        is_first_report = self._clocks.on_status(peer, fields.get("clock"))
+        if is_first_report:  # reply at once, because the peer needs the echo to compare the clocks
             self._engine.send(peer, self._status_update())
 
     def has_room(self, peer: str) -> bool:
@@ -243,7 +247,7 @@ class MemberStatuses:
     def _track_disk(self, id_: str, disk: _DiskState) -> int | None:
         """Record a member's disk state. Return the milliseconds since it changed; None if this node saw no change.
 
-        The node calls ``members`` at least once a second, so a change is noticed within a second.
+        ``RaftNode`` calls ``members`` once a second for its status log, so a change is noticed within a second.
         """
         now_s = self._monotonic()
         if disk != self._disk_states.get(id_, disk):

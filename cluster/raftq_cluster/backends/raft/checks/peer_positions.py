@@ -1,11 +1,12 @@
 """Notice a member that returns with an older copy of its data directory.
 
 Such a copy has the right name and id, but lacks log entries and votes that other members have counted. The node cannot
-know that; the others can, because each node reports its term and its last durable log index once a second. At the next
-handshake the node says where its log ends now:
+know that, but the others can. Once a second, each node reports its term and the last index that is on its disk and is
+known to match that term's leader. No entry up to there is truncated in that term. At the next handshake the node says
+where its log ends now:
 
     its term is lower                      it has lost a term, and perhaps a vote: refuse it
-    same term, and the log is shorter      it has lost entries, which are never truncated within a term: refuse it
+    same term, and the log is shorter      it has lost entries that it has reported: refuse it
     otherwise                              nothing is missing, or a later leader has replaced the entries: accept it
 
 Members are identified by the id of their data directory, not by name. This module does no I/O.
@@ -27,7 +28,7 @@ If you have restored all nodes from backups of different times, see docs/cluster
 
 
 class LogPosition(NamedTuple):
-    """A term and a log index. Up to that index, a node's log is on disk and matches that of the term's leader."""
+    """A node's term and an index of its log. Positions compare by term first."""
 
     term: int
     last: int  # a log index
@@ -41,7 +42,7 @@ class PeerPositions:
         self.changes = 0  # counts the changes, so that the caller knows when to save ``known``
 
     def note(self, data_dir_id: str, position: LogPosition) -> None:
-        """Record a position that a member has reported, if it is higher than the known one."""
+        """Record a position that a member has reported, if it is higher than the known one and has a directory id."""
         known_position = self.known.get(data_dir_id)
         if data_dir_id and (known_position is None or position > known_position):
             self.known[data_dir_id] = position
@@ -57,7 +58,7 @@ class PeerPositions:
     def check_rollback(self, node_id: str, data_dir_id: str, end: LogPosition | None) -> str:
         """Return an error message if ``end`` is behind the position that this directory once reported, otherwise "".
 
-        ``end`` is the node's current term and last log index, or None if the node did not send them.
+        ``end`` is the node's current term and last log index, or None if it sent none, so that nothing can be compared.
         """
         reported = self.known.get(data_dir_id)
         if reported is None or end is None or end >= reported:

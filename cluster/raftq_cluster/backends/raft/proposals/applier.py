@@ -4,7 +4,7 @@ A *sink* is the callback that gets the outcomes of a proposal. Only the node tha
 calls it. If a sink, or the listener for events or for claimable tasks, raises, the exception is logged and the applier
 continues. After any exception that leaves ``apply``, such as :class:`ApplyError`, the node must stop.
 
-The applier also remembers the applied hash of recent entries. The code calls that hash the *chain*, as ``core`` does.
+The applier also remembers the applied hash at each recent entry. ``chain_at`` returns it, as a link of a hash chain.
 A *digest* is something else: a hash of the whole state, computed only on request.
 """
 
@@ -32,7 +32,7 @@ _log: Final = logging.getLogger(__name__)
 # The number of recent entries whose applied hash is kept for ``hash_check``. This covers more than a second at full
 # speed, and members send their hashes ten times a second.
 CHAINS_KEPT: Final = 4_096
-_GRACE_FROM_FORMAT: Final = 3  # the first log format in which leases are extended after an outage
+_GRACE_FROM_RULES: Final = 3  # the first rules under which leases are extended after an outage
 
 
 PopProposal: TypeAlias = Callable[[Origin, bytes], Proposal | None]
@@ -54,8 +54,8 @@ class Appended(NamedTuple):
 class Applier:
     """A state machine, and the position in the log up to which it has applied the entries.
 
-    ``index`` is the last applied entry of any kind, ``members`` the member list as of that entry. ``machine.rules`` is
-    the format of the next entry.
+    ``index`` is the last applied entry of any kind, ``members`` the member list as of that entry. One number versions
+    both the log format and the rules, so ``machine.rules`` is also the format of the next entry.
     """
 
     def __init__(
@@ -152,15 +152,15 @@ class Applier:
     def _apply_noop(self, index: int, command: bytes) -> None:
         """Record a possible outage: a no-op follows an election or a stall, in which clients could not renew leases.
 
-        A no-op is not part of the applied hash.
+        Unlike all other entries, a no-op is not hashed. That must stay so, or nodes of two versions would disagree.
         """
         del index, command
-        if self.machine.rules >= _GRACE_FROM_FORMAT:
-            self.machine.grace.interrupt()
+        if self.machine.rules >= _GRACE_FROM_RULES:
+            self.machine.grace.interrupt()  # the next entry of operations starts a grace period
 
     def _apply_config(self, index: int, command: bytes) -> None:
         self.members = log_entries.decode_members(command[1:])
-        self.machine.skip_entry(index, self._command_crc)
+        self.machine.skip_entry(index, self._command_crc)  # only adds the entry to the applied hash
 
     def _apply_format(self, index: int, command: bytes) -> None:
         self.machine.rules = max(self.machine.rules, log_entries.decode_format(command))
@@ -220,7 +220,7 @@ class Applier:
 def _call_sinks(
     local: dict[int, Proposal], index: int, outcomes: Sequence[Sequence[Outcome]]
 ) -> None:
-    """Call the sinks with their outcomes, beginning with the proposals that are marked ``is_answered_first``."""
+    """Call the sinks with their outcomes, beginning with claims that were handed tasks, so that workers start sooner."""
     for is_first in (True, False):
         for position, proposal in local.items():
             if proposal.is_answered_first == is_first:

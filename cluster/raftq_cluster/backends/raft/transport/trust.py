@@ -7,7 +7,7 @@ There are two proofs:
 
 The first version of raftq had neither: it had no secret, and took the node id from the certificate's common name. A
 cluster is upgraded one node at a time, so its members must be able to connect without proofs for a while. Until the
-cluster switches to a newer log format, a member's missing proof is therefore only a warning.
+cluster switches to log format 2, ``requires_proof`` is therefore false, and a member's missing proof is only a warning.
 """
 
 from collections.abc import Callable, Mapping
@@ -42,17 +42,18 @@ class Trust(NamedTuple):
             PeerError: the peer must not be trusted.
         """
         warning = self.authenticate_member(peer.node_id, certificate, knows_secret=knows_secret)
-        if warning and self.check_admission(peer):  # only members may lack a proof
+        why_not_member = self.check_admission
+        if warning and why_not_member(peer):  # only members may lack a proof
             raise PeerError(warning)
         return warning
 
     def authenticate_member(
         self, node_id: str, certificate: Mapping[str, Any], *, knows_secret: bool
     ) -> str:
-        """Like ``authenticate``, if the caller knows that ``node_id`` is a member, as when it has dialed that member."""
+        """Check the proofs as ``authenticate`` does, but leave it to the caller to check that the peer is a member."""
         warning = _check_certificate(node_id, certificate) if self.uses_tls else ""
         needs_secret = self.secret is not None or not self.uses_tls
-        # A peer with a warning already is refused or tolerated in the same way, whether it knows the secret or not.
+        # Only the first missing proof is reported, because one has the same effect as two.
         if needs_secret and not knows_secret and not warning:
             peer = f"node {node_id}" if node_id else "the other node"
             warning = (
