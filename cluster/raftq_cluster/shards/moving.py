@@ -4,12 +4,12 @@ A *word*, the first segment of a queue's name, is moving while the shards file n
 then go to both shards, and new tasks to the new one. But a client can retry an insert that the old shard has already
 executed, and the nodes do not all reload the file at the same moment.
 
-So a node first *closes* the insert in the old shard: it sends the request there with an added delete that always fails.
-If the old shard knows the idempotency key, it returns its stored answer. Otherwise it stores the refusal under that
-key, and so can never execute this insert. Only then does the node send the insert to the new shard.
+So the ``router`` first *closes* the insert in the old shard: it sends the request there with an added delete that
+always fails. If the old shard knows the idempotency key, it returns its stored answer. Otherwise it stores the refusal
+under that key, and so can never execute this insert. Only then does the router send the insert to the new shard.
 
 Docs, and tasks with integer ids, stay in the old shard while the word moves, because two shards cannot share them (see
-``Part.is_pinned``).
+``Part.is_pinned``). ``Upkeep`` does the background work of a move: it copies settings and finds what is left behind.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ def closing_copy(operation: Any) -> Any:
 
 
 def is_closed(outcome: Outcome) -> bool:
-    """Return whether an outcome is the refusal of a ``closing_copy``, or a repetition of that refusal."""
+    """Return whether an outcome is a refusal, new or replayed, that names the added delete of a ``closing_copy``."""
     return any(part.id == _MISSING_TASK.id for part in getattr(outcome, "failed", ()))
 
 
@@ -89,7 +89,7 @@ class Upkeep:
 
 
 async def find_stray(service: Service, file: ShardFile) -> str:
-    """Return a queue or namespace in this shard that no request can reach any more, or "" if there is none."""
+    """Return a queue or namespace in this shard that no request can reach any more, or "" if none is found."""
     names: list[str] = []
     for query in (queries.Queues, queries.Namespaces):
         answer = await service.read(query((), (), NAMES_MAX), stale=True)
@@ -98,10 +98,10 @@ async def find_stray(service: Service, file: ShardFile) -> str:
 
 
 async def copy_settings(service: Service, file: ShardFile, links: Mapping[str, Link]) -> None:
-    """Copy the missing settings of queues that are moving to this shard from their old shards."""
+    """Copy from the old shards each setting that this shard lacks and whose pattern can match one of its queues."""
     for old in set(file.shards[file.own].was.values()):
         # Read our settings first. Otherwise a pattern that both shards delete between the two reads would be restored.
-        # A deletion that has reached only this shard at the second read is still undone, and must be repeated.
+        # If a deletion has reached this shard but not yet the old one, we copy the setting back: the user must repeat it.
         ours = {row.pattern for row in (await service.read(queries.AllSettings())).value}
         theirs = (await links[old].read(queries.AllSettings())).value
         new = [row for row in theirs if row.pattern not in ours]

@@ -54,21 +54,23 @@ class ShardedService(Service):
         *,
         only_watches: bool = False,
     ) -> Callable[..., None]:
-        if self._stopping or only_watches:  # it is refused, or concerns only this shard
+        """Let a claim wait in the shard of its queues, their *home*, or in several shards."""
+        # A stopping node refuses the claim. A claim that only watches for new tasks watches this node's shard.
+        if self._stopping or only_watches:
             return super().claim(claim, wait_ms, sink, owner, only_watches=only_watches)
         if home := known_homes(self._router.locator, [claim])[0]:  # "" if it needs several shards
-            sink = self._router.sink_for(home, sink)
+            sink = self._router.sink_for(home, sink)  # tells the locator where the tasks are
             return self._router.shard(home).claim(claim, wait_ms, sink, owner)
         return WaitInShards(self._router, claim, wait_ms, sink, owner).cancel
 
     def give_back(self, claim: Claim, outcome: Outcome) -> None:
         if isinstance(outcome, Claimed) and outcome.tasks:
-            # The claim has just put its tasks into ``seen``, unless they are in this node's shard.
+            # The locator remembers in which other shard it has seen a task. Any other task is in this node's shard.
             home = self._router.locator.seen.get(outcome.tasks[0].id, self._router.file.own)
             self._router.shard(home).give_back(claim, outcome)
 
     def cluster(self) -> Status:
-        """Add the shards. All nodes report the default shard's cluster id, because clients retry only within one cluster."""
+        """Return the status with the shards, and with the default shard's cluster id, so that clients retry at any node."""
         file, status = self._router.file, super().cluster()
         cluster_id = self._router.shard(file.default_shard).status().cluster_id
         return replace(status, cluster_id=cluster_id, shard=file.own, shards=file.owned())
@@ -95,7 +97,8 @@ class ShardedService(Service):
             return await super().read(query, stale=stale, owner=owner)
         if list(homes) == [file.own]:
             return await super().read(query, stale=stale, owner=owner)
-        # A link cannot pass on the token's name, ``owner``. So all shards count this read as one without a token.
+        # ``owner`` cannot be sent to another shard, so all shards count this read as one without a token.
+        # A query by ids ends as soon as all are found. Any other query waits for all shards.
         answers = await answers_of(
             {home: self._router.shard(home).read(query, stale=stale) for home in homes},
             is_partial=stale,
