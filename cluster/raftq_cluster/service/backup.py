@@ -232,7 +232,8 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         check_id(id_)
         check_doc_key(secondary_key, "secondary_key")
     elif kind == snapshot.KEY:
-        _, key, *_ = record
+        _, name, *_ = record
+        key, _, _token_name = name.partition(" ")  # "KEY" or "KEY TOKEN"; see ``idempotency``
         check_key(key)
 
 

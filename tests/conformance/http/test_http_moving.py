@@ -135,7 +135,7 @@ async def test_the_head_of_a_backup_has_no_body() -> None:
         (file_of([(DOC_SET, "/ns", "k", 0, "a b", 0, 0)]), 400, "a claimant has a space"),
         (file_of([(DOC_SET, "/ns", "k", 0, "", 0, 0), (DOC, "d d", "", b"", 0, 1, 1)]), 400, "an id has a space"),
         (file_of([(DOC_SET, "/ns", "k", 0, "", 0, 0), (DOC, "d", "\0", b"", 0, 1, 1)]), 400, "a doc's key has a NUL"),
-        (file_of([(5, "k k", b"", 1, 1, 5, ())]), 400, "an idempotency key has a space"),
+        (file_of([(5, "k\n", b"", 1, 1, 5, ())]), 400, "an idempotency key has a space"),
         (file_of([(QUEUE, "/a", 1, False), (READY, 1, ROW)]), 409, "the digest of the imported data is"),
     ],
     ids=str,
@@ -292,3 +292,22 @@ async def test_whoever_hangs_up_ends_its_backup() -> None:
         for _ in range(2 * Limits().exports_max):
             assert frames(await backup(node))
         assert (await peer.ask("GET", "/livez")).status == 200
+
+
+async def test_a_backup_with_the_same_idempotency_key_of_two_tokens_is_taken_in(
+    tmp_path: Path,
+) -> None:
+    tokens = Tokens(tmp_path, shop=["all:*"], mail=["all:*"])
+    shop, mail = [("Authorization", f"Bearer {secret_of(name)}") for name in ("shop", "mail")]
+
+    async def insert(node: Node, bearer: tuple[str, str]) -> str:
+        document = {"inserts": [{"queue": "/a"}], "idempotency_key": "k"}
+        async with node.peer() as peer:
+            answer = await peer.ask("POST", "/v1/modify", bearer, document=document)
+        return str(answer.document()["inserted"][0]["id"])
+
+    async with serving(tokens=tokens.store) as one, serving(tokens=tokens.store) as other:
+        ids = [await insert(one, shop), await insert(one, mail)]
+        taken = await put_in(other, await backup(one, shop), shop)
+        assert taken.status == 200, taken.document()
+        assert [await insert(other, shop), await insert(other, mail)] == ids
