@@ -27,6 +27,7 @@ _INDEX = "each shard has its own log index"
 OF_ONE_SHARD = {
     "test_a_backup_is_a_whole_file_that_another_node_takes_in": _FILES,
     "test_a_backup_with_the_same_idempotency_key_of_two_tokens_is_taken_in": _FILES,
+    "test_a_backup_with_the_used_rate_tokens_of_a_group_is_taken_in": _FILES,
     "test_a_reader_that_stands_still_is_hung_up_on": _FILES,
     "test_a_stopping_node_takes_in_no_more": _FILES,
     "test_a_store_that_is_full_takes_no_more_and_goes_on_with_more_room": _FILES,

@@ -218,8 +218,10 @@ def _check_names_and_counters(record: Sequence[Any]) -> None:
         check_queue(queue)
         _check_counters(next_serial)
     elif kind == snapshot.SPENT:
-        _, queue, *_ = record
+        _, name, *_ = record
+        queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
         check_queue(queue)
+        check_group(group)
     elif kind == snapshot.DOC_SET:
         _, namespace, key, version, claimant, *_ = record
         check_namespace(namespace)

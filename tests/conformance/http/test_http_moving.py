@@ -9,15 +9,18 @@ from unittest.mock import patch
 import pytest
 from tests.support import moves
 from tests.support.http_node import Answer, Node, Peer, request, serving
+from tests.support.task_table import claim, configure, modify
 from tests.support.tokens import Tokens, all_but, secret_of
 
 from raftq.wire.export_file import MEDIA_TYPE, Footer, Frame, Header, Reader, RecordCounts, Writer
 from raftq_cluster.codec.snapshots import encode_chunk
+from raftq_cluster.core import operations as op
 from raftq_cluster.core.snapshots.snapshot import DOC, DOC_SET, QUEUE, READY, VERSION
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.service.backup import COUNT_MAX, RECORDS_MAX
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.waiters import NO_TASKS
 
 pytestmark = pytest.mark.asyncio
 CALLER = "caller"
@@ -311,3 +314,14 @@ async def test_a_backup_with_the_same_idempotency_key_of_two_tokens_is_taken_in(
         taken = await put_in(other, await backup(one, shop), shop)
         assert taken.status == 200, taken.document()
         assert [await insert(other, shop), await insert(other, mail)] == ids
+
+
+async def test_a_backup_with_the_used_rate_tokens_of_a_group_is_taken_in() -> None:
+    inserts = [op.Insert("/a", id_, group="ada") for id_ in ("t", "u")]
+    async with serving() as one, serving() as other:
+        await one.service.run([configure("/a")._replace(rate_per_group="1/h")])
+        await one.service.run([modify(inserts=inserts), claim("/a")])
+        taken = await put_in(other, await backup(one))
+        assert taken.status == 200, taken.document()
+        _, (outcome,) = await other.service.run([claim("/a")])
+        assert outcome == NO_TASKS
