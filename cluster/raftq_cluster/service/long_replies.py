@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from raftq.wire.documents import Reply
 from raftq.wire.formats import Format, encode
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.shares import Holding
 
 Row = TypeVar("Row")
@@ -18,6 +19,8 @@ Converted = TypeVar("Converted")
 
 ROWS_AT_ONCE: Final = 1_000
 PIECE_BYTES: Final = 256 * 1024
+# A cap on the estimated size of a reply, because one large first item can make the estimate a thousand times too high.
+_ESTIMATE_BYTES_MAX: Final = Limits().listing_bytes_max
 # What follows the name of a field whose value is an empty list.
 _EMPTY_LIST: Final[dict[Format, bytes]] = {"json": b":[]", "msgpack": b"\x90"}
 _SEPARATOR: Final[dict[Format, bytes]] = {"json": b",", "msgpack": b""}  # between two items
@@ -39,7 +42,7 @@ async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
     ``unread`` counts the bytes that the client has yet to read. Its amount must be 0, and is set to the reply's size.
 
     Raises:
-        Refusal: ``too_busy``: the reply exceeds the client's share of ``sending_bytes_max``.
+        Refusal: ``too_busy``: the reply's estimated size exceeds the client's share of ``sending_bytes_max``.
     """
     name = _long_list_field(reply)
     if not name:
@@ -54,7 +57,7 @@ async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
             await asyncio.sleep(0)
         size += len(piece)
         # Reserve the estimated total size early. Otherwise many long replies could begin, and none have room to finish.
-        expected = size * item_count // encoded_count
+        expected = max(size, min(size * item_count // encoded_count, _ESTIMATE_BYTES_MAX))
         if expected > unread.amount:
             unread.grow(expected - unread.amount)
         pieces.append(piece)
@@ -72,7 +75,7 @@ def drain_pieces(pieces: list[bytes], unread: Holding) -> Iterator[bytes]:
 
 
 def _long_list_field(reply: Reply) -> str:
-    """Return the name of the reply's first long list, or "". Two items are long, because each can be a megabyte."""
+    """Return the name of the reply's first list of two or more items, or "". Each item can be a megabyte."""
     for name in reply.__struct_fields__:
         value = getattr(reply, name)
         if isinstance(value, list) and len(value) > 1:

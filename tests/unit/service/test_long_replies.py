@@ -43,6 +43,15 @@ async def test_large_values_make_pieces_too() -> None:
 
 
 @pytest.mark.asyncio
+async def test_one_large_value_before_many_small_ones_is_not_too_much_for_an_idle_node() -> None:
+    whole = reply(1_000)
+    whole.tasks[0] = reply(1, encode("x" * 1_000_000, "json")).tasks[0]
+    unread = Holding(Shares(Limits()).unread, "shop")
+    pieces = await encoded(whole, "json", unread)
+    assert unread.amount == len(b"".join(pieces)) == len(encode(whole, "json"))
+
+
+@pytest.mark.asyncio
 async def test_a_reply_without_a_list_is_one_piece() -> None:
     whole = TasksReply(index=7, tasks=[], next=UNSET)
     assert await encoded(whole, "json", Holding(Shares(Limits()).unread, "")) == [
