@@ -25,7 +25,7 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return why a task is not running. ``now_ms`` is the log time. Errors of ``service.read`` propagate."""
     if task.after:
         return await _dependency_reason(service, task, now_ms)
-    if _has_ended(task):
+    if _has_ended(task, now_ms):
         return Reason(code="ended", text="it has ended, and is kept for a while", until=task.at)
     if task.at > now_ms:
         return _not_due_reason(task, format_duration(task.at - now_ms))
@@ -76,7 +76,7 @@ def _question_reason(task: TaskRow, question: TaskRow, now_ms: int) -> Reason:
 
 
 def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
-    if task.claimant and task.version:  # at version 0, the claimant only shows who inserted it
+    if _has_holder(task):
         return Reason(code="running", text=f"a worker has it: {task.claimant}")
     if _has_error(task):
         return Reason(
@@ -88,9 +88,14 @@ def _not_due_reason(task: TaskRow, due_in: str) -> Reason:
     return Reason(code="delayed", text=f"it is due in {due_in}", until=task.at)
 
 
-def _has_ended(task: TaskRow) -> bool:
-    """Return whether a task is in a queue with ``gc=0``, such as "QUEUE/done/gc=0", which holds finished jobs."""
-    return gc_after_ms(task.queue) == 0
+def _has_holder(task: TaskRow) -> bool:
+    """Return whether a task has a lease, which may have expired. At version 0, its claimant has only inserted it."""
+    return task.claimant != "" and task.version > 0
+
+
+def _has_ended(task: TaskRow, now_ms: int) -> bool:
+    """Return whether a task is in a queue with ``gc=0``, such as "QUEUE/done/gc=0", and no worker holds it."""
+    return gc_after_ms(task.queue) == 0 and not (_has_holder(task) and task.at > now_ms)
 
 
 def _has_failed_for_good(task: TaskRow) -> bool:

@@ -71,6 +71,15 @@ async def test_of_a_rate_it_is_told_when_the_next_task_can_begin(setting: str) -
         assert reason.text.endswith("is 1/h, and its next task can begin in 1h00m")
 
 
+async def test_a_task_in_a_queue_with_gc_0_has_ended_unless_a_worker_holds_it() -> None:
+    async with Shop("t") as shop:
+        await shop.service.run([claim("a", lease_ms=600_000)])
+        await shop.change("t", queue="transient/gc=0/a", arrival=op.LEASE, ms=90_000)
+        assert (await shop.reason("t")).code == "running"
+        await shop.change("t", queue="a/done/gc=0", arrival=op.DELAY, ms=90_000)
+        assert (await shop.reason("t")).code == "ended"
+
+
 async def test_a_task_that_is_due_later_says_whether_it_has_failed() -> None:
     async with Shop("t") as shop:
         for err, code, text in (
