@@ -4,7 +4,8 @@ Its sections submit operations, let claims wait, answer queries, report the node
 the backend, and keep a full node from growing. ``submit`` takes many operations at once and creates no future,
 coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
 
-An *owner* is the name of a client's token (see ``shares``). Rights are checked before a request gets here.
+Rights are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as the
+argument ``owner`` (see ``shares``). It has its own ``wait_claim`` and ``wait_for_turn``, which lack that argument.
 """
 
 import asyncio
@@ -67,9 +68,8 @@ class Service:
         ids: returns a new task id at each call, unique across all nodes and restarts.
     """
 
-    # The owner for clients without a token. ``AuthorizedService`` passes its token's name to the methods instead.
-    owner: str = NO_TOKEN
-    shards: Shards | None = None
+    owner: str = NO_TOKEN  # clients without a token use this class directly
+    shards: Shards | None = None  # set by the subclass ``ShardedService``
 
     def __init__(
         self, backend: Backend, limits: Limits | None = None, ids: Callable[[], str] | None = None
@@ -82,7 +82,7 @@ class Service:
         self._waiters = Waiters(backend, self.submit, self.shares.waiters)
         self._feed = EventFeed(self.shares.readers)
         self.collector: Final = Collector(backend)
-        self.warning_sources: list[Callable[[], Iterable[str]]] = []  # for ``cluster``
+        self.warning_sources: list[Callable[[], Iterable[str]]] = []  # see ``self.cluster()``
         self._stopping = False
         self._next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
         self._next_format_check_s = 0.0  # when the cached ``_log_format`` expires
@@ -104,7 +104,7 @@ class Service:
         self.collector.start()
 
     def register_callbacks(self) -> None:
-        """Register the service's callbacks with the backend. :meth:`start` calls this."""
+        """Have the backend report the outcomes of waiting claims, and all events. :meth:`start` calls this."""
         self._backend.on_handed(self._waiters.on_handed)
         self._backend.on_events(self._feed)
 
@@ -128,7 +128,7 @@ class Service:
         Refusals are passed as outcomes, not raised. A claim does not wait for tasks here; see :meth:`claim`. A
         ``Forget`` also ends the waiting claims that have its idempotency keys.
         """
-        if self.shares.waiters.taken:
+        if self.shares.waiters.taken:  # some claim waits
             for operation in operations:
                 if isinstance(operation, Forget):
                     self._waiters.end_waits_of(operation.keys)
@@ -136,7 +136,7 @@ class Service:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
         # An old log format cannot hold rare fields such as ``expires_ms``, so they are off until the upgrade.
-        # The cached format is checked first, which avoids a call.
+        # The comparison with ``NEWEST`` is only a shortcut, which saves the call on an upgraded cluster.
         if self._log_format < NEWEST and self.log_format() < _RARE_FIELDS_FORMAT:
             operations = list(map(without_rare_fields, operations))
         full = self._refusal_if_full()
@@ -170,9 +170,9 @@ class Service:
         *,
         only_watches: bool = False,
     ) -> Callable[..., None]:
-        """Claim, and wait up to ``wait_ms`` (1 or more) for a task to arrive.
+        """Claim, and wait up to ``wait_ms`` (1 or more) for a task. Return a function that cancels the wait.
 
-        ``sink`` gets one outcome. Returns a function that cancels the wait; see :meth:`Waiters.add`.
+        ``sink`` gets one outcome. With ``only_watches``, a new task is not claimed: the outcome is ``waiters.WOKEN``.
         """
         if self._stopping:
             sink(self._backend.status().index, [STOPPING])
@@ -449,7 +449,7 @@ class Service:
         self, operations: Sequence[Operation], sink: Sink, refused: Refused
     ) -> None:
         """Refuse operations that only insert, and submit the others, so that a full node can still be emptied."""
-        # As with ``too_busy``, the refusal says nothing about an earlier attempt with the same idempotency key.
+        # The state machine never sees a refused insert, so the retry of a successful one gets no replay either.
         limit = (refused.limit_name, refused.limit)
         admitted = [_forbid_growth(item, limit) for item in operations if not is_new_work(item)]
 

@@ -41,7 +41,7 @@ from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
 # If more rights than this are missing, step 3 is skipped and none is granted, because each costs a query to the agent.
-# A listing is then refused. A read by id is filtered, because a refusal would show that hidden tasks exist.
+# A listing is then refused. A read by id uses only the token's own rights, because a refusal would reveal hidden tasks.
 SEPARATE_CHECKS_MAX: Final = 10
 _LISTING_TOO_WIDE: Final = (
     f"the policy does not allow all of this list: ask for at most {SEPARATE_CHECKS_MAX} names"
@@ -145,6 +145,9 @@ class PolicyService(AuthorizedService):
     async def _service_for(self, *requests: Operation | Question) -> AuthorizedService:
         """Return a service with the token's rights, plus those that the agent grants for these requests.
 
+        The agent is told one claimant, that of the last request. So pass several requests only if the others have no
+        claimant, as in ``[Forget, operation]`` from ``dialects/entroq/retries``.
+
         Raises:
             Refusal: ``unavailable``: the agent or the leader does not answer; ``forbidden``: a listing is too wide.
         """
@@ -153,7 +156,6 @@ class PolicyService(AuthorizedService):
             queues = await self._queues_of(_tasks_in(request))
             needs.update(_needs(request, queues, self._service.log_format()))
         missing = [need for need in needs if not covers(self._grants, need.right, need.pattern)]
-        # The agent takes one claimant. It is that of the last request, because only a ``Forget`` can come before it.
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted = (
@@ -177,14 +179,15 @@ class PolicyService(AuthorizedService):
 
     async def _rights_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
         """Ask about each of the rights that the agent has refused together, and grant those that it allows."""
-        # Also ask about reading, because an error may give details only about queues that the client may read.
+        # Also ask about reading, because an error may give details only about queues that the client may read. The
+        # request does not need these extra rights, so they are no part of the combination that is checked below.
         reads = [need._replace(right=READ) for need in missing]
         allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
         refused = [need for need in missing if need not in allowed]
-        others = [need for need in missing if need in allowed]
-        if len(others) > 1 and not await self._ask_agent(claimant, others):
+        combination = [need for need in missing if need in allowed]
+        if len(combination) > 1 and not await self._ask_agent(claimant, combination):
             return ()  # the agent objects to their combination, so granting each would evade it
-        # Unlike a need, a grant covers both the queue and the namespace of a name. Drop it if either was refused.
+        # A grant for the queue "/a" also covers the namespace "/a". So drop it if the agent has refused either one.
         refused_grants = _grants_of(refused)
         return [grant for grant in _grants_of(allowed) if grant not in refused_grants]
 
@@ -246,6 +249,8 @@ def _needs(request: Any, queues: Mapping[str, str], log_format: int) -> Iterator
     """Yield the rights that a request needs. ``queues`` maps its task ids to queues."""
     match request:
         case op.Modify() | op.Transact():
+            # Stored values are not read, because they can be large and in another shard. So a move of a job's recorded
+            # steps is refused unless it sends the value, or the token itself has ``change`` on the destination.
             required = required_rights(request, lambda id_: queues.get(id_, ""), log_format)
             for _id, right, queue, _is_source in required:
                 yield Need(right, queue)
@@ -273,8 +278,8 @@ def _needs_to_read(query: Any, queues: Mapping[str, str]) -> Iterator[Need]:
         case queries.Docs():
             yield Need(READ, query.namespace, is_namespace=True)
         case queries.Queues() | queries.LargestQueues() | queries.Namespaces():
-            # A policy for "/shop/" refuses the prefix "/shop", which also matches "/shopping". So add "/shop/*": step 3
-            # can grant it alone, and the listing then has at least the queues below "/shop/".
+            # The prefix "/shop" needs "/shop*", which a policy for "/shop/" refuses because it matches "/shopping". So
+            # ask for "/shop/*" too: step 3 can grant it alone, and the listing then has the queues below "/shop/".
             patterns = [f"{prefix}*" for prefix in query.prefixes]
             patterns += [f"{prefix.removesuffix('/')}/*" for prefix in query.prefixes]
             for pattern in (*query.names, *patterns):
