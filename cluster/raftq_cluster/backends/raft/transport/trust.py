@@ -42,8 +42,7 @@ class Trust(NamedTuple):
             PeerError: the peer must not be trusted.
         """
         warning = self.authenticate_member(peer.node_id, certificate, knows_secret=knows_secret)
-        why_not_member = self.check_admission
-        if warning and why_not_member(peer):  # only members may lack a proof
+        if warning and self.check_admission(peer):  # only members may lack a proof
             raise PeerError(warning)
         return warning
 
