@@ -28,21 +28,14 @@ from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import ExportParts
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.service.names import (
-    check_claimant,
-    check_doc_key,
-    check_group,
-    check_id,
-    check_key,
-    check_namespace,
-    check_queue,
-)
+from raftq_cluster.service import names
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.version import VERSION as RAFTQ_VERSION
 
 _FILE_FORMAT: Final = 1  # the version of the file's frames; the records in them have their own
 _ID_BYTES: Final = 16
 _EXPORT_ID: Final = re.compile(r"[0-9a-f]{32}")
+_SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f-\x9f]")
 # The largest counter (version, number of claims, insertion number) that a file may contain. It is half of what a
 # snapshot allows, so that an imported counter never grows until other nodes would refuse the snapshot.
 COUNT_MAX: Final = 2**52
@@ -203,40 +196,52 @@ def _check_length(records: Sequence[Any]) -> None:
 
 
 def _check_names_and_counters(record: Sequence[Any]) -> None:
-    """Refuse a record with a name that would be invalid in a request, or with a counter above ``COUNT_MAX``."""
+    """Refuse a record with a name that no store can have, or with a counter above ``COUNT_MAX``."""
     kind = record[0]
     if kind in (snapshot.READY, snapshot.WAITING):
         _, insertion_number, fields = record
         task = TaskRow(*fields)
-        check_id(task.id)
-        if task.claimant:
-            check_claimant(task.claimant)
-        check_group(task.group)
+        _check_name(task.id, "an id", names.ID_BYTES_MAX)
+        _check_name(task.claimant, "a claimant", names.CLAIMANT_BYTES_MAX, is_optional=True)
+        _check_name(task.group, "a group's name", names.GROUP_BYTES_MAX, is_optional=True)
         _check_counters(insertion_number, task.version, task.claims)
     elif kind == snapshot.QUEUE:
         _, queue, next_serial, *_ = record
-        check_queue(queue)
+        _check_name(queue, "a queue's name", names.QUEUE_BYTES_MAX)
         _check_counters(next_serial)
     elif kind == snapshot.SPENT:
         _, name, *_ = record
         queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
-        check_queue(queue)
-        check_group(group)
+        _check_name(queue, "a queue's name", names.QUEUE_BYTES_MAX)
+        _check_name(group, "a group's name", names.GROUP_BYTES_MAX, is_optional=True)
     elif kind == snapshot.DOC_SET:
         _, namespace, key, version, claimant, *_ = record
-        check_namespace(namespace)
-        check_doc_key(key)
-        if claimant:
-            check_claimant(claimant)
+        _check_name(namespace, "a namespace", names.NAMESPACE_BYTES_MAX)
+        names.check_doc_key(key)
+        _check_name(claimant, "a claimant", names.CLAIMANT_BYTES_MAX, is_optional=True)
         _check_counters(version)
     elif kind == snapshot.DOC:
         _, id_, secondary_key, *_ = record
-        check_id(id_)
-        check_doc_key(secondary_key, "secondary_key")
+        _check_name(id_, "an id", names.ID_BYTES_MAX)
+        names.check_doc_key(secondary_key, "secondary_key")
     elif kind == snapshot.KEY:
         _, name, *_ = record
         key, _, _token_name = name.partition(" ")  # "KEY" or "KEY TOKEN"; see ``idempotency``
-        check_key(key)
+        _check_name(key, "an idempotency key", names.KEY_BYTES_MAX, is_optional=True)
+
+
+def _check_name(name: str, what: str, bytes_max: int, *, is_optional: bool = False) -> None:
+    """Check a name like ``names`` does, but do not demand that it is printable.
+
+    A store can have other names than this node accepts in requests. The SQL function ``raftq.insert_bytes`` accepts a
+    no-break space, for example, and ``str.isprintable`` accepts more characters in each new version of Python.
+    """
+    if not name and not is_optional:
+        raise Refusal("invalid", f"{what} cannot be empty")
+    if _SPACE_OR_CONTROL.search(name):
+        raise Refusal("invalid", f"{what} has a space or a control character")
+    if (size := len(name.encode())) > bytes_max:
+        raise Refusal("invalid", f"{what} has {size} bytes, and the limit is {bytes_max}")
 
 
 def _check_counters(*counters: int) -> None:

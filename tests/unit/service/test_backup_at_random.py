@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 from tests.support import doc_operations, operations
+from tests.support.doc_table import transact
 from tests.support.model import Model
-from tests.support.task_table import TaskTable, modify
+from tests.support.task_table import TaskTable, claim, configure, modify
 from tests.unit.core.test_limits_at_random import Walk
 from tests.unit.core.test_steps_at_random import ON_BLOCKED_TASKS, OPERATIONS, QUEUES
 
@@ -61,3 +62,16 @@ async def test_the_export_of_any_state_is_imported(seed: int) -> None:
         table.now_ms += random.choice((0, 0, 10, 700))
         if number % 50 == 0:
             await _export_and_import(table)
+
+
+# SQL can store the first two. The third is printable from Python 3.12 on, and the last is in no version of Unicode.
+@pytest.mark.parametrize("name", ["a\u00a0b", "a\u200db", "\U0001fae8", "\uffff"], ids=ascii)
+async def test_names_that_this_python_calls_unprintable_are_imported(name: str) -> None:
+    table = TaskTable()
+    table.do(configure(name)._replace(rate_per_group="1/h"))
+    table.do(op.InsertCommitted(op.INSERT_COMMITTED, [op.Insert(name, name, group=name)]))
+    assert table.do(claim(name, claimant=name)).tasks
+    doc = op.DocInsert(name, name, name, name, op.LEASE, 500)
+    table.do(transact(claimant=name, key=name, doc_inserts=[doc]))
+    assert table.machine.docs.find(name, name)
+    await _export_and_import(table)
