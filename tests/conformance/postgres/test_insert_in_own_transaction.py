@@ -34,6 +34,7 @@ from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
+from raftq_cluster.service.backup import IncomingFile, export_file
 
 pytestmark = pytest.mark.asyncio
 
@@ -451,3 +452,26 @@ async def test_a_transaction_that_stays_open_holds_up_no_other_one(person, datab
             assert [id_ for id_, _, _ in await claimed(backend)] == [f"n{number}"]
     person.commit()
     assert [id_ for id_, _, _ in await claimed(backend)] == ["late"]
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "kind => NULL",
+        "attempt => NULL",
+        "priority => NULL",
+        "at => 1700000000000000000",  # in nanoseconds
+        "id => U&'a\\00A0b\\200D'",
+    ],
+)
+async def test_what_the_function_stores_passes_the_checks_of_an_import(
+    person, database, backend, argument
+):
+    call = f"{database.schema}.insert_bytes('/a', '1', task_group => 'g', {argument})"
+    person.execute(f"SELECT {call}")
+    person.commit()
+    await claimed(backend, "/b")
+    file = IncomingFile(export_file(backend), lambda: None, is_paused=False, replaces=False)
+    await file.open()
+    assert [part async for part in file.parts()]
+    assert file.footer().counts.tasks == 1

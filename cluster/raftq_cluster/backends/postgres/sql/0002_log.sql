@@ -302,9 +302,11 @@ BEGIN
             RAISE EXCEPTION 'raftq: a text in the value has half of a surrogate pair' USING ERRCODE = '22023';
         END;
     END IF;
+    -- Nodes apply the task unchecked. So NULL becomes the default, and the time is cut to 2^53 - 1, which a backup can hold.
     v_head := convert_to(json_build_array(
-        insert_bytes.queue, v_id, greatest(coalesce(insert_bytes.at, v_now + insert_bytes.delay_ms), v_now), insert_bytes.kind,
-        insert_bytes.attempt, insert_bytes.priority, insert_bytes.id IS NULL, coalesce(insert_bytes.task_group, ''))::text, 'UTF8');
+        insert_bytes.queue, v_id, least(greatest(coalesce(insert_bytes.at, v_now + insert_bytes.delay_ms), v_now), 9007199254740991),
+        coalesce(insert_bytes.kind, 1), coalesce(insert_bytes.attempt, 0), coalesce(insert_bytes.priority, 0),
+        insert_bytes.id IS NULL, coalesce(insert_bytes.task_group, ''))::text, 'UTF8');
     -- The length of the head and that of the value, in 4 bytes each, and both.
     INSERT INTO raftq.inbox (id, server, task)
         VALUES (v_id, raftq.server(), int4send(octet_length(v_head)) || int4send(octet_length(insert_bytes.value)) || v_head || insert_bytes.value)
