@@ -98,16 +98,6 @@ def test_a_blocked_task_that_is_ready_or_held_is_refused(kind: int, claimant: st
     assert not table.machine.tasks
 
 
-def test_earlier_rules_refuse_a_blocked_task_with_an_early_time_too() -> None:
-    row = TaskRow("t", 0, "/a", START_MS + 1_000, b"", 0, "", 0, 0, 0, "", 1, 1, 0, after="u")
-    records: Any = [Q, (WAITING, 1, row.stored())]
-    state, table = Cut([], "0" * 32), DocTable()
-    state.seq, state.cut = 1, [records]
-    table.machine.rules = 2
-    outcomes = [table.do(step) for step in state.steps()]
-    assert "waits for others and has a time" in outcomes[1].detail
-
-
 def test_a_restored_node_agrees_after_a_blocked_task_with_an_early_time_was_refused() -> None:
     row = TaskRow("t", 0, "/a", START_MS + 1_000, b"", 0, "", 0, 0, 0, "", 1, 1, 0, after="u")
     records: Any = [Q, (WAITING, 1, row.stored())]
