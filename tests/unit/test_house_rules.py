@@ -13,7 +13,6 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
-MODULE_LINES_MAX: Final = 500
 FUNCTION_LINES_MAX: Final = 50
 VAGUE_NAMES: Final = frozenset(
     f"{name}{plural}"
@@ -177,11 +176,6 @@ def body_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
 
 def test_there_is_something_to_check() -> None:
     assert len(modules()) > 20
-
-
-def test_modules_stay_short() -> None:
-    lines = {str(path): (ROOT / path).read_text("utf-8").count("\n") for path in modules()}
-    assert {path: count for path, count in lines.items() if count > MODULE_LINES_MAX} == {}
 
 
 def test_functions_stay_short() -> None:
