@@ -21,7 +21,7 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinCluster
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
-from raftq_cluster.core.rules import FIRST, NEWEST
+from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.limits import Limits
 from tests.simulation.clock import ProcessClock
 from tests.simulation.coverage import Coverage
@@ -32,6 +32,7 @@ from tests.simulation.probes import Probes
 from tests.simulation.process import ProcessLoop
 from tests.simulation.raft_rules import Raft
 from tests.simulation.world import World
+from tests.support.later_version import LATER
 
 NODES_MAX: Final = 20  # machines, as long as there are faults
 # One that is damaged for good leaves a majority of three, and of no fewer.
@@ -79,11 +80,11 @@ class Cluster:
         self.clock_spread_ns = 0
         self.limits = Limits()  # of all nodes
         self.bounds, self.segment_bytes = _bounds(world.random("bounds"))
-        # Some clusters begin with an earlier version. Their nodes are upgraded one by one in the middle of everything, and
-        # then the operator allows the newest rules.
+        # Some clusters upgrade to a later version. Their nodes are upgraded one by one in the middle of everything, and
+        # then the operator allows the later log format.
         chance = world.random("log format")
         is_old = chance.random() < OLD_SHARE
-        self.new_log_format = chance.randrange(FIRST, NEWEST) if is_old else NEWEST
+        self.new_log_format = NEWEST if is_old else LATER
         names = [f"n{number + 1}" for number in range(count)]
         addresses = {name: f"127.0.0.1:{7000 + place}" for place, name in enumerate(names)}
         for name in names:

@@ -14,7 +14,7 @@ from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
-from raftq_cluster.core.rules import FIRST, NEWEST
+from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.facade import Service
 from raftq_cluster.service.ids import id_source
 from tests.simulation.clock import ProcessClock
@@ -23,6 +23,7 @@ from tests.simulation.network import SimNetwork
 from tests.simulation.process import ProcessLoop
 from tests.simulation.states import states_of
 from tests.simulation.world import NS_PER_S, Event
+from tests.support.later_version import LATER
 from tests.support.virtual_disk import Loss
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ class SimNode:
         process.node = self
         network = SimNetwork(cluster.fabric, process, self.name, self.address)
         self.network = network
-        reads = cluster.new_log_format if self.is_old else NEWEST
+        reads = cluster.new_log_format if self.is_old else LATER
         self.backend = RaftBackend(
             DIRECTORY,
             node_id=self.name,
@@ -134,7 +135,7 @@ class SimNode:
                 plan=self.plan,
                 compaction_limits=cluster.bounds,
                 segment_bytes=cluster.segment_bytes,
-                formats={number: FORMATS[number] for number in range(FIRST, reads + 1)},
+                formats=dict.fromkeys(range(NEWEST, reads + 1), FORMATS[NEWEST]),
                 new_log_format=cluster.new_log_format,
             ),
         )

@@ -38,7 +38,6 @@ from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
 from raftq_cluster.core.handlers import job_links, quarantine, repeated_requests
 from raftq_cluster.core.machine import ApplyResult, Machine
-from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.job_links import JobLinks
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
@@ -51,6 +50,7 @@ from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scripts, situations
 from tests.simulation.options import Options
 from tests.simulation.scripts import Script
+from tests.support.later_version import LATER
 
 Plant = Callable[[Callable[[Any, str, Any], None]], None]
 """Takes ``(object, attribute, value)``-wise patching."""
@@ -383,7 +383,7 @@ def serve_a_part_of_an_import(patch: Any) -> None:
 
 
 def allow_rules_that_a_member_does_not_know(patch: Any) -> None:
-    patch(FormatUpgrade, "checked_target", lambda self: NEWEST)
+    patch(FormatUpgrade, "checked_target", lambda self: LATER)
 
 
 class Bug(NamedTuple):

@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import Queues, Tasks
-from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.facade import Service
 from tests.clients.client import Client
 from tests.judges import tasks
@@ -36,6 +35,7 @@ from tests.simulation.options import Options
 from tests.simulation.probes import probing
 from tests.simulation.process import ProcessLoop
 from tests.simulation.world import World
+from tests.support.later_version import LATER
 
 CLIENTS_AFTER_S: Final = 1.2
 FORMING_FAULTS_AFTER_S: Final = 0.05  # in some runs, faults begin while the cluster forms
@@ -107,7 +107,7 @@ class Simulation:
         for client in self.clients:
             world.after_s(CLIENTS_AFTER_S, partial(self.gateway.process.spawn, client.run))
         world.after_s(1.0, self._note_load)
-        if cluster.new_log_format < NEWEST:
+        if cluster.new_log_format < LATER:
             at_s = world.random("upgrade").uniform(CLIENTS_AFTER_S, options.seconds)
             for number, node in enumerate(cluster.nodes.values()):
                 world.after_s(at_s + number, node.upgrade)

@@ -7,10 +7,10 @@ the digest of the backup.
 import pytest
 
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.core.rules import NEWEST
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
 from tests.simulation.simulation import Simulation, undisturbed
+from tests.support.later_version import LATER
 from tests.support.moves import Cut, cut
 from tests.support.samples import bounded
 
@@ -60,6 +60,6 @@ class Restoring(Simulation):
 def test_a_backup_is_restored_under_faults_while_clients_work(seed: int) -> None:
     with undisturbed():
         run = Restoring(Options(seed, 3, END_S))
-        run.cluster.new_log_format = NEWEST
+        run.cluster.new_log_format = LATER
         run.world.after_s(BACKUP_S, run.operate)
         assert run.run().broken == []

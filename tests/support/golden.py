@@ -19,7 +19,6 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import state_import
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.rules import FIRST
 from tests.support.doc_table import DocTable, claim_docs, doc, held, transact
 from tests.support.machine_pair import START_MS, Pair
 from tests.support.moves import Cut
@@ -31,8 +30,6 @@ ENTRIES: Final = VECTORS / "entries.json"
 SNAPSHOT: Final = VECTORS / "snapshot.json"
 LOG: Final = VECTORS / "golden_log.zlib"
 LOG_DIGESTS: Final = VECTORS / "golden_log.json"
-NEWEST_LOG: Final = VECTORS / "golden_log_2.zlib"
-NEWEST_LOG_DIGESTS: Final = VECTORS / "golden_log_2.json"
 
 EXPORT_ID: Final = "0123456789abcdef" * 2
 
@@ -96,7 +93,7 @@ def entry_vectors() -> list[EntryVector]:
         **_later_operations(),
     }  # fmt: skip
     vectors = [
-        EntryVector(name, START_MS, number, [[op.without_rare_fields(operation)]])
+        EntryVector(name, START_MS, number, [[operation]])
         for number, (name, operation) in enumerate(operations.items())
     ]
     ticks = [op.Tick(), op.Tick()]
@@ -135,7 +132,6 @@ def _later_operations() -> dict[str, Any]:
 def snapshot_records() -> list[tuple[Any, ...]]:
     """Give a small state that has something of everything."""
     table = DocTable()
-    table.machine.rules = FIRST
     table.configure("/b*", order="fifo", paused=False, lease_ms=5)
     table.insert("/a", "ready", value=b"\xff", kind=op.BYTES, attempt=1, priority=-1, err="é")
     table.insert("/b", "other")
@@ -184,24 +180,12 @@ def fingerprint(machine: Machine) -> str:
 
 
 def golden_log() -> tuple[list[bytes], dict[str, str]]:
-    """Make a log of varied operations under the first rules, and the digests of its states at some indexes."""
+    """Make a log of varied operations, and the digests of its states at some indexes."""
     random = Random(20_260_101)
-    pair = Pair(random.choice, LOG_IDS)
-    pair.machine.rules = pair.model.rules = FIRST
-    return _recorded(pair, random, LOG_ENTRIES)
-
-
-def newest_golden_log() -> tuple[list[bytes], dict[str, str]]:
-    """Make such a log under the newest rules, in which tokens have keys of their own and queues have ids of their own."""
-    random = Random(20_260_102)
-    pair = Pair(random.choice, (*LOG_IDS[:30], *NAMED_IDS))
+    pair = Pair(random.choice, (*LOG_IDS, *NAMED_IDS))
     pair.maker.keys = KEYS_OF_TOKENS
-    return _recorded(pair, random, 2 * CHECKPOINT_ENTRIES)
-
-
-def _recorded(pair: Pair, random: Random, entries: int) -> tuple[list[bytes], dict[str, str]]:
     digests = {}
-    for number in range(1, entries + 1):
+    for number in range(1, LOG_ENTRIES + 1):
         pair.entry(random.getrandbits(64))
         if number % CHECKPOINT_ENTRIES == 0:
             digests[str(number)] = fingerprint(pair.machine)
@@ -266,9 +250,6 @@ def main() -> None:
     entries, digests = golden_log()
     LOG.write_bytes(write_log(entries))
     LOG_DIGESTS.write_text(json.dumps(digests, indent=1) + "\n", encoding="utf-8")
-    entries, digests = newest_golden_log()
-    NEWEST_LOG.write_bytes(write_log(entries))
-    NEWEST_LOG_DIGESTS.write_text(json.dumps(digests, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ from raftq_cluster.codec.entries import decode_entry, encode_entry, encode_segme
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import queries
 from raftq_cluster.core.machine import ApplyResult, Machine
-from raftq_cluster.core.operations import without_rare_fields
 from raftq_cluster.core.restore import restore
 from tests.support.model import Model
 from tests.support.operations import MS, QUEUES, STEPS_MS, Maker, Pick
@@ -51,8 +50,6 @@ class Pair:
             self.model.judge(operation, answer)
 
     def log_and_apply(self, segments: list[list[Any]], seed: int) -> ApplyResult:
-        if self.machine.rules < 3:
-            segments = [list(map(without_rare_fields, segment)) for segment in segments]
         data = encode_entry(self.clock_ms, seed, [encode_segment(segment) for segment in segments])
         self.log.append(data)
         applied = apply(self.machine, data)
@@ -152,7 +149,6 @@ class Pair:
     def replay(self) -> None:
         """Apply the whole log again, from nothing, as a node does that answers no client."""
         replayed = Machine()
-        replayed.rules = self.machine.rules
         for data in self.log:
             entry = decode_entry(data)
             applied = replayed.apply_without_hash(

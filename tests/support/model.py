@@ -22,7 +22,6 @@ from raftq_cluster.core.outcomes import (
     Settled,
     TaskRow,
 )  # fmt: skip
-from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.settings import SettingsRow
 
 KEY_WINDOW_MS = 300_000
@@ -33,7 +32,6 @@ class Model:
     """The task table, obviously right and slow."""
 
     def __init__(self) -> None:
-        self.rules = NEWEST
         self.now_ms = 0
         self.rows: dict[str, TaskRow] = {}
         self.ended: dict[str, int] = {}  # id -> the last version of the last task that had it
@@ -82,12 +80,12 @@ class Model:
                 dialect.SETTLE: self._settle, op.CONFIGURE: self._configure,
                 op.CHANGE_SETTINGS: self._change_settings}  # fmt: skip
         does[operation[0]](operation, answer)
-        is_empty = isinstance(answer, Renewed) and not answer.renewed and self.rules >= 2
+        is_empty = isinstance(answer, Renewed) and not answer.renewed
         if operation.key and answer != Claimed(()) and not is_empty:
             self.keys[operation.key] = (
                 operation.mark,
                 self.now_ms + KEY_WINDOW_MS,
-                repeated(answer, self.rules),
+                repeated(answer),
             )
 
     def still(self, first: Any) -> Any:
@@ -97,8 +95,7 @@ class Model:
         versions = {row.id: row.version for row in first.tasks}
         rows = [self.rows[id_] for id_ in versions if id_ in self.rows]
         rows = [row for row in rows if row.version == versions[row.id]]
-        if self.rules >= 2:
-            rows = [row._replace(modified=self.now_ms) for row in rows if self.held(row)]
+        rows = [row._replace(modified=self.now_ms) for row in rows if self.held(row)]
         return Claimed(tuple(rows))
 
     # --- what is asked of tasks and queues ------------------------------------------------------
@@ -177,7 +174,7 @@ class Model:
             insert for insert in modify.inserts
             if insert.id.startswith("/") and not insert.id.startswith(f"{insert.queue}:")
         ]  # fmt: skip
-        if len(set(ids)) < len(ids) or (foreign and self.rules >= 2):
+        if len(set(ids)) < len(ids) or foreign:
             assert isinstance(answer, Refused)
             assert answer.code == "invalid"
         elif failed:
@@ -328,18 +325,16 @@ class Model:
         return self.last_serial[queue]
 
 
-def repeated(answer: Any, rules: int) -> Any:
+def repeated(answer: Any) -> Any:
     """Say what a repeated request is answered: only claims are answered with values and errors."""
     if isinstance(answer, Modified):
-        return Modified(_bare(answer.inserted, rules), _bare(answer.changed, rules))
+        return Modified(_bare(answer.inserted), _bare(answer.changed))
     if isinstance(answer, Renewed):
-        return Renewed(_bare(answer.renewed, rules), answer.lost)
+        return Renewed(_bare(answer.renewed), answer.lost)
     if isinstance(answer, Settled):
-        return Settled(*_bare([answer.row], rules))
+        return Settled(*_bare([answer.row]))
     return answer
 
 
-def _bare(rows: Sequence[TaskRow], rules: int) -> tuple[TaskRow, ...]:
-    return tuple(
-        row._replace(value=b"") if rules < 2 else row._replace(value=b"", err="") for row in rows
-    )
+def _bare(rows: Sequence[TaskRow]) -> tuple[TaskRow, ...]:
+    return tuple(row._replace(value=b"", err="") for row in rows)

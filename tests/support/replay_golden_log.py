@@ -10,13 +10,11 @@ from zlib import crc32
 
 from raftq_cluster.codec.entries import decode_entry
 from raftq_cluster.core.machine import Machine
-from raftq_cluster.core.rules import FIRST
 from tests.support.golden import CHECKPOINT_ENTRIES, LOG, fingerprint, read_log
 
 
-def digests(machine: Machine, entries: list[bytes], rules: int = FIRST) -> dict[str, str]:
-    """Apply the entries that the machine has not seen, under the log's rules, and give the digests on the way."""
-    machine.rules = rules
+def digests(machine: Machine, entries: list[bytes]) -> dict[str, str]:
+    """Apply the entries that the machine has not seen, and give the digests on the way."""
     found = {}
     for data in entries[machine.index :]:
         machine.apply(machine.index + 1, *decode_entry(data), crc32(data))

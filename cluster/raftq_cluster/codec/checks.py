@@ -12,7 +12,7 @@ The data consists of plain tuples, so ``type_of`` translates each declared type 
     declared                                   checked as
     a named tuple, such as ``Target``          a tuple with exactly its fields
     one whose first field is its kind          an array with that number as its *tag*, which selects it in a union
-    one whose last field is ``Rare``           an array that may lack that field, as in log formats below 3
+    ``TaskRow``                                an array that may lack its last field; see ``TaskRow.stored``
     a union of named tuples without tags       any tuple; ``_check_stored_outcome`` checks those of ``Refused.failed``
     ``Rare``                                   an array that may end after any field of ``RareFields``
     ``Annotated[int, Bounds(…)]`` and so on    the type with that constraint; see ``core.field_types``
@@ -39,7 +39,7 @@ from raftq.wire.queue_settings import RATE_PATTERN
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import RATE_MARKER, Bounds, Rare, RareFields
-from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.snapshots import snapshot
 from raftq_cluster.core.snapshots.export import EXPORTED
 from raftq_cluster.core.tables.stored_outcomes import unpack_outcome
@@ -81,7 +81,7 @@ def _layout_of(named_tuple: Any) -> _Layout:
 
 def _named_tuple_type(declared: Any) -> Any:
     tag, fields = _layout_of(declared)
-    if Rare in fields[-1:]:
+    if declared is TaskRow:
         return _array_type(declared.__name__, required=fields[:-1], optional=fields[-1:], tag=tag)
     if tag is not None:
         return _array_type(declared.__name__, required=fields, tag=tag)

@@ -88,11 +88,10 @@ def _verify(state: State, _operation: op.Verify) -> Outcome:
 
 
 def _forget(state: State, operation: op.Forget) -> Outcome:
-    """Delete idempotency keys. Since version 2 of the rules, an access token can delete only its own."""
+    """Delete idempotency keys. An access token can delete only its own."""
     _, full_keys = operation
-    forget = state.keys.forget if state.rules < 2 else state.keys.forget_own
     for full_key in full_keys:
-        forget(full_key)
+        state.keys.forget_own(full_key)
     return _DONE
 
 

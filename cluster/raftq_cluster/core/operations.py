@@ -10,7 +10,7 @@ their annotations. In an operation, ``kind`` is annotated with its number. Besid
 value is encoded: ``JSON`` or ``BYTES``.
 
 Most operations continue with ``key`` and ``mark``. This ``key`` is the caller's idempotency key, or "". ``mark`` is a
-fingerprint of the request: a key that is reused with another fingerprint is refused. Since log format 2, ``key`` has
+fingerprint of the request: a key that is reused with another fingerprint is refused. For a caller with a token, ``key`` has
 the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all rights, its name is
 prefixed with ``UNLIMITED``, which exempts it from the per-token quotas (*shares*) of idempotency keys and locks.
 
@@ -93,10 +93,6 @@ class Insert(NamedTuple):
     is_new_id: bool = False
     group: str = ""
     rare: Rare = ()
-
-
-# The position of ``Insert.rare``, and so the length of an insert from before log format 3, which lacks that field.
-RARE: Final = Insert._fields.index("rare")
 
 
 class Change(NamedTuple):
@@ -440,17 +436,6 @@ def unwrap(operation: Any) -> Any:
     while operation[0] in _WRAPPERS:
         operation = operation[4]
     return operation
-
-
-def without_rare_fields(operation: Any) -> Any:
-    """Return the operation, in the same class, without the rare fields of inserts, which log formats below 3 lack."""
-    if operation[0] in _WRAPPERS:
-        trimmed = without_rare_fields(operation[4])
-    elif operation[0] in _MODIFICATIONS:
-        trimmed = [insert[:RARE] for insert in operation[4]]
-    else:
-        return operation
-    return tuple.__new__(type(operation), (*operation[:4], trimmed, *operation[5:]))
 
 
 def token_with_share(key: str) -> str:

@@ -20,7 +20,7 @@ from typing import Final
 
 from raftq_cluster.core.events import ARRIVED, CLAIMED, COLLECTED, DONE, EXPIRED, INSERTED, Raw
 from raftq_cluster.core.events import DELETED as DELETED_EVENT
-from raftq_cluster.core.operations import ANONYMOUS, KEEP, RARE, Insert, arrival_ms
+from raftq_cluster.core.operations import ANONYMOUS, KEEP, Insert, arrival_ms
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.tables.by_name import ByName
 from raftq_cluster.core.tables.copy_on_write import CopyOnWrite, save_before_change
@@ -173,8 +173,6 @@ class State:
         ``claimant`` is only for the event. An insert that needs a serial comes from TaskQ's protocol.
         ``make_task`` and ``place`` are inlined, because calling them made inserts 50% slower (``scripts/bench``, core).
         """
-        if len(insert) == RARE:  # it ends before ``rare``, as in log formats below 3
-            insert = Insert(*insert)
         name, id_, arrival, ms, value, kind, attempt, priority, err, needs_serial, is_new_id, group, rare = insert  # fmt: skip
         now_ms = self.now_ms
         queue = self.queues.get(name)

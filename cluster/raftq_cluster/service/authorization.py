@@ -7,7 +7,7 @@ them. Queries are checked here, and their answers are filtered. Source: ``docs/s
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq_cluster.auth.tokens import Principal
@@ -32,8 +32,6 @@ from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.facade import Service, cancel_nothing
 from raftq_cluster.service.operation_rights import AUTHORIZERS, Caller, key_suffix_of
 from raftq_cluster.service.refusals import refusal_of
-
-_KEY_SUFFIX_FORMAT: Final = 2  # since this log format, idempotency keys end with the token's name
 
 
 class AuthorizedService:
@@ -64,7 +62,7 @@ class AuthorizedService:
         self._service = service
         self._read = partial(service.read, owner=self.owner)
         self._grants = principal.grants
-        self._caller = Caller(principal.name, principal.grants)
+        self._caller = Caller(principal.name, principal.grants, key_suffix_of(principal))
         self._digest = digest
         self._waits = AuthorizedWaits(service) if waits is None else waits
 
@@ -76,10 +74,6 @@ class AuthorizedService:
         authorize = AUTHORIZERS.get(kind)
         if authorize is None:
             return Refused("forbidden", "clients cannot send this operation")
-        # The suffix of idempotency keys tells the state machine the token's name. It needs a log format that can come
-        # into force at any time, so it is not set in ``__init__``.
-        if not self._caller.key_suffix and self._service.log_format() >= _KEY_SUFFIX_FORMAT:
-            self._caller = self._caller._replace(key_suffix=key_suffix_of(self.principal))
         return authorize(self._caller, operation)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:

@@ -32,10 +32,10 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.backends.sinks import submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.growth import TASK_BYTES
-from raftq_cluster.core.operations import Claim, Forget, Operation, is_new_work, without_rare_fields
+from raftq_cluster.core.operations import Claim, Forget, Operation, is_new_work
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused, store_full
 from raftq_cluster.core.queries import AllSettings, Tasks, Time
-from raftq_cluster.core.rules import CHANGES, NEWEST
+from raftq_cluster.core.rules import CHANGES
 from raftq_cluster.service.api import Shards
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
@@ -48,8 +48,6 @@ from raftq_cluster.service.waiters import Waiters
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
 QUICK_READ_IDS_MAX: Final = 16  # a query for more tasks counts as slow
-_RARE_FIELDS_FORMAT: Final = 3  # the first log format that can hold an insert's ``RareFields``
-_IMPORT_OPTIONS_FORMAT: Final = 3  # the first in which an import can pause queues or replace data
 STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
@@ -85,8 +83,6 @@ class Service:
         self.warning_sources: list[Callable[[], Iterable[str]]] = []  # see ``self.cluster()``
         self._stopping = False
         self._next_full_log_s = 0.0  # when "new tasks are refused" may be logged again
-        self._next_format_check_s = 0.0  # when the cached ``_log_format`` expires
-        self._log_format = 0
         self._last_test_write_s = float("-inf")  # when ``can_commit`` last succeeded
         self._http = ""  # the address of this node's HTTP server
         self._text = ""  # the address of its server for the text protocol
@@ -135,10 +131,6 @@ class Service:
         if self._stopping:
             sink(self._backend.status().index, [STOPPING] * len(operations))
             return
-        # An old log format cannot hold rare fields such as ``expires_ms``, so they are off until the upgrade.
-        # The comparison with ``NEWEST`` is only a shortcut, which saves the call on an upgraded cluster.
-        if self._log_format < NEWEST and self.log_format() < _RARE_FIELDS_FORMAT:
-            operations = list(map(without_rare_fields, operations))
         full = self._refusal_if_full()
         if full is None:
             self._backend.submit(operations, sink)
@@ -148,16 +140,6 @@ class Service:
     def run(self, operations: Sequence[Operation]) -> asyncio.Future[tuple[int, Sequence[Outcome]]]:
         """Submit operations in order, and return a future of the log index and their outcomes."""
         return submitted(self.submit, operations)
-
-    def log_format(self) -> int:
-        """Return the log format in force. It is cached for a second, because asking costs as much as an operation."""
-        if (
-            self._log_format < NEWEST
-            and (now_s := asyncio.get_running_loop().time()) >= self._next_format_check_s
-        ):
-            self._next_format_check_s = now_s + 1
-            self._log_format = self._backend.status().log_format
-        return self._log_format
 
     # --- waiting claims -----------------------------------------------------------------------
 
@@ -394,8 +376,6 @@ class Service:
             Refusal: ``bad_request``, ``invalid``: the file is damaged or invalid; ``import_refused``;
                 ``store_full``; ``unavailable``; ``outcome_unknown``.
         """
-        if (is_paused or replaces) and self.log_format() < _IMPORT_OPTIONS_FORMAT:
-            raise Refusal("invalid", "--paused and --replace work after raftq cluster upgrade")
         # Imported late, because raftq.testing uses this module where msgpack may not be installed.
         from raftq_cluster.service.backup import IncomingFile  # noqa: PLC0415
 

@@ -37,7 +37,7 @@ class Caller(NamedTuple):
 
     name: str
     grants: Grants  # pairs of a queue pattern and a bit mask of rights
-    key_suffix: str = ""  # " NAME"; "" in log format 1
+    key_suffix: str  # " NAME", appended to its idempotency keys
 
 
 def key_suffix_of(principal: Principal) -> str:

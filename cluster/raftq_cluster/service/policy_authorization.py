@@ -154,7 +154,7 @@ class PolicyService(AuthorizedService):
         needs: set[Need] = set()
         for request in map(_unwrap, requests):
             queues = await self._queues_of(_tasks_in(request))
-            needs.update(_needs(request, queues, self._service.log_format()))
+            needs.update(_needs(request, queues))
         missing = [need for need in needs if not covers(self._grants, need.right, need.pattern)]
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
@@ -245,13 +245,13 @@ def _tasks_in(request: Any) -> Sequence[str]:
     return ()
 
 
-def _needs(request: Any, queues: Mapping[str, str], log_format: int) -> Iterator[Need]:
+def _needs(request: Any, queues: Mapping[str, str]) -> Iterator[Need]:
     """Yield the rights that a request needs. ``queues`` maps its task ids to queues."""
     match request:
         case op.Modify() | op.Transact():
             # Stored values are not read, because they can be large and in another shard. So a move of a job's recorded
             # steps is refused unless it sends the value, or the token itself has ``change`` on the destination.
-            required = required_rights(request, lambda id_: queues.get(id_, ""), log_format)
+            required = required_rights(request, lambda id_: queues.get(id_, ""))
             for _id, right, queue, _is_source in required:
                 yield Need(right, queue)
             for right, namespace in rights_for_docs(getattr(request, "docs", op.DocParts())):

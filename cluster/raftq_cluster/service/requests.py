@@ -25,7 +25,6 @@ from raftq.wire import docs
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
-from raftq_cluster.backends.api import Status
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import RARE_FIELDS, Rare, RareFields
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
@@ -44,7 +43,6 @@ from raftq_cluster.service.values import check_err, none_if_unset, value_of
 
 # ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
 _new: Final = tuple.__new__
-_CHANGE_AFTER_FORMAT: Final = 3  # the first log format in which a change can have ``after``
 _MARK_BYTES: Final = 8  # a mark detects mistakes; it need not resist attacks
 
 
@@ -55,10 +53,6 @@ class Builder(Protocol):
 
     def new_id(self) -> str:
         """Return a new task id."""
-        ...
-
-    def status(self) -> Status:
-        """Return the cluster as this node sees it."""
         ...
 
 
@@ -125,7 +119,7 @@ def _transact_of(
     """Build a ``Transact`` in the three steps of :func:`modify_of`: draft, mark, ids."""
     limits, key = service.limits, document.idempotency_key
     modify = _unmarked_modify_of(document, limits, fmt, document.claimant, new_id=None)
-    links = _links_of(document.inserts) + _links_of_changes(service, document)
+    links = _links_of(document.inserts) + _links_of_changes(document)
     draft = op.Transact(
         kind=op.TRANSACT,
         key=key,
@@ -324,9 +318,7 @@ def _links_of(inserts: Sequence[wire.Insert]) -> list[tuple[int, tuple[str, ...]
     return links
 
 
-def _links_of_changes(
-    service: Builder, document: wire.ModifyRequest
-) -> list[tuple[int, tuple[str, ...]]]:
+def _links_of_changes(document: wire.ModifyRequest) -> list[tuple[int, tuple[str, ...]]]:
     """Like :func:`_links_of`, for changes. Their positions are numbered after those of the inserts."""
     links = []
     for position, change in enumerate(document.changes):
@@ -336,9 +328,6 @@ def _links_of_changes(
         if change.after:
             if change.at is not UNSET or change.lease_ms is not UNSET:
                 raise Refusal("invalid", "after cannot be combined with at or lease_ms", field=path)
-            if service.status().log_format < _CHANGE_AFTER_FORMAT:
-                why = "a change can have the field after only once you have run 'raftq cluster upgrade'"
-                raise Refusal("invalid", why, field=path)
             links.append((len(document.inserts) + position, tuple(change.after)))
     return links
 
@@ -395,6 +384,4 @@ def mark_of(key: str, operation: op.Operation) -> bytes:
     if not key:
         return b""
     check_key(key)
-    # The list has no purpose any more, but older nodes hash it too, and the bytes must be the same.
-    contents = msgpack.encode([op.without_rare_fields(operation)])
-    return blake2b(contents, digest_size=_MARK_BYTES).digest()
+    return blake2b(msgpack.encode(operation), digest_size=_MARK_BYTES).digest()

@@ -44,7 +44,6 @@ NO_TASKS: Final = Claimed(())
 WOKEN: Final = NotDone("unavailable", "a task may be ready: claim again")
 # A claim with the limit 0 waits under this name, which no queue can have, so that no task wakes it.
 NO_QUEUE: Final = ""
-_WITHDRAW_FORMAT: Final = 3  # the first log format that has ``op.Withdraw``
 
 
 class _Waiter:
@@ -229,7 +228,7 @@ class Waiters:
                 may_be_handed_tasks = not (waiter.in_flight or waiter.only_watches)
                 self.workers.note_cancelled(waiter.claim.claimant, waiter.wait)
                 self._end_wait(waiter)
-                if may_be_handed_tasks and self._backend.status().log_format >= _WITHDRAW_FORMAT:
+                if may_be_handed_tasks:
                     self._backend.submit([op.Withdraw(op.WITHDRAW, key)], discard_outcomes)
 
     def answer_all(self) -> None:
@@ -245,7 +244,7 @@ class Waiters:
         """Undo an outcome that its caller will not use: release its tasks, or pass ``WOKEN`` on to the next waiter."""
         if outcome == WOKEN:
             self._wake(claim.queues)
-        elif release := release_operations(claim, outcome, self._backend.status().log_format):
+        elif release := release_operations(claim, outcome):
             self._backend.submit(release, discard_outcomes)
 
     def _choose(self, name: str, count: int, woken: dict[int, _Waiter]) -> None:
@@ -362,7 +361,7 @@ class Waiters:
             self._by_key.pop(waiter.claim.key, None)
 
 
-def release_operations(claim: op.Claim, outcome: Outcome, log_format: int) -> list[op.Operation]:
+def release_operations(claim: op.Claim, outcome: Outcome) -> list[op.Operation]:
     """Return the operations that release the tasks that a claim got, if any.
 
     The tasks of a repeated claim stay claimed until their leases expire, because the client may have received them with
@@ -370,7 +369,7 @@ def release_operations(claim: op.Claim, outcome: Outcome, log_format: int) -> li
     """
     if not _is_fresh_claim(outcome) or not outcome.tasks:
         return []
-    if claim.key and log_format >= _WITHDRAW_FORMAT:
+    if claim.key:
         return [op.Withdraw(op.WITHDRAW, claim.key)]
     # Keep each task in its queue (None), and make it ready after a delay of 0.
     changes = [op.Change(row.id, row.version, None, op.DELAY, 0) for row in outcome.tasks]

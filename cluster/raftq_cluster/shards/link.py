@@ -214,7 +214,7 @@ class Link:
         """Release the tasks that were claimed for a caller that is gone, or, for ``WOKEN``, wake the next waiter."""
         if outcome == WOKEN and self._current is not None:
             self._current.send(0, wire.WAKE, encode_segment([claim]))
-        elif release := release_operations(claim, outcome, wire.FORMAT_MIN):
+        elif release := release_operations(claim, outcome):
             self.submit(release, discard_outcomes)
 
     async def read(self, query: Any, *, stale: bool = False) -> Answer:

@@ -138,8 +138,6 @@ class ShardServer:
 
     def _why_not(self, operations: Sequence[op.Operation]) -> str:
         """Return why this shard cannot execute the operations now, or "". A retry by the client is routed afresh."""
-        if self._service.log_format() < wire.FORMAT_MIN:
-            return "this shard must be upgraded first: raftq cluster upgrade"
         names = {part.name for item in operations for part in parts_of(item) if part.name}
         owns_all = all(self._file.own in self._file.owners(name) for name in names)
         return "" if owns_all else "the nodes have different --shards files"

@@ -21,9 +21,6 @@ from raftq_cluster.core.tables.stored_outcomes import OUTCOMES, REFUSED
 from raftq_cluster.core.tables.stored_outcomes import unpack_outcome as unpack_stored_outcome
 from raftq_cluster.service.refusals import Refusal, refusal_of
 
-# The oldest log format that a shard can have. Older formats lack operations that other shards may send.
-FORMAT_MIN: Final = 3
-
 # The kinds of frames that a link sends.
 
 # Execute operations. Body: (segment, None). For a single claim that waits for a task, None is replaced by the arguments

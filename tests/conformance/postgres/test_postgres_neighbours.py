@@ -7,18 +7,19 @@ from typing import Any
 
 import pytest
 from tests.support.backend_subjects import ANSWER_S, Subject
+from tests.support.later_version import LATER
 from tests.support.moves import cut
 from tests.support.postgres_nodes import node_over, until
 from tests.support.task_table import TaskTable, claim, modify
 
 from raftq_cluster.backends.api import BackendError, RaiseFormat, WorkerStatus
-from raftq_cluster.backends.postgres import backend
+from raftq_cluster.backends.postgres import backend, snapshots
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.config import StartError
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Modified, Refused
-from raftq_cluster.core.rules import FIRST, NEWEST
+from raftq_cluster.core.rules import NEWEST
 
 pytestmark = pytest.mark.asyncio
 
@@ -125,21 +126,21 @@ async def test_nothing_needs_more_than_a_transaction_of_a_pooled_connection(
 async def test_a_log_goes_on_in_its_format_until_no_older_node_is_left(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with monkeypatch.context() as earlier:
-        earlier.setattr(backend, "NEWEST", FIRST)
-        old = await started(database, "old")
-        await until(lambda: old.status().index)
+    old = await started(database, "old")
+    await until(lambda: old.status().index)
+    monkeypatch.setattr(backend, "NEWEST", LATER)
+    monkeypatch.setattr(snapshots, "NEWEST", LATER)
     async with node_over(database) as new:
         await new.do(insert("x"))
-        assert new.backend.status().log_format == FIRST
+        assert new.backend.status().log_format == NEWEST
         await until(lambda: len(new.backend.status().members) == 2)
         with pytest.raises(BackendError, match="node old runs an older version"):
             await new.backend.change_members(RaiseFormat())
         await old.stop()
         await until(lambda: len(new.backend.status().members) == 1)
         await new.backend.change_members(RaiseFormat())
-        assert new.backend.status().log_format == NEWEST
-        monkeypatch.setattr(backend, "NEWEST", FIRST)
+        assert new.backend.status().log_format == LATER
+        monkeypatch.undo()
         with pytest.raises(StartError, match="install a newer raftq"):
             await started(database, "old")
 

@@ -12,8 +12,6 @@ from tests.support.golden import (
     LOG,
     LOG_DIGESTS,
     LOG_ENTRIES,
-    NEWEST_LOG,
-    NEWEST_LOG_DIGESTS,
     golden_log,
     read_log,
     write_log,
@@ -25,7 +23,6 @@ from raftq_cluster.codec.entries import decode_entry
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.rules import NEWEST
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 PACKAGES: Final = Path(msgpack.__file__).parents[1]
@@ -66,13 +63,6 @@ def replay(python: Path, hash_seed: str, **variables: str) -> dict[str, str]:
 def test_the_golden_log_gives_its_golden_digests() -> None:
     assert digests(Machine(), ENTRIES) == DIGESTS
     assert len(ENTRIES) == LOG_ENTRIES
-
-
-def test_the_golden_log_of_the_newest_rules_gives_its_golden_digests() -> None:
-    """If you change these rules before a version with them is released, run ``scripts/vectors``."""
-    entries = list(read_log(NEWEST_LOG.read_bytes()))
-    found = digests(Machine(), entries, NEWEST)
-    assert found == json.loads(NEWEST_LOG_DIGESTS.read_text(encoding="utf-8"))
 
 
 @pytest.mark.parametrize("hash_seed", ["0", "1"])

@@ -113,12 +113,3 @@ def test_an_entry_ends_a_limited_number_and_a_restored_node_goes_on_alike(
         assert not one.machine.is_behind()
     assert copy.machine.digest() == table.machine.digest()
     assert len(copy.events) == 1
-
-
-def test_nodes_below_log_format_3_get_the_same_operation_without_it() -> None:
-    modification = modify(inserts=[op.Insert("/a", "code", rare=SOON)])
-    guarded = op.Restricted(op.RESTRICTED, "", b"", (), modification)
-    old = op.without_rare_fields(op.WhenFull(op.WHEN_FULL, "", b"", ("bytes", 1), guarded))
-    assert isinstance(old, op.WhenFull)  # by which a full node knows it
-    assert old.operation.operation.inserts == [op.Insert("/a", "code")[:-1]]
-    assert op.without_rare_fields(op.Tick()) == op.Tick()

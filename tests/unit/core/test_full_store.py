@@ -123,15 +123,13 @@ def test_docs_may_be_replaced_by_smaller_ones() -> None:
     assert isinstance(table.do(when_full(smaller)), Transacted)
 
 
-@pytest.mark.parametrize("rules", [2, 3])
-def test_the_id_of_a_new_doc_counts_as_growth_since_rules_3(rules: int) -> None:
+def test_when_full_counts_the_id_of_a_new_doc_as_growth() -> None:
     table = DocTable()
-    table.machine.rules = rules
     table.do(transact(doc_inserts=[doc("d" * 60, value=b"1")]))
     larger = transact(
         doc_deletes=[op.DocTarget("/ns", "d" * 60, 0)], doc_inserts=[doc("e" * 60, value=b"1" * 61)]
     )
-    assert is_store_full(table.do(when_full(larger))) == (rules == 3)
+    assert is_store_full(table.do(when_full(larger)))
 
 
 def test_an_operation_that_cannot_grow_is_done_as_without_a_limit() -> None:

@@ -8,7 +8,6 @@ from tests.support.doc_table import DocTable, transact
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, rights
 from raftq_cluster.core.outcomes import Refused, TaskRow, Transacted
-from raftq_cluster.core.rules import FIRST
 
 GUEST = (("/blog/comments", rights.INSERT),)
 NAMED = "/payroll:raise"
@@ -67,10 +66,3 @@ def test_an_id_that_names_a_queue_needs_a_right_there_whether_or_not_its_task_ex
     for right in (rights.READ, rights.INSERT):
         _, done = answers(waiting(id_), (*GUEST, ("/payroll", right)))
         assert isinstance(done, Transacted)
-
-
-def test_before_the_new_rules_a_task_cannot_wait_for_a_hidden_one() -> None:
-    tasks = table()
-    tasks.machine.rules = FIRST
-    refused = tasks.refusal(op.Restricted(op.RESTRICTED, "", b"", GUEST, waiting("december")))
-    assert refused.code == "forbidden"

@@ -23,7 +23,6 @@ from raftq_cluster.core import rights
 from raftq_cluster.core.handlers.state_import import discard
 from raftq_cluster.core.outcomes import Claimed, Done, Modified, Refused, Transacted
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.rules import FIRST
 from raftq_cluster.core.tables import idempotency
 
 INSERT = modify(inserts=[op.Insert("/a", "x")], key="k", mark=b"m")
@@ -347,17 +346,6 @@ def test_error_texts_are_not_kept_with_the_answer() -> None:
     table.do(modify(inserts=inserts, key="k4"))
     assert table.machine.usage()[3] < 5_000
     assert table.do(fail).changed[0].err == ""
-
-
-def test_before_the_new_rules_answers_are_kept_whole() -> None:
-    table = TaskTable()
-    table.machine.rules = FIRST
-    insert = modify(inserts=[op.Insert("/a", "x", err="failed")], key="k1")
-    assert table.do(insert) == table.do(insert)
-    lost = renew(*[op.Target(f"t{number}", 1) for number in range(30)], key="k2")
-    refused = modify(deletes=lost.targets, key="k3")
-    assert [table.do(lost), table.do(refused)] == [table.do(lost), table.do(refused)]
-    assert len(table.machine.keys) == 3
 
 
 def test_every_kind_of_answer_is_remembered_across_a_snapshot() -> None:

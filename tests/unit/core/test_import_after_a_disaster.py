@@ -8,7 +8,6 @@ from tests.unit.core.test_state_import import cut, fresh, full, refused
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import state_import
 from raftq_cluster.core.outcomes import Imported, Refused
-from raftq_cluster.core.rules import FIRST
 
 
 def test_what_was_refused_here_does_not_stand_in_the_way_of_an_import() -> None:
@@ -16,12 +15,9 @@ def test_what_was_refused_here_does_not_stand_in_the_way_of_an_import() -> None:
         cut(full().machine),
         modify(deletes=[op.Target("x", 1)], key="k", mark=b"8 bytes."),
     )
-    target, first_rules = fresh(), fresh()
-    first_rules.machine.rules = FIRST
-    for table in (target, first_rules):  # by a worker of the lost cluster
-        assert isinstance(table.do(finished), Refused)
+    target = fresh()
+    assert isinstance(target.do(finished), Refused)  # sent by a worker of the lost cluster
     assert target.do(moves.begin(state)) == Imported(0)
-    assert "1 idempotency keys" in refused(first_rules.do(moves.begin(state)))
     target = fresh()
     row = target.do(modify(inserts=[op.Insert("/a", "x")], key="k", mark=b"8 bytes.")).inserted[0]
     target.delete(row)
@@ -69,14 +65,6 @@ def test_an_import_does_not_end_paused_if_no_pattern_can_be_added(
     assert isinstance(target.do(end), Imported)
 
 
-def test_that_is_unknown_until_an_operator_allows_it() -> None:
-    target, state = fresh(), cut(full().machine)
-    target.machine.rules = 2
-    for step in state.steps()[:-1]:
-        target.do(step)
-    assert "unknown step" in target.do(moves.end(state)._replace(step="end_paused")).detail
-
-
 def test_nothing_is_paused_if_there_is_no_import_to_end() -> None:
     target = fresh()
     assert isinstance(
@@ -111,14 +99,6 @@ def test_a_repeated_replacement_does_not_delete_what_was_done_since_the_first() 
     target.insert("/a", "newer")
     assert "imported here already" in refused(target.do(replace))
     assert "newer" in target.machine.tasks
-
-
-def test_nothing_is_replaced_until_an_operator_allows_it() -> None:
-    target = full()
-    target.machine.rules = 2
-    replace = moves.begin(cut(fresh().machine))._replace(step="replace")
-    assert "unknown step" in target.do(replace).detail
-    assert target.machine.tasks
 
 
 def test_an_outage_during_an_import_extends_no_lease_because_the_digest_would_differ() -> None:

@@ -177,21 +177,11 @@ def test_links_out_of_order_are_refused(table: Table) -> None:
     inserts = [op.Insert("/b", "one"), op.Insert("/b", "two")]
     operation = transact(inserts=inserts, links=[(1, ("a",)), (0, ("a",))])
     assert table.refusal(operation).code == "invalid"
-    table.machine.rules = 2
-    assert len(table.do(operation).inserted) == 2
 
 
 def test_a_change_with_links_fails_if_its_task_is_missing(table: Table) -> None:
     operation = transact(changes=[op.Change("gone", 0)], links=[(0, ("a",))])
     assert table.refusal(operation).code == "dependency"
-
-
-def test_a_change_has_no_links_before_log_format_3(table: Table) -> None:
-    table.machine.rules = 2
-    child = table.insert("/b")
-    changes = [op.Change(child.id, child.version)]
-    refused = table.refusal(transact(changes=changes, links=[(0, ("a",))]))
-    assert refused.detail == "links begin at a task that is not inserted, or twice at one that is"
 
 
 def test_a_preview_tells_the_same_and_changes_nothing(table: Table) -> None:
@@ -401,10 +391,3 @@ def test_an_answer_stays_until_it_is_read(table: Table) -> None:
     table.change(question, queue="/a/ask=ok;gc=0", arrival=op.DELAY, ms=60_000)
     table.delete(table.claim_one("/b"))
     assert table.task("question").queue == "/a/ask=ok;gc=0"
-
-
-def test_before_log_format_3_a_question_is_a_task_like_others(table: Table) -> None:
-    table.machine.rules = 2
-    question = table.insert("/a/ask=ok;gc=1", "question", arrival=op.DELAY, ms=60_000)
-    table.delete(table.insert_after("job", question.id))
-    assert "question" in table.machine.tasks

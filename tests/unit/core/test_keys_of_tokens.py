@@ -15,7 +15,6 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import rights
 from raftq_cluster.core.outcomes import DocsClaimed, Done, Modified, Refused
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.rules import FIRST
 from raftq_cluster.core.tables import idempotency
 
 MARK, OTHER = b"shop's 1", b"others 1"  # fingerprints have eight bytes
@@ -63,18 +62,6 @@ def test_a_token_can_forget_only_its_own_keys() -> None:
     assert table.do(insert("y", "k shop")) == first
     table.do(op.Forget(op.FORGET, ("k shop",)))
     assert len(table.machine.keys) == 0
-
-
-@pytest.mark.parametrize("keys", [("k", "k shop"), ("k shop", "k")])
-def test_a_retry_finds_the_first_answer_if_only_one_of_both_nodes_follows_the_new_log_format(
-    keys: tuple[str, str],
-) -> None:
-    table = TaskTable()
-    table.machine.rules = FIRST if keys[0] == "k" else 2
-    first = table.do(insert("x", keys[0]))
-    table.machine.rules = 2
-    assert isinstance(first, Modified)
-    assert table.do(insert("x", keys[1])) == first
 
 
 def test_one_token_cannot_use_all_the_room_for_answers(monkeypatch: pytest.MonkeyPatch) -> None:

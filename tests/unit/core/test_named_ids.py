@@ -7,8 +7,6 @@ from tests.support.task_table import TaskTable, modify
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.named_ids import can_use_id
-from raftq_cluster.core.outcomes import Modified, Refused
-from raftq_cluster.core.rules import FIRST
 
 
 @pytest.mark.parametrize(
@@ -72,11 +70,3 @@ def test_a_task_keeps_its_id_in_every_queue_to_which_it_moves() -> None:
     table = TaskTable()
     row = table.insert("/shop/send_mail", "/shop/send_mail:7")
     assert table.change(row, queue="/shop/send_mail/err").id == row.id
-
-
-def test_before_the_new_rules_every_queue_takes_every_id() -> None:
-    table = TaskTable()
-    table.machine.rules = FIRST
-    assert isinstance(table.do(modify(inserts=[FOREIGN])), Modified)
-    both = [op.Insert("/a", "/b:1"), op.Insert("/a", "/b:2")]
-    assert not isinstance(table.do(modify(inserts=both)), Refused)

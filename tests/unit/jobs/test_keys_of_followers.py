@@ -137,29 +137,6 @@ def test_a_follower_with_the_own_key_waits_for_the_jobs_that_it_names() -> None:
     assert ran == ["poll", "fetch", "poll"]
 
 
-def test_a_follower_with_the_own_key_takes_a_job_before_the_cluster_is_upgraded(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("raftq_cluster.service.requests._CHANGE_AFTER_FORMAT", 99)
-    app, results = App("/rounds"), list[int]()
-
-    @app.job(keep="1d")
-    def fetch() -> int:
-        return 7
-
-    @app.job
-    def poll(fetched: raftq.Job[int] | None = None) -> None:
-        if fetched is None:
-            current_job().then(poll.options(key="a"), current_job().then(fetch))
-        else:
-            results.append(fetched.result())
-
-    with AppInMemory(app) as jobs:
-        poll.options(key="a").enqueue()
-        jobs.advance("1m")
-    assert results == [7]
-
-
 def test_a_job_can_pass_on_a_job_that_was_kept_by_an_option() -> None:
     app, results = App("/relay"), list[int]()
 

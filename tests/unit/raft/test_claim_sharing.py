@@ -175,26 +175,6 @@ async def test_a_node_that_does_not_lead_ignores_the_claims_of_others(handed):
     group.stop()
 
 
-async def test_the_leader_hears_of_no_claims_before_all_nodes_know_the_message(handed):
-    group = EngineGroup(3)
-    for node in group.nodes.values():
-        node.applier.machine.rules = 2
-    await group.elect("n1")
-    await group.settle()
-    handed["n2"] = _listen(group["n2"])
-    group["n2"].engine.claims.wait(1, take())
-    group.submit("n1", put("x", "/other"), put("y"), drop("y", 0))
-    await group.settle()
-    assert handed["n2"] == []
-    for node in group.nodes.values():
-        node.applier.machine.rules = 3
-    await group.pass_s(0.2)
-    group.submit("n1", put("z"))
-    await group.settle()
-    assert handed["n2"] == [(1, ["z"])]
-    group.stop()
-
-
 async def test_a_node_that_stops_releases_a_task_that_comes_for_a_client_that_is_gone():
     node = await RaftNode(VirtualDisk()).start()
     released = Told()

@@ -7,11 +7,10 @@ from tests.support.raft_cluster import RaftCluster
 from tests.support.raft_node import DIRECTORY
 from tests.support.raft_operations import put
 
-from raftq_cluster.backends.api import BackendError, BanMember, RaiseFormat
-from raftq_cluster.codec.formats import FORMATS
+from raftq_cluster.backends.api import BackendError, RaiseFormat
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Modified
-from raftq_cluster.core.rules import FIRST, NEWEST
+from raftq_cluster.core.rules import NEWEST
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 NODES = ("n1", "n2", "n3")
@@ -73,42 +72,6 @@ async def test_a_new_cluster_begins_with_the_newest_rules_and_keeps_them_after_a
     again = three.running("n1").applier.machine
     assert again is not first
     assert again.rules == three.backends["n1"].status().log_format == NEWEST
-
-
-async def only_n2_sees(cluster, missing_proofs):
-    statuses = cluster.running("n2").statuses
-    statuses._missing_proofs = lambda: missing_proofs
-    statuses.tick()
-    await cluster.until(
-        lambda: list(cluster.running("n1").statuses.missing_proofs()) == missing_proofs
-    )
-
-
-async def test_nodes_of_the_first_version_need_no_proof_until_all_can_give_it():
-    cluster = RaftCluster()
-    cluster.formats = {node_id: {FIRST: FORMATS[FIRST]} for node_id in NODES}
-    await cluster.form(3)
-    for node_id in NODES:
-        await cluster.stop(node_id)
-        if node_id == "n3":
-            cluster.secrets["n3"] = b"the secret of another machine"
-        del cluster.formats[node_id]
-        await cluster.start(node_id)
-        assert isinstance((await cluster.do(node_id, put(f"by {node_id}")))[0], Modified)
-    with pytest.raises(BackendError, match="does not prove that it knows the cluster secret"):
-        await allow(cluster, "n3")
-    with pytest.raises(BackendError, match="run 'raftq cluster upgrade' first"):
-        await cluster.backends["n1"].change_members(BanMember("n9", undo=False))
-    await cluster.stop("n3")
-    del cluster.secrets["n3"]
-    await cluster.start("n3")
-    await only_n2_sees(cluster, ["the certificate of node n1 lacks a name"])
-    with pytest.raises(BackendError, match="the certificate of node n1"):
-        await allow(cluster, "n1")
-    await only_n2_sees(cluster, [])
-    await allow(cluster, "n3")
-    assert isinstance((await cluster.do("n3", put("last")))[0], Modified)
-    await cluster.close()
 
 
 async def test_the_later_format_is_written_once_an_operator_allows_it_and_not_before(three):

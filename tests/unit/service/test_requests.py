@@ -1,18 +1,14 @@
 """From documents to operations: what is built, what is refused, and the marks of idempotency keys."""
 
-import json
-from hashlib import blake2b
 from itertools import count
 from typing import Any
 
 import msgspec
 import pytest
-from tests.support.golden import ENTRIES
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, decode
 from raftq.wire.queue_settings import ConfigureRequest
-from raftq_cluster.codec.entries import decode_entry, encode_segment
 from raftq_cluster.core import operations as op
 from raftq_cluster.service import requests
 from raftq_cluster.service.limits import Limits
@@ -379,11 +375,7 @@ def test_how_long_a_claim_waits_does_not_make_it_another_request() -> None:
     assert claim(idempotency_key="k", wait_ms=5).mark == claim(idempotency_key="k").mark
 
 
-def test_marks_are_of_the_bytes_that_logs_have_so_that_nodes_of_all_versions_agree() -> None:
-    recorded = json.loads(ENTRIES.read_text())
-    entries = [decode_entry(bytes.fromhex(entry["hex"])) for entry in recorded]
-    operations = [one for entry in entries for segment in entry.segments for one in segment]
-    assert len(operations) > 30
-    for operation in operations:
-        fingerprint = blake2b(encode_segment([operation]), digest_size=8).digest()
-        assert requests.mark_of("key", operation) == fingerprint
+def test_modify_of_includes_the_expiry_in_the_fingerprint() -> None:
+    inserts = [{"queue": "/a", "id": "x", "expires_ms": ms} for ms in (1_000, 2_000)]
+    first, second = (modify({"idempotency_key": "k", "inserts": [one]}) for one in inserts)
+    assert first.mark != second.mark

@@ -68,7 +68,6 @@ REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does
 YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries for this long
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
-_GRACE_FORMAT: Final = 3  # from this log format on, leases outlast an outage (``core.rules``)
 _NOT_RUNNING: Final = "the node is not running"
 _NOT_IMPORTED: Final = (
     "every change is refused until you import the tasks of the earlier version: raftq import FILE"
@@ -401,8 +400,7 @@ class PostgresBackend(LogBackend):
             seed, segments = decode_row(row)
         self._position = Position(row.log_index, row.id)
         self._machine.rules = row.format  # each log format has the rules with the same number
-        follows_outage = row.entry == log_connection.AFTER_GAP or row.kind == PROMOTION
-        if follows_outage and row.format >= _GRACE_FORMAT:
+        if row.entry == log_connection.AFTER_GAP or row.kind == PROMOTION:
             self._machine.grace.interrupt()  # clients may have been unable to renew their leases
         self._apply(row.log_index, row.at_ms, seed, segments, sinks)
         if is_own:

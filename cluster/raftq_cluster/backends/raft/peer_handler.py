@@ -11,7 +11,7 @@ from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity
 
 # The first log format in which every node must prove that it belongs to the cluster (see ``transport``).
-PROOFS_FROM_FORMAT: Final = 2
+PROOFS_FROM_FORMAT: Final = 1
 RequestHandler = Callable[[PeerIdentity, bytes], Awaitable[bytes]]
 
 

@@ -49,16 +49,14 @@ def check_modification(
     because ``required_rights`` yields the right on the source queue first.
     """
     hidden: set[str] = set()
-    # Since version 2 of the rules, links to guessable ids need a right. In version 1, ``job_links.refusal`` refuses
-    # every link to a hidden task.
-    refused = _refuse_guessable_ids(grants, _awaited_ids(modify)) if state.rules >= 2 else None
+    refused = _refuse_guessable_ids(grants, _awaited_ids(modify))
     tasks = state.tasks
 
     def queue_of(id_: str) -> str:
         task = tasks.get(id_)
         return "" if task is None else task.queue.name
 
-    required = required_rights(modify, queue_of, state.rules, lambda id_: tasks[id_].value)
+    required = required_rights(modify, queue_of, lambda id_: tasks[id_].value)
     for task_id, right, queue, is_source in required:
         if allows(grants, right, queue):
             continue
@@ -115,7 +113,6 @@ def _refuse_guessable_ids(grants: Grants, awaited: Sequence[str]) -> Refused | N
 def required_rights(
     modify: op.Modify | op.Transact,
     queue_of: Callable[[str], str],
-    rules: int,
     value_of: Callable[[str], bytes] = lambda _id: b"",
 ) -> Iterator[RequiredRight]:
     """Yield the rights that a modification needs. Naming a missing task needs none, because the task has no queue.
@@ -123,18 +120,15 @@ def required_rights(
     Args:
         modify: the modification.
         queue_of: returns the queue of the task with an id, or "" if the task is missing.
-        rules: the version of the rules in force.
         value_of: returns the stored value of a task, so that a move can be checked for a job's recorded steps.
     """
     _, _, _, _, inserts, changes, deletes, depends = modify[:8]
-    # Since version 3 of the rules, it takes ``change`` to add a task to a queue of questions, or a value with recorded
-    # steps to any queue. Otherwise a client that may only insert could forge a job's progress; see ``core.rights``.
-    protects_jobs = rules >= 3
+    # It takes ``change`` to add a task to a queue of questions, or a value with recorded steps to any queue. Otherwise a
+    # client that may only insert could forge a job's progress; see ``core.rights``.
     for insert in inserts:
         queue, id_, _, _, value = insert[:5]
-        right = right_to_insert(queue) if protects_jobs else MAY_INSERT
-        yield RequiredRight(id_, right, queue, is_source=False)
-        if protects_jobs and has_steps(value):
+        yield RequiredRight(id_, right_to_insert(queue), queue, is_source=False)
+        if has_steps(value):
             yield RequiredRight(id_, MAY_CHANGE, queue, is_source=False)
     for change in changes:
         id_, _, destination, _, _, new_value = change[:6]
@@ -145,9 +139,8 @@ def required_rights(
             yield RequiredRight(id_, MAY_CHANGE, queue, is_source=True)
         else:  # a move needs the rights of a delete and of an insert
             yield RequiredRight(id_, MAY_DELETE, queue, is_source=True)
-            right = right_to_insert(destination) if protects_jobs else MAY_INSERT
-            yield RequiredRight(id_, right, destination, is_source=False)
-            if protects_jobs and _move_brings_steps(queue, destination, value_of(id_), new_value):
+            yield RequiredRight(id_, right_to_insert(destination), destination, is_source=False)
+            if _move_brings_steps(queue, destination, value_of(id_), new_value):
                 yield RequiredRight(id_, MAY_CHANGE, destination, is_source=False)
     # Deletes, depends and links each need one right on the queue in which their task is.
     others = [(deleted, MAY_DELETE) for deleted, _ in deletes]

@@ -45,9 +45,8 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
             failed.append(claimed_failure(outcomes.DOC_CLAIM, position, doc_set, id_=""))
     if failed:
         return dependency_refusal(failed, len(names) + bool(task_id))
-    # Since version 2 of ``core.rules``, the name of the caller's access token follows the idempotency key, and locks of
-    # empty sets count toward a quota of that token.
-    token = op.token_with_share(idempotency_key) if state.rules >= 2 else ""
+    # Locks of empty sets count toward the quota of the access token, whose name follows the idempotency key.
+    token = op.token_with_share(idempotency_key)
     refused = state.docs.claim_refusal(existing, token)
     if refused is not None:
         return refused
@@ -68,8 +67,7 @@ def replay(state: State, outcome: DocsClaimed) -> DocsClaimed:
     unchanged, omit_docs = [], []
     for row in outcome.sets:
         doc_set = state.docs.set_of(row.namespace, row.key)
-        has_expired = state.rules >= 2 and row.at <= state.now_ms  # version 1 ignores expiry
-        if doc_set is not None and doc_set.row() == row and not has_expired:
+        if doc_set is not None and doc_set.row() == row and row.at > state.now_ms:
             unchanged.append(doc_set)
             omit_docs.append((row.namespace, row.key) not in with_docs)
     return _answer(unchanged, omit_docs)

@@ -49,9 +49,7 @@ def _docs_growth(state: State, parts: op.DocParts) -> int:
     inserts, changes, deletes, _, _ = parts
     growth = 0
     for insert in starmap(op.DocInsert, inserts):
-        growth += DOC_BYTES + len(insert.value)
-        if state.rules >= 3:  # as in ``Doc.size_bytes``; earlier rules leave these out
-            growth += len(insert.id) + len(insert.secondary_key)
+        growth += DOC_BYTES + len(insert.value) + len(insert.id) + len(insert.secondary_key)
     for change in starmap(op.DocChange, changes):
         doc = state.docs.find(change.namespace, change.id)
         if doc is not None and change.value is not None:

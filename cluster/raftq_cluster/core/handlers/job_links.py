@@ -30,11 +30,6 @@ from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS
 from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_fields import traits_of
 
-# Replaces ``_BAD_POSITION`` before version 3 of ``core.rules``. Its text must stay, because old logs must give the
-# same state, and a refusal is stored with its idempotency key.
-_BAD_POSITION_OF_INSERT: Final = Refused(
-    "invalid", "links begin at a task that is not inserted, or twice at one that is"
-)
 _BAD_POSITION: Final = Refused(
     "invalid",
     "the items of links must have the positions of inserts or changes, in ascending order",
@@ -44,34 +39,21 @@ _TOO_MANY: Final = Refused(
     "a changed task cannot wait for others, because too many tasks wait for it, directly or indirectly:"
     f" the limit is {renumbering.COST_MAX:,}, where each task and each id in its field 'after' counts as one",
 )
-_HIDDEN: Final = Refused(
-    "forbidden", "this needs the right read on the queues of the tasks to wait for"
-)
 
 Links: TypeAlias = Sequence[tuple[int, tuple[str, ...]]]
 
 
-def refusal(
-    state: State, modify: op.Modify, links: Links, hidden: Container[str]
-) -> Refused | None:
-    """Return a refusal if a modification's links are invalid or renumber too much.
-
-    ``hidden`` has the ids of tasks that the caller may not read. Only version 1 of the rules refuses links to them.
-    """
+def refusal(state: State, modify: op.Modify, links: Links) -> Refused | None:
+    """Return a refusal if a modification's links are invalid or renumber too much."""
     if not links:
         return None
     positions = [position for position, _ in links]
     _, _, _, _, inserts, changes, _, _ = modify
     last = max(positions)
-    if state.rules < 3:  # only inserts could have links, in any order
-        if len(set(positions)) < len(positions) or last >= len(inserts):
-            return _BAD_POSITION_OF_INSERT
-    elif positions != sorted(set(positions)) or last >= len(inserts) + len(changes):
+    if positions != sorted(set(positions)) or last >= len(inserts) + len(changes):
         return _BAD_POSITION
     if changes and renumbering.is_too_costly(state, len(inserts), changes, links):
         return _TOO_MANY
-    if state.rules < 2 and any(awaited in hidden for _, ids in links for awaited in ids):
-        return _HIDDEN
     return None
 
 

@@ -79,9 +79,9 @@ def modify(state: State, operation: op.Modify) -> Outcome:
         if not deletes and len(inserts) == 1:
             insert = inserts[0]
             queue, id_, is_new_id = insert[0], insert[1], insert[10]  # see ``op.Insert``
-            # Since version 2 of the rules, an id that begins with a queue's name is reserved for that queue. Save the
-            # call of ``can_use_id`` for ids that cannot be such: generated ones, and those without a leading "/".
-            may_be_reserved = not is_new_id and id_[:1] == "/" and state.rules >= 2
+            # An id that begins with a queue's name is reserved for that queue. Save the call of ``can_use_id`` for ids
+            # that cannot be such: generated ones, and those without a leading "/".
+            may_be_reserved = not is_new_id and id_[:1] == "/"
             is_allowed = not may_be_reserved or can_use_id(queue, id_)
             if is_allowed and id_ not in state.tasks and not state.settings.has_tasks_max:
                 inserted = state.insert(insert, claimant)
@@ -104,7 +104,7 @@ def modify(state: State, operation: op.Modify) -> Outcome:
 
 def refusal(state: State, operation: op.Modify, hidden: Container[str] = ()) -> Refused | None:
     """Return a refusal, or None. ``hidden`` has the ids of tasks that the client may not see; they count as missing."""
-    refused = id_refusal(state, operation)
+    refused = id_refusal(operation)
     if refused is not None:
         return refused
     failed = failures(state, operation, hidden)
@@ -212,12 +212,11 @@ def _new_row(state: State, insert: op.Insert) -> TaskRow:
     )
 
 
-def id_refusal(state: State, operation: op.Modify) -> Refused | None:
+def id_refusal(operation: op.Modify) -> Refused | None:
     """Return a refusal if an id appears in two parts, or if an inserted id is reserved for another queue."""
     if not _are_distinct(operation):
         return _SAME_ID_TWICE
-    inserts = operation[4] if state.rules >= 2 else ()  # version 1 of the rules reserves no ids
-    for queue, id_, *_ in inserts:
+    for queue, id_, *_ in operation[4]:
         if not can_use_id(queue, id_):
             detail = f"the id {id_} begins with the name of a queue, and can be inserted only there, not into {queue}"
             return Refused("invalid", detail)

@@ -7,7 +7,7 @@ with a *fingerprint*, which is a hash of the request. A later request with that 
   caller still holds.
 - If it has another fingerprint, it is refused.
 
-Since version 2 of the rules, each access token has its own keys. An operation then carries the *full key* "KEY TOKEN",
+Each access token has its own keys. An operation then carries the *full key* "KEY TOKEN",
 such as "order-7 shop", and the record has the token's name behind the fingerprint (see ``tables/idempotency``).
 """
 
@@ -32,8 +32,7 @@ from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: Any) -> Outcome:
     """Run an operation and store its outcome, or answer from the record if its key is already in use."""
     full_key, fingerprint = operation[1], operation[2]
-    names_token = state.rules >= 2 and " " in full_key
-    if not names_token:
+    if " " not in full_key:
         key, token_name, record = full_key, b"", state.keys.get(full_key)
     elif full_key[0] == " ":
         # The client sent no key. A claim of docs names its token anyway, because each token has a quota of locks.
@@ -54,11 +53,9 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
     is_transient = outcome is leases.NOTHING or (
         type(outcome) is Refused and outcome.code == STORE_FULL
     )
-    # Since version 2 of the rules, less is stored: no renewal that renewed nothing, and no error texts.
-    saves_room = state.rules >= 2
-    if is_transient or (saves_room and type(outcome) is Renewed and not outcome.renewed):
+    if is_transient or (type(outcome) is Renewed and not outcome.renewed):
         return outcome
-    state.keys.add(key, fingerprint + token_name, state.now_ms, outcome, shorten=saves_room)
+    state.keys.add(key, fingerprint + token_name, state.now_ms, outcome)
     return outcome
 
 
@@ -66,14 +63,11 @@ def _answer_from_record(
     state: State, key: str, record: IdempotencyRecord, fingerprint: bytes
 ) -> Outcome:
     """Return the stored outcome for a repeated request, and a refusal for any other request."""
-    stored = record.fingerprint_and_token
-    if state.rules >= 2:  # drop the token's name, because the lookup has chosen the caller's record
-        stored = stored[:FINGERPRINT_BYTES]
-    if stored != fingerprint:
+    if record.fingerprint_and_token[:FINGERPRINT_BYTES] != fingerprint:
         return Refused("idempotency_key_reused", "the key was used for another request")
-    # Since version 3, a node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This
+    # A node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This
     # client has come back and gets the tasks now, so they must not be released any more.
-    if state.rules >= 3 and record.outcome_kind == CLAIMED:
+    if record.outcome_kind == CLAIMED:
         state.keys.note_repeated(key)
     outcome = record.outcome()
     if isinstance(outcome, DocsClaimed):
@@ -90,8 +84,6 @@ def _still_held(state: State, claimed: Claimed) -> ClaimReplayed:
     tasks = [state.tasks.get(row.id) for row in claimed.tasks]
     pairs = zip(tasks, claimed.tasks, strict=True)
     unchanged = [task for task, row in pairs if task and task.version == row.version]
-    if state.rules < 2:  # also returns tasks whose lease has expired, and keeps ``modified``
-        return ClaimReplayed(tuple([task.row() for task in unchanged]))
     now_ms = state.now_ms
     rows = [task.row()._replace(modified=now_ms) for task in unchanged if task.at > now_ms]
     return ClaimReplayed(tuple(rows))

@@ -86,8 +86,6 @@ def _replace(state: State, id_: str, seq: int, records: Sequence[Record]) -> Out
 
     The file that was imported last is refused, because repeating the command would delete the work done since then.
     """
-    if state.rules < 3:  # version 3 of ``core.rules`` added this step
-        return _UNKNOWN_ACTION
     if state.import_progress is None:
         if id_ == state.imported:
             return _IMPORTED_ALREADY
@@ -99,7 +97,7 @@ def _replace(state: State, id_: str, seq: int, records: Sequence[Record]) -> Out
 def _start_import(state: State, id_: str, seq: int) -> Outcome:
     """Start a new import, unless the store has contents."""
     # Workers of a lost cluster keep sending requests. The keys of their refusals must not make the store non-empty.
-    if state.rules >= 2 and not state.tasks:
+    if not state.tasks:
         state.keys.forget_refusals()
     contents = format_counts(
         (
@@ -176,8 +174,6 @@ def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) 
 
     The file's exceptions from a pause are lost: if ``/a/*`` was paused and ``/a/b`` was not, ``/a/b`` stays paused too.
     """
-    if state.rules < 3:  # version 3 of ``core.rules`` added this step
-        return _UNKNOWN_ACTION
     if state.import_progress is None:  # a retry must not pause what an operator has resumed since
         return _end(state, id_, number, records)
     patterns = {row.pattern for row in state.settings.rows()}

@@ -136,8 +136,8 @@ def _refusal(
     state: State, operation: op.Transact, modify: op.Modify, caller: str, hidden: AbstractSet[str]
 ) -> Refused | None:
     """Return the first reason to refuse a transaction, or None: it is invalid, a check fails, or a queue is full."""
-    refused = _invalid(state, operation, modify)
-    refused = refused or job_links.refusal(state, modify, operation.links, hidden)
+    refused = _invalid(operation, modify)
+    refused = refused or job_links.refusal(state, modify, operation.links)
     if refused is not None:
         return refused
     missing = {id_ for id_, queue in operation.queues if _is_elsewhere(state, id_, queue)}
@@ -150,9 +150,9 @@ def _refusal(
     return queue_limits.tasks_max_refusal(state, modify)
 
 
-def _invalid(state: State, operation: op.Transact, modify: op.Modify) -> Refused | None:
+def _invalid(operation: op.Transact, modify: op.Modify) -> Refused | None:
     """Return a refusal if an id is repeated or reserved, or if ``resets`` names a task that is not changed."""
-    refused = modification.id_refusal(state, modify)
+    refused = modification.id_refusal(modify)
     if refused is not None:
         return refused
     if not doc_modification.are_distinct(operation.docs):

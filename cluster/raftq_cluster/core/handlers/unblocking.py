@@ -104,8 +104,6 @@ def delete_abandoned_questions(state: State) -> None:
     A *question* is a task in a queue with ``/ask=`` in its name, on which a job waits for an answer.
     """
     ids, state.links.lost_follower = state.links.lost_follower, []
-    if state.rules < 3:
-        return
     for id_ in ids:
         task = state.tasks.get(id_)
         if task is None or id_ in state.links.followers:

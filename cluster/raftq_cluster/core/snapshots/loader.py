@@ -125,8 +125,8 @@ class RecordLoader:
             raise MachineError(f"task {row.id!a} stands where it cannot")
         # A task that waits for others must be *blocked*: not ready, without a lease, and with an arrival time of at
         # least ``BLOCKED_FROM_MS``. Otherwise a claim or a renewal could lower that time, and later snapshots would be
-        # refused here. Rules before version 3 check only the time, in ``_add_to_tables``; old logs must replay alike.
-        if row.after and state.rules >= 3:
+        # refused here.
+        if row.after:
             has_lease = row.claimant and row.version
             if record[0] != snapshot.WAITING or has_lease or row.at < BLOCKED_FROM_MS:
                 raise MachineError(f"task {row.id!a} waits for others and has a time")
@@ -148,8 +148,6 @@ class RecordLoader:
         state.tasks[task.id] = task
         state.value_bytes += len(row.value) + len(row.err)
         if row.after:
-            if row.at < BLOCKED_FROM_MS:  # before version 3; see ``_create_task``
-                raise MachineError(f"task {row.id!a} waits for others and has a time")
             state.add_links(task)
         queue.size += 1
         if row.group:

@@ -5,11 +5,10 @@ evicted earlier, because a repeated request would then be done twice. So if the 
 Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limits.
 
 Each access token has its own keys. So an operation carries a *full key*: the client's key, a space, and the token's
-name. Log format 1 has only the *bare key*, without a name, and a request can be repeated across the upgrade to format
-2. So the first token that uses a key has its record under the bare key, where both formats find it:
+name. The first token that uses a key has its record under the *bare key*, without the name:
 
     full key     sent by                                  record is under    token's name in the record
-    "k"          any client, in log format 1              "k"                none
+    "k"          a client without a token                 "k"                none
     "k shop"     the first token that uses "k"            "k"                "shop"
     "k mail"     another token, while "k" is in use       "k mail"           "mail"
     "k *ops"     another token, which has all rights      "k ops"            "*ops"
@@ -117,11 +116,11 @@ class IdempotencyTable:
         if key not in self._block_of and key_with_name not in self._block_of:
             return key, token, None  # the common case: no token uses the key
         bare_record = self.get(key)
-        if not token:  # log format 1
+        if not token:
             return key, token, bare_record
         if bare_record is not None:
             # The record under the bare key is the caller's if it has the token's name. An equal fingerprint proves
-            # that too, and finds a record without a name (log format 1), or one from before the "*" came or went.
+            # that too, and finds a record from before the "*" came or went.
             stored = bare_record.fingerprint_and_token
             if stored[FINGERPRINT_BYTES:] == token or stored[:FINGERPRINT_BYTES] == fingerprint:
                 return key, token, bare_record
@@ -147,11 +146,9 @@ class IdempotencyTable:
             return store_full("key_bytes_held_max", KEY_BYTES_MAX, advice)
         return None
 
-    def add(
-        self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome, shorten: bool
-    ) -> None:
-        """Store an outcome under the key from ``find``. ``shorten`` drops its error texts; see ``pack_outcome``."""
-        kind, fields, size_bytes = pack_outcome(outcome, shorten)
+    def add(self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome) -> None:
+        """Store an outcome under the key from ``find``."""
+        kind, fields, size_bytes = pack_outcome(outcome)
         size_bytes += _RECORD_BYTES + len(key)
         record = (fingerprint_and_token, now_ms + WINDOW_MS, size_bytes, kind, fields)
         self.restore(key, _new(IdempotencyRecord, record))

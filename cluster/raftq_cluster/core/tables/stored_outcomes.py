@@ -10,7 +10,7 @@ column with equal items is stored as one item. That takes some 60 bytes for each
 
 The first column always stays a tuple, which tells the last two forms apart. The values of tasks and docs are not
 stored: a repeated modification is answered without them, and a repeated claim reads them from the tasks. Neither is
-``TaskRow.rare`` stored, nor (since version 2 of the rules) a task's error text.
+``TaskRow.rare`` stored, nor a task's error text.
 """
 
 from collections.abc import Sequence
@@ -72,11 +72,10 @@ _ONLY_DELETES: Final = (MODIFIED, ((), ()), 0)  # packed: no inserted or changed
 _KINDS: Final = {type_: (kind, shapes) for kind, (type_, shapes) in OUTCOMES.items()}
 
 
-def pack_outcome(outcome: Any, shorten: bool = True) -> tuple[int, Fields, int]:
+def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
     """Return an outcome's kind, its fields in compact form, and their estimated size in bytes.
 
-    With ``shorten``, error texts are dropped, because tracebacks would fill the table, and a refusal keeps only
-    ``FAILED_MAX`` failed parts. It is false only under version 1 of the rules (``core/rules``).
+    Error texts are dropped, because tracebacks would fill the table. A refusal keeps only ``FAILED_MAX`` failed parts.
     """
     # Shortcuts for the most common outcomes: only deletes, one insert, or a claim of one task.
     if type(outcome) is outcomes.Modified:
@@ -84,15 +83,15 @@ def pack_outcome(outcome: Any, shorten: bool = True) -> tuple[int, Fields, int]:
         if not inserted and not changed:
             return _ONLY_DELETES
         if not changed and len(inserted) == 1:
-            row = _without_error(inserted[0]) if shorten else inserted[0]
-            return MODIFIED, (_without_value(row), ()), _ROW_BYTES + len(row.err) + len(row.after)
+            row = _without_error(inserted[0])
+            return MODIFIED, (_without_value(row), ()), _ROW_BYTES + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
-        row = _without_error(outcome.tasks[0]) if shorten else outcome.tasks[0]
-        return CLAIMED, (_without_value(row),), _ROW_BYTES + len(row.err)  # it has no ``after``
+        row = _without_error(outcome.tasks[0])
+        return CLAIMED, (_without_value(row),), _ROW_BYTES  # it has no ``after``
 
     kind, shapes = _KINDS[type(outcome)]
     if kind == REFUSED:
-        return _pack_refusal(outcome, shorten)
+        return _pack_refusal(outcome)
 
     # The other outcomes consist of lists of rows. ``Settled`` has a single row, so it is itself such a list.
     row_lists = (outcome,) if type(outcome) is outcomes.Settled else outcome
@@ -104,16 +103,16 @@ def pack_outcome(outcome: Any, shorten: bool = True) -> tuple[int, Fields, int]:
             continue
         trimmed = rows
         if shape is _TASKS:
-            trimmed = [(_without_error(row) if shorten else row)[: outcomes.RARE] for row in rows]
+            trimmed = [_without_error(row)[: outcomes.RARE] for row in rows]
         packed, more_bytes = _pack(shape, trimmed)
         fields.append(packed)
         size_bytes += more_bytes
     return kind, tuple(fields), size_bytes
 
 
-def _pack_refusal(refused: outcomes.Refused, shorten: bool) -> tuple[int, Fields, int]:
+def _pack_refusal(refused: outcomes.Refused) -> tuple[int, Fields, int]:
     code, detail, failed, limit_name, limit = refused
-    parts = tuple([tuple(part) for part in (failed[:FAILED_MAX] if shorten else failed)])
+    parts = tuple([tuple(part) for part in failed[:FAILED_MAX]])
     return REFUSED, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
 
 

@@ -61,7 +61,7 @@ _CLUSTER: Final[Json] = {
     "leader": "n1",
     "index": 42,
     "banned": [],
-    "log_format": 3,
+    "log_format": 1,
     "warnings": [],
     "notes": [],
     "members": [

@@ -40,7 +40,6 @@ _FORWARDED_CHANGE_S: Final = CHANGE_S / 2
 # How long this node waits to apply a new log format that the leader has confirmed.
 _APPLY_FORMAT_S: Final = CHANGE_S / 2
 _POLL_S: Final = 0.05
-BANS_FROM_FORMAT: Final = 2  # the first log format that supports bans
 _RPC_NAME: Final = "change members"
 _BY_NAME: Final[dict[str, Callable[[str], Change]]] = {
     "promote": Promote,
@@ -241,9 +240,6 @@ class MembershipChanges:
     async def _change_members(self, request: ChangeRequest, deadline_s: float) -> None:
         """Append a change and wait for its commit. Retry until ``deadline_s`` while the change is not possible yet."""
         change = _change_of(request)
-        if isinstance(change, Ban) and self._engine.log_format < BANS_FROM_FORMAT:
-            detail = "older versions of raftq ignore bans: run 'raftq cluster upgrade' first"
-            raise RpcError("change_refused", detail)
         while True:
             # Check at each attempt, because the log format can be raised while this change waits.
             if request.what == "add" and request.reads < self._engine.log_format:

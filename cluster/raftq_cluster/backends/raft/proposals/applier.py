@@ -32,7 +32,6 @@ _log: Final = logging.getLogger(__name__)
 # The number of recent entries whose applied hash is kept for ``hash_check``. This covers more than a second at full
 # speed, and members send their hashes ten times a second.
 CHAINS_KEPT: Final = 4_096
-_GRACE_FROM_RULES: Final = 3  # the first rules under which leases are extended after an outage
 
 
 PopProposal: TypeAlias = Callable[[Origin, bytes], Proposal | None]
@@ -155,8 +154,7 @@ class Applier:
         Unlike all other entries, a no-op is not hashed. That must stay so, or nodes of two versions would disagree.
         """
         del index, command
-        if self.machine.rules >= _GRACE_FROM_RULES:
-            self.machine.grace.interrupt()  # the next entry of operations starts a grace period
+        self.machine.grace.interrupt()  # the next entry of operations starts a grace period
 
     def _apply_config(self, index: int, command: bytes) -> None:
         self.members = log_entries.decode_members(command[1:])

@@ -30,8 +30,6 @@ from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core.operations import CLAIM, Claim
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
-SHARING_FROM_FORMAT: Final = 3  # the first log format whose nodes all understand ``ClaimWaits``
-
 _log: Final = logging.getLogger(__name__)
 
 
@@ -110,8 +108,7 @@ class ClaimSharing:
             self._term, self._all_claims, self._is_announced = term, WaitingClaims(), False
         if self._is_announced:
             return
-        leader = self._consensus.leader
-        if leader and self._supports_sharing(leader):
+        if self._consensus.leader:
             self._is_announced = True
             for number, claim in self._local_claims.items():
                 self._announce(number, claim)
@@ -120,10 +117,6 @@ class ClaimSharing:
         """Make the next ``update_leadership`` announce all claims again. A leader's own claims need no messages."""
         if not self._consensus.is_leader:
             self._is_announced = False
-
-    def _supports_sharing(self, leader: str) -> bool:
-        log_format = self._applier.machine.rules  # each format has the rules of the same number
-        return leader == self._consensus.me or log_format >= SHARING_FROM_FORMAT
 
     def _announce(self, number: int, claim: Claim | None) -> None:
         """Tell the leader that a claim is waiting, or with None that it has stopped waiting."""
