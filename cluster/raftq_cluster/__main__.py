@@ -18,7 +18,7 @@ def main() -> None:
     for name in _MULTIPROCESS_VARIABLES:
         os.environ.pop(name, None)
     try:
-        from raftq_cluster.daemon import raftqd  # noqa: PLC0415 - takes half a second
+        from raftq_cluster.process.cli import raftqd  # noqa: PLC0415 - takes half a second
 
         raftqd()
     except KeyboardInterrupt:

@@ -20,6 +20,7 @@ from raftq_cluster.auth.cluster_secret import ClusterSecret
 from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.backends.api import Backend
 from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.backends.memory_trimmer import MemoryTrimmer
 from raftq_cluster.backends.raft.backend import RaftBackend
 from raftq_cluster.backends.raft.membership.plans import (
     InitialCluster,
@@ -31,7 +32,6 @@ from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.raft.transport.tls import PeerTls
-from raftq_cluster.certificate_expiry import CertificateExpiry
 from raftq_cluster.config import StartError, describe_listen_error
 from raftq_cluster.config.settings import (
     Address,
@@ -40,8 +40,8 @@ from raftq_cluster.config.settings import (
     join_addresses,
     without_password,
 )
-from raftq_cluster.listener import check_can_listen
-from raftq_cluster.memory_trimmer import MemoryTrimmer
+from raftq_cluster.net.listener import check_can_listen
+from raftq_cluster.observability.certificate_expiry import CertificateExpiry
 from raftq_cluster.observability.disk_wait import DiskWait
 from raftq_cluster.observability.loop_delay import LoopDelay
 from raftq_cluster.observability.metrics import Metrics
@@ -49,10 +49,10 @@ from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.servers.server import Server
 from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.servers.tls import ServerTls, TlsFiles
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.authorization import AuthorizedService
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 from raftq_cluster.version import VERSION
 
 if TYPE_CHECKING:
@@ -296,7 +296,7 @@ class Node:
         if not self._settings.authorize:
             return AuthorizedService
         from raftq_cluster.auth.policy_agent import PREFIX, PolicyAgent  # noqa: PLC0415 - rarely needed
-        from raftq_cluster.service.policy_authorization import PolicyService  # noqa: PLC0415
+        from raftq_cluster.service.access.opa import PolicyService  # noqa: PLC0415
 
         agent = PolicyAgent(self._settings.authorize.removeprefix(PREFIX))
         stack.push_async_callback(agent.close)
@@ -317,7 +317,7 @@ class Node:
             why = f"--backend {settings.backend} keeps all queues in one place"
             raise StartError(f"--shards: {why}")
         from raftq_cluster.shards.router import Router  # noqa: PLC0415 - rarely needed
-        from raftq_cluster.shards.serving import ShardServer  # noqa: PLC0415
+        from raftq_cluster.shards.server import ShardServer  # noqa: PLC0415
         from raftq_cluster.shards.shard_file import ShardFile  # noqa: PLC0415
         from raftq_cluster.shards.sharded_service import ShardedService  # noqa: PLC0415
 

@@ -17,7 +17,7 @@ from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Claimed
-from raftq_cluster.node_process import settle_memory
+from raftq_cluster.process.main import settle_memory
 
 QUEUE = "/bench"
 VALUE_BYTES = 64

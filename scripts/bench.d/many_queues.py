@@ -25,7 +25,7 @@ from typing import Any, Self
 from raftq_cluster.backends.raft.snapshots import compaction
 from raftq_cluster.config.settings import KIB, Address, Settings
 from raftq_cluster.node import Facts, Node
-from raftq_cluster.node_process import settle_memory
+from raftq_cluster.process.main import settle_memory
 
 BATCH = 1_000  # what a node takes in one request
 SETTLE_S = 0.3

@@ -91,7 +91,7 @@ def main() -> None:
         time.time = lambda: time_ns() / 1e9
     if path := os.environ.get(HANGS):
         hang_while(Path(path))
-    from raftq_cluster import daemon
+    from raftq_cluster.process import cli
 
     plant: object = nullcontext()
     if bug := os.environ.get(PLANT):
@@ -99,7 +99,7 @@ def main() -> None:
 
         plant = planted(bug)
     with plant:  # type: ignore[attr-defined]
-        daemon.raftqd()
+        cli.raftqd()
 
 
 if __name__ == "__main__":

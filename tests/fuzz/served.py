@@ -27,9 +27,9 @@ from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
 from raftq_cluster.servers.text.connection import AckedEnds, Connection
 from raftq_cluster.servers.text.limits import Timeouts
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 from tests.support.http_node import START_MS
 from tests.support.text_transport import FakeTransport
 

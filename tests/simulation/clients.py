@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.outcomes import Claimed, TaskRow
-from raftq_cluster.service import numbered_tasks
+from raftq_cluster.service.protocol import numbered_tasks
 from tests.clients.client import Client, DocumentClient
 from tests.clients.kinds import LIMITED, QUEUES, Poller, Producer, Reader, Worker
 from tests.clients.small import RegisterClient, Shared, SmallQueueClient, Step

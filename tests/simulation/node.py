@@ -15,8 +15,8 @@ from raftq_cluster.backends.raft.node_environment import NodeEnvironment
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.config import StartError
 from raftq_cluster.core.rules import NEWEST
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.ids import id_source
+from raftq_cluster.service.service import Service
 from tests.simulation.clock import ProcessClock
 from tests.simulation.disk import SimDisk, SimRunner, in_thread
 from tests.simulation.network import SimNetwork

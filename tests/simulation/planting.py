@@ -43,9 +43,9 @@ from raftq_cluster.core.tables.job_links import JobLinks
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
 from raftq_cluster.core.tables.queue import Queue
 from raftq_cluster.core.tables.timers import Timers
-from raftq_cluster.service import facade
-from raftq_cluster.service.authorized_waits import AuthorizedWaits
-from raftq_cluster.service.shares import SharedLimit
+from raftq_cluster.service import service
+from raftq_cluster.service.access.authorization import AuthorizedWaits
+from raftq_cluster.service.quotas import SharedLimit
 from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scripts, situations
 from tests.simulation.options import Options
@@ -312,7 +312,7 @@ def let_tasks_end_workers_again_and_again(patch: Any) -> None:
 
 
 def refuse_all_work_when_full(patch: Any) -> None:
-    patch(facade, "is_new_work", lambda operation: True)
+    patch(service, "is_new_work", lambda operation: True)
 
 
 def leave_what_is_due(patch: Any) -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import Queues, Tasks
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.service import Service
 from tests.clients.client import Client
 from tests.judges import tasks
 from tests.judges.breaches import breaches

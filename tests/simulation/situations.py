@@ -19,9 +19,8 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import CLAIM, Claim
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.rights import INSERT
-from raftq_cluster.service import requests
-from raftq_cluster.service.authorization import AuthorizedService
-from raftq_cluster.service.authorized_waits import AuthorizedWaits
+from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
+from raftq_cluster.service.protocol import requests
 from tests.clients.kinds import LIMITED
 from tests.clients.speaking import Told
 from tests.judges.history import DONE

@@ -19,8 +19,8 @@ from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.servers.server import Server
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.service import Service
 from tests.support.stores import (
     ELSEWHERE,
     MEMORY,

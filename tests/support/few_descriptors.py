@@ -16,8 +16,8 @@ from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.service import Service
 
 
 async def serve(spare: int) -> None:

@@ -21,9 +21,9 @@ from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.server import HttpServer
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 from tests.support.stores import asked_service, opened_store
 
 START_MS: Final = 1_800_000_000_000

@@ -24,11 +24,11 @@ from raftq_cluster.backends.raft.transport.api import PeerRequestError
 from raftq_cluster.core.operations import Insert, Operation
 from raftq_cluster.core.outcomes import Claimed, TaskRow
 from raftq_cluster.core.queries import Tasks
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, call
 from raftq_cluster.shards.router import Router
-from raftq_cluster.shards.serving import ShardServer
+from raftq_cluster.shards.server import ShardServer
 from raftq_cluster.shards.shard_file import ShardFile
 from raftq_cluster.shards.sharded_service import ShardedService
 from tests.support.task_table import claim, modify

@@ -15,9 +15,9 @@ from typing import Any, Final
 from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 from tests.support import http_node, text_node
 from tests.support.http_node import Answer, ManualClock
 from tests.support.stores import opened_store

@@ -18,7 +18,7 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.core.operations import Operation
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.service import Service
 from tests.support.postgres_server import fresh_schema, shared_server
 from tests.support.raft_cluster import RaftCluster
 from tests.support.raft_node import NS_PER_MS, Hands, RaftNode

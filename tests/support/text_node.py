@@ -22,9 +22,9 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.servers.text.connection import AckedEnds
 from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 from tests.support.http_node import ManualClock
 from tests.support.stores import asked_service, opened_store
 

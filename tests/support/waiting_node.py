@@ -7,8 +7,8 @@ from typing import Any, Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome
 from raftq_cluster.core.queries import Tasks
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 from tests.support.held_backend import HeldBackend
 from tests.support.task_table import claim, modify
 

@@ -79,7 +79,7 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
     queues = client.queues(limit=_QUEUES_MAX)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
     # Such a node also lists only the workers of queues that the token's previous read was allowed to see
-    # (``service/policy_authorization.py``). So no other request may come between this one and served_queues.
+    # (``service/access/opa.py``). So no other request may come between this one and served_queues.
     named = client.queues(prefix=[wanted, f"/{wanted.lstrip('/')}"], exact=[wanted])
     names = {queue.name for queue in (*queues, *named)} | served_queues(client)
     return names | {queue_of_function(name) for name in names}

@@ -22,8 +22,8 @@ from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.service import queue_gc
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal, refusal_of_document
+from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, Result
 from raftq_cluster.service.verbs import call as call_verb
 

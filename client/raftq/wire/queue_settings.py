@@ -28,7 +28,7 @@ from raftq.wire.durations import Duration, duration_ms
 # The lookahead is needed because Python's $ also matches before a final newline, unlike that of JSON Schema.
 RATE_PATTERN = r"^[1-9][0-9]{0,5}/[smh](?!\n)$"
 INVALID_RATE_MESSAGE = "a rate is a number from 1 to 999999, and /s, /m or /h: 100/s"
-# The decoder does not check the pattern. The node does in ``service/requests.py``, to answer with the message above.
+# The decoder does not check the pattern. The node does in ``service/protocol/requests.py``, to answer with the message above.
 _Rate = Annotated[str, Meta(max_length=16, extra_json_schema={"pattern": RATE_PATTERN})] | UnsetType
 _Count = Annotated[int, Meta(ge=1, le=1_000_000_000)] | UnsetType
 _Lease = LeaseMs | UnsetType

@@ -1,7 +1,7 @@
 """``raftqd force-new-cluster``: make a new cluster from a surviving node of a cluster that has lost its majority.
 
 The command refuses if another member still runs. Otherwise it explains what may be lost, and asks for confirmation.
-``membership.survivor`` writes the new directory.
+``membership.forced_recovery`` writes the new directory.
 """
 
 import socket
@@ -13,7 +13,7 @@ from typing import Final
 import click
 
 from raftq_cluster.backends.raft.log_entries import Members
-from raftq_cluster.backends.raft.membership.survivor import (
+from raftq_cluster.backends.raft.membership.forced_recovery import (
     Survivor,
     read_survivor,
     write_new_cluster,

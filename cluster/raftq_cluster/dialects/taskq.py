@@ -22,10 +22,10 @@ from raftq_cluster.servers.http.authentication import authenticate
 from raftq_cluster.servers.http.context import Context, Handler
 from raftq_cluster.servers.http.requests import path_segments
 from raftq_cluster.servers.http.responses import CHALLENGE
-from raftq_cluster.service import numbered_tasks
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.protocol import numbered_tasks
+from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.responses import checked
 
 PREFIX: Final = "/apps/taskq"
 SERIAL_MAX: Final = 2**64 - 1  # TaskQ's id of a task is an integer, which raftq calls its *serial*

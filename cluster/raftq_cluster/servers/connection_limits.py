@@ -13,9 +13,9 @@ from collections.abc import Hashable
 from typing import Final, Generic, Protocol, TypeVar
 
 from raftq_cluster.core.outcomes import NotDone, Refused
-from raftq_cluster.newcomers import Newcomers
-from raftq_cluster.service.facade import STOPPING
-from raftq_cluster.service.shares import NO_TOKEN, SharedLimit
+from raftq_cluster.net.pending_connections import Newcomers
+from raftq_cluster.service.quotas import NO_TOKEN, SharedLimit
+from raftq_cluster.service.service import STOPPING
 
 UNAUTHENTICATED_MAX: Final = 256
 # How many refused connections can stay open to receive an error. Further ones are closed without an error.

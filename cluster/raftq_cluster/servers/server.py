@@ -6,10 +6,10 @@ from contextlib import suppress
 from ssl import SSLContext
 from typing import Any, Final
 
-from raftq_cluster.listener import Listener, address_of, listen
+from raftq_cluster.net.listener import Listener, address_of, listen
+from raftq_cluster.net.tls_listener import TlsOptions
 from raftq_cluster.servers.connection_limits import ConnectionLimits
-from raftq_cluster.service.facade import Service
-from raftq_cluster.tls_listener import TlsOptions
+from raftq_cluster.service.service import Service
 
 ABORT_WAIT_S: Final = 0.1  # how long to wait for aborted connections to finish closing
 

@@ -1,7 +1,7 @@
 """The interface through which servers use the service.
 
-:class:`~raftq_cluster.service.facade.Service` implements it with all rights,
-:class:`~raftq_cluster.service.authorization.AuthorizedService` with those of one token. So a server cannot forget to
+:class:`~raftq_cluster.service.service.Service` implements it with all rights,
+:class:`~raftq_cluster.service.access.authorization.AuthorizedService` with those of one token. So a server cannot forget to
 check rights.
 
 Two actions come in two forms. ``submit`` and ``claim`` pass their outcomes to a callback, the *sink*, which may be
@@ -63,7 +63,7 @@ class ServiceApi(Protocol):
         ...
 
     owner: str
-    """The name of the client's token, under which ``service.shares`` counts the client's use of the node."""
+    """The name of the client's token, under which ``service.quotas`` counts the client's use of the node."""
 
     def new_id(self) -> str:
         """Return a new task id."""

@@ -35,17 +35,17 @@ from raftq_cluster.backends.api import (
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import DocRow, Outcome, TaskRow
-from raftq_cluster.service import requests, responses
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.diagnostics.failure_causes import explain
+from raftq_cluster.service.diagnostics.problems import needs_of
+from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
 from raftq_cluster.service.events.view import EventView, parse_cursor
-from raftq_cluster.service.failure_causes import explain
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.long_replies import convert_rows
 from raftq_cluster.service.names import check_id, check_namespace
-from raftq_cluster.service.needs_attention import needs_of
+from raftq_cluster.service.protocol import requests, responses
+from raftq_cluster.service.protocol.long_replies import convert_rows
+from raftq_cluster.service.protocol.requests import none_if_unset
 from raftq_cluster.service.refusals import Refusal, over_limit
-from raftq_cluster.service.values import none_if_unset
-from raftq_cluster.service.waiting_reasons import reason_of
 
 Result: TypeAlias = tuple[int, wire.Reply]
 

@@ -22,7 +22,7 @@ No task must stay ready while a waiter for its queue is idle. Three rules close 
 
 Two kinds of waiters never claim. One with the limit 0 only tells ``workers`` that a busy worker is still there. One
 that *only watches* ends with the outcome ``WOKEN`` when it is woken, and its caller decides whether to claim (see
-``shards/waiting``).
+``shards/waiting_claims``).
 """
 
 import asyncio
@@ -35,7 +35,7 @@ from raftq_cluster.backends.api import Backend, Ready, Sink, WorkerStatus
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, ClaimReplayed, NotDone, Outcome
-from raftq_cluster.service.shares import NO_TOKEN, SharedLimit
+from raftq_cluster.service.quotas import NO_TOKEN, SharedLimit
 from raftq_cluster.service.workers import Wait, Workers
 
 # Delay before a retry while there is no leader: short compared with an election, yet long enough to cause no load.

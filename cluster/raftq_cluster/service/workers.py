@@ -9,15 +9,18 @@ make no claims, so only the tasks that they hold show that they are alive.
 
 Nodes exchange their lists of workers. Each node also repeats the ended workers of the other nodes, because a node
 loses its own list when it restarts.
+
+A client's name gives its host, process id and release: "vm-1.4711.0123abcd" or, with a release,
+"vm-1.4711.0123abcd+2.4.1". The ``raftq`` command calls itself "ada@vm-1".
 """
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
-from raftq_cluster.service.client_names import is_process
 
 WORKERS_MAX: Final = 1_000  # with more workers, the least recently active one is forgotten
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
@@ -26,6 +29,10 @@ EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of w
 CLAIMS_MAX: Final = 8  # claims remembered for each worker; a Celery worker has several at once
 # Total number of queue names in the list of workers, limited because it is sent to the other nodes every second.
 NAMES_MAX: Final = 5_000
+_parse_name: Final = re.compile(
+    r".*@(?P<host_of_user>.+)"  # USER@HOST
+    r"|(?P<host>.+)\.(?P<process>\d+)\.[0-9a-f]{8}(?:\+(?P<release>.+))?"  # HOST.PID.RANDOM+RELEASE
+).fullmatch
 
 
 class Wait:
@@ -132,3 +139,30 @@ class Workers:
                     queues=queues,
                     ended_at=worker.ended_ms,
                 )
+
+
+def is_process(name: str) -> bool:
+    """Return whether a name identifies a single process, so that no later worker can have the same name."""
+    match = _parse_name(name)
+    return match is not None and match["process"] is not None
+
+
+def host_of(name: str) -> str:
+    """Return the host of a client; "" if its name contains none."""
+    match = _parse_name(name)
+    return (match["host_of_user"] or match["host"]) if match else ""
+
+
+def place_of(worker: str) -> str:
+    """Return a description such as "process 4711 on vm-1", or the name itself if it has another form."""
+    match = _parse_name(worker)
+    if match is None or not match["process"]:
+        return worker
+    release = f", release {match['release']}" if match["release"] else ""
+    return f"process {match['process']} on {match['host']}{release}"
+
+
+def release_of(name: str) -> str:
+    """Return the release of the program that a worker runs; "" if its name contains none."""
+    match = _parse_name(name)
+    return (match["release"] or "") if match else ""

@@ -15,7 +15,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import MISSING, Claimed, Done, NotDone, Outcome, Refused, Renewed
 from raftq_cluster.service.waiters import found_nothing
 from raftq_cluster.shards.merging import in_order_of
-from raftq_cluster.shards.parts import parts_of, with_field
+from raftq_cluster.shards.routing_keys import parts_of, with_field
 from raftq_cluster.shards.shard_file import ShardFile
 
 IndexedOutcome: TypeAlias = tuple[int, Outcome]  # with the log index of the shard that has answered

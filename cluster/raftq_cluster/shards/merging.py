@@ -2,7 +2,7 @@
 
 ``merge_replies`` is for the replies to a verb, such as "queues". ``merge_rows`` is for the rows of a query, which the
 dialects use. Most queues are in one shard, so their lists are only joined and sorted. But while a queue moves (see
-``moving``), two shards answer for it: first its new shard, then its old one.
+``prefix_moves``), two shards answer for it: first its new shard, then its old one.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -3,7 +3,7 @@
 The router reaches this node's shard through its ``Service``, and each other shard through a ``Link``. It keeps one link
 for each shard in the shards file.
 
-Usually ``homes`` knows the home at once, and ``submit`` only passes the operation on. That is the *fast path*. Any
+Usually ``placement`` knows the home at once, and ``submit`` only passes the operation on. That is the *fast path*. Any
 other operation takes the *slow path*, ``_execute``, in an asyncio task of its own. There the router can ask other shards
 where a task is, and can give one operation to several shards (see ``fan_out``).
 """
@@ -21,19 +21,19 @@ from raftq_cluster.backends.raft.proposals.proposals import JoiningSink
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.shards import fan_out, moving
+from raftq_cluster.service.service import Service
+from raftq_cluster.shards import fan_out, prefix_moves
 from raftq_cluster.shards.fan_out import IndexedOutcome
-from raftq_cluster.shards.homes import common_home, find_home, known_homes
 from raftq_cluster.shards.link import Connect, Link
-from raftq_cluster.shards.locating import Locator
-from raftq_cluster.shards.parts import parts_of, pattern_of
+from raftq_cluster.shards.placement import common_home, find_home, known_homes
+from raftq_cluster.shards.routing_keys import parts_of, pattern_of
 from raftq_cluster.shards.shard_file import ShardFile
+from raftq_cluster.shards.task_locator import Locator
 from raftq_cluster.shards.wire import refusal_as_outcome
 
 # The outcome of an insert that reaches the old shard of a moving queue after an earlier attempt was *closed* there, that
-# is, barred from that shard (see ``moving``). The outcome is unknown, because the new shard may have executed the insert.
+# is, barred from that shard (see ``prefix_moves``). The outcome is unknown, because the new shard may have executed the insert.
 MOVED: Final = NotDone(UNKNOWN, "this queue moves to another shard: ask again")
 
 _log = structlog.get_logger(__name__)
@@ -54,7 +54,7 @@ class Router:
         self._connect = connect
         self.links: dict[str, Link] = {}
         self.locator = Locator(own, file, self.shard)
-        self._upkeep = moving.Upkeep(own, file, self.links)
+        self._upkeep = prefix_moves.Upkeep(own, file, self.links)
         self._tasks: set[asyncio.Task[None]] = set()
         file.on_change = self._apply_file
         self._apply_file()
@@ -104,7 +104,7 @@ class Router:
         def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
             self.locator.remember(home, outcomes)
             if Refused in map(type, outcomes):
-                outcomes = [MOVED if moving.is_closed(item) else item for item in outcomes]
+                outcomes = [MOVED if prefix_moves.is_closed(item) else item for item in outcomes]
             sink(index, outcomes)
 
         return on_outcomes
@@ -197,7 +197,7 @@ class Router:
         return {id_: homes.get(id_, self.file.own) for id_ in ids if id_ not in undecided}
 
     async def _close_in_old_shards(self, home: str, operation: Any) -> IndexedOutcome | None:
-        """*Close* the inserts into moving queues: make sure that their old shards never execute them (see ``moving``).
+        """*Close* the inserts into moving queues: make sure that their old shards never execute them (see ``prefix_moves``).
 
         Return None if ``home`` may now execute the operation. Otherwise return the answer for the client: what an old
         shard has stored for an earlier attempt, or its refusal or failure.
@@ -205,9 +205,9 @@ class Router:
         queues = [part.name for part in parts_of(operation) if part.insert_position is not None]
         for old in {self.file.old_owner(queue) for queue in queues} - {home}:
             # This bypasses ``sink_for``, which would turn the expected refusal into ``MOVED``.
-            closing = moving.closing_copy(operation)
+            closing = prefix_moves.closing_copy(operation)
             index, (outcome,) = await submitted(self.shard(old).submit, [closing])
-            if (answer := moving.answer_from_old_shard(outcome)) is not None:
+            if (answer := prefix_moves.answer_from_old_shard(outcome)) is not None:
                 return index, answer
         return None
 

@@ -15,15 +15,15 @@ from raftq_cluster.backends.api import Answer, Question, Sink, Status
 from raftq_cluster.core import queries
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Claimed, Outcome
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.shares import NO_TOKEN
-from raftq_cluster.shards.gathering import answers_of, has_all
-from raftq_cluster.shards.homes import known_homes
+from raftq_cluster.service.quotas import NO_TOKEN
+from raftq_cluster.service.service import Service
 from raftq_cluster.shards.merging import merge_rows
+from raftq_cluster.shards.placement import known_homes
 from raftq_cluster.shards.router import Router
-from raftq_cluster.shards.serving import ShardServer
+from raftq_cluster.shards.scatter_gather import answers_of, has_all
+from raftq_cluster.shards.server import ShardServer
 from raftq_cluster.shards.verb_router import VerbRouter
-from raftq_cluster.shards.waiting import WaitInShards
+from raftq_cluster.shards.waiting_claims import WaitInShards
 
 
 class ShardedService(Service):
@@ -86,7 +86,7 @@ class ShardedService(Service):
         homes: Collection[str]
         ids: Sequence[str] = ()
         if isinstance(query, queries.Tasks):
-            # A queue has two shards while it is moved from one to the other (see ``moving``).
+            # A queue has two shards while it is moved from one to the other (see ``prefix_moves``).
             homes = file.owners(query.queue) if query.queue else file.shards
             ids = query.ids
         elif isinstance(query, queries.Docs):  # docs are in one shard: in a move, the old one

@@ -2,7 +2,7 @@
 
 Each of these shards, the request's *homes*, runs the whole verb itself, because only it knows its events and workers.
 It applies the rights of the client's token. A queue that is *moving* has two homes: ``ShardFile.owners`` gives its new
-shard and then its old one (see ``moving``).
+shard and then its old one (see ``prefix_moves``).
 
 To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._homes`` unless
 all shards are to be asked. Then list it in ``_SINGLE_ITEM_VERBS``, or give it a rule in ``merging.merge_replies``.
@@ -15,14 +15,14 @@ from raftq.wire.events import HistoryReply
 from raftq.wire.formats import Format
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import FIRST_PAGE
+from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.authorization import AuthorizedService
 from raftq_cluster.service.verbs import OperationVerb, Result, Verb, call
-from raftq_cluster.shards.gathering import answers_of, has_all
-from raftq_cluster.shards.homes import find_home
 from raftq_cluster.shards.merging import merge_replies
+from raftq_cluster.shards.placement import find_home
 from raftq_cluster.shards.router import Router
-from raftq_cluster.shards.serving import ShardServer
+from raftq_cluster.shards.scatter_gather import answers_of, has_all
+from raftq_cluster.shards.server import ShardServer
 from raftq_cluster.shards.wire import FORWARDED_VERBS
 
 # The verbs about a single task or failure. Their replies are not merged: the shard that has the item answers alone.

@@ -34,7 +34,7 @@ ASK: Final = "ask"
 # worker as ended. A request that was still running is answered with an empty claim, which for a read means "cancelled".
 CANCEL: Final = "end"
 # Wake the next waiter. The server wakes only one waiting claim for each ready task, so the link sends this if its claim
-# was woken but will not take the task (see ``waiting``). Body: a segment with that claim. There is no response.
+# was woken but will not take the task (see ``waiting_claims``). Body: a segment with that claim. There is no response.
 WAKE: Final = "wake"
 # Report the ``ShardStatus``. Body: None. The link sends this periodically, so it is also a heartbeat.
 STATUS: Final = "status"

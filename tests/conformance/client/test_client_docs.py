@@ -15,8 +15,8 @@ import pytest
 import raftq
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.service import Service
 
 ROOT: Final = Path(__file__).resolve().parents[3]
 DOCUMENTS: Final = (

@@ -9,8 +9,8 @@ from tests.support.http_node import Peer, serving
 
 from raftq_cluster.core.outcomes import Claimed, NotDone
 from raftq_cluster.dialects.entroq import handlers, protojson, retries
-from raftq_cluster.service.facade import STOPPING
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import STOPPING
 
 pytestmark = pytest.mark.asyncio
 

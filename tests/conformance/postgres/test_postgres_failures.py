@@ -15,7 +15,7 @@ from tests.support.postgres_server import PostgresServer, shared_server
 from tests.support.task_table import claim, modify
 
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.backends.postgres import backend, neighbours, snapshots
+from raftq_cluster.backends.postgres import backend, notifications, snapshots
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
@@ -148,9 +148,9 @@ async def test_a_node_stops_although_the_driver_takes_its_cancellation_for_a_bro
                 await asyncio.Event().wait()
         raise asyncpg.InterfaceError("the connection is closed")
 
-    monkeypatch.setattr(neighbours, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(notifications, "HEARTBEAT_S", 0.01)
     async with node_over(database) as subject:
-        monkeypatch.setattr(neighbours, "fetch", fetch)
+        monkeypatch.setattr(notifications, "fetch", fetch)
         await asked.wait()
         await asyncio.wait_for(subject.backend.stop(), ANSWER_S)
 

@@ -20,11 +20,12 @@ from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
-from raftq_cluster.service import numbered_tasks, policy_authorization
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.policy_authorization import PolicyService
+from raftq_cluster.service.access import opa
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.access.opa import PolicyService
+from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio
@@ -210,7 +211,7 @@ async def test_operations_are_done_in_the_order_of_their_coming(tmp_path: Path) 
 async def test_a_claim_that_waits_must_be_allowed_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(policy_authorization, "WAIT_MS", 1)
+    monkeypatch.setattr(opa, "WAIT_MS", 1)
     asked = []
 
     class Changed(PolicyAgent):

@@ -28,9 +28,8 @@ from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
 from raftq_cluster.servers.http.routes import PAGE_ROUTES, VERB_ROUTES
 from raftq_cluster.servers.text.batch import HANDLERS
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE
-from raftq_cluster.service.authorization import AuthorizedService
-from raftq_cluster.service.authorized_waits import AuthorizedWaits
-from raftq_cluster.service.policy_authorization import PolicyService
+from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
+from raftq_cluster.service.access.opa import PolicyService
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, call
 

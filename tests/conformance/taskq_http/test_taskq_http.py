@@ -11,7 +11,7 @@ import pytest
 from tests.support.http_node import ANSWER_S, Answer, Node, Peer, serving
 
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.authentication import Authenticator
+from raftq_cluster.service.access.authentication import Authenticator
 
 TEXT = "text/plain; charset=utf-8"
 LEASE_MS = 60_000  # a queue's own, if no setting says otherwise

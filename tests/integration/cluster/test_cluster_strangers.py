@@ -14,9 +14,9 @@ from tests.support.cluster_process import ClusterProcess, until
 
 import raftq
 from raftq_cluster.auth.cluster_secret import ClusterSecret
+from raftq_cluster.backends.raft.transport.authentication import Seals
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
 from raftq_cluster.backends.raft.transport.handshake import ASK, PEER, Hello, pack
-from raftq_cluster.backends.raft.transport.proof import Seals
 
 pytestmark = [pytest.mark.slow]
 

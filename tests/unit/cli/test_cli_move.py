@@ -6,7 +6,7 @@ from tests.support.raftq_command import Opened, Ran, invoke
 from raftq import App, Insert
 from raftq.cli.invocation import Invocation
 from raftq.testing import ManualClock, MemoryQueue
-from raftq_cluster.service import facade
+from raftq_cluster.service import service
 from raftq_cluster.service.limits import Limits
 
 
@@ -49,7 +49,7 @@ def test_a_task_that_waits_for_its_next_try_is_not_taken_for_a_failed_one(queue)
 def test_a_queue_is_emptied_although_the_nodes_take_only_few_changes_at_once(
     start, verb, monkeypatch
 ):
-    monkeypatch.setattr(facade, "Limits", lambda: Limits(operations_max=3))
+    monkeypatch.setattr(service, "Limits", lambda: Limits(operations_max=3))
     queue = MemoryQueue(clock=ManualClock())
     with queue.client() as client:
         for number in range(10):

@@ -10,7 +10,7 @@ import click
 import pytest
 
 from raftq.cli.main import root
-from raftq_cluster.daemon import raftqd
+from raftq_cluster.process.cli import raftqd
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]

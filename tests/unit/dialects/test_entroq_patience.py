@@ -14,10 +14,10 @@ from raftq_cluster.core.outcomes import NotDone, Outcome, Refused
 from raftq_cluster.dialects.entroq import retries
 from raftq_cluster.dialects.entroq.handlers import METHODS, Call
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
-from raftq_cluster.service.facade import STOPPING, Service
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas import Holding, Shares
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.shares import Holding, Shares
+from raftq_cluster.service.service import STOPPING, Service
 
 pytestmark = pytest.mark.asyncio
 UNKNOWN = NotDone("outcome_unknown", "nobody knows")

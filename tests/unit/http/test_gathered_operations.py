@@ -8,8 +8,8 @@ from tests.support.held_backend import HeldBackend
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Modified
-from raftq_cluster.servers.http.gathered_operations import BATCH_OPERATIONS_MAX, GatheredOperations
-from raftq_cluster.service.facade import Service
+from raftq_cluster.servers.http.batching import BATCH_OPERATIONS_MAX, GatheredOperations
+from raftq_cluster.service.service import Service
 
 
 class CountingService(Service):

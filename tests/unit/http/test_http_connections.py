@@ -15,7 +15,7 @@ from raftq_cluster.servers.connection_limits import REFUSED_MAX
 from raftq_cluster.servers.http.connection import Connection
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.server import HttpServer
-from raftq_cluster.service.authentication import Authenticator
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 
 SLOW_HEAD_ONLY = Timeouts(head_s=0.05, sweep_s=0.01)

@@ -13,8 +13,8 @@ from structlog.testing import capture_logs
 from tests.support import http_node, text_node
 
 from raftq.cli.certificates import Authority, Pair
-from raftq_cluster import tls_listener
 from raftq_cluster.config import StartError
+from raftq_cluster.net import tls_listener
 from raftq_cluster.servers.tls import ServerTls, TlsFiles, context_of
 from raftq_cluster.service.limits import Limits
 

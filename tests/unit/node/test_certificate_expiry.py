@@ -7,7 +7,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from raftq.cli import certificates
-from raftq_cluster.certificate_expiry import CertificateExpiry
+from raftq_cluster.observability.certificate_expiry import CertificateExpiry
 
 DAY_S = 86_400
 
@@ -42,7 +42,7 @@ def test_a_file_that_has_not_changed_is_not_read_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expiry = CertificateExpiry([write(tmp_path, 100)])
-    monkeypatch.delattr("raftq_cluster.certificate_expiry._parse_validity")
+    monkeypatch.delattr("raftq_cluster.observability.certificate_expiry._parse_validity")
     expiry.refresh()
     assert expiry.seconds_left()
 

@@ -4,7 +4,7 @@ import resource
 
 import pytest
 
-from raftq_cluster.file_descriptors import connections_that_fit
+from raftq_cluster.net.file_descriptors import connections_that_fit
 
 INFINITE = resource.RLIM_INFINITY
 

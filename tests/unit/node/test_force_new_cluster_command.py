@@ -9,7 +9,7 @@ from free_ports import free_address
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
 from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.files import DiskFiles
-from raftq_cluster.daemon import raftqd
+from raftq_cluster.process.cli import raftqd
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from tests.support.node_process import child_environment
 
 GROWTH: Final = """
 import gc
-from raftq_cluster.node_process import settle_memory
+from raftq_cluster.process.main import settle_memory
 
 settle_memory()
 first, second, _ = gc.get_threshold()

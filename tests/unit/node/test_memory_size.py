@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from raftq_cluster import node_process
 from raftq_cluster.config.loader import load
-from raftq_cluster.memory_size import memory_bytes
+from raftq_cluster.process import main
+from raftq_cluster.process.memory_limit import memory_bytes
 
 
 @pytest.mark.parametrize("group", ["", "system.slice/raftqd.service"])
@@ -45,6 +45,6 @@ def test_the_lowest_limit_of_all_groups_around_a_unit_counts(tmp_path: Path) -> 
 def test_tasks_take_a_quarter_of_the_memory_unless_a_setting_allows_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: dict[str, str], held_max: int
 ) -> None:
-    monkeypatch.setattr(node_process, "memory_bytes", lambda: 1_000_000)
+    monkeypatch.setattr(main, "memory_bytes", lambda: 1_000_000)
     loaded = load(flags, {}, directory=tmp_path)
-    assert node_process.fit_to_machine(loaded).bytes_held_max == held_max
+    assert main.fit_to_machine(loaded).bytes_held_max == held_max

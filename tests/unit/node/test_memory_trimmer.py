@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from raftq_cluster.memory_trimmer import FREED_BYTES_MIN as PART
-from raftq_cluster.memory_trimmer import MemoryTrimmer, trim_memory
+from raftq_cluster.backends.memory_trimmer import FREED_BYTES_MIN as PART
+from raftq_cluster.backends.memory_trimmer import MemoryTrimmer, trim_memory
 
 pytestmark = pytest.mark.asyncio
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq_cluster.newcomers import Newcomers
+from raftq_cluster.net.pending_connections import Newcomers
 
 
 def waiting(*pairs: tuple[str, str]) -> Newcomers[str]:

@@ -10,9 +10,9 @@ from click.testing import CliRunner
 from raftq_cluster.__main__ import main
 from raftq_cluster.commands import postgres
 from raftq_cluster.config.settings import OPTIONS
-from raftq_cluster.daemon import raftqd
 from raftq_cluster.node import Facts
-from raftq_cluster.node_process import print_ready
+from raftq_cluster.process.cli import raftqd
+from raftq_cluster.process.main import print_ready
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from raftq_cluster.systemd import READY, ServiceManager
+from raftq_cluster.process.systemd import READY, ServiceManager
 
 
 @pytest.fixture

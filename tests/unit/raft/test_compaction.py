@@ -12,6 +12,7 @@ from tests.support.raft_operations import drop, put
 from tests.support.virtual_disk import Fault, Loss, VirtualDisk
 
 from raftq_cluster.backends.garbage_collection import LARGE_STATE_TASKS, gc_paused
+from raftq_cluster.backends.raft.gc_scheduler import YOUNG_TASKS_MAX, YoungCollector
 from raftq_cluster.backends.raft.log_entries import Member, proposals_command
 from raftq_cluster.backends.raft.snapshots.compaction import (
     CONSIDER_EVERY,
@@ -22,7 +23,6 @@ from raftq_cluster.backends.raft.snapshots.recovery import recover
 from raftq_cluster.backends.raft.storage.memory_log import MemoryLog
 from raftq_cluster.backends.raft.storage.segments import SEGMENT_BYTES
 from raftq_cluster.backends.raft.storage.store import Store
-from raftq_cluster.backends.raft.young_collector import YOUNG_TASKS_MAX, YoungCollector
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from raftq_cluster.core.tables.queue import Task
 

@@ -11,8 +11,8 @@ from tests.support.virtual_disk import VirtualDisk
 
 from raftq_cluster.backends.api import BanMember
 from raftq_cluster.backends.raft import node
+from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Standalone
-from raftq_cluster.backends.raft.membership.survivor import read_survivor, write_new_cluster
 from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
 from raftq_cluster.config import StartError
 

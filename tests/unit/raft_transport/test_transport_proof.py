@@ -8,9 +8,9 @@ from tests.support.peer_certificates import Authority
 from tests.support.raft_cluster import until
 
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
+from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
 from raftq_cluster.backends.raft.transport.handshake import ASK, PEER, Hello, pack
-from raftq_cluster.backends.raft.transport.proof import NotSealedError, Seals
 
 WAIT_S = 30.0
 OTHER_SECRET = b"the secret of other nodes"

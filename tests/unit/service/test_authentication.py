@@ -12,10 +12,10 @@ from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Claimed, Refused
-from raftq_cluster.service import numbered_tasks
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 

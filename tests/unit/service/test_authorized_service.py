@@ -12,11 +12,11 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Claimed, Modified, Outcome, Refused, Settled
-from raftq_cluster.service import numbered_tasks
-from raftq_cluster.service.authorization import AuthorizedService, readable
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authorization import AuthorizedService, readable
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, call
 
 pytestmark = pytest.mark.asyncio

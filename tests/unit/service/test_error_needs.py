@@ -5,8 +5,8 @@ from tests.support.held_backend import HeldBackend
 from tests.support.task_table import change, claim, modify
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.needs_attention import needs_of
+from raftq_cluster.service.diagnostics.problems import needs_of
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 

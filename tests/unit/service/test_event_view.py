@@ -10,12 +10,12 @@ import pytest
 from raftq.wire.events import EventsRequest
 from raftq_cluster.core import events as ev
 from raftq_cluster.core.rights import READ
-from raftq_cluster.service.events import rates, reader_turns, view, window
+from raftq_cluster.service.events import rates, reader_scheduler, view, window
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.quotas import Shares
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.shares import Shares
 
 pytestmark = pytest.mark.asyncio
 
@@ -192,7 +192,7 @@ async def test_while_many_read_from_the_beginning_others_are_served_between_smal
 async def test_a_node_that_stops_lets_no_reader_wait_for_a_turn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reader_turns, "CPU_SHARE", 1e-12)
+    monkeypatch.setattr(reader_scheduler, "CPU_SHARE", 1e-12)
     node = Node()
     node.entry("t")
     assert (await node.view.read(EventsRequest(after="0"))).events  # and the share of years is used

@@ -10,9 +10,13 @@ from tests.support.task_table import change, claim, configure, modify
 from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange
 from raftq_cluster.backends.api import MemberStatus
 from raftq_cluster.core import operations as op
-from raftq_cluster.service import failure_causes
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.failure_causes import JUST_BEFORE_MS, VALUE_BYTES_MAX, explain
+from raftq_cluster.service.diagnostics import failure_causes
+from raftq_cluster.service.diagnostics.failure_causes import (
+    JUST_BEFORE_MS,
+    VALUE_BYTES_MAX,
+    explain,
+)
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 EVERYONE = "host.1.0123abcd"

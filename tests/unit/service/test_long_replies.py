@@ -8,8 +8,13 @@ from msgspec import UNSET, Raw
 from raftq.wire.documents import Task, TasksReply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.long_replies import PIECE_BYTES, ROWS_AT_ONCE, convert_rows, encoded
-from raftq_cluster.service.shares import Holding, Shares
+from raftq_cluster.service.protocol.long_replies import (
+    PIECE_BYTES,
+    ROWS_AT_ONCE,
+    convert_rows,
+    encoded,
+)
+from raftq_cluster.service.quotas import Holding, Shares
 
 
 def reply(tasks: int, value: bytes = b"1") -> TasksReply:

@@ -10,12 +10,12 @@ from tests.support.held_backend import HeldBackend
 
 from raftq.wire.codes import CODES
 from raftq_cluster.core.outcomes import FailedPart, NotDone, Refused
-from raftq_cluster.service import numbered_tasks
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.names import check_claimant, check_id, check_key, check_queue
+from raftq_cluster.service.protocol import numbered_tasks
+from raftq_cluster.service.protocol.requests import Builder
 from raftq_cluster.service.refusals import RETRY_AFTER_MS, Refusal, over_limit, refusal_of
-from raftq_cluster.service.requests import Builder
+from raftq_cluster.service.service import Service
 
 
 @pytest.mark.parametrize(

@@ -11,13 +11,13 @@ from raftq_cluster.backends.api import MemberStatus
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import ERROR_CHARS_MAX
 from raftq_cluster.core.queries import Tasks
-from raftq_cluster.service.error_needs import NEW_MS
+from raftq_cluster.service.diagnostics.node_problems import node_needs
+from raftq_cluster.service.diagnostics.problems import LATE_MS, UNSERVED_MS, needs_of
+from raftq_cluster.service.diagnostics.task_problems import NEW_MS
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.trends import FAILED_IN_A_ROW_MIN, FAILED_MIN, RECENT_STEPS
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.needs_attention import LATE_MS, UNSERVED_MS, needs_of
-from raftq_cluster.service.node_needs import node_needs
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.asyncio
 @pytest.fixture(autouse=True)
 def _time_passes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each look writes to the log, and so lets the time of the test's clock pass."""
-    monkeypatch.setattr("raftq_cluster.service.facade.TEST_WRITE_CACHE_S", -1)
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_CACHE_S", -1)
 
 
 async def test_new_failures_late_and_paused_queues_need_somebody() -> None:
@@ -261,7 +261,7 @@ async def test_a_killed_worker_is_missed_before_the_leases_of_its_tasks_expire()
 async def test_a_change_that_does_not_get_through_the_log_is_the_first_thing_to_know(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.service.facade.TEST_WRITE_TIMEOUT_S", 0)
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_TIMEOUT_S", 0)
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
@@ -276,7 +276,7 @@ async def test_a_change_that_does_not_get_through_the_log_is_the_first_thing_to_
 async def test_a_node_whose_own_disk_hangs_says_what_that_stops_if_it_leads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.service.facade.TEST_WRITE_TIMEOUT_S", 0)
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_TIMEOUT_S", 0)
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
@@ -384,7 +384,7 @@ async def test_a_node_that_was_lost_while_its_disk_hung_is_told_with_its_disk(
 async def test_over_postgresql_it_is_the_database_that_keeps_changes_away(
     monkeypatch: pytest.MonkeyPatch, leader: str
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.service.facade.TEST_WRITE_TIMEOUT_S", 0)
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_TIMEOUT_S", 0)
     backend = HeldBackend()
     service = Service(backend)
     await service.start()

@@ -5,10 +5,10 @@ from tests.support.held_backend import HeldBackend
 from tests.support.task_table import change, claim, modify, target
 
 from raftq_cluster.core import operations as op
+from raftq_cluster.service.diagnostics.problems import needs_of
 from raftq_cluster.service.events.rates import QueueHistory
 from raftq_cluster.service.events.releases import PAUSE_MAX_MS, PERIODS_MAX
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.needs_attention import needs_of
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 

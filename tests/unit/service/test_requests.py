@@ -10,8 +10,8 @@ from raftq.wire import documents as wire
 from raftq.wire.formats import Format, decode
 from raftq.wire.queue_settings import ConfigureRequest
 from raftq_cluster.core import operations as op
-from raftq_cluster.service import requests
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol import requests
 from raftq_cluster.service.refusals import Refusal
 
 LIMITS = Limits(value_bytes_max=100, err_bytes_max=10, operations_max=4)

@@ -14,8 +14,8 @@ from raftq_cluster.core import rules
 from raftq_cluster.core.handlers.growth import TASK_BYTES
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused
 from raftq_cluster.core.rules import NEWEST
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 

@@ -12,8 +12,8 @@ from raftq_cluster.backends.api import Answer, BackendError, Status
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.queue_gc import PAUSE_S, PIECE, Collector
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 

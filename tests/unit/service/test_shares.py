@@ -10,10 +10,10 @@ from raftq.wire import events
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.queries import Queues, Time
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.long_replies import PIECE_BYTES, encoded
+from raftq_cluster.service.protocol.long_replies import PIECE_BYTES, encoded
+from raftq_cluster.service.quotas import HALF, LONG_READS_AT_ONCE, NO_TOKEN, Holding, SharedLimit
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.shares import HALF, LONG_READS_AT_ONCE, NO_TOKEN, Holding, SharedLimit
-from raftq_cluster.service.turns import IN_PROGRESS_MAX, Turns
+from raftq_cluster.service.slow_requests import IN_PROGRESS_MAX, Turns
 
 
 def limit(total: int = 80, share: tuple[int, int] = (7, 8)) -> SharedLimit:

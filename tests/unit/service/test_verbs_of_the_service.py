@@ -15,9 +15,9 @@ from raftq.wire import documents as wire
 from raftq.wire.formats import Format, decode, encode
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.core.outcomes import NotDone
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 from raftq_cluster.service.verbs import VERBS, OperationVerb, QueryVerb, call
 
 pytestmark = pytest.mark.asyncio

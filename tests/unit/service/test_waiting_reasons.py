@@ -10,8 +10,8 @@ from tests.support.task_table import change, claim, configure, modify
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Tasks
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.waiting_reasons import reason_of
+from raftq_cluster.service.diagnostics.waiting_reasons import reason_of
+from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
 

@@ -18,7 +18,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, DocsClaimed, Modified, Settled
 from raftq_cluster.core.queries import AllSettings
 from raftq_cluster.service.verbs import VERBS, call
-from raftq_cluster.shards.moving import copy_settings
+from raftq_cluster.shards.prefix_moves import copy_settings
 
 pytestmark = pytest.mark.asyncio
 

@@ -21,9 +21,9 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, LostTask, Modified, NotDone
 from raftq_cluster.core.queries import AllSettings
 from raftq_cluster.core.rights import READ
-from raftq_cluster.service.authorization import AuthorizedService
-from raftq_cluster.service.facade import STOPPING
+from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import STOPPING
 from raftq_cluster.service.verbs import VERBS, call
 from raftq_cluster.shards.wire import ShardStatus
 
@@ -286,7 +286,7 @@ async def test_a_task_of_the_own_shard_ends_once_while_another_shard_is_away():
 
 
 async def test_a_node_remembers_only_the_newest_tasks_of_other_shards(monkeypatch):
-    monkeypatch.setattr("raftq_cluster.shards.locating.SEEN_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.shards.task_locator.SEEN_MAX", 2)
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], *[("/mail", id_) for id_ in "abc"])
         await put(shards["main"], ("/shop", "d"))

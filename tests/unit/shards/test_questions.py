@@ -9,7 +9,7 @@ from raftq import Unavailable
 from raftq.wire.diagnosis import NeedsRequest
 from raftq.wire.events import HistoryRequest
 from raftq_cluster.core import queries
-from raftq_cluster.service.authentication import Unauthenticated
+from raftq_cluster.service.access.authentication import Unauthenticated
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS, call
 

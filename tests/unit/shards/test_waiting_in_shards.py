@@ -84,7 +84,7 @@ async def test_a_claim_asks_again_as_soon_as_one_of_its_shards_ends_the_wait():
 
 
 async def test_a_shard_that_comes_back_is_asked_by_the_claims_that_wait(monkeypatch):
-    monkeypatch.setattr("raftq_cluster.shards.waiting.RETRY_S", 0.001)
+    monkeypatch.setattr("raftq_cluster.shards.waiting_claims.RETRY_S", 0.001)
     async with joined_shards(mail="mail") as shards:
         arrives(shards, "mail")
         shards.tell("mail", mail="other")  # so it refuses claims for /mail
@@ -127,7 +127,7 @@ async def test_a_claim_that_one_shard_may_have_done_is_not_called_empty(wait_ms)
 
 
 async def test_a_claim_is_empty_if_its_repetition_shows_that_the_shard_has_not_done_it(monkeypatch):
-    monkeypatch.setattr("raftq_cluster.shards.waiting.RETRY_S", 0.001)
+    monkeypatch.setattr("raftq_cluster.shards.waiting_claims.RETRY_S", 0.001)
     async with joined_shards(mail="mail") as shards:
         outcomes = [NotDone("outcome_unknown", ""), Claimed(())]
         shards.own("mail").submit = lambda _, sink: sink(0, [outcomes.pop(0)])

@@ -29,9 +29,9 @@ from raftq_cluster.servers.text.limits import (
     WRITE_HIGH_BYTES,
     Timeouts,
 )
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 
 PATIENCE = Timeouts(unread_s=30, linger_s=2)
 LATER_S = 1_000_000_000.0  # after every deadline that a connection may have set

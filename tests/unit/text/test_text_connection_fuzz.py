@@ -13,9 +13,9 @@ from raftq.wire.text import CONNECTION_RID, FramingError, Reply, ReplyParser
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.text.connection import Connection
 from raftq_cluster.servers.text.limits import Timeouts
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
 
 LIMITS = Limits(body_bytes_max=2_000, value_bytes_max=1_000, operations_max=2)
 documents = st.sampled_from(

@@ -11,7 +11,7 @@ from tests.support.tokens import Tokens
 from raftq_cluster.servers import connection_limits
 from raftq_cluster.servers.text import batch_pacer
 from raftq_cluster.servers.text.limits import COUNTED_BYTES, Timeouts
-from raftq_cluster.service import shares, turns
+from raftq_cluster.service import quotas, slow_requests
 from raftq_cluster.service.limits import Limits
 
 pytestmark = pytest.mark.asyncio
@@ -77,7 +77,7 @@ async def test_of_too_many_strangers_the_oldest_goes(
 async def test_what_a_connection_holds_counts_as_its_owner_is_known_or_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shares, "UNAUTHENTICATED_BYTES_MAX", COUNTED_BYTES)
+    monkeypatch.setattr(quotas, "UNAUTHENTICATED_BYTES_MAX", COUNTED_BYTES)
     tokens = Tokens(tmp_path, caller=["all:*"])
     body = b"x" * (3 * COUNTED_BYTES)
     async with serving(tokens=tokens.store) as node, node.peer() as known, node.peer() as stranger:
@@ -153,7 +153,7 @@ async def test_large_requests_of_a_token_that_take_long_begin_one_after_the_othe
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_pacer, "LONG_BATCH_S", 0.0)
-    monkeypatch.setattr(turns, "IN_PROGRESS_MAX", 1)
+    monkeypatch.setattr(slow_requests, "IN_PROGRESS_MAX", 1)
     tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
     large = b"2 enq q %d %b\n" % (COUNTED_BYTES, b"x" * COUNTED_BYTES)
     async with serving(tokens=tokens.store) as node, AsyncExitStack() as stack:

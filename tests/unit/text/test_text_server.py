@@ -12,7 +12,7 @@ from raftq_cluster.core.queries import Queues
 from raftq_cluster.servers.text.connection import Connection
 from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.authentication import Authenticator
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 
 Scene = Callable[[], Awaitable[None]]

@@ -58,7 +58,7 @@ from raftq_cluster.backends.postgres.log_connection import (
     UnusableLogError,
 )
 from raftq_cluster.backends.postgres.log_rows import decode_row
-from raftq_cluster.backends.postgres.neighbours import Neighbours
+from raftq_cluster.backends.postgres.notifications import Neighbours
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import IMPORT, TICK, Operation, Tick

@@ -28,6 +28,7 @@ from raftq_cluster.backends.raft.disk_watch import DiskWatch
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.engine_api import StoppedError
 from raftq_cluster.backends.raft.format_upgrade import FormatUpgrade
+from raftq_cluster.backends.raft.gc_scheduler import YoungCollector
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.member_status import MemberStatuses
 from raftq_cluster.backends.raft.membership.admin import ClusterAdmin
@@ -56,7 +57,6 @@ from raftq_cluster.backends.raft.storage.data_dir import (
 from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.store import DurableLog
 from raftq_cluster.backends.raft.transport import api
-from raftq_cluster.backends.raft.young_collector import YoungCollector
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
 from raftq_cluster.core.operations import Tick

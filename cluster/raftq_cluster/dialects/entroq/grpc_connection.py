@@ -41,8 +41,8 @@ from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.servers.http.authentication import HEADER, service_of_token
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.service.api import ServiceApi
+from raftq_cluster.service.quotas import NO_TOKEN, Holding
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
-from raftq_cluster.service.shares import NO_TOKEN, Holding
 
 # The most concurrent streams on one connection. It is high, so that waiting claims leave room for the calls that finish
 # tasks. It is not higher, because h2 counts all open streams whenever a new one opens.

@@ -36,11 +36,11 @@ from raftq_cluster.dialects.entroq.responses import (
 )
 from raftq_cluster.dialects.entroq.retries import RetryingCaller
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.long_replies import convert_rows
 from raftq_cluster.service.names import check_namespace
+from raftq_cluster.service.protocol.long_replies import convert_rows
+from raftq_cluster.service.protocol.responses import checked
+from raftq_cluster.service.quotas import Holding
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.responses import checked
-from raftq_cluster.service.shares import Holding
 from raftq_cluster.service.verbs import check_listing
 
 LISTED_MAX: Final = 100_000  # the most rows in a listing, whatever limit the client asks for

@@ -13,7 +13,6 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.tables.settings import LEASE_MS_MAX
 from raftq_cluster.dialects.entroq.protojson import Message
-from raftq_cluster.service.doc_requests import check_set
 from raftq_cluster.service.names import (
     check_claimant,
     check_doc_key,
@@ -21,9 +20,14 @@ from raftq_cluster.service.names import (
     check_namespace,
     check_queue,
 )
+from raftq_cluster.service.protocol.requests import (
+    Builder,
+    check_err,
+    check_set,
+    check_value,
+    with_ids,
+)
 from raftq_cluster.service.refusals import Refusal, over_limit
-from raftq_cluster.service.requests import Builder, with_ids
-from raftq_cluster.service.values import check_err, check_value
 
 LEASE_MS_DEFAULT: Final = 30_000
 DURATION_MS_MAX: Final = 10 * 365 * 86_400_000

@@ -18,9 +18,9 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import Claimed, NotDone, Outcome, Refused, TaskRow
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.facade import STOPPING
+from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.responses import checked
+from raftq_cluster.service.service import STOPPING
 
 RETRY_TIMEOUT_S: Final = 20.0  # how long the node retries; much longer than an election
 RETRY_PAUSE_S: Final = 0.1  # between two attempts

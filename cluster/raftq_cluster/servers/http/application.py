@@ -15,12 +15,12 @@ from typing import Final, NamedTuple, cast
 from aiohttp import web
 
 from raftq.wire.events import EventsRequest
-from raftq_cluster.servers.http import web_page
+from raftq_cluster.servers.http import dashboard
 from raftq_cluster.servers.http.authentication import authenticate, check_fetch_site
+from raftq_cluster.servers.http.batching import BATCHED_BODY_BYTES_MAX
 from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.context import Context, Handler, RoutesFactory
 from raftq_cluster.servers.http.events import stream_events, wants_stream
-from raftq_cluster.servers.http.gathered_operations import BATCHED_BODY_BYTES_MAX
 from raftq_cluster.servers.http.listings import send_listing
 from raftq_cluster.servers.http.operator_endpoints import PAGES
 from raftq_cluster.servers.http.requests import (
@@ -75,7 +75,7 @@ class Application:
         for dialect in dialects:
             for method, path, handler in dialect(context):
                 self._bind(method, path, handler)
-        for method, path, handler in web_page.handlers(context):
+        for method, path, handler in dashboard.handlers(context):
             self._bind(method, path, handler, is_web_page=True)
         self._bind("*", _CATCH_ALL, _no_such_address)
         self._router.freeze()
@@ -166,7 +166,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
 
     A request reaches the service in one of three ways:
 
-    - A small operation joins a batch with the operations of other requests (``gathered_operations``).
+    - A small operation joins a batch with the operations of other requests (``batching``).
     - A large request first waits for its token's turn, so that one client cannot keep the event loop busy.
     - All other requests, and any request that may wait, call the service directly.
     """

@@ -22,8 +22,8 @@ from aiohttp import web
 
 from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.context import Context
+from raftq_cluster.service.access.authentication import UNAUTHENTICATED, Authenticator
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.authentication import UNAUTHENTICATED, Authenticator
 from raftq_cluster.service.refusals import Refusal
 
 HEADER: Final = "Authorization"

@@ -21,9 +21,9 @@ from raftq_cluster.servers.http.limits import (
     Timeouts,
 )
 from raftq_cluster.servers.http.responses import Responses
-from raftq_cluster.service.facade import STOPPING
+from raftq_cluster.service.quotas import NO_TOKEN, Holding, Shares
 from raftq_cluster.service.refusals import INTERNAL, Refusal, over_limit, refusal_of
-from raftq_cluster.service.shares import NO_TOKEN, Holding, Shares
+from raftq_cluster.service.service import STOPPING
 
 # A parser's error message is truncated to this length, because it quotes the client's input.
 MESSAGE_CHARS_MAX: Final = 200

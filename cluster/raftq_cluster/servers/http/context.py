@@ -9,12 +9,12 @@ from aiohttp import web
 
 from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.connection_limits import ConnectionLimits
-from raftq_cluster.servers.http.gathered_operations import GatheredOperations
+from raftq_cluster.servers.http.batching import GatheredOperations
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
-from raftq_cluster.service.authentication import Authenticator
-from raftq_cluster.service.facade import Service
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.service import Service
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

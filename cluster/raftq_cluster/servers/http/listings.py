@@ -9,7 +9,7 @@ from raftq.wire.formats import MEDIA_TYPES, Format
 from raftq_cluster.servers.http.connection import abort_response, connection_of
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.responses import STALE
-from raftq_cluster.service.long_replies import drain_pieces, encoded
+from raftq_cluster.service.protocol.long_replies import drain_pieces, encoded
 
 
 async def send_listing(

@@ -21,8 +21,8 @@ from raftq_cluster.servers.http.backup import abandon_import, backup, import_sta
 from raftq_cluster.servers.http.context import Context
 from raftq_cluster.servers.http.openapi import openapi_document
 from raftq_cluster.servers.http.requests import require_answer_format
-from raftq_cluster.service.authentication import require_overview, token_of
-from raftq_cluster.service.needs_attention import needs_of
+from raftq_cluster.service.access.authentication import require_overview, token_of
+from raftq_cluster.service.diagnostics.problems import needs_of
 from raftq_cluster.service.refusals import Refusal
 
 # The most queues that one scrape of the metrics reads. Gathering their statistics takes about 10 ms.

@@ -15,7 +15,7 @@ from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.requests import BodyReader
 from raftq_cluster.servers.http.responses import Responses
 from raftq_cluster.servers.server import Server
-from raftq_cluster.service.authentication import Authenticator
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.refusals import Refusal
 
 

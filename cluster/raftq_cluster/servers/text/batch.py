@@ -20,9 +20,10 @@ from raftq_cluster.servers.text import replies
 from raftq_cluster.servers.text.limits import REPLIES_AT_ONCE
 from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE, Request
 from raftq_cluster.servers.text.replies import AckEnding, Renderer
-from raftq_cluster.service import numbered_tasks, verbs
+from raftq_cluster.service import verbs
 from raftq_cluster.service.api import ServiceApi, Shards
 from raftq_cluster.service.names import check_queue
+from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
 from raftq_cluster.service.verbs import VERBS, QueryVerb
 

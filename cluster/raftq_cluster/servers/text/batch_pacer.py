@@ -5,7 +5,7 @@ takes more than ``LONG_BATCH_S`` of CPU time. The connection times only batches 
 long one, because reading the CPU clock is costly. The pacer keeps the numbers, and the connection
 obeys them. A long batch has two effects:
 
-- The next batch is smaller, and waits for its turn among the slow requests of all clients (``service.turns``).
+- The next batch is smaller, and waits for its turn among the slow requests of all clients (``service.slow_requests``).
 - The connection is *throttled* until all its requests are answered. It keeps fewer requests in flight, and counts as a
   slow request of its *owner*, the name of its client's token.
 """
@@ -16,7 +16,7 @@ from raftq_cluster.servers.text.limits import (
     IN_FLIGHT_MAX,
     LONG_BATCH_S,
 )
-from raftq_cluster.service.turns import Turns
+from raftq_cluster.service.slow_requests import Turns
 
 
 class BatchPacer:

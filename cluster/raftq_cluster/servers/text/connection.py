@@ -11,7 +11,7 @@ A connection is in one of four states:
 - *lost*: it is closed.
 
 A request is *pending* after it is parsed, and *in flight* from its start until its reply. The *owner* of a connection is
-the name of its client's token. Its buffered bytes count against that owner's share of the node (``service.shares``).
+the name of its client's token. Its buffered bytes count against that owner's share of the node (``service.quotas``).
 
 ``batch_pacer`` decides how many requests may start. ``client_deadlines`` decides how long to wait for the client.
 """
@@ -41,9 +41,9 @@ from raftq_cluster.servers.text.limits import (
 from raftq_cluster.servers.text.parser import NO_RID, Request, RequestParser
 from raftq_cluster.servers.text.rate_limit import TokenBucket
 from raftq_cluster.servers.text.session import Session
-from raftq_cluster.service.authentication import Authenticator
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.quotas import NO_TOKEN, Holding
 from raftq_cluster.service.refusals import refusal_of
-from raftq_cluster.service.shares import NO_TOKEN, Holding
 
 AckedEnds: TypeAlias = Literal["auto", "line_end", "space"]
 """The last byte of ``acked`` replies. "auto" switches from a line feed to a space for TaskQ's Go client."""

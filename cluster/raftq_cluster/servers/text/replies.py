@@ -13,10 +13,10 @@ from raftq.wire.documents import Answer, Reply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.core.operations import JSON
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone, Outcome, Refused, Settled
-from raftq_cluster.service.long_replies import encoded
-from raftq_cluster.service.numbered_tasks import NO_SUCH_TASK, NO_TASK
+from raftq_cluster.service.protocol.long_replies import encoded
+from raftq_cluster.service.protocol.numbered_tasks import NO_SUCH_TASK, NO_TASK
+from raftq_cluster.service.quotas import Holding
 from raftq_cluster.service.refusals import INTERNAL, Refusal
-from raftq_cluster.service.shares import Holding
 from raftq_cluster.service.verbs import OperationVerb
 
 Renderer: TypeAlias = Callable[[bytes, Any, int, Outcome], bytes]

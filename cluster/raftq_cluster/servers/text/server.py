@@ -9,7 +9,7 @@ from raftq_cluster.servers.text.connection import AckedEnds, Connection
 from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.servers.text.parser import NO_RID
 from raftq_cluster.servers.text.replies import error
-from raftq_cluster.service.authentication import Authenticator
+from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.refusals import Refusal
 
 

@@ -21,11 +21,11 @@ from raftq_cluster.servers.text.batch import Batch, Query, ReplySpec, Wait
 from raftq_cluster.servers.text.limits import QUERIES_AT_ONCE
 from raftq_cluster.servers.text.parser import Request
 from raftq_cluster.servers.text.replies import AckEnding
-from raftq_cluster.service.authentication import Admission, Authenticator
-from raftq_cluster.service.facade import cancel_nothing
-from raftq_cluster.service.long_replies import drain_pieces
+from raftq_cluster.service.access.authentication import Admission, Authenticator
+from raftq_cluster.service.protocol.long_replies import drain_pieces
+from raftq_cluster.service.quotas import Holding
 from raftq_cluster.service.refusals import INTERNAL, Refusal, refusal_of
-from raftq_cluster.service.shares import Holding
+from raftq_cluster.service.service import cancel_nothing
 from raftq_cluster.service.waiters import NO_TASKS
 
 _WAIT_ENDED: Final = Refusal("unavailable", "the wait was ended")

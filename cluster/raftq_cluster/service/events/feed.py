@@ -9,10 +9,10 @@ from typing import Final
 
 from raftq_cluster.core.events import CHANGED, Raw
 from raftq_cluster.service.events.rates import WorkRates
-from raftq_cluster.service.events.reader_turns import ReaderTurns
+from raftq_cluster.service.events.reader_scheduler import ReaderTurns
 from raftq_cluster.service.events.window import EventWindow
+from raftq_cluster.service.quotas import SharedLimit
 from raftq_cluster.service.refusals import refusal_of
-from raftq_cluster.service.shares import SharedLimit
 
 RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
 RECHECKS_PER_S_MAX: Final = 200  # limit on these periodic reads, for all watchers together

@@ -23,8 +23,8 @@ from raftq_cluster.core.rights import EVERYWHERE, READ, Grants, allows, covers, 
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.statistics_view import StatisticsView
 from raftq_cluster.service.events.window import Cursor, Entry, mask_of
+from raftq_cluster.service.quotas import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.shares import NO_TOKEN
 
 EVENTS_GONE: Final = "events_gone"
 KINDS: Final[tuple[Kind, ...]] = get_args(Kind)  # indexed by the core's event numbers
@@ -86,7 +86,7 @@ class EventView:
         now_ms: returns the log's time.
         latest_index: returns the index of the last log entry that is certainly committed.
         grants: the client's rights; None: it can read everything.
-        owner: the name of its token, see ``service.shares``.
+        owner: the name of its token, see ``service.quotas``.
     """
 
     def __init__(

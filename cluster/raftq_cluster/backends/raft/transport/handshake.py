@@ -5,7 +5,7 @@
 
 The frames are MessagePack maps. Unknown fields are ignored, so that a later version can add some. If the hello has a
 nonce, the accepting node first sends a ``HelloChallenge``, and both prove that they know the cluster secret (see
-``proof``). The first version of raftq has no secret and ignores the nonce.
+``authentication``). The first version of raftq has no secret and ignores the nonce.
 """
 
 from typing import Final, TypeAlias

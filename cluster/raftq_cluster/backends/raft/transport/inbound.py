@@ -3,7 +3,7 @@
 Each connection begins with a handshake. Depending on the purpose in the hello, it then carries a member's frames,
 carries one request and its response (a *question*, see ``Network.ask``), or is handed over to the shard protocol.
 
-``proof`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
+``authentication`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
 """
 
 import asyncio
@@ -18,6 +18,7 @@ from raftq_cluster.backends.raft.transport.api import (
     PeerIdentity,
     RolledBackError,
 )
+from raftq_cluster.backends.raft.transport.authentication import Seals, new_nonce
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
@@ -31,7 +32,6 @@ from raftq_cluster.backends.raft.transport.handshake import (
     pack,
     read_hello,
 )
-from raftq_cluster.backends.raft.transport.proof import Seals, new_nonce
 from raftq_cluster.backends.raft.transport.trust import Trust
 
 HANDSHAKE_S: Final = 2.0

@@ -27,8 +27,8 @@ from raftq_cluster.backends.raft.transport.tls import PeerTls, TlsContexts
 from raftq_cluster.backends.raft.transport.trust import Secret, Trust
 from raftq_cluster.config import StartError, describe_listen_error
 from raftq_cluster.config.settings import Address, is_loopback
-from raftq_cluster.listener import Listener, address_of, listen
-from raftq_cluster.tls_listener import TlsOptions
+from raftq_cluster.net.listener import Listener, address_of, listen
+from raftq_cluster.net.tls_listener import TlsOptions
 
 _log: Final = logging.getLogger(__name__)
 

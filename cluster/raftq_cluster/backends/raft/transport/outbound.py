@@ -5,7 +5,7 @@
     Connector               opens such connections
     PersistentConnection    opens the connection to a member again whenever it is lost
 
-``proof`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
+``authentication`` describes the handshake, and the *seals* with which a peer proves that it knows the cluster secret.
 """
 
 import asyncio
@@ -26,6 +26,7 @@ from raftq_cluster.backends.raft.transport.api import (
     PeerRequestError,
     RolledBackError,
 )
+from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals, new_nonce
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
@@ -40,7 +41,6 @@ from raftq_cluster.backends.raft.transport.handshake import (
     read_answer,
 )
 from raftq_cluster.backends.raft.transport.inbound import QUESTION_BYTES_MAX
-from raftq_cluster.backends.raft.transport.proof import NotSealedError, Seals, new_nonce
 from raftq_cluster.backends.raft.transport.trust import Trust
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address, is_loopback

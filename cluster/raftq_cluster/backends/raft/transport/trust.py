@@ -3,7 +3,7 @@
 There are two proofs:
 
 - With TLS, the peer's certificate must have the peer's node id, as in ``URI:raftq:node:n2`` (see ``tls``).
-- Without TLS, or if this node has a secret besides its certificate, the peer must know the secret (see ``proof``).
+- Without TLS, or if this node has a secret besides its certificate, the peer must know the secret (see ``authentication``).
 
 The first version of raftq had neither: it had no secret, and took the node id from the certificate's common name. A
 cluster is upgraded one node at a time, so its members must be able to connect without proofs for a while. Until the

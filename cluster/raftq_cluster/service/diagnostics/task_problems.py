@@ -1,4 +1,4 @@
-"""Report the errors with which tasks fail, as ``Need`` items for the list that ``needs_attention`` makes for operators.
+"""Report the errors with which tasks fail, as ``Need`` items for the list that ``diagnostics.problems`` makes for operators.
 
 There are two kinds of report:
 
@@ -20,10 +20,10 @@ from raftq_cluster.backends.api import Status, WorkerStatus
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.client_names import place_of, release_of
 from raftq_cluster.service.events.rates import STEP_MS
 from raftq_cluster.service.events.releases import PAUSE_MAX_MS
 from raftq_cluster.service.events.trends import FailingQueue
+from raftq_cluster.service.workers import place_of, release_of
 
 NEW_MS: Final = 3_600_000  # an error is new for this long after its first occurrence
 SUSPECT_MS: Final = 120_000  # a worker that started less than this before an error is a suspect

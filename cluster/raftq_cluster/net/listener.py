@@ -10,7 +10,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
-from raftq_cluster.tls_listener import TlsListener, TlsOptions
+from raftq_cluster.net.tls_listener import TlsListener, TlsOptions
 
 BACKLOG: Final = 1_024  # connections that the kernel queues until they are accepted
 _ACCEPTED_AT_ONCE: Final = 1  # the "backlog" that asyncio gets

@@ -4,7 +4,7 @@ Asking all shards (``locate``) always works, but is too slow for the usual reque
 that it has just claimed. So ``home_to_change`` and ``home_to_read`` first try three things that need no request:
 
 1. The id can contain the queue, and the shards file gives a queue's shard. A job that was enqueued with a key has such
-   an id: ``/shop/send_mail:welcome-7``. This fails while the queue moves between two shards (see ``moving``).
+   an id: ``/shop/send_mail:welcome-7``. This fails while the queue moves between two shards (see ``prefix_moves``).
 2. The cache ``seen`` has the tasks that other shards have returned to this node, for example for a claim.
 3. The task can be in this node's own state.
 
@@ -21,10 +21,10 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core import queries
 from raftq_cluster.core.handlers.named_ids import queues_in
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.shards.gathering import answers_of
+from raftq_cluster.service.service import Service
 from raftq_cluster.shards.link import Link
+from raftq_cluster.shards.scatter_gather import answers_of
 from raftq_cluster.shards.shard_file import ShardFile
 
 SEEN_MAX: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped

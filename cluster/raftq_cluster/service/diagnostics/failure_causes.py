@@ -24,9 +24,9 @@ from raftq_cluster.core.outcomes import Failure, TaskRow
 from raftq_cluster.core.patterns import matches
 from raftq_cluster.core.queries import OneFailure, Tasks, Time
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.client_names import host_of, release_of
+from raftq_cluster.service.protocol.responses import failure_document
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.responses import failure_document
+from raftq_cluster.service.workers import host_of, release_of
 
 OTHERS_MAX: Final = 50  # sample size of the tasks without an error, for comparison
 # Sample size of the completed tasks, whose workers are compared with the workers of the failed tasks.

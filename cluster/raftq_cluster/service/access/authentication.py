@@ -18,13 +18,12 @@ from raftq_cluster.backends.api import Question
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.rights import EVERYWHERE
+from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
+from raftq_cluster.service.access.permissions import claim_refusal
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.authorization import AuthorizedService
-from raftq_cluster.service.authorized_waits import AuthorizedWaits
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.operation_rights import claim_refusal
+from raftq_cluster.service.quotas import NO_TOKEN
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.shares import NO_TOKEN
+from raftq_cluster.service.service import Service
 
 UNAUTHENTICATED: Final = "unauthenticated"
 _MISSING_DETAIL: Final = "this node requires a token, and none was given"

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from raftq_cluster.newcomers import Newcomers
+from raftq_cluster.net.pending_connections import Newcomers
 
 HANDSHAKE_S: Final = 5.0  # timeout from accepting a connection to the end of its handshake
 SHUTDOWN_S: Final = 30.0  # timeout for flushing buffered data and shutting TLS down
@@ -41,7 +41,7 @@ class TlsOptions(NamedTuple):
 
 
 class TlsListener:
-    """Listens with TLS. Made by :func:`~raftq_cluster.listener.listen`."""
+    """Listens with TLS. Made by :func:`~raftq_cluster.net.listener.listen`."""
 
     def __init__(
         self,

@@ -19,10 +19,10 @@ from typing import Any, Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import INSERT, STORE_FULL, Outcome, Refused
-from raftq_cluster.service.facade import Service
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 from raftq_cluster.shards.link import Link
-from raftq_cluster.shards.parts import with_field
+from raftq_cluster.shards.routing_keys import with_field
 from raftq_cluster.shards.shard_file import ShardFile
 
 UPKEEP_S: Final = 60.0  # between two rounds of ``Upkeep``

@@ -1,10 +1,10 @@
 """Find the *home* of an operation: the shard that must execute it. Refuse an atomic operation that would need two.
 
-An operation names queues, namespaces and tasks, its *parts* (see ``parts``). The shards file gives the shard of a queue
+An operation names queues, namespaces and tasks, its *parts* (see ``routing_keys``). The shards file gives the shard of a queue
 or namespace, and the ``Locator`` that of a task. Usually all parts are in one shard, and ``known_homes`` says so without
 any request. Otherwise the router divides the operation if it can, as it does a renewal, or else calls ``find_home``.
 
-A queue that is *moving* has two shards, the new one and the old one (see ``moving``). For example, a modification that
+A queue that is *moving* has two shards, the new one and the old one (see ``prefix_moves``). For example, a modification that
 only inserts into such a queue goes to the new shard. If it also deletes a task of the old shard, all of it goes there.
 """
 
@@ -15,8 +15,8 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes as out
 from raftq_cluster.core.dialect_operations import SETTLE
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.shards.locating import Locator
-from raftq_cluster.shards.parts import Part, awaited_by, parts_of
+from raftq_cluster.shards.routing_keys import Part, awaited_by, parts_of
+from raftq_cluster.shards.task_locator import Locator
 
 # The kinds of operations that can concern another shard, but that ``known_homes`` does not examine.
 _UNEXAMINED: Final = {op.TRANSACT, op.CLAIM_DOCS, op.CONFIGURE, op.CHANGE_SETTINGS, op.FORGET}

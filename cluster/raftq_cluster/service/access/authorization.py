@@ -1,13 +1,13 @@
 """Restrict the service to the rights of one token: refuse what it must not do, hide what it must not read.
 
-*Grants* are a token's rights, as pairs of a queue pattern and a bit mask. ``operation_rights`` checks operations against
+*Grants* are a token's rights, as pairs of a queue pattern and a bit mask. ``access.permissions`` checks operations against
 them. Queries are checked here, and their answers are filtered. Source: ``docs/security.md``.
 """
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftq.wire.export_file import AbandonReply, ImportReply
 from raftq_cluster.auth.tokens import Principal
@@ -27,11 +27,63 @@ from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, QueueTotals, Refused, TaskRow, Transacted
 from raftq_cluster.core.rights import EVERYWHERE, Grants, allows, covers, overlaps
-from raftq_cluster.service.authorized_waits import AuthorizedWaits
+from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, key_suffix_of
 from raftq_cluster.service.events.view import EventView
-from raftq_cluster.service.facade import Service, cancel_nothing
-from raftq_cluster.service.operation_rights import AUTHORIZERS, Caller, key_suffix_of
 from raftq_cluster.service.refusals import refusal_of
+from raftq_cluster.service.service import Service, cancel_nothing
+
+
+class _Wait(NamedTuple):
+    digest: str  # the hash of the token
+    claim: Claim
+    sink: Sink
+    cancel: Callable[[], None]
+
+
+class AuthorizedWaits:
+    """Tracks the waiting claims of all tokens, so that their rights can be checked again when the tokens change."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._waits: dict[int, _Wait] = {}
+        self._last_number = 0  # the number of the newest wait
+
+    def __len__(self) -> int:
+        return len(self._waits)
+
+    def begin(
+        self, owner: str, digest: str, claim: Claim, wait_ms: int, sink: Sink
+    ) -> Callable[[], None]:
+        """Start :meth:`Service.claim` for the token named ``owner``, whose hash is ``digest``. Return how to cancel."""
+        self._last_number += 1
+        number = self._last_number
+        is_answered = False  # ``Service.claim`` can call the sink before it returns
+
+        def on_outcomes(index: int, outcomes: Sequence[Outcome]) -> None:
+            nonlocal is_answered
+            is_answered = True
+            self._waits.pop(number, None)
+            sink(index, outcomes)
+
+        cancel = self._service.claim(claim, wait_ms, on_outcomes, owner)
+        if not is_answered:
+            self._waits[number] = _Wait(digest, claim, sink, cancel)
+
+        def cancel_and_forget() -> None:
+            self._waits.pop(number, None)
+            cancel()
+
+        return cancel_and_forget
+
+    def recheck(self, refusal_for: Callable[[str, Claim], Refused | None]) -> None:
+        """Call ``refusal_for(digest, claim)`` for each waiting claim. If it returns a refusal, end the wait with that."""
+        index = self._service.status().index
+        for number, (digest, claim, sink, cancel) in list(self._waits.items()):
+            refused = refusal_for(digest, claim)
+            # The sink of an earlier wait in this loop may have ended this one.
+            if refused is not None and self._waits.pop(number, None) is not None:
+                cancel()
+                sink(index, [refused])
 
 
 class AuthorizedService:

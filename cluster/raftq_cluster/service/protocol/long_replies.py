@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from raftq.wire.documents import Reply
 from raftq.wire.formats import Format, encode
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.shares import Holding
+from raftq_cluster.service.quotas import Holding
 
 Row = TypeVar("Row")
 Converted = TypeVar("Converted")

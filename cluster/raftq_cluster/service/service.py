@@ -5,7 +5,7 @@ the backend, and keep a full node from growing. ``submit`` takes many operations
 coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
 
 Rights are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as the
-argument ``owner`` (see ``shares``). It has its own ``wait_claim`` and ``wait_for_turn``, which lack that argument.
+argument ``owner`` (see ``quotas``). It has its own ``wait_claim`` and ``wait_for_turn``, which lack that argument.
 """
 
 import asyncio
@@ -42,8 +42,8 @@ from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.ids import id_source
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.queue_gc import Collector
+from raftq_cluster.service.quotas import NO_TOKEN, Shares
 from raftq_cluster.service.refusals import Refusal, refusal_of
-from raftq_cluster.service.shares import NO_TOKEN, Shares
 from raftq_cluster.service.waiters import Waiters
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused

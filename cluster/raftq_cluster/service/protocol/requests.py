@@ -1,7 +1,8 @@
 """Turn request documents into operations, and make every check that does not need the state.
 
 The table in ``verbs`` calls each verb's function in the same way, ``claim_of(service, document, fmt)``, although most
-need only the document. ``fmt`` says whether its values are JSON or MessagePack.
+need only the document. ``fmt`` says whether its values are JSON or MessagePack. A *set* is all docs with the same namespace
+and key; they are claimed together.
 
 A request with an idempotency key gets a *mark*: a fingerprint of its contents. The state machine compares marks to tell
 a repeated request from a different request that reuses the key. A client can repeat a request at any node, also at one
@@ -17,33 +18,34 @@ Two requests with one key that differ only in these count as the same request.
 import re
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import blake2b
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
-from msgspec import UNSET, UnsetType, msgpack
+from msgspec import UNSET, Raw, UnsetType, msgpack
 
 from raftq.wire import docs
 from raftq.wire import documents as wire
-from raftq.wire.formats import Format
+from raftq.wire.formats import Format, MalformedError, value_to_json
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN, RATES, ConfigureRequest
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import RARE_FIELDS, Rare, RareFields
 from raftq_cluster.core.tables.settings import SettingsRow, contradiction_in
-from raftq_cluster.service.doc_requests import check_set, count_doc_parts, doc_parts_of
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.names import (
     check_claimant,
+    check_doc_key,
     check_group,
     check_id,
     check_ids,
     check_key,
+    check_namespace,
     check_queue,
 )
 from raftq_cluster.service.refusals import Refusal, over_limit
-from raftq_cluster.service.values import check_err, none_if_unset, value_of
 
 # ``_new(Type, fields)`` is twice as fast as calling a named tuple's class (scripts/bench, http-cpu).
 _new: Final = tuple.__new__
 _MARK_BYTES: Final = 8  # a mark detects mistakes; it need not resist attacks
+T = TypeVar("T")
 
 
 class Builder(Protocol):
@@ -385,3 +387,167 @@ def mark_of(key: str, operation: op.Operation) -> bytes:
         return b""
     check_key(key)
     return blake2b(msgpack.encode(operation), digest_size=_MARK_BYTES).digest()
+
+
+def count_doc_parts(document: wire.ModifyRequest) -> int:
+    """Return how many parts of a modify request concern docs."""
+    parts = len(document.doc_inserts) + len(document.doc_changes) + len(document.doc_deletes)
+    return parts + len(document.doc_depends) + len(document.doc_leases)
+
+
+def doc_parts_of(document: wire.ModifyRequest, limits: Limits, fmt: Format) -> op.DocParts:
+    """Validate and convert the parts of a modify request that concern docs.
+
+    Raises:
+        Refusal: ``invalid`` or ``too_large``.
+    """
+    return op.DocParts(
+        inserts=[
+            _doc_insert_of(insert, f"doc_inserts[{position}]", limits, fmt)
+            for position, insert in enumerate(document.doc_inserts)
+        ],
+        changes=[
+            _doc_change_of(change, f"doc_changes[{position}]", limits, fmt)
+            for position, change in enumerate(document.doc_changes)
+        ],
+        deletes=[
+            _target_of(target, f"doc_deletes[{position}]")
+            for position, target in enumerate(document.doc_deletes)
+        ],
+        depends=[
+            _depend_of(depend, f"doc_depends[{position}]")
+            for position, depend in enumerate(document.doc_depends)
+        ],
+        leases=[
+            _lease_of(lease, f"doc_leases[{position}]")
+            for position, lease in enumerate(document.doc_leases)
+        ],
+    )
+
+
+def check_set(namespace: str, key: str, path: str) -> None:
+    """Validate the namespace and key that identify a set of docs. Raises as :func:`doc_parts_of`."""
+    check_namespace(namespace, f"{path}.namespace")
+    check_doc_key(key, f"{path}.key")
+
+
+def _doc_insert_of(
+    document: wire.DocInsert, path: str, limits: Limits, fmt: Format
+) -> op.DocInsert:
+    check_set(document.namespace, document.key, path)
+    check_doc_key(document.secondary_key, f"{path}.secondary_key")
+    id_ = none_if_unset(document.id)
+    if id_ is not None:
+        check_id(id_, f"{path}.id")
+    value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
+    return op.DocInsert(
+        namespace=document.namespace,
+        key=document.key,
+        secondary_key=document.secondary_key,
+        id=id_ or "",  # "": ``requests.with_ids`` generates one
+        arrival=_doc_arrival_of(document.lease_ms),
+        ms=document.lease_ms,
+        value=value or b"",
+        kind=kind,
+    )
+
+
+def _doc_change_of(
+    document: wire.DocChange, path: str, limits: Limits, fmt: Format
+) -> op.DocChange:
+    target = _target_of(document, path)
+    value, kind = value_of(document.value, document.value_b64, path, limits, fmt)
+    return op.DocChange(
+        namespace=target.namespace,
+        id=target.id,
+        version=target.version,
+        arrival=_doc_arrival_of(document.lease_ms),
+        ms=document.lease_ms,
+        value=value,
+        kind=kind,
+    )
+
+
+def _target_of(document: wire.DocTarget | wire.DocChange, path: str) -> op.DocTarget:
+    check_namespace(document.namespace, f"{path}.namespace")
+    check_id(document.id, f"{path}.id")
+    return op.DocTarget(document.namespace, document.id, document.version)
+
+
+def _depend_of(document: wire.DocDepend, path: str) -> op.DocTarget:
+    id_, key = none_if_unset(document.id), none_if_unset(document.key)
+    if (id_ is None) == (key is None):
+        raise Refusal("invalid", "either id or key must be given", field=path)
+    check_set(document.namespace, key or "", path)  # with an id, this checks only the namespace
+    if id_ is not None:
+        check_id(id_, f"{path}.id")
+    return op.DocTarget(document.namespace, id=id_ or "", version=document.version, key=key or "")
+
+
+def _lease_of(document: wire.DocLease, path: str) -> op.SetLease:
+    check_set(document.namespace, document.key, path)
+    arrival = _doc_arrival_of(document.lease_ms)
+    return op.SetLease(
+        document.namespace, document.key, document.version, arrival, ms=document.lease_ms
+    )
+
+
+def _doc_arrival_of(lease_ms: int) -> int:
+    """Return ``LEASE`` to hold the set of docs afterwards, or ``KEEP``, which for docs releases the set."""
+    return op.LEASE if lease_ms else op.KEEP
+
+
+def none_if_unset(value: T | UnsetType) -> T | None:
+    """Return the value of a document's field, or None if the field is unset."""
+    return None if isinstance(value, UnsetType) else value
+
+
+def check_value(value: bytes, limits: Limits, path: str = "", field: str = "") -> None:
+    """Refuse a value that is too large. ``path + field`` is its location in the request, for the error.
+
+    Raises:
+        Refusal: ``too_large``, naming the limit.
+    """
+    if len(value) > limits.value_bytes_max:
+        raise over_limit(
+            "too_large",
+            f"the value has {len(value)} bytes",
+            "value_bytes_max",
+            limits.value_bytes_max,
+            path + field,
+        )
+
+
+def value_of(
+    value: Raw | UnsetType,
+    value_b64: bytes | UnsetType,
+    path: str,
+    limits: Limits,
+    fmt: Format,
+) -> tuple[bytes | None, int]:
+    """Return the bytes to store (None if no value was given) and their kind, JSON or BYTES.
+
+    Raises:
+        Refusal: ``invalid``, ``too_large``.
+    """
+    if not isinstance(value_b64, UnsetType):
+        if not isinstance(value, UnsetType):
+            raise Refusal("invalid", "value and value_b64 exclude each other", field=path)
+        check_value(value_b64, limits, path, ".value_b64")
+        return value_b64, op.BYTES
+    if isinstance(value, UnsetType):
+        return None, op.JSON
+    try:
+        text = value_to_json(value, fmt)
+    except MalformedError as error:
+        raise Refusal("invalid", str(error), field=f"{path}.value") from None
+    check_value(text, limits, path, ".value")
+    return text, op.JSON
+
+
+def check_err(err: str, limits: Limits, path: str = "") -> None:
+    """Refuse an error text that is too long. ``path`` locates its task in the request. Raises as :func:`check_value`."""
+    # A character has at most 4 bytes, so a short text need not be encoded.
+    if len(err) * 4 > limits.err_bytes_max and len(err.encode()) > limits.err_bytes_max:
+        what, field = "the error text is too long", f"{path}.err".removeprefix(".")
+        raise over_limit("too_large", what, "err_bytes_max", limits.err_bytes_max, field)

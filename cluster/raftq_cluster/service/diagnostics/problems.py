@@ -4,8 +4,8 @@ Each problem is a ``Need``: what is wrong, why, and what to do about it. The web
 all show this list. All reads use this node's own state, so the list is also available when there is no leader. The
 node also writes an empty entry, to test whether the log still commits.
 
-``needs_of`` makes the whole list. The problems of nodes come from ``node_needs``, and failing tasks from
-``error_needs``. The rest of this module finds the problems of queues.
+``needs_of`` makes the whole list. The problems of nodes come from ``node_problems``, and failing tasks from
+``task_problems``. The rest of this module finds the problems of queues.
 """
 
 from collections import defaultdict
@@ -18,13 +18,19 @@ from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.client_names import place_of
-from raftq_cluster.service.error_needs import NEEDS_PER_KIND_MAX, error_needs
+from raftq_cluster.service.diagnostics.node_problems import commit_needs, node_needs
+from raftq_cluster.service.diagnostics.task_problems import NEEDS_PER_KIND_MAX, error_needs
+from raftq_cluster.service.diagnostics.waiting_reasons import (
+    UNSERVED_MS,
+    blocking_limit,
+    reason_of,
+    restart_advice,
+    seen_at,
+    unserved_queues,
+)
 from raftq_cluster.service.events.trends import Pace
-from raftq_cluster.service.node_needs import commit_needs, node_needs
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.unserved_queues import UNSERVED_MS, seen_at, unserved_queues
-from raftq_cluster.service.waiting_reasons import blocking_limit, reason_of, restart_advice
+from raftq_cluster.service.workers import place_of
 
 LATE_MS: Final = 300_000  # a queue is late if a task has been ready for longer
 # A growing queue is late if claiming its backlog would take longer, and a task has been ready for ``UNSERVED_MS``.
@@ -65,7 +71,7 @@ async def needs_of(service: ServiceApi) -> tuple[int, list[Need]]:
     ]
     needs = [
         *node_needs(status, now_ms),
-        *(write_needs if status.leader else ()),  # ``node_needs`` reports a missing leader
+        *(write_needs if status.leader else ()),  # ``node_problems`` reports a missing leader
         *_unserved_queue_needs(unserved),
         *await error_needs(service, status, now_ms),
         *await _late_queue_needs(service, maybe_late, now_ms),

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Claim
 from raftq_cluster.core.outcomes import NotDone, Outcome
-from raftq_cluster.service.facade import STOPPING, cancel_nothing
+from raftq_cluster.service.service import STOPPING, cancel_nothing
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN, found_nothing
 from raftq_cluster.shards.fan_out import IndexedOutcome, claims_by_shard, ends_claim, is_unknown
 from raftq_cluster.shards.router import Router

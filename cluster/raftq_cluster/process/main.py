@@ -19,12 +19,12 @@ import structlog
 from raftq_cluster.config import EXIT_ERROR, StartError
 from raftq_cluster.config.loader import Loaded
 from raftq_cluster.config.settings import Settings
-from raftq_cluster.file_descriptors import connections_that_fit
-from raftq_cluster.memory_size import MEMORY_FACTOR, memory_bytes
+from raftq_cluster.net.file_descriptors import connections_that_fit
 from raftq_cluster.node import Facts, Node, NodeFailedError
 from raftq_cluster.observability import logs
-from raftq_cluster.signals import StopSignals, reload_on_hangup
-from raftq_cluster.systemd import READY, STOPPING, ServiceManager
+from raftq_cluster.process.memory_limit import MEMORY_FACTOR, memory_bytes
+from raftq_cluster.process.signals import StopSignals, reload_on_hangup
+from raftq_cluster.process.systemd import READY, STOPPING, ServiceManager
 
 # With these thresholds, the garbage collector scans at most 40,000 young objects at a time, which takes 10 to 20 ms.
 # With a million tasks, the defaults cause pauses of 200 ms, and a large second threshold causes pauses of 350 ms
@@ -57,7 +57,7 @@ def run_node(loaded: Loaded, report_error: Callable[[str, int], int]) -> int:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
             return runner.run(_serve(settings, report_error))
     except ImportError:
-        raise  # ``daemon`` tells the operator what to install
+        raise  # ``cli`` tells the operator what to install
     except Exception:  # noqa: BLE001 - the traceback goes to the log
         _log.exception("node broke")
         return report_error("the node has an internal error; its log has the details", EXIT_ERROR)

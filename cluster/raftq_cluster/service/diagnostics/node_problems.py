@@ -1,6 +1,6 @@
 """Report the problems of nodes: no leader, lost or lagging nodes, bad disks and clocks, and writes that hang.
 
-Each problem is a ``Need`` in the list that ``needs_attention`` makes for operators.
+Each problem is a ``Need`` in the list that ``diagnostics.problems`` makes for operators.
 """
 
 from collections.abc import Iterator, Sequence

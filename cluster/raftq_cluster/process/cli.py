@@ -1,4 +1,4 @@
-"""The command line of ``raftqd``: flags, subcommands and exit codes. ``node_process`` runs the node.
+"""The command line of ``raftqd``: flags, subcommands and exit codes. ``main`` runs the node.
 
 A mistake of the operator is reported as one sentence on stderr, with an exit code other than 0.
 """
@@ -20,10 +20,10 @@ from raftq_cluster.config.settings import (
     Settings,
     without_password,
 )
-from raftq_cluster.signals import SIGNAL_EXIT_BASE
+from raftq_cluster.process.signals import SIGNAL_EXIT_BASE
 
 # For --version: whether mypyc has compiled the state machine.
-_BUILD: Final = " (compiled)" if any(Path(__file__).parent.glob("core/machine.*.so")) else ""
+_BUILD: Final = " (compiled)" if any(Path(__file__).parents[1].glob("core/machine.*.so")) else ""
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -111,7 +111,7 @@ def raftqd(ctx: click.Context, /, **options: Any) -> int:
     """
     if ctx.invoked_subcommand is None:
         loaded = load_settings(options)
-        from raftq_cluster.node_process import run_node  # noqa: PLC0415 - imports all servers, which is slow
+        from raftq_cluster.process.main import run_node  # noqa: PLC0415 - imports all servers, which is slow
 
         return run_node(loaded, _report_error)
     ctx.obj = options  # the flags before the subcommand; see ``_merge_flags``

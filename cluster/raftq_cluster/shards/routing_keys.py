@@ -22,7 +22,7 @@ class Part(NamedTuple):
 
     name: str  # a queue or namespace; "" if the part is a task that is named only by its id
     id: str = ""  # of the task
-    # Whether it stays in the old shard while its word moves (see ``moving``), because two shards cannot share it. Docs
+    # Whether it stays in the old shard while its word moves (see ``prefix_moves``), because two shards cannot share it. Docs
     # with one key have one version and lease. Integer ids (``serial``) come from one counter for each queue.
     is_pinned: bool = False
     insert_position: int | None = None  # among the inserts of the request; None for other parts
@@ -38,7 +38,7 @@ class Part(NamedTuple):
 
 
 def parts_of(operation: Any) -> list[Part]:
-    """Return the parts of a claim, a modification or the like. ``homes`` chooses the shard by the first one.
+    """Return the parts of a claim, a modification or the like. ``placement`` chooses the shard by the first one.
 
     Other kinds give [], because the router has special rules for them: it divides a renewal by the ids of its
     tasks, for example.

@@ -11,7 +11,7 @@ from typing import Final
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import refusal_of
-from raftq_cluster.service.turns import Turns
+from raftq_cluster.service.slow_requests import Turns
 
 NO_TOKEN: Final = ""  # the owner of everything on a node without tokens
 MOST: Final = (7, 8)  # 7/8: an owner's share of what normal clients may use heavily

@@ -32,11 +32,10 @@ from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
 from raftq_cluster.core.rights import CLAIM, READ, Grants, covers
-from raftq_cluster.service.authorization import AuthorizedService
-from raftq_cluster.service.authorized_waits import AuthorizedWaits
-from raftq_cluster.service.facade import Service
-from raftq_cluster.service.operation_rights import RIGHT_TO_SETTLE, rights_for_docs
+from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
+from raftq_cluster.service.access.permissions import RIGHT_TO_SETTLE, rights_for_docs
 from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval

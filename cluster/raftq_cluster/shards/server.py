@@ -9,7 +9,7 @@ The forwarding node has authenticated the client. Who applies the client's right
 - ``READ`` (a query): the forwarding node has checked the query, and filters the rows.
 - ``ASK`` (a verb): the rights come with the request, and this node applies them.
 
-A claim that waits in several shards takes no task at first (see ``waiting``). The other node submits it here with the
+A claim that waits in several shards takes no task at first (see ``waiting_claims``). The other node submits it here with the
 flag ``only_watches``, and this node answers ``WOKEN`` when a task is ready. Only one waiter is woken for each task. So
 if the other node then does not want the task, it sends a ``WAKE`` frame, and this node wakes the next waiter.
 """
@@ -25,16 +25,15 @@ from raftq.wire.formats import Format, decode, encode
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone, Outcome
+from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.api import ServiceApi
-from raftq_cluster.service.authorization import AuthorizedService
-from raftq_cluster.service.authorized_waits import AuthorizedWaits
-from raftq_cluster.service.facade import Service, cancel_nothing
 from raftq_cluster.service.refusals import INTERNAL, Refusal
+from raftq_cluster.service.service import Service, cancel_nothing
 from raftq_cluster.service.verbs import VERBS, call, check_listing
 from raftq_cluster.service.waiters import NO_TASKS, WOKEN
 from raftq_cluster.shards import wire
 from raftq_cluster.shards.connection import ShardConnection
-from raftq_cluster.shards.parts import parts_of
+from raftq_cluster.shards.routing_keys import parts_of
 from raftq_cluster.shards.shard_file import ShardFile
 
 _NO_INDEX: Final = 0  # the log index in a response that is not based on the log

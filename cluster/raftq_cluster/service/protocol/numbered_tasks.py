@@ -10,8 +10,7 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import NUMBER_MAX
 from raftq_cluster.service.names import check_queue
-from raftq_cluster.service.requests import Builder
-from raftq_cluster.service.values import check_value
+from raftq_cluster.service.protocol.requests import Builder, check_value
 
 # Twice as fast as calling a named tuple's class, and needed once or twice per request (scripts/bench, text).
 _new: Final = tuple.__new__

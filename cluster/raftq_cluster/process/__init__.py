@@ -1,0 +1,1 @@
+"""The ``raftqd`` process: command line, startup, signals and systemd."""

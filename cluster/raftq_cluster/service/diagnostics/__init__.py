@@ -1,0 +1,1 @@
+"""Find problems of nodes, queues and tasks, and explain their causes."""

@@ -1,0 +1,1 @@
+"""Convert request documents to operations, and outcomes to response documents."""
