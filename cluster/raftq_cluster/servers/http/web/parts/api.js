@@ -107,7 +107,7 @@ async function renew() {
       if (problem.retryable) throw problem
     }
   }
-  if (isSignedIn) await (await import('./sign-in-again.js')).signInAgain()
+  if (isSignedIn) await (await import('./sign-in-again.js')).signInAgain(token, newKey())
   else leaveToSignIn()
   return isSignedIn
 }

@@ -1,9 +1,7 @@
 // The token has ended while the page is open. The reader signs in in another tab, so that nothing is lost here.
-import { newKey, token } from './api.js'
 import { html, draw } from './html.js'
 
-export function signInAgain() {
-  const here = newKey()
+export function signInAgain(token, here) {
   const channel = new BroadcastChannel(here)
   const dialog = document.createElement('dialog')
   dialog.setAttribute('aria-labelledby', 'ended')
