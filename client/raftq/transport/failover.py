@@ -108,7 +108,7 @@ class Failover:
             if failures is None:
                 failures = FailedAttempts(document, began_at)
             node = self._clusters.last_known(position) if self._clusters else None
-            failures.add(last_error, node)
+            failures.add(last_error, node, position)
             if not self._is_worth_retrying(last_error, failures):
                 raise self._verdict(failures, last_error)
             try:
@@ -168,10 +168,12 @@ class Failover:
 
     def _is_worth_retrying(self, error: RaftqError, failures: FailedAttempts) -> bool:
         """Return whether another attempt, at this or another node, could succeed."""
-        if is_node_specific(error):  # another node may accept the call, so try each one once
+        if is_node_specific(error):  # another node may accept the call
             # Allow one extra attempt for a refused token, because it is read again and may have been renewed.
             extra_tries = 1 if error.code == "unauthenticated" else 0
-            return failures.node_refusals < len(self._channels) + extra_tries
+            nodes = len(self._channels)
+            has_tries_left = failures.node_refusals < nodes + extra_tries
+            return has_tries_left or not failures.is_refused_by_cluster(nodes)
         return error.retryable and (error.code != "store_full" or WAITS_FOR_ROOM.get())
 
     async def _pause_or_give_up(

@@ -6,7 +6,8 @@ verdict is the most informative error of all attempts:
 
 1. An attempt that has reached a node says more than one that could not connect.
 2. Among those, any other error says more than a timeout.
-3. Among those, the latest error says most.
+3. Among those, the latest error says most. The exception is an error that concerns only one node, such as its expired
+   certificate: it yields to the latest error of a node that accepts the client.
 
 For example, one node answers "no leader", the next refuses the connection, and the third is silent. A read then fails
 with "no leader". A modify fails with OutcomeUnknown, because the silent node may have done it.
@@ -37,6 +38,7 @@ class FailedAttempts:
         self.began_at = began_at  # monotonic time
         self.tries = 0
         self.node_refusals = 0  # errors that may concern only one node (is_node_specific)
+        self._latest_errors: dict[int, RaftqError] = {}  # by the node's position in the URL
         self.was_never_sent = True  # whether no attempt of this call has reached a node
         self.first_node: Node | None = (
             None  # the first that got the key; retries stay in its cluster
@@ -52,9 +54,10 @@ class FailedAttempts:
         self.first_node = node
         self._maybe_done = True
 
-    def add(self, error: RaftqError, node: Node | None = None) -> None:
-        """Record a failed attempt at ``node``."""
+    def add(self, error: RaftqError, node: Node | None = None, position: int = 0) -> None:
+        """Record a failed attempt at ``node``, which has this ``position`` in the URL."""
         self.tries += 1
+        self._latest_errors[position] = error
         if isinstance(error, OtherCluster):  # the node was skipped
             self._other_cluster_note = error.detail
             return
@@ -69,15 +72,31 @@ class FailedAttempts:
             isinstance(error, ConnectionLost | ProtocolError) and error.maybe_done
         )
 
+    def is_refused_by_cluster(self, node_count: int) -> bool:
+        """Return whether most nodes refuse the client (``is_node_specific``), and none of the others responds.
+
+        The client's configuration is then at fault. Otherwise some nodes are, and another node may still recover.
+        """
+        refusing = sum(map(is_node_specific, self._latest_errors.values()))
+        has_tried_all = len(self._latest_errors) == node_count
+        return has_tried_all and 2 * refusing > node_count and not self._error_of_accepting_node()
+
+    def _error_of_accepting_node(self) -> RaftqError | None:
+        """Return the latest error of a node that responds and accepts the client, such as "no leader"."""
+        for error in self._latest_errors.values():
+            if not (is_node_specific(error) or isinstance(error, ConnectionLost | OtherCluster)):
+                return error
+        return None
+
     def verdict(self, last_error: RaftqError) -> RaftqError:
         """Return the error to raise. ``last_error`` is that of the last attempt, and has been added."""
         best = self._best_error or last_error
+        if is_node_specific(best):
+            best = self._error_of_accepting_node() or best
         # A skipped node of another cluster may be the reason why no attempt succeeded, so the verdict mentions it.
         note = f". {self._other_cluster_note}" if self._other_cluster_note else ""
         if self._changes_state and self._maybe_done and not _proves_not_done(last_error):
-            reason = (
-                self._best_error.detail if self._best_error else "an earlier call got no answer"
-            )
+            reason = best.detail if self._best_error else "an earlier call got no answer"
             unknown = OutcomeUnknown(
                 f"it is not known whether the call was done: {reason}{note}",
                 idempotency_key=self.key,

@@ -356,3 +356,42 @@ def test_time_that_is_over_does_not_hide_what_a_node_has_said(
     for error in (said, *after, late):
         history.add(error)
     assert history.verdict(late) is (said if late.maybe_done or not after else NOT_SENT)
+
+
+# --- errors that concern one node ----------------------------------------------------------------
+
+UNTRUSTED = raftq.Untrusted("certificate has expired")
+NO_LEADER = failure("unavailable")
+UNKNOWN_TOKEN = raftq.Denied("unknown token", code="unauthenticated")
+
+
+@pytest.mark.parametrize("refusal", [UNTRUSTED, UNKNOWN_TOKEN, raftq.ProtocolError("HTTP?")])
+@pytest.mark.parametrize("outage", [NO_LEADER, NOT_SENT])
+@pytest.mark.asyncio
+async def test_call_outlasts_an_election_although_one_node_refuses_the_client(refusal, outage):
+    recovering = FakeChannel(*[outage] * 10, DONE)
+    answer = await modify(FakeChannel(refusal), FakeChannel(NOT_SENT), recovering)
+    assert answer.reply.inserted == []
+
+
+@pytest.mark.asyncio
+async def test_call_waits_for_the_only_node_that_accepts_the_client():
+    electing = FakeChannel(*[NO_LEADER] * 10, DONE)
+    answer = await modify(FakeChannel(UNTRUSTED), FakeChannel(UNTRUSTED), electing)
+    assert answer.reply.inserted == []
+
+
+@pytest.mark.parametrize("refusal", [UNTRUSTED, UNKNOWN_TOKEN])
+@pytest.mark.asyncio
+async def test_call_fails_fast_if_most_nodes_refuse_the_client_and_the_rest_is_down(refusal):
+    down = FakeChannel(NOT_SENT)
+    with pytest.raises(type(refusal)):
+        await modify(FakeChannel(NO_LEADER, refusal), down, FakeChannel(refusal))
+    assert len(down.bodies) <= 3
+
+
+@pytest.mark.asyncio
+async def test_call_reports_the_missing_leader_rather_than_one_bad_certificate():
+    one_round = Timeouts(backoff=Backoff(60.0, 60.0))
+    with pytest.raises(raftq.Unavailable, match="no leader"):
+        await call(Failover([FakeChannel(NO_LEADER), FakeChannel(UNTRUSTED)], timeouts=one_round))
