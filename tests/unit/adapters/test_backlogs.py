@@ -7,6 +7,9 @@ from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from io import BytesIO
+from unittest.mock import Mock
+from urllib.request import HTTPRedirectHandler
 
 import kombu
 import pytest
@@ -106,6 +109,33 @@ def test_celery_tasks_move_from_all_queues_of_rabbitmq(cluster, client, monkeypa
     assert "compression" not in now.value["headers"]  # kombu has decompressed the body
     assert [names[task.value["headers"]["id"]] for task in (now, later)] == ["now", "later"]
     assert later.at == round(LATER.timestamp() * 1_000)
+
+
+@pytest.mark.parametrize(
+    ("source", "management", "address"),
+    [
+        ("amqp://u:p@old/shop", None, "http://old:15672"),
+        ("amqps://u:p@old/shop", None, "https://old:15671"),
+        ("amqp://u:p@old/shop?ssl=1", None, "https://old:15671"),
+        ("amqp://u:p@[::1]/shop", None, "http://[::1]:15672"),
+        ("amqps://u:p@old/shop", "http://localhost:8080/", "http://localhost:8080"),
+    ],
+)
+def test_management_api_uses_tls_if_the_broker_does(monkeypatch, source, management, address):
+    urlopen = Mock(return_value=BytesIO(b"[]"))
+    monkeypatch.setattr(celery_rabbitmq, "urlopen", urlopen)
+    celery_rabbitmq.management_api(celery_rabbitmq.create_connection(source), management)("queues")
+    assert urlopen.call_args.args[0].full_url == f"{address}/api/queues/shop"
+
+
+def test_management_api_does_not_send_the_password_after_a_redirect(monkeypatch):
+    urlopen = Mock(return_value=BytesIO(b"[]"))
+    monkeypatch.setattr(celery_rabbitmq, "urlopen", urlopen)
+    celery_rabbitmq.management_api(Connection("amqps://u:p@old/shop"), None)("queues")
+    (request,) = urlopen.call_args.args
+    redirected = HTTPRedirectHandler().redirect_request(request, None, 302, "", {}, "http://other/")
+    assert request.get_header("Authorization") == "Basic dTpw"
+    assert not redirected.has_header("Authorization")
 
 
 def test_celery_tasks_keep_their_queue_their_time_and_their_order(cluster, client, redis_server):

@@ -23,6 +23,7 @@ from raftq.errors import RaftqError
 
 TIMEOUT_S: Final = 30
 MANAGEMENT_PORT: Final = 15_672
+MANAGEMENT_TLS_PORT: Final = 15_671
 # With quorum queues, Celery keeps tasks with an ETA in a chain of delay queues ("levels"). Each level delays a task
 # half as long as the level above it.
 DELAY_QUEUE: Final = re.compile(r"(?P<prefix>.+_)?celery_delayed_(?P<level>\d+)")
@@ -44,18 +45,20 @@ def create_connection(url: str) -> Any:
 def management_api(broker: Any, url: str | None) -> ManagementApi:
     """Return a function that queries the management plugin with the broker's credentials.
 
-    Without ``url``, the plugin is expected on the broker's host.
+    Without ``url``, the plugin is expected on the broker's host, and is queried over TLS if the broker uses TLS.
     """
-    scheme = "https" if broker.ssl else "http"
-    address = (url or f"{scheme}://{broker.hostname}:{MANAGEMENT_PORT}").rstrip("/")
+    # For amqps://, kombu sets ``ssl`` only when it creates the transport.
+    uses_tls = broker.ssl or broker.transport_cls == "amqps"
+    scheme, port = ("https", MANAGEMENT_TLS_PORT) if uses_tls else ("http", MANAGEMENT_PORT)
+    host = f"[{broker.hostname}]" if ":" in (broker.hostname or "") else broker.hostname
+    address = (url or f"{scheme}://{host}:{port}").rstrip("/")
     virtual_host = quote(broker.virtual_host or "/", safe="")
     credentials = b64encode(f"{broker.userid or 'guest'}:{broker.password or 'guest'}".encode())
 
     def query(kind: str) -> list[dict[str, Any]]:
-        request = Request(  # noqa: S310 - the user supplies this URL
-            f"{address}/api/{kind}/{virtual_host}",
-            headers={"Authorization": f"Basic {credentials.decode()}"},
-        )
+        request = Request(f"{address}/api/{kind}/{virtual_host}")  # noqa: S310 - the user's URL
+        # A redirect could lead to plain HTTP or to another host, so it must not carry the password.
+        request.add_unredirected_header("Authorization", f"Basic {credentials.decode()}")
         try:
             with urlopen(request, timeout=TIMEOUT_S) as response:  # noqa: S310
                 rows: list[dict[str, Any]] = json.load(response)

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 @click.option(
     "--management",
     metavar="URL",
-    help="RabbitMQ's management plugin.  [http://HOST:15672, HOST being that of the broker]",
+    help="RabbitMQ's management plugin.  [http://BROKER:15672; for amqps, https://BROKER:15671]",
 )
 @click.option(
     "--key-prefix",
