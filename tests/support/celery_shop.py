@@ -31,6 +31,11 @@ def total(numbers: list[int]) -> int:
 
 
 @app.task
+def echo(value: object) -> object:
+    return value
+
+
+@app.task
 def fail() -> None:
     raise LookupError("there is none")
 

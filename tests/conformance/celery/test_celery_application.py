@@ -77,6 +77,11 @@ def test_results_come_from_retries_chains_groups_and_chords(
     shop: ModuleType, worker: CeleryWorker
 ) -> None:
     add, total = shop.add, shop.total
+    header = [
+        add.s(1, 1) | group(add.s(1), add.s(2)),
+        chord([add.s(1, 2), add.s(3, 4)], total.s()),
+        add.s(2, 3) | add.s(6),
+    ]
     sent = {
         "retried": (shop.third_time.delay(), 2),
         "later": (add.apply_async((1, 2), countdown=0.2), 3),
@@ -84,6 +89,7 @@ def test_results_come_from_retries_chains_groups_and_chords(
         "group": (group(add.s(n, n) for n in range(5)).delay(), [0, 2, 4, 6, 8]),
         "chord": (chord([add.s(n, 0) for n in range(20)], total.s()).delay(), 190),
         "nested": (chord([group(add.s(1, 1), add.s(2, 2)), add.s(3, 3)], total.s()).delay(), 12),
+        "nested canvas": (chord(header, shop.echo.s()).delay(), [[3, 4], 10, 11]),
     }
     got = {name: result.get(timeout=SOON_S) for name, (result, _) in sent.items()}
     assert got == {name: expected for name, (_, expected) in sent.items()}

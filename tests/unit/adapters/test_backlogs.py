@@ -27,7 +27,6 @@ from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_result
 from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, move
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import parse_location
-from raftq.adapters.expiring_docs import ExpiringDocs
 from raftq.docs import DocInsert
 from raftq.testing import MemoryQueue
 from raftq.wire.documents import FailedPart
@@ -369,7 +368,7 @@ def test_results_and_chords_with_a_key_prefix_are_moved(cluster, client, redis_s
     app.backend.mark_as_done("a", 7)
     app.backend.set_chord_size("g", 2)
     run_import(cluster, "celery", url, "--key-prefix", prefix, "--url", "raftq://n1:7979/shop")
-    size = Chords(ExpiringDocs("/shop/results", 1)).size_doc("g", 2)
+    size = Chords("/shop/results", 1, "").size_doc("g", 2)
     ids = {doc.id for doc in client.docs(size.namespace)}
     assert ids == {app.backend.get_key_for_task("a").decode(), size.id}
 

@@ -118,7 +118,73 @@ def test_parts_are_kept_although_an_operator_bounds_leases(backend, cluster, clo
         request = SimpleNamespace(id="a", group="g", group_index=0, chord={})
         backend().on_chord_part_return(request, states.SUCCESS, 1)
         (part,) = client.docs("/celery/results/gc=0", key="g")
-    assert part.at == clock.time_ms() + 24 * HOUR_MS
+    assert part.at == clock.time_ms() + 7 * 24 * HOUR_MS
+
+
+def end_part(backend: ResultBackend, part: str, index: int | None = None) -> None:
+    backend.store_result(part, part.upper(), states.SUCCESS)
+    request = SimpleNamespace(id=part, group="g", group_index=index, chord={})
+    backend.on_chord_part_return(request, states.SUCCESS, part.upper())
+
+
+def pass_time(cluster: MemoryQueue, clock: ManualClock, hours: int) -> list[raftq.Doc]:
+    """Advance the clock, delete the expired docs as the leader would, and return the others."""
+    clock.jump(hours * HOUR_MS)
+    with cluster.client() as client:
+        docs = client.docs("/celery/results/gc=0")
+        if expired := [doc for doc in docs if doc.at <= clock.time_ms()]:
+            client.modify(doc_deletes=expired)
+        return client.docs("/celery/results/gc=0")
+
+
+@pytest.fixture
+def bodies(monkeypatch: pytest.MonkeyPatch) -> list[object]:
+    """The arguments of the chord bodies that were sent."""
+    sent: list[object] = []
+    monkeypatch.setattr(
+        ResultBackend, "_send_body", lambda self, group, _body: sent.append(self._results_of(group))
+    )
+    return sent
+
+
+def test_chord_sends_its_body_after_result_expires(backend, cluster, clock, bodies):
+    one = backend(result_expires=3_600)
+    one.set_chord_size("g", 2)
+    one.add_to_chord("g", None)
+    for index, part in enumerate("abc"):
+        assert bodies == []
+        pass_time(cluster, clock, hours=6 * 24)
+        end_part(backend(result_expires=3_600), part, index)
+    assert bodies == [["A", "B", "C"]]
+
+
+def test_chord_keeps_nested_results_after_result_expires(backend, cluster, clock, bodies):
+    one = backend(result_expires=3_600)
+    a, b, c = (one.app.AsyncResult(part) for part in "abc")
+    one.apply_chord(("g", [one.app.GroupResult("inner", [a, b]), c]), body=None)
+    one.set_chord_size("g", 3)
+    for part in "cba":
+        pass_time(cluster, clock, hours=6 * 24)
+        end_part(one, part)
+    assert bodies == [[["A", "B"], "C"]]
+
+
+@pytest.mark.parametrize("runs", [1, 2])
+def test_chord_expires_like_a_result_once_its_body_is_sent(backend, cluster, clock, bodies, runs):
+    one = backend(result_expires=2 * 3_600)
+    one.apply_chord(("g", [one.app.GroupResult("inner", [one.app.AsyncResult("a")])]), body=None)
+    one.set_chord_size("g", 1)
+    for _ in range(runs):
+        end_part(one, "a")
+    assert bodies == [[["A"]]]
+    assert len(pass_time(cluster, clock, hours=1)) == 5  # result, header, size, part, body
+    assert pass_time(cluster, clock, hours=1) == []
+
+
+def test_chord_expires_after_a_week_without_progress(backend, cluster, clock):
+    backend().set_chord_size("g", 2)
+    end_part(backend(), "a")
+    assert pass_time(cluster, clock, hours=7 * 24) == []
 
 
 def test_a_chord_grows_by_parts_that_are_added(backend, monkeypatch):

@@ -50,11 +50,11 @@ def _read_keys(redis: Any, location: Location, key_prefix: str) -> Iterator[DocI
                 continue
             # "Never expires" is -1 in Redis, and 0 for ExpiringDocs. Other lifetimes are cut to 7 days.
             lifetime_ms = min(max(ttl_ms, 0), LEASE_MS_MAX)
-            docs = ExpiringDocs(location.results, lifetime_ms)
             if is_of_group and name.endswith(SIZE_SUFFIX):
-                chord_key = name.removesuffix(SIZE_SUFFIX)
-                yield from _read_chord(redis, Chords(docs), chord_key, size=int(value))
+                chords = Chords(location.results, lifetime_ms, key_prefix + prefix)
+                yield from _read_chord(redis, chords, name.removesuffix(SIZE_SUFFIX), int(value))
             else:
+                docs = ExpiringDocs(location.results, lifetime_ms)
                 yield docs.new(doc_id(name), _decode_if_text(value))
 
 

@@ -6,19 +6,21 @@ A chord is named by the id of its Celery group, and is stored in these docs:
   ``GROUP``, and the cluster reports how many docs a key has.
 - ``GROUP/size``: the number of parts when the chord was sent.
 - ``GROUP/added``: the number of parts that were added later.
+- The *header*, under Celery's key for the group: the structure of the parts, if they are in nested groups.
 - ``GROUP/body``: "begun" or "sent". Several workers may find the chord complete. The one that inserts this doc sends
   the body. If that takes too long, the others send it too, so the body is sent at least once.
 
 The docs live as long as the lease on their key (see ``expiring_docs``). All workers use the same claimant name, so the
-lease locks none of them out. Each part renews the lease of the results, but not that of the size. So a chord that
-runs longer than the lifetime of the docs (Celery's ``result_expires``) never sends its body.
+lease locks none of them out. An unfinished chord must outlive Celery's ``result_expires``, because one part can run for
+longer than that. So its docs have the longest lease, which each finished part renews: only an abandoned chord expires.
+Once the body is sent, the docs get the lifetime of a result.
 """
 
 import contextlib
 from typing import Any, Final
 
 from raftq.adapters.celery.layout import doc_id
-from raftq.adapters.expiring_docs import ExpiringDocs
+from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
 from raftq.client import AsyncClient
 from raftq.docs import DocInsert
 from raftq.errors import DependencyError, TooLarge
@@ -30,10 +32,18 @@ POLLS_MAX: Final = 20  # after this many polls, that worker is presumed dead
 
 
 class Chords:
-    """The chords of one application. Each ``client`` must have the shared claimant ``expiring_docs.CLAIMANT``."""
+    """The chords of one application. Each ``client`` must have the shared claimant ``expiring_docs.CLAIMANT``.
 
-    def __init__(self, docs: ExpiringDocs) -> None:
-        self._docs = docs
+    Args:
+        path: where the docs are stored, as for ``ExpiringDocs``.
+        lifetime_ms: how long a finished chord is kept. With 0, no chord expires.
+        group_prefix: what Celery's key for a group has before the group's id.
+    """
+
+    def __init__(self, path: str, lifetime_ms: int, group_prefix: str) -> None:
+        self._docs = ExpiringDocs(path, LEASE_MS_MAX if lifetime_ms else 0)
+        self._finished_lifetime_ms = lifetime_ms
+        self._group_prefix = group_prefix
         self._sizes: dict[str, int] = {}  # cached number of parts, by group id
 
     def part_doc(self, group: str, part: str, index: int | None, value: str | bytes) -> DocInsert:
@@ -49,6 +59,18 @@ class Chords:
         """Store the number of parts of a chord."""
         await self._docs.write(client, doc_id(group, "size"), lambda _old: size)
 
+    async def set_header(self, client: AsyncClient, group: str, header: str | bytes) -> None:
+        """Store the encoded structure of a chord's nested groups."""
+        await self._docs.write(client, self._header_id(group), lambda _old: header)
+
+    async def header(self, client: AsyncClient, group: str) -> Any:
+        """Return what ``set_header`` has stored, or None."""
+        id_ = self._header_id(group)
+        return (await self._docs.read(client, [id_])).get(id_)
+
+    def _header_id(self, group: str) -> str:
+        return doc_id(self._group_prefix + group)
+
     async def add(self, client: AsyncClient, group: str) -> None:
         """Record that one part was added to a chord."""
         await self._docs.write(client, doc_id(group, "added"), lambda old: (old or 0) + 1)
@@ -58,27 +80,28 @@ class Chords:
     ) -> bool:
         """Store the result of a part unless it is already stored, and return whether the chord is complete."""
         await self._docs.insert(client, self.part_doc(group, part, index, value))
-        count = await self._renew_and_count_results(client, group)
+        count = await self._set_lifetime(client, group, self._docs.lifetime_ms)
         return await self._size_is_at_most(client, group, count)
 
-    async def _renew_and_count_results(self, client: AsyncClient, group: str) -> int:
-        """Renew the lifetime of the parts' results, and return how many there are.
+    async def _set_lifetime(self, client: AsyncClient, group: str, lifetime_ms: int) -> int:
+        """Make all docs of a chord expire after ``lifetime_ms``, and return the number of finished parts.
 
-        One claim of their key does both, because it starts a new lease and its answer has the number of docs.
+        One claim of their keys does both, because it starts new leases and its response has the numbers of docs.
         """
-        lifetime_ms = self._docs.lifetime_ms
+        keys = [group, self._header_id(group)]
+        keys += [doc_id(group, name) for name in ("size", "added", "body")]
         lease_ms = lifetime_ms or 1  # 0 means "never expires", but a claim needs a lease
         claimed = await client.claim_docs(
-            (self._docs.namespace, group), lease=lease_ms / 1_000, omit_docs=True
+            *((self._docs.namespace, key) for key in keys), lease=lease_ms / 1_000, omit_docs=True
         )
-        (doc_set,) = claimed.sets
-        count, lease_left_ms = doc_set.docs, doc_set.at - client.clock.time_ms()
+        (parts,) = (doc_set for doc_set in claimed.sets if doc_set.key == group)
         # The setting lease_max, if its pattern matches the namespace, shortens the lease of a claim but not that of a
         # modification. So restore a lease that was cut. Half of it must be missing, because a little has always passed.
-        if lifetime_ms and lease_left_ms < lifetime_ms // 2:
+        if lifetime_ms and parts.at - client.clock.time_ms() < lifetime_ms // 2:
+            leases = [doc_set.lease(lease=lifetime_ms / 1_000) for doc_set in claimed.sets]
             with contextlib.suppress(DependencyError):  # a concurrent part does the same
-                await client.modify(doc_leases=[doc_set.lease(lease=lifetime_ms / 1_000)])
-        return count
+                await client.modify(doc_leases=leases)
+        return parts.docs
 
     async def _size_is_at_most(self, client: AsyncClient, group: str, count: int) -> bool:
         """Return whether a chord has at most ``count`` parts. Return False if its size is not stored yet."""
@@ -122,3 +145,7 @@ class Chords:
     async def mark_body_sent(self, client: AsyncClient, group: str) -> None:
         """Record that the body was sent."""
         await self._docs.write(client, doc_id(group, "body"), lambda _old: "sent")
+
+    async def expire(self, client: AsyncClient, group: str) -> None:
+        """Give the docs of a chord whose body was sent the lifetime of a result."""
+        await self._set_lifetime(client, group, self._finished_lifetime_ms)

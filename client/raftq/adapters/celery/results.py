@@ -10,7 +10,7 @@ from celery import maybe_signature, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.exceptions import TimeoutError as CeleryTimeoutError
-from celery.result import GroupResult, allow_join_result
+from celery.result import GroupResult, result_from_tuple
 from kombu.utils.encoding import bytes_to_str
 
 from raftq.adapters.celery.chords import Chords
@@ -55,7 +55,7 @@ class ResultBackend(KeyValueStoreBackend):
         self._client = shared_client(location.nodes, CLAIMANT, timeout=timeout)
         self._docs = ExpiringDocs(location.results, _lifetime_ms("result_expires", self.expires))
         lifetime_ms = _lifetime_ms("result_chord_expires", self.chord_expires)
-        self._chords = Chords(ExpiringDocs(location.results, lifetime_ms))
+        self._chords = Chords(location.results, lifetime_ms, self.group_keyprefix)
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         own_kwargs = {"url": self.url, "expires": self.expires}
@@ -190,7 +190,8 @@ class ResultBackend(KeyValueStoreBackend):
         if type(results) not in {list, tuple}:
             return  # a generator, which must not be read ahead: Celery sends its tasks as it yields them
         if any(isinstance(result, GroupResult) for result in results):
-            self.app.GroupResult(group_id, results).save(backend=self)
+            header = self.encode({"result": self.app.GroupResult(group_id, results).as_tuple()})
+            self._run(lambda client: self._chords.set_header(client, group_id, header))
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the number of parts of a chord."""
@@ -216,6 +217,7 @@ class ResultBackend(KeyValueStoreBackend):
         if self._run_with_retries(lambda client: self._chords.acquire_body(client, group)):
             self._send_body(group, maybe_signature(request.chord, app=self.app))
             self._run_with_retries(lambda client: self._chords.mark_body_sent(client, group))
+        self._run_with_retries(lambda client: self._chords.expire(client, group))
 
     def _send_body(self, group: str, body: Any) -> None:
         """Send a chord's body with the results of its parts. If a part has failed, mark the body as failed instead."""
@@ -251,15 +253,14 @@ class ResultBackend(KeyValueStoreBackend):
         Raises:
             ChordError: a part has failed.
         """
-        header = GroupResult.restore(group, backend=self, app=self.app)
-        if header is not None:  # apply_chord has saved it, because it has nested groups
-            with allow_join_result():
-                joined: list[Any] = header.join_native(
-                    timeout=self.app.conf.result_chord_join_timeout, propagate=True
-                )
-            return joined
         stored = self._run_with_retries(lambda client: self._chords.results(client, group))
-        return [self._result_of_part(*self.decode(value)) for value in stored]
+        parts = map(self.decode, stored)
+        results = {part[0]: self._result_of_part(*part) for part in parts}
+        header = self._run_with_retries(lambda client: self._chords.header(client, group))
+        if header is None:
+            return list(results.values())
+        # Do not join the group as Celery does, because the tasks' own results may have expired.
+        return _nest(result_from_tuple(self.decode(header)["result"], self.app), results)
 
     def _result_of_part(self, part: str, state: str, result: Any) -> Any:
         if state in states.EXCEPTION_STATES:
@@ -280,6 +281,14 @@ class ResultBackend(KeyValueStoreBackend):
                 client.clock, "a call of the result backend", lambda _key: start(client)
             )
         )
+
+
+def _nest(group: Any, results: dict[str, Any]) -> list[Any]:
+    """Return ``results``, which are keyed by task id, in the structure of a ``GroupResult``."""
+    return [
+        _nest(member, results) if isinstance(member, GroupResult) else results[member.id]
+        for member in group.results
+    ]
 
 
 def _parents(result: Any) -> Iterator[Any]:
