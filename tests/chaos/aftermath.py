@@ -40,17 +40,17 @@ class Aftermath:
         began_s = time.monotonic()
         while not self._is_broken() and (unwell := await self._unwell()):
             if time.monotonic() - began_s > SERVE_S:
-                self._blame(f"no progress: after {SERVE_S:g} s without faults {unwell}")
+                self._blame(f"no progress: after {SERVE_S:g} s without faults, {unwell}")
                 break
             await asyncio.sleep(_PAUSE_S)
 
     async def _unwell(self) -> str:
         told = await self._cluster.statuses()
         if missing := self._cluster.nodes.keys() - told.keys():
-            return f"{', '.join(sorted(missing))} do not serve"
+            return f"{', '.join(sorted(missing))} did not respond"
         leaders = {document["leader"] for document in told.values()}
         if len(leaders) > 1 or "" in leaders:
-            return f"nodes follow {sorted(leaders)}"
+            return f"the nodes report the leaders {sorted(leaders)}"
         members = {
             member["id"]: member["role"]
             for document in told.values()
@@ -80,7 +80,7 @@ class Aftermath:
         deadline_s = time.monotonic() + WORK_S
         while not self._is_broken() and (await attempt(*given)).status != DONE:
             if time.monotonic() > deadline_s:
-                self._blame(f"no progress: {what} nothing was done in {WORK_S:g} s")
+                self._blame(f"no progress: no request with {what} succeeded in {WORK_S:g} s")
                 return
             await asyncio.sleep(_PAUSE_S)
 
@@ -92,8 +92,10 @@ class Aftermath:
                 run_raftq, "--url", url, "cluster", "verify", cwd=REPOSITORY, timeout_s=_VERIFY_S
             )
         except subprocess.TimeoutExpired:
-            self._blame("no progress: raftq cluster verify does not end")
+            self._blame("no progress: raftq cluster verify timed out")
             return
         if verified.returncode:
             said = (verified.stdout + verified.stderr)[-300:]
-            self._blame(f"raftq cluster verify says {verified.returncode}: {said}")
+            self._blame(
+                f"replicas differ: raftq cluster verify exited with {verified.returncode}: {said}"
+            )

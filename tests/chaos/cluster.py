@@ -1,6 +1,7 @@
 """The nodes of one run: real ``raftqd`` processes at their places, and what an operator can do with them."""
 
 import asyncio
+import http.client
 import json
 import signal
 import subprocess
@@ -111,6 +112,10 @@ class ChaosCluster:
 
     # --- processes ------------------------------------------------------------------------------
 
+    def starts(self) -> int:
+        """Return how often a node's process was started."""
+        return sum(node.lives for node in (*self.nodes.values(), *self.gone))
+
     async def start_all(self) -> None:
         """Form the cluster."""
         await asyncio.gather(*(self.start(id_) for id_ in self.nodes))
@@ -161,11 +166,11 @@ class ChaosCluster:
         try:
             code = await asyncio.to_thread(node.process.wait)
         except subprocess.TimeoutExpired:
-            self._blame(f"{id_} does not end after SIGTERM")
+            self._blame(f"no progress: {id_} did not exit after SIGTERM")
             node.process.kill()
             return -1
         if code and not (node.is_full or node.is_leaving):
-            self._blame(f"{id_} ended with code {code} after SIGTERM")
+            self._blame(f"node crashed: {id_} exited with code {code} after SIGTERM")
         return code
 
     async def watch(self) -> None:
@@ -185,7 +190,10 @@ class ChaosCluster:
         node.ends.append(code)
         if not (node.is_full or node.is_leaving):
             said = node.process.logs().strip().splitlines()
-            self._blame(f"{node.id} ended by itself with code {code}: {said[-1] if said else ''}")
+            last = said[-1] if said else ""
+            # A node that finds its state different from the majority's stops itself.
+            kind = "replicas differ" if " differs from that of " in last else "node crashed"
+            self._blame(f"{kind}: {node.id} exited with code {code}: {last}")
 
     def close(self, *, keep: bool) -> None:
         """End all processes and disks, whatever is under way: how they end now is nobody's breach."""
@@ -223,7 +231,7 @@ class ChaosCluster:
             try:
                 with urllib.request.urlopen(request, timeout=within_s) as reply:
                     return json.loads(reply.read() or b"{}")
-            except (OSError, ValueError):
+            except (OSError, ValueError, http.client.HTTPException):  # a fault can cut a response
                 return None
 
         return await asyncio.to_thread(answer)

@@ -38,7 +38,9 @@ async def restore_under_clients(
             run_raftq, "--url", url, *words, cwd=REPOSITORY, timeout_s=_COMMAND_S
         )
         if ran.returncode:
-            blame(f"raftq {words[0]} says {ran.returncode}: {ran.stderr[-300:]}")
+            blame(
+                f"restore failed: raftq {words[0]} exited with {ran.returncode}: {ran.stderr[-300:]}"
+            )
 
     live = Load(
         f"/{backup.stem}/", lambda: list(cluster.nodes), address, backup.stem, on_breach=blame
@@ -54,12 +56,12 @@ async def restore_under_clients(
     restored_ns = time.monotonic_ns()
     await live.more(CALLS)
     if taken := _taken_since(live, restored_ns):
-        blame(f"a restored cluster that is paused has given out {taken[:5]}")
+        blame(f"restore failed: the paused cluster delivered {taken[:5]}")
     await raftq("queues", "set", "*", "--open")
     deadline_s = time.monotonic() + WORK_S
     while not (live.broken or _taken_since(live, restored_ns)):
         if time.monotonic() > deadline_s:
-            blame("no progress: clients get no task from the restored cluster")
+            blame("restore failed: the restored cluster delivers no tasks")
             break
         await live.more(1)
     await live.finish()

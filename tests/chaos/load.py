@@ -21,7 +21,8 @@ from tests.clients.kinds import LIMITED, NUMBERED, QUEUES
 from tests.clients.speaking import Address
 from tests.clients.text import Numbered, V1Text
 from tests.judges.breaches import breaches
-from tests.judges.history import DONE, History
+from tests.judges.evidence import evidence
+from tests.judges.history import DONE, HARNESS_ERROR, History
 from tests.judges.queues import RUNNING_MAX, above_limit
 
 LEASE_MS: Final = 2_000  # TaskQ's, which names none
@@ -89,7 +90,9 @@ class Load:
                 and (await speaker.call(self.nodes()[0], "configure", settings)).status != DONE
             ):
                 if time.monotonic() > deadline_s:
-                    self.blame(f"no progress: no queue was set up in {_SETTINGS_S:g} s")
+                    self.blame(
+                        f"no progress: the queues could not be configured in {_SETTINGS_S:g} s"
+                    )
                 await asyncio.sleep(_PAUSE_S)
         await speaker.close()
         self._work = [asyncio.create_task(client.run()) for client in self._clients]
@@ -110,20 +113,27 @@ class Load:
         outcomes = await asyncio.gather(*self._work, return_exceptions=True)
         for client, outcome in zip(self._clients, outcomes, strict=True):
             if isinstance(outcome, asyncio.CancelledError) and not self.broken:
-                self.blame(f"no progress: {client.name} is still being told nothing")
+                self.blame(f"no progress: client {client.name} is still waiting for a response")
         # Faults that nobody was at work under prove nothing: each dialect has had something done.
         worked = {dialect for dialect, _, outcome in self.attempts if outcome == DONE}
         if self._is_whole and not self.broken and (idle := DIALECTS - worked):
-            self.blame(f"no load: clients of {', '.join(sorted(idle))} had nothing done")
+            self.blame(f"{HARNESS_ERROR}no request succeeded over {', '.join(sorted(idle))}")
 
     async def judge(self) -> None:
         """Compare what all nodes list with what clients were told."""
+        is_listed = False
         if not self.broken:
-            self.history.left = await self._left()
-        is_listed = bool(self.history.left) or not self.broken
+            left = await self._left()
+            # An incomplete listing would make the missing tasks look lost.
+            is_listed = not self.broken
+            self.history.left = left if is_listed else {}
         found = [*breaches(self.history, is_listed=is_listed, undecided=self.undecided)]
         for sentence in [*found, *above_limit(self.of_rows(), self.prefix + LIMITED)]:
             self.blame(sentence)
+
+    def evidence(self) -> Counter[str]:
+        """Count the events that the checkers have examined."""
+        return evidence(self.history, self.prefix + LIMITED, self.undecided)
 
     def summary(self) -> str:
         """Say how much there was to be judged."""
@@ -145,7 +155,9 @@ class Load:
         for other, there in rest:
             differ = {key for key in here.keys() | there.keys() if here.get(key) != there.get(key)}
             if differ:
-                self.blame(f"nodes differ: {one} and {other} list {sorted(differ)[:5]} differently")
+                self.blame(
+                    f"replicas differ: {one} and {other} list {sorted(differ)[:5]} differently"
+                )
         return here
 
     async def _listing(self, id_: str) -> dict[str, TaskRow]:
@@ -155,10 +167,10 @@ class Load:
             document = {"queue": self.prefix + queue, "limit": LISTING_MAX}
             told = await speaker.call(id_, "tasks", document, wait_s=_LIST_S)
             if told.status != DONE:
-                self.blame(f"no progress: {id_} does not list tasks: {told.code}")
+                self.blame(f"no progress: {id_} cannot list tasks: {told.code}")
                 break
             if len(told.outcome) >= LISTING_MAX:
-                self.blame("more is left than one listing tells: the load is out of balance")
+                self.blame(f"{HARNESS_ERROR}{queue} has more tasks than one listing can return")
             # An outage extends leases.
             found = [row._replace(at=0) if row.claimant else row for row in told.outcome]
             rows.update((row.id, row) for row in found)

@@ -1,24 +1,111 @@
-"""What one run is about: enough to repeat its schedule."""
+"""The command line of ``scripts/chaos``.
 
-from typing import NamedTuple
+Imports only the standard library, so that ``--help`` works before anything is installed.
+"""
+
+import argparse
+import math
+import time
+from typing import Final, NamedTuple
+
+ROUND_S: Final = 40.0  # of faults; healing and checking come after it
+NO_FAULTS: Final = "none"
+
+FAULT_GROUPS: Final = {
+    "partitions": {
+        "split": "separate a minority from the majority; clients reach both sides",
+        "isolate_leader": "separate the leader from all other nodes",
+        "one_way": "drop a node's packets in one direction only",
+        "bridge": "separate two groups of nodes, while one node still reaches both",
+        "flapping": "disconnect and reconnect a node several times",
+        "lose_clients": "separate the clients from one node",
+    },
+    "network": {
+        "slow": "add latency, packet loss and a bandwidth limit",
+        "half_open": "kill a node behind a partition, which leaves half-open connections",
+    },
+    "processes": {
+        "kill": "kill a node with SIGKILL, and restart it",
+        "kill_minority": "kill as many nodes at once as the cluster tolerates",
+        "pause": "freeze a node with SIGSTOP for longer than an election",
+        "restart_all": "kill or stop all nodes at once",
+        "rolling_restart": "restart the nodes one at a time with SIGTERM",
+    },
+    "disks": {
+        "disk_full": "fill a node's disk (needs root, to mount a tmpfs)",
+        "disk_hangs": "block every fsync of a node for 12 seconds",
+        "disk_slow": "delay each fsync of a node by up to a second",
+        "restore": "lose all disks at the end of the round, and restore a backup",
+    },
+    "clocks": {
+        "clock_jump": "step a node's wall clock by up to an hour",
+        "clock_drift": "run a node's wall clock up to 50 % too fast or too slow",
+        "clock_at_start": "restart a node with a wrong wall clock",
+    },
+    "load": {
+        "due_together": "make 20,000 tasks ready at almost the same time",
+        "few_descriptors": "exhaust a node's file descriptors",
+    },
+    "membership": {
+        "transfer": "transfer the leadership",
+        "replace": "add a new node, and remove an old one",
+    },
+}
+
+_DESCRIPTION: Final = f"""\
+Start a cluster of real raftqd processes on this machine, inject faults while
+clients of every protocol use it, and check raftq's guarantees against the
+history of their requests.
+
+A run consists of rounds of up to {ROUND_S:g} seconds. After each round, all faults are
+healed and the checks run. The report ends with one line for each guarantee,
+and a verdict.
+
+You need Linux. As root, each node runs in its own network namespace, and
+missing tools (iproute2, nftables) are installed with apt. Otherwise, faults of
+the network are injected by TCP proxies on loopback, and disk_full is left out.
+"""
+_EXIT_CODES: Final = """\
+exit codes:
+  0    PASSED: no guarantee was violated
+  1    FAILED: a guarantee was violated
+  2    the command line is invalid
+  3    INCONCLUSIVE: the test harness failed, which says nothing about raftq
+  130  interrupted
+
+A run that does not pass keeps its logs, histories and data directories, and
+prints the command that repeats its fault schedule. The seed fixes the schedule,
+but not the timing of real processes.
+"""
 
 
 class Options(NamedTuple):
-    """``faults`` empty: every kind. ``rounds`` 0: as many as ``minutes`` hold."""
+    """The parameters of one run: enough to repeat its fault schedule."""
 
     seed: int
     nodes: int = 3
     minutes: float = 1.0
-    faults: tuple[str, ...] = ()
-    proxies: bool = False  # even where namespaces could be made
-    plant: str = ""  # a bug that the nodes have
-    only: int = 0  # this round alone, counted from 1
+    faults: tuple[str, ...] = ()  # names of faults or of groups; empty means all
+    proxies: bool = False  # even where namespaces are available
+    plant: str = ""  # a bug to inject into the nodes
+    only: int = 0  # run only this round, counted from 1
     keep: bool = False
     out: str = ""
     alone: bool = False  # one fault at a time
 
+    @property
+    def rounds(self) -> int:
+        """The number of rounds."""
+        return max(1, math.ceil(self.minutes * 60 / ROUND_S))
+
+    def fault_names(self) -> list[str]:
+        """Return the selected faults, with each group replaced by its members."""
+        given = [name for name in self.faults or FAULT_GROUPS if name != NO_FAULTS]
+        names = (fault for name in given for fault in FAULT_GROUPS.get(name, (name,)))
+        return list(dict.fromkeys(names))
+
     def command(self, number: int = 0) -> str:
-        """The one command that repeats the schedule, or that of one round."""
+        """Return the command that repeats the schedule of the run, or of one round."""
         parts = [f"scripts/chaos --seed {self.seed} --nodes {self.nodes}",
                  f"--minutes {self.minutes:g}"]  # fmt: skip
         if self.faults:
@@ -32,3 +119,53 @@ class Options(NamedTuple):
         if number or self.only:
             parts.append(f"--round {number or self.only}")
         return " ".join(parts)
+
+
+def _fault_help() -> str:
+    lines = ["faults, by group:"]
+    for group, faults in FAULT_GROUPS.items():
+        lines += [f"  {group}", *(f"    {name:17}{effect}" for name, effect in faults.items())]
+    return "\n".join(lines)
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="scripts/chaos", description=_DESCRIPTION, epilog=f"{_fault_help()}\n\n{_EXIT_CODES}",
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )  # fmt: skip
+    add = parser.add_argument
+    add("--nodes", type=int, default=3, choices=(3, 5), help="size of the cluster (default 3)")
+    add("--minutes", type=float, default=1.0, help="how long to inject faults (default 1)")
+    add("--faults", default="", metavar="A,B",
+        help="faults or groups from the list below, or 'none' (default: all)")  # fmt: skip
+    add("--seed", type=int, default=time.time_ns() % 2**32,
+        help="seed of the fault schedule (default: random)")  # fmt: skip
+    add("--alone", action="store_true",
+        help="inject one fault at a time, and check that the majority stays available")  # fmt: skip
+    add("--proxies", action="store_true", help="use TCP proxies even as root")
+    add("--round", type=int, default=0, metavar="N", help="run only round N of the schedule")
+    add("--plant", default="", metavar="BUG",
+        help="inject a bug, such as commit_alone, to see the checks catch it")  # fmt: skip
+    add("--keep", action="store_true", help="keep the files even if the run passes")
+    add("--out", default="", metavar="DIR", help="new or empty directory for the files")
+    return parser
+
+
+def arguments() -> Options:
+    """Parse the command line. Exits with code 2 if it is invalid."""
+    parser = _parser()
+    given = parser.parse_args()
+    if not 0 < given.minutes < math.inf:
+        parser.error("--minutes must be a positive number")
+    names = tuple(name for name in given.faults.split(",") if name)
+    options = Options(given.seed, given.nodes, given.minutes, names, given.proxies, given.plant,
+                      given.round, given.keep, given.out, given.alone)  # fmt: skip
+    if not 0 <= options.only <= options.rounds:
+        parser.error(f"--round: {given.minutes:g} minutes have rounds 1 to {options.rounds}")
+    if unknown := set(options.fault_names()).difference(*FAULT_GROUPS.values()):
+        parser.error(f"unknown fault {', '.join(sorted(unknown))}; --help lists all faults")
+    return options
+
+
+if __name__ == "__main__":
+    arguments()

@@ -1,70 +1,105 @@
-"""The tables at the end of a run."""
+"""The report at the end of a run: statistics, one line for each guarantee, and the verdict."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 from tests.chaos.availability import GAP_S, Gap
+from tests.chaos.guarantees import (
+    GUARANTEES,
+    Verdict,
+    errors_of,
+    guarantee_of,
+    verdict_of,
+    violations_of,
+)
 from tests.chaos.options import Options
 from tests.chaos.rounds import Result
 
+_MAX_FINDINGS: Final = 20
+_MAX_FINDING_LENGTH: Final = 600
 
-def lines(
-    options: Options, network: str, results: Sequence[Result], seconds: float, lives: int
+
+def statistics(
+    options: Options, network: str, results: Sequence[Result], seconds: float
 ) -> Iterator[str]:
-    """All of it."""
+    """Yield the lines about faults, requests and availability."""
     faults = sum((result.faults for result in results), Counter[str]())
-    passed = sum((result.passed for result in results), Counter[str]())
+    skipped = sum((result.skipped for result in results), Counter[str]())
     attempts = sum((result.attempts for result in results), Counter[tuple[str, str, str]]())
-    counts = sum((result.counts for result in results), Counter[str]())
     gaps = sorted((gap for result in results for gap in result.gaps), key=lambda gap: -gap.seconds)
+    rounds = _plural(sum(result.number > 0 for result in results), "round")
     yield ""
-    yield f"{options.nodes} nodes in {network}, seed {options.seed}: {len(results)} rounds in {seconds:.0f} s"
+    yield f"{options.nodes} nodes with {network}, seed {options.seed}: {rounds} in {seconds:.0f} s"
     yield ""
-    yield from _faults(faults, passed, gaps)
+    yield from _faults(faults, skipped, gaps)
     yield ""
     yield from _attempts(attempts, seconds)
     yield ""
-    yield from _counts(counts, gaps, results, lives)
+    yield from _availability(gaps, results)
 
 
-def _faults(faults: Counter[str], passed: Counter[str], gaps: Sequence[Gap]) -> Iterator[str]:
-    yield f"{'fault':18}{'times':>7}{'nobody':>8}   longest time without an acknowledgement while it was on"
-    for name in sorted(faults.keys() | passed.keys()):
+def _faults(faults: Counter[str], skipped: Counter[str], gaps: Sequence[Gap]) -> Iterator[str]:
+    yield f"{'fault':17}{'injected':>8}{'skipped':>9}   longest write outage"
+    for name in sorted(faults.keys() | skipped.keys()):
         longest = max((gap.seconds for gap in gaps if name in gap.faults), default=0.0)
         shown = f"{longest:.1f} s" if longest else f"under {GAP_S:g} s"
-        yield f"{name:18}{faults[name]:>7}{passed[name]:>8}   {shown}"
-    yield f"{'all':18}{faults.total():>7}{passed.total():>8}"
+        yield f"{name:17}{faults[name]:>8}{skipped[name]:>9}   {shown}"
+    yield f"{'total':17}{faults.total():>8}{skipped.total():>9}"
 
 
 def _attempts(attempts: Counter[tuple[str, str, str]], seconds: float) -> Iterator[str]:
-    outcomes = sorted({outcome for _, _, outcome in attempts})
-    dialects = sorted({dialect for dialect, _, _ in attempts})
-    yield "operations by dialect and verb, and what came of them"
-    for dialect in dialects:
-        verbs = sorted({verb for name, verb, _ in attempts if name == dialect})
-        for verb in verbs:
-            found = [f"{outcome} {attempts[dialect, verb, outcome]}" for outcome in outcomes
-                     if attempts[dialect, verb, outcome]]  # fmt: skip
-            yield f"  {dialect:10}{verb:9}{', '.join(found)}"
-    yield f"  {attempts.total()} operations, {attempts.total() / max(seconds, 1):.0f} a second"
+    outcomes: dict[tuple[str, str], list[str]] = {}
+    for (protocol, verb, outcome), count in sorted(attempts.items()):
+        outcomes.setdefault((protocol, verb), []).append(f"{outcome} {count}")
+    yield "requests by protocol, verb and outcome"
+    for (protocol, verb), found in outcomes.items():
+        yield f"  {protocol:10}{verb:12}{', '.join(found)}"
+    yield f"  {attempts.total()} requests, {attempts.total() / max(seconds, 1):.0f} per second"
 
 
-def _counts(
-    counts: Counter[str], gaps: Sequence[Gap], results: Sequence[Result], lives: int
-) -> Iterator[str]:
-    yield f"unavailable (no acknowledgement for over {GAP_S:g} s): {len(gaps)} times, {sum(gap.seconds for gap in gaps):.0f} s in all"
+def _availability(gaps: Sequence[Gap], results: Sequence[Result]) -> Iterator[str]:
+    total_s = sum(gap.seconds for gap in gaps)
+    yield f"write outages (no write acknowledged for over {GAP_S:g} s): {len(gaps)}, {total_s:.0f} s in total"
     for gap in gaps[:5]:
-        yield f"  {gap.seconds:5.1f} s  {', '.join(sorted(gap.faults)) or 'nothing'}"
-    yield f"healed within {max((result.healed_s for result in results), default=0.0):.1f} s at most; {lives} lives of nodes"
-    yield (
-        f"checked: {counts['calls done']} calls done, {counts['calls unknown']} unknown,"
-        f" {counts['calls refused']} refused; {counts['claimed again']} claimed again,"
-        f" {counts['recovered']} recovered, {counts['repeats of answered keys']} repeats of answered keys,"
-        f" {counts['registers']} steps of registers, {counts['small queues']} of small queues,"
-        f" {counts['undecided']} of their histories without a verdict,"
-        f" {counts['left']} tasks left; digests equal after every round"
-    )
-    broken = [sentence for result in results for sentence in result.broken]
-    yield f"broken promises: {len(broken)}"
-    for sentence in broken[:20]:
-        yield f"  {sentence[:600]}"
+        yield f"  {gap.seconds:5.1f} s  during {', '.join(sorted(gap.faults)) or 'no fault'}"
+    yield f"longest recovery after healing: {max(result.healed_s for result in results):.1f} s"
+    if undecided := sum(result.counts["undecided"] for result in results):
+        yield f"histories that were too complex to check for linearizability: {undecided}"
+
+
+def conclusion(results: Sequence[Result]) -> Iterator[str]:
+    """Yield the findings, one line for each guarantee, and the verdict."""
+    violations, errors = violations_of(results), errors_of(results)
+    for title, findings in (("violations", violations), ("harness errors", errors)):
+        if findings:
+            yield f"\n{title}: {len(findings)}"
+            yield from (f"  {it[:_MAX_FINDING_LENGTH]}" for it in findings[:_MAX_FINDINGS])
+    counts = sum((result.counts for result in results), Counter[str]())
+    violated = Counter(map(guarantee_of, violations))
+    # A finding ends its round before all checks have run, so the other guarantees have not passed.
+    without_violation = "incomplete" if violations or errors else "ok"
+    width = max(len(guarantee.text) for guarantee in GUARANTEES)
+    yield ""
+    for guarantee in GUARANTEES:
+        count = counts[guarantee.evidence]
+        status, detail = (
+            without_violation if count else "not tested",
+            f"{guarantee.evidence}: {count}",
+        )
+        if violated[guarantee]:
+            status, detail = "VIOLATED", f"violations: {violated[guarantee]}"
+        yield f"{status:12}{guarantee.text:{width}}  {detail}"
+    tested = sum(counts[guarantee.evidence] > 0 for guarantee in GUARANTEES)
+    faults = _plural(sum(result.faults.total() for result in results), "fault")
+    verdict = verdict_of(results)
+    reasons = {
+        Verdict.PASSED: f"{tested} guarantees held under {faults}; {len(GUARANTEES) - tested} not tested",
+        Verdict.FAILED: f"{_plural(len(violated), 'guarantee')} violated",
+        Verdict.INCONCLUSIVE: "the test harness failed; no violation was found until then",
+    }
+    yield f"\n{verdict.name}: {reasons[verdict]}"
+
+
+def _plural(count: int, noun: str) -> str:
+    return f"{count} {noun}{'' if count == 1 else 's'}"

@@ -16,7 +16,7 @@ from tests.chaos.disaster import restore_under_clients
 from tests.chaos.faults.scene import NobodyError, Scene
 from tests.chaos.faults.schedule import FAULTS, Planned, chance_of
 from tests.chaos.load import BROKEN_S, Load
-from tests.judges import tasks
+from tests.judges.history import HARNESS_ERROR
 
 FINISH_S: Final = 120.0  # for what a fault has begun, a change of members say
 BETWEEN_S: Final = 2.5  # two faults that come one at a time: all is well again
@@ -32,7 +32,7 @@ class Result:
     number: int
     broken: list[str] = field(default_factory=list)
     faults: Counter[str] = field(default_factory=Counter)
-    passed: Counter[str] = field(default_factory=Counter)  # nobody was there to be hit
+    skipped: Counter[str] = field(default_factory=Counter)  # faults that found no target
     attempts: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     gaps: list[Gap] = field(default_factory=list)
@@ -70,7 +70,8 @@ class Round:
 
     def _on_breach(self, sentence: str) -> None:
         self._scene.is_over.set()  # what comes after it proves nothing
-        self._note(f"BROKEN: {sentence[:400]}")
+        label = "" if sentence.startswith(HARNESS_ERROR) else "VIOLATION: "
+        self._note(label + sentence[:400])
 
     def _note(self, sentence: str) -> None:
         self._say(f"{(time.monotonic_ns() - self._began_ns) / 1e9:7.2f}  {sentence}")
@@ -80,12 +81,10 @@ class Round:
 
     # --- the phases -----------------------------------------------------------------------------
 
-    async def run(
-        self, planned: Sequence[Planned], round_s: float, *, alone: bool = False
-    ) -> Result:
+    async def run(self, planned: Sequence[Planned], round_s: float, *, alone: bool = False) -> None:
         """Work under faults, mend all, and judge; in haste once a promise is broken."""
         await self._load.begin()
-        self._is_alone = alone
+        self._is_alone, counts = alone, self.result.counts
         if alone:
             strikes = [asyncio.create_task(self._one_by_one(planned), name="faults")]
         else:
@@ -95,7 +94,7 @@ class Round:
             ]
         await self._scene.hold(round_s)
         self._scene.is_over.set()
-        self._note("everything is mended")
+        self._note("healing all faults")
         mended_s = time.monotonic()
         await self._end(strikes)
         if not self.result.broken:
@@ -105,18 +104,20 @@ class Round:
             self.result.healed_s = time.monotonic() - mended_s
         if not self.result.broken:
             await self._after.work(self._load.prefix + "probe")
+            counts["recoveries"] = int(bool(self.result.faults) and not self.result.broken)
         await self._load.finish()
         if self._scene.ends_in_disaster and not self.result.broken:
-            self._note("all disks are lost, and a backup is restored")
+            self._note("deleting all disks, and restoring a backup")
             backup = self._folder / f"round-{self.result.number}.export"
             await restore_under_clients(
                 self._cluster, self._after, self._address, backup, self.blame
             )
+            counts["restores"] = 1
         if not self.result.broken:
             await self._after.verify()
+            counts["state comparisons"] = 1
         await self._load.judge()
         self._sum_up()
-        return self.result
 
     async def _end(self, strikes: Sequence[asyncio.Task[None]]) -> None:
         """Faults come to their end, as they do once everything is mended."""
@@ -124,13 +125,9 @@ class Round:
         _, late = await asyncio.wait(strikes, timeout=limit_s) if strikes else (set(), set())
         for strike in late:
             if not self.result.broken:
-                self.blame(f"no progress: {strike.get_name()} has not come to its end")
+                self.blame(f"no progress: {strike.get_name()} did not finish after healing")
             strike.cancel()
-        for strike, outcome in zip(
-            strikes, await asyncio.gather(*strikes, return_exceptions=True), strict=True
-        ):
-            if isinstance(outcome, Exception):
-                self.blame(f"{strike.get_name()}: {outcome!r}")
+        await asyncio.gather(*strikes, return_exceptions=True)
 
     async def _one_by_one(self, planned: Sequence[Planned]) -> None:
         """As many of them as there is time for."""
@@ -148,27 +145,30 @@ class Round:
             await FAULTS[fault.name](self._scene, chance_of(self._seed, fault))
             self.result.faults[fault.name] += 1
         except NobodyError as error:
-            self.result.passed[fault.name] += 1
-            self._note(f"fault {fault.number} passes: {error}")
+            self.result.skipped[fault.name] += 1
+            self._note(f"fault {fault.number} skipped: {error}")
+        except Exception as error:  # noqa: BLE001 - a fault that fails may stay unhealed, so end the round now
+            self.blame(f"{HARNESS_ERROR}fault {fault.number} ({fault.name}) raised {error!r}")
         finally:
             self._spans.append(Span(began_ns, time.monotonic_ns(), fault.name))
-            self._note(f"fault {fault.number} is over")
+            self._note(f"fault {fault.number} ended")
 
     # --- the verdict ----------------------------------------------------------------------------
 
     def _sum_up(self) -> None:
         result, history = self.result, self._load.history
-        result.counts = tasks.counts(self._load.of_rows())
+        result.counts.update(self._load.evidence())
         result.counts["undecided"] = len(self._load.undecided)
-        result.counts["registers"] = sum(map(len, history.registers.values()))
-        result.counts["small queues"] = sum(map(len, history.small_queues.values()))
-        result.counts["left"] = len(history.left)
+        if self._is_alone:
+            result.counts["single faults"] = sum(
+                count for name, count in result.faults.items() if name not in NOBODY_LEFT
+            )
         result.gaps = list(gaps(history, self._spans))
         for gap in result.gaps:
             if self._is_alone and gap.seconds > AWAY_S and NOBODY_LEFT.isdisjoint(gap.faults):
                 on = ", ".join(sorted(gap.faults))
                 self.blame(
-                    f"no progress: nothing was acknowledged for {gap.seconds:.1f} s, with {on}"
+                    f"unavailable: no write was acknowledged for {gap.seconds:.1f} s during {on}"
                 )
         if result.broken:
             records.write(history, self._folder / f"history-{result.number}.jsonl")

@@ -22,7 +22,7 @@ from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow]
 
-CLEAN = "broken promises: 0"
+CLEAN = "\nPASSED: "
 
 
 def chaos(*flags: str) -> subprocess.CompletedProcess[str]:
@@ -55,8 +55,8 @@ def test_nodes_under_faults_break_no_promise(
                 "--out", str(tmp_path / "out"))  # fmt: skip
     assert CLEAN in ran.stdout, ran.stdout + ran.stderr
     assert ran.returncode == 0
-    network = "user-space proxies" if why_no_namespaces else "network namespaces"
-    assert f"{nodes} nodes in {network}, seed 4: 1 rounds" in ran.stdout
+    network = "TCP proxies" if why_no_namespaces else "network namespaces"
+    assert f"{nodes} nodes with {network}, seed 4: 1 round" in ran.stdout
     assert not (tmp_path / "out").exists()  # a good run leaves nothing
 
 
@@ -64,17 +64,17 @@ def test_proxies_serve_where_namespaces_cannot_be_made(tmp_path: Path) -> None:
     ran = chaos("--proxies", "--minutes", bounded("0.1", "0.15"), "--seed", "2", "--faults",
                 "isolate_leader,one_way,slow,half_open", "--out", str(tmp_path / "out"))  # fmt: skip
     assert CLEAN in ran.stdout, ran.stdout + ran.stderr
-    assert "3 nodes in user-space proxies" in ran.stdout
+    assert "3 nodes with TCP proxies" in ran.stdout
 
 
 @pytest.mark.parametrize(
     ("bug", "faults", "minutes", "sentence"),
     [
-        ("pass_over_keys", "none", "0.05", "BROKEN: another answer"),
-        ("expire_early", "none", "0.05", "BROKEN: two holders"),
+        ("pass_over_keys", "none", "0.05", "VIOLATION: different response"),
+        ("expire_early", "none", "0.05", "VIOLATION: overlapping leases"),
         # These are over at the first breach: the odd node stops itself.
         ("expire_by_the_wall_clock", "none", "0.5", " differs from that of "),
-        ("commit_alone", "isolate_leader", "0.5", "BROKEN: "),
+        ("commit_alone", "isolate_leader", "0.5", "VIOLATION: "),
     ],
 )
 def test_a_planted_bug_is_caught(
@@ -90,10 +90,32 @@ def test_a_planted_bug_is_caught(
     assert ran.returncode == 1, ran.stdout + ran.stderr
     assert sentence in ran.stdout
     command = f"scripts/chaos --seed 1 --nodes 3 --minutes {length} --faults {faults} --plant {bug}"
-    assert f"repeat it: {command}\n" in ran.stdout
+    assert f"repeat the run: {command}\n" in ran.stdout
     assert {path.name for path in out.iterdir()} >= {
         "history-1.jsonl", "n1.log", "n2.log", "n3.log", "n1-data", "n2-data", "n3-data",
     }  # fmt: skip
+
+
+def test_chaos_help_needs_only_the_standard_library() -> None:
+    command = [sys.executable, "-S", "-m", "tests.chaos.options", "--help"]
+    ran = subprocess.run(
+        command, cwd=REPOSITORY, env={}, capture_output=True, text=True, check=True
+    )
+    assert "partitions\n    split " in ran.stdout
+
+
+def test_chaos_is_inconclusive_if_the_harness_fails(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    ran = chaos("--out", str(tmp_path / "file" / "out"))
+    assert ran.returncode == 3, ran.stdout + ran.stderr
+    assert "harness error: NotADirectoryError" in ran.stdout
+    assert ran.stdout.splitlines()[-1].startswith("INCONCLUSIVE: ")
+
+
+def test_chaos_refuses_an_output_directory_that_has_files(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    assert chaos("--out", str(tmp_path)).returncode == 2
+    assert (tmp_path / "file").exists()
 
 
 def test_a_run_that_is_ended_leaves_no_node_network_or_disk_behind(tmp_path: Path) -> None:
@@ -109,7 +131,7 @@ def test_a_run_that_is_ended_leaves_no_node_network_or_disk_behind(tmp_path: Pat
         run.send_signal(signal.SIGTERM)
         said = run.stdout.read()
     assert "interrupted" in said
-    assert "BROKEN" not in said
+    assert "VIOLATION" not in said
     assert not list(namespaces.NAMED.glob(f"rq{run.pid}-*"))
     assert str(out) not in Path("/proc/mounts").read_text()
     assert processes_in(out) == []

@@ -53,13 +53,17 @@ class _Web:
                 method, f"http://{host}:{port}{path}", json=document, timeout=patience
             ) as answer:
                 body = await answer.read()
-                return answer.status, int(answer.headers.get(_INDEX, 0)), json.loads(body)
+                index = int(answer.headers.get(_INDEX, 0))
         except (aiohttp.ConnectionTimeoutError, aiohttp.ClientConnectorError):
             return NOBODY
         except TimeoutError:
             return SILENT
         except (aiohttp.ClientError, OSError):
             return BROKEN
+        try:
+            return answer.status, index, json.loads(body)
+        except ValueError as error:
+            raise SurpriseError(f"status {answer.status} without JSON: {body[:100]!r}") from error
 
     async def close(self) -> None:
         """Close the session."""
@@ -121,7 +125,7 @@ class EntroQ(_Web):
             return Told(REFUSED, index, code=str(status))
         if status in {504, 500}:
             return Told(UNKNOWN, index, code=str(status))
-        raise SurpriseError(f"a client of EntroQ was told {status}: {answer}")
+        raise SurpriseError(f"status {status} in EntroQ's protocol: {answer}")
 
 
 def _modification(document: Mapping[str, Any]) -> dict[str, Any]:

@@ -37,7 +37,7 @@ class Told:
 
 
 NOBODY: Final = Told(REFUSED, code="no connection")
-SILENT: Final = Told(UNKNOWN, code="no answer")
+SILENT: Final = Told(UNKNOWN, code="timeout")
 BROKEN: Final = Told(UNKNOWN, code="connection lost")
 
 
@@ -73,7 +73,7 @@ def refusal(code: str, index: int = 0) -> Told:
         return Told(UNKNOWN, index, code=code)
     if code in DECIDED:
         return Told(DONE, index, Refusal(code), code)
-    raise SurpriseError(f"a client was told {code}")
+    raise SurpriseError(f"error code {code}")
 
 
 def row_of(task: Mapping[str, Any]) -> TaskRow:

@@ -81,7 +81,7 @@ class _Lines:
                 if reply.rid == CONNECTION_RID:
                     raise ConnectionAbortedError(reply.text)
                 if reply.rid != rid:
-                    raise SurpriseError(f"request {rid} was answered {reply}")
+                    raise SurpriseError(f"request {rid} got the response {reply}")
                 return reply
         raise ConnectionResetError
 
@@ -145,5 +145,5 @@ class TaskQ(_Lines):
             return refusal(reply.text.partition(":")[0])
         name, _, number = reply.text.partition(" ")
         if name != queue:
-            raise SurpriseError(f"asked about {queue}, told about {name}")
+            raise SurpriseError(f"a request for {queue} got a response for {name}")
         return Told(DONE, 0, Numbered(queue, int(number), reply.body))

@@ -73,7 +73,7 @@ def returned(history: History) -> Iterator[str]:
     for call in history.done("claim"):
         for row in tasks.made(call):
             if call.began_ns > ends.get(row.id, call.began_ns):
-                yield f"returned: {row.id} was claimed by {call.client} after it was deleted"
+                yield f"resurrected: {row.id} was claimed by {call.client} after it was deleted"
 
 
 def numbers(history: History) -> Iterator[str]:
@@ -84,7 +84,7 @@ def numbers(history: History) -> Iterator[str]:
             tag = call.tags[0] if call.tags else tag_of(call.outcome.body)
             key = (call.outcome.queue, call.outcome.number)
             if known.setdefault(key, tag) != tag:
-                yield f"two tasks of one number: {key} is {known[key]} and {tag}"
+                yield f"duplicate integer id: {key} is {known[key]} and {tag}"
 
 
 def whole(history: History) -> Iterator[str]:
@@ -92,10 +92,10 @@ def whole(history: History) -> Iterator[str]:
     for call in history.calls:
         for value in _values(call):
             if not is_whole(value):
-                yield f"another value: {call.client} was given {value[:60]!r}"
+                yield f"corrupt value: {call.client} was given {value[:60]!r}"
     for row in history.left.values():
         if not (tasks.is_of_a_group(row) or is_whole(row.value)):
-            yield f"another value: {row.id} has {row.value[:60]!r}"
+            yield f"corrupt value: {row.id} has {row.value[:60]!r}"
 
 
 def _values(call: Call) -> Iterator[bytes]:

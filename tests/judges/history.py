@@ -8,6 +8,8 @@ from raftq_cluster.core.outcomes import TaskRow
 DONE: Final = "done"  # the machine has answered, be it with a refusal
 REFUSED: Final = "refused"  # certainly not done
 UNKNOWN: Final = "unknown"
+# The prefix of a finding that is a failure of the test itself, not a violation of a guarantee.
+HARNESS_ERROR: Final = "harness error: "
 
 
 @dataclass(slots=True)

@@ -24,18 +24,18 @@ def links(history: History) -> Iterator[str]:
         if call.attempts <= 1 and is_made(call)  # else its entry may be an earlier one
         for id_ in deleted(call)
     }
-    waits = {id_: ids for call in history.done("modify") for id_, ids in _links_of(call)}
+    waits = {id_: ids for call in history.done("modify") for id_, ids in links_of(call)}
     for call in history.done("claim"):
         for row in made(call):
             for id_ in waits.get(row.id, ()):
                 if id_ in history.left or ends.get(id_, 0) > call.index:
-                    yield f"too early: {row.id} was claimed at entry {call.index}, before the end of {id_}"
+                    yield f"claimed too early: {row.id} was claimed at entry {call.index}, before the end of {id_}"
     for row in history.left.values():
         if row.after and not any(id_ in history.left for id_ in row.after.split()):
-            yield f"blocked for ever: {row.id} waits for {row.after}, which is gone"
+            yield f"blocked forever: {row.id} waits for {row.after}, which is gone"
 
 
-def _links_of(call: Call) -> Iterator[tuple[str, Sequence[str]]]:
+def links_of(call: Call) -> Iterator[tuple[str, Sequence[str]]]:
     """What a call has inserted with others that must end before."""
     if is_made(call) and call.operation and unwrap(call.operation)[0] == TRANSACT:
         for position, ids in unwrap(call.operation)[11]:
@@ -82,7 +82,7 @@ def above_limit(history: History, queue: str, since: int = 0) -> Iterator[str]:
         others = [id_ for id_ in rows if id_ not in own and _is_held(
             queue, rows[id_], touched.get(id_, []), call.index, taken[0].modified)]  # fmt: skip
         if len(own) + len(others) > RUNNING_MAX:
-            yield f"above the limit: {own} of {queue} were claimed at entry {call.index}, beside {others}"
+            yield f"limit exceeded: {own} of {queue} were claimed at entry {call.index}, while {others} were held"
 
 
 def _ended_by(call: Call) -> list[str]:

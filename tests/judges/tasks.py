@@ -65,7 +65,7 @@ def total_queue(history: History) -> Iterator[str]:
     yield from _lost(history, gone)
     for row in history.left.values():
         if row.id in gone:
-            yield f"returned: {row.id} is there although its deletion was acknowledged"
+            yield f"resurrected: {row.id} exists although its deletion was acknowledged"
     attempted = {tag for call in history.calls for tag in call.tags}
     seen = [row for call in history.done("claim") for row in made(call)]
     for row in (*history.left.values(), *seen):
@@ -102,7 +102,7 @@ def refused(history: History) -> Iterator[str]:
         if call.status == REFUSED:
             for tag in call.tags:
                 if tag in there:
-                    yield f"done after all: {tag} was inserted, and {call.client} was told that it was not"
+                    yield f"failed request applied: {tag} was inserted, but {call.client} got an error"
 
 
 def counts(history: History) -> Counter[str]:
@@ -132,11 +132,11 @@ def done_once(history: History) -> Iterator[str]:
             ids.setdefault(tag_of(row), set()).add(row.id)
     for tag, found in ids.items():
         if len(found) > 1:
-            yield f"done twice: {tag} became {sorted(found)}"
+            yield f"applied twice: {tag} became {sorted(found)}"
     for call in history.calls:
         for again in call.repeats:
             if not _is_same_answer(call.outcome, again):
-                yield f"another answer: {call.client} asked {call.kind} again and was told {again}"
+                yield f"different response: {call.client} retried {call.kind} and got {again}"
 
 
 def _is_same_answer(first: Any, again: Any) -> bool:
@@ -173,7 +173,7 @@ def versions(history: History) -> Iterator[str]:
         for row in made(call):
             other = makers.setdefault((row.id, row.version), call)
             if other is not call:
-                yield (f"made twice: version {row.version} of {row.id} by {other.client} at entry"
+                yield (f"duplicate version: version {row.version} of {row.id} by {other.client} at entry"
                        f" {other.index} and by {call.client} at entry {call.index}")  # fmt: skip
         for row in _all_rows(call):
             at = 0 if row.claimant else row.at  # an outage extends leases
@@ -185,7 +185,7 @@ def versions(history: History) -> Iterator[str]:
             known = {} if call.kind == "claim" else modified
             has_changed |= known.setdefault((row.id, row.version), row.modified) != row.modified
             if has_changed:
-                yield f"two faces: version {row.version} of {row.id}: {look}, modified at {row.modified}"
+                yield f"inconsistent version: version {row.version} of {row.id}: {look}, modified at {row.modified}"
             if not call.repeats and call.attempts <= 1:
                 seen.setdefault(row.id, []).append((call.index, row.version))
     yield from _gone_back(seen)
@@ -196,7 +196,7 @@ def _gone_back(seen: dict[str, list[tuple[int, int]]]) -> Iterator[str]:
         found.sort()
         for (before, low), (index, high) in pairwise(found):
             if high < low and index > before:
-                yield f"went back: {id_} had version {low} at entry {before} and {high} at {index}"
+                yield f"version decreased: {id_} had version {low} at entry {before} and {high} at {index}"
 
 
 def _all_rows(call: Call) -> tuple[TaskRow, ...]:
@@ -213,7 +213,7 @@ def completed(history: History) -> Iterator[str]:
             continue  # a repeated answer is about an earlier entry than its index
         for row in _all_rows(call):
             if call.index > ends.get(row.id, call.index):
-                yield f"returned: {row.id} was seen at entry {call.index}, deleted at {ends[row.id]}"
+                yield f"resurrected: {row.id} was seen at entry {call.index}, deleted at {ends[row.id]}"
 
 
 def serials(history: History) -> Iterator[str]:
@@ -223,7 +223,7 @@ def serials(history: History) -> Iterator[str]:
     for call in history.calls:
         for row in _all_rows(call):
             if row.serial and owners.setdefault((row.queue, row.serial), row.id) != row.id:
-                yield f"numbered twice: {row.serial} of {row.queue} is of two tasks"
+                yield f"duplicate integer id: {row.serial} of {row.queue} belongs to two tasks"
         if call.kind == "modify" and call.attempts <= 1:
             for row in made(call):
                 if row.serial and not row.version:
@@ -232,7 +232,7 @@ def serials(history: History) -> Iterator[str]:
         found.sort()
         for (before, low), (index, high) in pairwise(found):
             if high < low and index > before:
-                yield f"numbers of {queue} went back: {low} at entry {before}, {high} at {index}"
+                yield f"integer id decreased: {queue} had {low} at entry {before}, {high} at {index}"
 
 
 def leases(history: History) -> Iterator[str]:
@@ -248,10 +248,10 @@ def leases(history: History) -> Iterator[str]:
             if second.kind != "claim" or not before.claimant or after.version != before.version + 1:
                 continue
             if after.modified < before.at:
-                yield f"two holders: {id_} was claimed {before.at - after.modified} ms too early"
+                yield f"overlapping leases: {id_} was claimed {before.at - after.modified} ms too early"
             lease_ns = (before.at - before.modified) * NS_PER_MS
             if second.ended_ns + slack_ns < first.began_ns + lease_ns * (1 - SLEW):
-                yield f"two holders: the lease of {id_} was shorter than it was granted"
+                yield f"overlapping leases: the lease of {id_} was shorter than it was granted"
 
 
 def in_order(history: History) -> Iterator[str]:
@@ -269,5 +269,5 @@ def in_order(history: History) -> Iterator[str]:
         call = ends[place][2]
         before = newest[1]
         if before is not None and call.index < newest[0]:
-            yield (f"stale: {call.client} was answered ({call.kind}) as of entry {call.index},"
-                   f" after {before.client} had been as of entry {newest[0]}")  # fmt: skip
+            yield (f"stale: {call.kind} of {call.client} reflects entry {call.index},"
+                   f" but {before.client} had seen entry {newest[0]} before")  # fmt: skip

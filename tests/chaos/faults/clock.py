@@ -15,7 +15,7 @@ async def clock_jump(scene: Scene, chance: Random) -> None:
     """The clock of one node is set to another time, and back."""
     async with scene.victim(chance) as node:
         off_ms = chance.choice(_JUMPS_MS) * chance.choice((-1, 1))
-        scene.note(f"{node.id} is off by {off_ms} ms")
+        scene.note(f"the clock of {node.id} is off by {off_ms} ms")
         node.clock.set(off_ms * _NS_PER_MS)
         try:
             await scene.hold(hold_s(chance))
@@ -41,7 +41,7 @@ async def clock_at_start(scene: Scene, chance: Random) -> None:
     async with scene.victim(chance) as node:
         await scene.cluster.stop(node.id)
         off_ms = chance.choice(_JUMPS_MS) * chance.choice((-1, 1))
-        scene.note(f"{node.id} starts {off_ms} ms off")
+        scene.note(f"{node.id} starts with its clock off by {off_ms} ms")
         node.clock.set(off_ms * _NS_PER_MS)
         try:
             await scene.bring_back(node)

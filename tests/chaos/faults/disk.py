@@ -27,7 +27,7 @@ async def disk_full(scene: Scene, chance: Random) -> None:
         try:
             left = chance.choice((0, 0, 4 << 20, FREE_BYTES_MIN // 2))
             await asyncio.to_thread(node.disk.fill, left)
-            scene.note(f"leaves {left} bytes")
+            scene.note(f"{left} bytes are free")
             if chance.random() < 0.5:
                 ids = await _insert_much(scene)
             await scene.hold(hold_s(chance))
@@ -74,7 +74,7 @@ async def _insert_much(scene: Scene) -> list[str]:
         if told is None or scene.is_over.is_set():
             break
         ids += [row["id"] for row in told["inserted"]]
-    scene.note(f"{len(ids)} large values are in")
+    scene.note(f"inserted {len(ids)} large values")
     return ids
 
 

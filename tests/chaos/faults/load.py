@@ -22,7 +22,7 @@ async def due_together(scene: Scene, chance: Random) -> None:
         inserted += 0 if told is None else len(told["inserted"])
         if scene.is_over.is_set():
             break
-    scene.note(f"{inserted} tasks are due within {delay_ms} ms")
+    scene.note(f"{inserted} tasks become ready within {delay_ms} ms")
     await scene.hold(hold_s(chance))
 
 
@@ -32,7 +32,7 @@ async def few_descriptors(scene: Scene, chance: Random) -> None:
         before = resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE)
         opened = len(list(Path(f"/proc/{node.process.pid}/fd").iterdir()))
         spare = chance.choice((0, 2, 8))
-        scene.note(f"leaves {spare} descriptors")
+        scene.note(f"{spare} file descriptors are free")
         node.is_full = True  # it may end because of it
         resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, (opened + spare, before[1]))
         try:

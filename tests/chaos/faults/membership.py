@@ -15,7 +15,9 @@ async def transfer(scene: Scene, chance: Random) -> None:
     for _ in range(chance.randint(1, 4)):
         to = chance.choice(["", *scene.cluster.nodes])
         told = await scene.cluster.order("POST", "/v1/cluster/transfer", {"to": to} if to else {})
-        scene.note(f"to {to or 'anybody'}: {'done' if told is not None else 'refused'}")
+        scene.note(
+            f"leadership transfer to {to or 'any node'}: {'done' if told is not None else 'refused'}"
+        )
         await scene.hold(chance.uniform(0.2, 1.5))
         if scene.is_over.is_set():
             return
@@ -27,9 +29,9 @@ async def replace(scene: Scene, chance: Random) -> None:
     It takes as long as it takes; after the end of a round it has to come to its end.
     """
     if not scene.cluster.has_room():
-        raise NobodyError("no place is free")
+        raise NobodyError("no spare address is free")
     new = scene.cluster.add()
-    scene.note(f"{new.id} joins at {new.place}")
+    scene.note(f"{new.id} joins on host {new.place}")
     await scene.bring_back(new)  # whoever joins is ready once it is in
     while await scene.cluster.role(new.id) not in _VOTES:
         await asyncio.sleep(_ASK_AGAIN_S)

@@ -39,7 +39,7 @@ async def bridge(scene: Scene, chance: Random) -> None:
     places = scene.places()
     chance.shuffle(places)
     if len(places) < 3:
-        raise NobodyError("two nodes need no bridge")
+        raise NobodyError("a bridge needs three nodes")
     rest = places[1:]
     half = max(1, len(rest) // 2)
     async with scene.cut(both_ways(rest[:half], rest[half:])):

@@ -57,11 +57,11 @@ async def kill_minority(scene: Scene, chance: Random) -> None:
     async with scene.everybody() as nodes:
         few = (len(scene.cluster.nodes) - 1) // 2
         if len(nodes) <= few:
-            raise NobodyError("too few are free")
+            raise NobodyError("too many nodes are down or affected by other faults")
         victims = chance.sample(nodes, few)
-        scene.note(f"kills {', '.join(node.id for node in victims)}")
+        scene.note(f"killing {', '.join(node.id for node in victims)}")
         scene.cluster.kill(*(node.id for node in victims))
         began_s = time.monotonic()
         await scene.hold(chance.uniform(*_AWAY_S))
         await asyncio.gather(*(scene.bring_back(node) for node in victims))
-        scene.note(f"were away for {time.monotonic() - began_s:.1f} s")
+        scene.note(f"restarted after {time.monotonic() - began_s:.1f} s")

@@ -48,7 +48,7 @@ class Scene:
         """
         leader = await self.cluster.leader()
         if not leader:
-            raise NobodyError("nobody leads")
+            raise NobodyError("there is no leader")
         return self.cluster.place_of(leader)
 
     async def victim_place(self, chance: Random) -> str:
@@ -68,11 +68,11 @@ class Scene:
         leader = await self.cluster.leader()
         free = [node for node in self.members() if node.is_meant and not node.is_busy]
         if not free:
-            raise NobodyError("no node is free")
+            raise NobodyError("every node is down or affected by another fault")
         leading = [node for node in free if node.id == leader]
         node = leading[0] if leading and chance.random() < 0.5 else chance.choice(free)
         node.is_busy = True
-        self.note(f"hits {node.id}{' (leader)' if node.id == leader else ''}")
+        self.note(f"target: {node.id}{' (leader)' if node.id == leader else ''}")
         try:
             yield node
         finally:
@@ -87,7 +87,7 @@ class Scene:
         """
         nodes = [node for node in self.members() if node.is_meant and not node.is_busy]
         if not nodes:
-            raise NobodyError("no node is free")
+            raise NobodyError("every node is down or affected by another fault")
         for node in nodes:
             node.is_busy = True
         try:
@@ -115,7 +115,9 @@ class Scene:
     async def cut(self, links: Iterable[Link]) -> AsyncIterator[None]:
         """Nothing goes in these directions meanwhile."""
         links = list(links)
-        self.note(f"cuts {', '.join(f'{source}>{target}' for source, target in links)}")
+        self.note(
+            f"dropping packets {', '.join(f'{source}->{target}' for source, target in links)}"
+        )
         self._cuts.update(links)
         await self._apply_cuts()
         try:
@@ -132,7 +134,10 @@ class Scene:
     @asynccontextmanager
     async def slow(self, places: Mapping[str, Slow]) -> AsyncIterator[None]:
         """These places are slow meanwhile."""
-        self.note(f"slows {', '.join(f'{place} {tuple(slow)}' for place, slow in places.items())}")
+        for place, slow in places.items():
+            self.note(
+                f"{place}: {slow.delay_ms} ms latency, {slow.loss_percent} % loss, {slow.rate_kbit} kbit/s"
+            )
         self._slow.update(places)
         await self.cluster.network.set_slow(self._slow)
         try:

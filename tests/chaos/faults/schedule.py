@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from tests.chaos.faults import clock, disk, load, membership, network, process
 from tests.chaos.faults.scene import Scene
+from tests.chaos.options import ROUND_S
 
 Strike = Callable[[Scene, Random], Awaitable[None]]
 
@@ -40,7 +41,6 @@ FAULTS: Final[dict[str, Strike]] = {
     "replace": membership.replace,
 }
 NEEDS_DISKS: Final = frozenset({"disk_full"})
-ROUND_S: Final = 40.0  # of faults; what comes after is healing and judging
 FIRST_S: Final = 1.5  # of a round are quiet
 EVERY_S: Final = (1.5, 5.0)  # between two faults: most overlap with the one before
 

@@ -29,7 +29,7 @@ _LOOPBACK: Final = "127.0.0.1"
 class Proxies:
     """See the module."""
 
-    name = "user-space proxies"
+    name = "TCP proxies"
 
     def __init__(self, places: Sequence[str]) -> None:
         self._places = tuple(places)

@@ -1,7 +1,8 @@
 """What ``scripts/chaos`` is told, and what it refuses: a run without a round would prove nothing."""
 
 import pytest
-from tests.chaos.__main__ import arguments
+from tests.chaos.faults.schedule import FAULTS
+from tests.chaos.options import FAULT_GROUPS, Options, arguments
 
 
 def test_a_round_that_there_is_not_is_refused(
@@ -16,3 +17,23 @@ def test_a_round_that_there_is_not_is_refused(
 def test_the_last_round_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["chaos", "--minutes", "2", "--round", "3"])
     assert arguments().only == 3
+
+
+def test_fault_groups_describe_every_fault() -> None:
+    assert sorted(Options(1).fault_names()) == sorted(FAULTS)
+    assert not FAULT_GROUPS.keys() & FAULTS.keys()
+
+
+def test_fault_names_expands_groups() -> None:
+    options = Options(1, faults=("kill", "partitions", "split"))
+    assert options.fault_names() == ["kill", *FAULT_GROUPS["partitions"]]
+    assert Options(1, faults=("none",)).fault_names() == []
+
+
+@pytest.mark.parametrize("flags", [("--faults", "partition"), ("--minutes", "0")])
+def test_arguments_rejects_a_run_that_would_test_nothing(
+    flags: tuple[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.argv", ["chaos", *flags])
+    with pytest.raises(SystemExit, match="2"):
+        arguments()

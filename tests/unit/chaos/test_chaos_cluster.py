@@ -1,5 +1,6 @@
 """Nodes and their places, before any process runs."""
 
+import asyncio
 import tarfile
 from pathlib import Path
 
@@ -74,6 +75,21 @@ async def test_nobody_is_taken_for_removed_because_nobody_leads(
     assert (await cluster.role("p1"), await cluster.role("p2")) == ("follower", "")
 
 
+@pytest.mark.asyncio
+async def test_ask_treats_a_truncated_response_as_no_response(
+    cluster: ChaosCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{")
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        monkeypatch.setattr(cluster, "address", lambda _id, _door: f"127.0.0.1:{port}")
+        assert await cluster.ask("p1", "GET", "/v1/cluster") is None
+
+
 def test_each_node_has_a_directory_and_a_clock_of_its_own(cluster: ChaosCluster) -> None:
     directories = {node.disk.data_dir.resolve() for node in cluster.nodes.values()}
     assert len(directories) == 3
@@ -137,7 +153,7 @@ async def test_a_node_that_ends_as_it_starts_has_ended_by_itself(
     cluster.nodes["p1"].process = _Child(code)  # type: ignore[assignment]
     with pytest.raises(NodeFailedError):
         await cluster.start("p1")
-    told = ["p1 ended by itself with code 1: raftqd: the log is damaged"]
+    told = ["node crashed: p1 exited with code 1: raftqd: the log is damaged"]
     assert blamed == (told if is_blamed else [])
 
 

@@ -2,8 +2,8 @@
 
 from collections import Counter
 
-from tests.chaos.faults.schedule import FAULTS, ROUND_S, chance_of, plan
-from tests.chaos.options import Options
+from tests.chaos.faults.schedule import FAULTS, chance_of, plan
+from tests.chaos.options import ROUND_S, Options
 
 NAMES = list(FAULTS)
 

@@ -140,7 +140,7 @@ async def test_an_answer_that_no_client_should_get_is_a_breach() -> None:
         think_s = 0
 
         async def step(self) -> None:
-            raise SurpriseError("a client was told internal")
+            raise SurpriseError("error code internal")
 
     class Lost(DocumentClient):
         think_s = 0
@@ -150,8 +150,8 @@ async def test_an_answer_that_no_client_should_get_is_a_breach() -> None:
 
     await Confused(run, "c1", Random(1), Script()).run()
     await Lost(run, "c2", Random(1), Script()).run()
-    assert run.broken[0] == "c1: a client was told internal"
-    assert run.broken[1].startswith("c2 was told what it cannot read: KeyError")
+    assert run.broken[0] == "unexpected response: client c1: error code internal"
+    assert run.broken[1].startswith("harness error: client c2 raised KeyError")
 
 
 @pytest.mark.parametrize(

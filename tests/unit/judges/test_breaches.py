@@ -133,7 +133,7 @@ def test_a_task_that_comes_back_after_its_ack_has_returned(story: Story) -> None
     story.deq(1, "a")
     story.ack(1)
     story.deq(1, "a")
-    assert story.broken() == ["returned"]
+    assert story.broken() == ["resurrected"]
 
 
 def test_a_task_that_is_there_after_its_ack_has_returned(story: Story) -> None:
@@ -141,33 +141,33 @@ def test_a_task_that_is_there_after_its_ack_has_returned(story: Story) -> None:
     story.deq(1, "a")
     story.ack(1)
     story.leave(row("i1", 2, "a"))
-    assert story.broken() == ["returned"]
+    assert story.broken() == ["resurrected"]
 
 
 def test_a_number_stands_for_one_task(story: Story) -> None:
     story.enq(1, "a")
     story.enq(1, "b")
     story.leave(row("i1", 0, "a"), row("i2", 0, "b"))
-    assert story.broken() == ["two tasks of one number"]
+    assert story.broken() == ["duplicate integer id"]
 
 
 def test_a_value_that_became_two_tasks_was_done_twice(story: Story) -> None:
     story.insert("i1", "a")
     story.leave(row("i1", 0, "a"), row("i2", 0, "a"))
-    assert story.broken() == ["done twice"]
+    assert story.broken() == ["applied twice"]
 
 
 def test_what_was_refused_and_is_there_was_done_after_all(story: Story) -> None:
     story.call("modify", None, "a", operation=deleting(), status=REFUSED)
     story.leave(row("i1", 0, "a"))
-    assert story.broken() == ["done after all"]
+    assert story.broken() == ["failed request applied"]
 
 
 def test_a_value_that_is_another_than_was_inserted_is_found(story: Story) -> None:
     story.insert("i1", "a")
     story.claim(row("i1", 1, value=b"a|00000000|..", at=5_000, claimant="c1"))
     story.leave(row("i1", 1, value=b"a|00000000|..", at=5_000, claimant="c1"))
-    assert story.broken() == ["another value", "another value"]
+    assert story.broken() == ["corrupt value", "corrupt value"]
 
 
 @pytest.mark.parametrize("padding", ["", "...", "." * 3_000])
@@ -186,7 +186,7 @@ def test_two_claims_of_one_version_are_found(story: Story) -> None:
     story.claim(row("i1", 1, "a", at=5_000, claimant="c1"))
     story.claim(row("i1", 1, "a", at=5_000, claimant="c1"))
     story.leave(row("i1", 1, "a"))
-    assert story.broken() == ["made twice"]
+    assert story.broken() == ["duplicate version"]
 
 
 def test_a_claim_before_the_end_of_a_lease_is_found(story: Story) -> None:
@@ -194,7 +194,7 @@ def test_a_claim_before_the_end_of_a_lease_is_found(story: Story) -> None:
     story.claim(row("i1", 1, "a", at=9_000, claimant="c1", modified=2_000))
     story.claim(row("i1", 2, "a", at=20_000, claimant="c2", modified=8_000))
     story.leave(row("i1", 2, "a"))
-    assert "two holders" in story.broken()
+    assert "overlapping leases" in story.broken()
 
 
 def test_an_answer_that_is_older_than_what_was_told_before_is_stale(story: Story) -> None:

@@ -82,16 +82,16 @@ def test_a_task_that_nobody_inserted_is_unexpected():
 
 
 def test_a_deleted_task_that_is_there_has_returned():
-    assert found(total_queue, insert(), delete(), left=[HELD]) == ["returned"]
+    assert found(total_queue, insert(), delete(), left=[HELD]) == ["resurrected"]
 
 
 def test_what_was_refused_has_left_no_trace():
-    assert found(refused, insert(status=REFUSED), left=[ROW]) == ["done after all"]
+    assert found(refused, insert(status=REFUSED), left=[ROW]) == ["failed request applied"]
     assert found(refused, insert(status=UNKNOWN), left=[ROW]) == []
 
 
 def test_one_insert_makes_one_task():
-    assert found(done_once, insert(), left=[ROW, ROW._replace(id="b")]) == ["done twice"]
+    assert found(done_once, insert(), left=[ROW, ROW._replace(id="b")]) == ["applied twice"]
 
 
 def test_a_repeated_key_has_the_same_answer_but_for_values():
@@ -99,7 +99,7 @@ def test_a_repeated_key_has_the_same_answer_but_for_values():
     same.repeats.append(Modified((ROW._replace(value=b""),), ()))
     other.repeats.append(Modified((ROW._replace(id="b"),), ()))
     assert found(done_once, same) == []
-    assert found(done_once, other) == ["another answer"]
+    assert found(done_once, other) == ["different response"]
 
 
 def test_a_repeated_claim_may_have_lost_tasks_but_has_no_new_ones():
@@ -107,19 +107,21 @@ def test_a_repeated_claim_may_have_lost_tasks_but_has_no_new_ones():
     fewer.repeats.append(Claimed(()))
     more.repeats.append(Claimed((HELD, HELD._replace(id="b"))))
     assert found(done_once, fewer) == []
-    assert found(done_once, more) == ["another answer"]
+    assert found(done_once, more) == ["different response"]
 
 
 def test_a_version_is_made_once():
-    assert found(versions, claim(), claim(began=12, index=5, client="x")) == ["made twice"]
+    assert found(versions, claim(), claim(began=12, index=5, client="x")) == ["duplicate version"]
 
 
 def test_a_version_never_changes_its_looks():
-    assert found(versions, claim(), read([HELD._replace(attempt=5)])) == ["two faces"]
+    assert found(versions, claim(), read([HELD._replace(attempt=5)])) == ["inconsistent version"]
 
 
 def test_a_version_never_changes_when_it_was_made():
-    assert found(versions, read([HELD]), read([HELD._replace(modified=200)])) == ["two faces"]
+    assert found(versions, read([HELD]), read([HELD._replace(modified=200)])) == [
+        "inconsistent version"
+    ]
 
 
 def test_a_claim_that_its_node_has_repeated_counts_the_lease_from_its_answer_on():
@@ -128,30 +130,30 @@ def test_a_claim_that_its_node_has_repeated_counts_the_lease_from_its_answer_on(
 
 def test_a_number_is_of_one_task():
     first, second = insert(numbered(1)), insert(numbered(1, "b"), "v2", index=3)
-    assert found(serials, first, second) == ["numbered twice"]
+    assert found(serials, first, second) == ["duplicate integer id"]
     assert found(serials, first, insert(numbered(1, "b", "/other"), "v2", index=3)) == []
 
 
 def test_numbers_rise_with_the_log():
     first, second = insert(numbered(2)), insert(numbered(1, "b"), "v2", index=3)
-    assert [word[:15] for word in found(serials, first, second)] == ["numbers of /n w"]
+    assert found(serials, first, second) == ["integer id decreased"]
     assert found(serials, second, insert(numbered(2), index=4)) == []
 
 
 def test_what_was_settled_is_gone_and_does_not_come_back():
     assert found(total_queue, insert(), settle()) == []
     assert found(total_queue, insert(), settle(status=UNKNOWN)) == []
-    assert found(total_queue, insert(), settle(), left=[HELD]) == ["returned"]
-    assert found(completed, settle(), read([HELD])) == ["returned"]
+    assert found(total_queue, insert(), settle(), left=[HELD]) == ["resurrected"]
+    assert found(completed, settle(), read([HELD])) == ["resurrected"]
 
 
 def test_versions_rise_with_the_log():
-    assert found(versions, claim(index=8), read([ROW], index=9)) == ["went back"]
+    assert found(versions, claim(index=8), read([ROW], index=9)) == ["version decreased"]
     assert found(versions, claim(index=8), read([ROW], index=7)) == []
 
 
 def test_a_deleted_task_is_not_seen_in_a_later_entry():
-    assert found(completed, delete(index=6), read([HELD], index=7)) == ["returned"]
+    assert found(completed, delete(index=6), read([HELD], index=7)) == ["resurrected"]
     assert found(completed, delete(index=6), read([HELD], index=5)) == []
 
 
@@ -159,7 +161,7 @@ def test_two_holders_at_a_time_are_found_in_log_time():
     again = HELD._replace(version=2, claimant="x", modified=1_000)
     late = again._replace(modified=1_100)
     began = 3_000 * MS
-    assert found(leases, claim(), claim(again, began, 9, "x")) == ["two holders"]
+    assert found(leases, claim(), claim(again, began, 9, "x")) == ["overlapping leases"]
     assert found(leases, claim(), claim(late, began, 9, "x")) == []
 
 
@@ -167,7 +169,7 @@ def test_a_lease_that_was_too_short_in_real_time_is_found():
     long = HELD._replace(at=30_100)
     again = long._replace(version=2, claimant="x", modified=30_100)
     calls = claim(long, began=0), claim(again, began=10_000 * MS, index=9, client="x")
-    assert found(leases, *calls) == ["two holders"]
+    assert found(leases, *calls) == ["overlapping leases"]
     assert found(leases, *calls, clock_spread_ns=25_000 * MS) == []  # clocks were that far apart
 
 

@@ -1,0 +1,76 @@
+"""The guarantees that a chaos run checks, and its verdict.
+
+A *finding* is a message of the form ``KIND: DETAILS``. It is either an error of the test harness, or a violation of the
+guarantee that lists its kind. A guarantee passes only with *evidence*: at least one event that could have violated it.
+"""
+
+from collections.abc import Sequence
+from enum import Enum
+from typing import Final, NamedTuple
+
+from tests.chaos.rounds import Result
+from tests.judges.history import HARNESS_ERROR
+
+
+class Guarantee(NamedTuple):
+    """``evidence`` is a key of ``Result.counts``; ``kinds`` are those of the findings that violate it."""
+
+    text: str
+    evidence: str
+    kinds: tuple[str, ...]
+
+
+GUARANTEES: Final = (
+    Guarantee("No acknowledged task is lost", "acknowledged inserts", ("lost",)),
+    Guarantee("A deleted task is never delivered again", "acknowledged deletes", ("resurrected",)),
+    Guarantee("Every delivered value was inserted, and is intact", "deliveries",
+              ("unexpected", "corrupt value")),
+    Guarantee("A task has one lease holder at a time", "leases",
+              ("overlapping leases", "duplicate version", "inconsistent version", "version decreased")),
+    Guarantee("A request reported as failed had no effect", "failed inserts", ("failed request applied",)),
+    Guarantee("A retry with an idempotency key is applied once", "retries",
+              ("applied twice", "different response")),
+    Guarantee("Reads and writes are linearizable", "ordered operations", ("stale", "not linearizable")),
+    Guarantee("A task waits for its dependencies", "dependent tasks",
+              ("claimed too early", "blocked forever")),
+    Guarantee("A queue's concurrency limit holds", "limited claims", ("limit exceeded",)),
+    Guarantee("Integer ids are unique", "integer ids", ("duplicate integer id", "integer id decreased")),
+    Guarantee("All replicas have the same state", "state comparisons", ("replicas differ",)),
+    Guarantee("The cluster recovers when faults are healed", "recoveries", ("no progress",)),
+    Guarantee("A majority stays available (only with --alone)", "single faults", ("unavailable",)),
+    Guarantee("A backup can be restored (only with fault restore)", "restores", ("restore failed",)),
+    # This one also takes the findings of any kind that is not listed, so that none is dropped.
+    Guarantee("No node crashes or responds with an internal error", "node starts",
+              ("node crashed", "unexpected response")),
+)  # fmt: skip
+
+
+class Verdict(Enum):
+    """The outcome of a run. The value is the exit code."""
+
+    PASSED = 0
+    FAILED = 1
+    INCONCLUSIVE = 3
+
+
+def guarantee_of(violation: str) -> Guarantee:
+    """Return the guarantee that a violation concerns."""
+    kind = violation.partition(":")[0]
+    return next((it for it in GUARANTEES if kind in it.kinds), GUARANTEES[-1])
+
+
+def violations_of(results: Sequence[Result]) -> list[str]:
+    """Return the findings that are raftq's fault."""
+    return [it for result in results for it in result.broken if not it.startswith(HARNESS_ERROR)]
+
+
+def errors_of(results: Sequence[Result]) -> list[str]:
+    """Return the findings that are the harness's fault."""
+    return [it for result in results for it in result.broken if it.startswith(HARNESS_ERROR)]
+
+
+def verdict_of(results: Sequence[Result]) -> Verdict:
+    """Return the verdict. A violation counts even if the harness has failed too."""
+    if violations_of(results):
+        return Verdict.FAILED
+    return Verdict.INCONCLUSIVE if errors_of(results) else Verdict.PASSED
