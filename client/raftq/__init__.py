@@ -10,9 +10,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Final
 
-    from raftq.client import AsyncClient
-    from raftq.credentials import Credentials
-    from raftq.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
+    from raftq.client.async_client import AsyncClient
+    from raftq.client.sync_client import Client
     from raftq.errors import (
         ChangeRefused,
         ConnectionLost,
@@ -44,8 +43,9 @@ if TYPE_CHECKING:
         StepFailed,
         current_job,
     )
-    from raftq.sync_client import Client
-    from raftq.tasks import Change, Insert, Modification, Modified, Renewed, Target, Task
+    from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget
+    from raftq.model.tasks import Change, Insert, Modification, Modified, Renewed, Target, Task
+    from raftq.transport.credentials import Credentials
     from raftq.worker import (
         Context,
         FatalWorker,
@@ -58,10 +58,10 @@ if TYPE_CHECKING:
 
 # A new public name goes into three lists: the imports above for type checkers, this one, and ``__all__``.
 _EXPORTS: "Final" = {
-    "raftq.sync_client": ("Client",),
-    "raftq.client": ("AsyncClient",),
-    "raftq.credentials": ("Credentials",),
-    "raftq.docs": ("Doc", "DocChange", "DocInsert", "DocSet", "DocTarget"),
+    "raftq.client.sync_client": ("Client",),
+    "raftq.client.async_client": ("AsyncClient",),
+    "raftq.transport.credentials": ("Credentials",),
+    "raftq.model.docs": ("Doc", "DocChange", "DocInsert", "DocSet", "DocTarget"),
     "raftq.errors": (
         "ChangeRefused",
         "ConnectionLost",
@@ -93,7 +93,15 @@ _EXPORTS: "Final" = {
         "StepFailed",
         "current_job",
     ),
-    "raftq.tasks": ("Change", "Insert", "Modification", "Modified", "Renewed", "Target", "Task"),
+    "raftq.model.tasks": (
+        "Change",
+        "Insert",
+        "Modification",
+        "Modified",
+        "Renewed",
+        "Target",
+        "Task",
+    ),
     "raftq.worker": (
         "Context",
         "FatalWorker",

@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
+from raftq.model.values import VALUE_BYTES_MAX, encode_value
 from raftq.old_names import renamed
-from raftq.values import VALUE_BYTES_MAX, encode_value
 from raftq.wire.durations import Duration, duration_ms
 
 # The SQL types of the parameters of the SQL functions, other than ``value``, whose type is json or bytea.

@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
 from raftq import AsyncClient, Insert, Target
-from raftq.backoff import Backoff
 from raftq.errors import RaftqError
 from raftq.transport.api import Channel
+from raftq.transport.backoff import Backoff
 from raftq.transport.failover import Failover, Timeouts
 
 TIMEOUT_S: Final = 5.0

@@ -8,7 +8,8 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from raftq import client, values
+from raftq.client import async_client
+from raftq.model import values
 from raftq.transport import failover, http
 from raftq.wire import export_file, formats
 from raftq_cluster.backends.raft import log_entries, messages
@@ -101,7 +102,7 @@ PLANTED: Final[dict[str, tuple[Any, str, Any]]] = {
     "documents": (values, "_parse_integer", int),
     "export_file": (export_file.Reader, "end", lambda reader: reader.footer or reader.header),
     "http_requests": (application, "read_document", _raising(requests.read_document, Refusal)),
-    "client_text": (client, "_reply_matches", lambda modified, request: True),
+    "client_text": (async_client, "_reply_matches", lambda modified, request: True),
     "client_http": (http, "_INDEX", re.compile("[0-9]+")),
 }
 OTHERS: Final[list[tuple[str, Any, str, Any]]] = [

@@ -25,7 +25,7 @@ from typing import Any, Final
 MODULES: Final = (
     "cryptography.x509",
     "raftq.cli.main",
-    "raftq.sync_client",
+    "raftq.client.sync_client",
     "raftq.transport.http",
     "raftq.transport.text",
     "raftq_cluster.node",

@@ -7,7 +7,7 @@ from click.testing import CliRunner
 from raftq import Client
 from raftq.cli.invocation import Invocation
 from raftq.cli.main import root
-from raftq.tasks import Task
+from raftq.model.tasks import Task
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.membership import ClusterReply, Member
 from raftq.wire.queues import Queue

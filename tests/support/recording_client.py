@@ -11,7 +11,7 @@ verb without an answer gives an empty one.
 import asyncio
 from typing import Any
 
-from raftq.tasks import Modified, Renewed, TaskPage
+from raftq.model.tasks import Modified, Renewed, TaskPage
 from raftq.wire.diagnosis import Reason
 from raftq.wire.events import HistoryReply
 

@@ -12,11 +12,10 @@ from collections.abc import Callable
 from typing import Final
 
 from raftq.adapters.until_known import until_known
-from raftq.backoff import Backoff
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
-from raftq.failed_tasks import error_queue
-from raftq.tasks import Change, Task
+from raftq.model.tasks import Change, Task, error_queue
+from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
 from raftq.worker.leases import Lease, LeaseRenewer
 from raftq.worker.stats import WorkerStats

@@ -7,10 +7,10 @@ as long as its lease. All processes use the same claimant name, so that each of 
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
-from raftq.client import AsyncClient
-from raftq.docs import Doc, DocInsert
+from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError
-from raftq.tasks import Insert, Modified
+from raftq.model.docs import Doc, DocInsert
+from raftq.model.tasks import Insert, Modified
 
 CLAIMANT: Final = "expiring-docs"
 # The longest lease, and so the longest lifetime of a doc that expires.

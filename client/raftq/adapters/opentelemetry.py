@@ -22,10 +22,10 @@ from opentelemetry.trace import (
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from raftq.jobs.app import App
-from raftq.jobs.arguments import HEADER
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.handles import Job
-from raftq.tasks import Insert
+from raftq.jobs.serialization.arguments import HEADER
+from raftq.model.tasks import Insert
 from raftq.worker.exceptions import Later
 
 _W3C: Final = TraceContextTextMapPropagator()

@@ -4,7 +4,7 @@ import logging
 
 from msgspec import UNSET
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import Denied
 
 _log = logging.getLogger("raftq.adapters")

@@ -5,9 +5,9 @@ from collections.abc import Callable, Coroutine
 from itertools import count
 from typing import Any, Final, TypeVar
 
-from raftq.backoff import Backoff
-from raftq.clock import Clock
 from raftq.errors import OutcomeUnknown, RaftqError
+from raftq.transport.backoff import Backoff
+from raftq.transport.clock import Clock
 
 R = TypeVar("R")
 

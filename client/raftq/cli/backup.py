@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import msgspec
 
-from raftq.backup import BAD_FILE, PIECE_BYTES, http_addresses
 from raftq.cli.invocation import Invocation
-from raftq.credentials import Credentials
+from raftq.client.backup import BAD_FILE, PIECE_BYTES, http_addresses
 from raftq.errors import RaftqError
+from raftq.transport.credentials import Credentials
 from raftq.transport.urls import Address, split_secret
 
 if TYPE_CHECKING:

@@ -209,7 +209,7 @@ def _oldest_ready_age(queue: "Queue", now_ms: int) -> str:
 
 
 def _queue_state(queue: "Queue", _now_ms: int) -> str:
-    from raftq.jobs.counts import is_full
+    from raftq.jobs.listing import is_full
 
     return _state(paused=queue.paused, full=is_full(queue))
 
@@ -287,8 +287,8 @@ MOVED: Final = TableLayout(
 
 
 def _job_state(task: "Task", now_ms: int) -> str:
-    from raftq.jobs.counts import queue_of_function
     from raftq.jobs.job_state import state_of
+    from raftq.jobs.listing import queue_of_function
 
     return state_of(task, queue_of_function(task.queue), now_ms)
 

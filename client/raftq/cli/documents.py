@@ -9,7 +9,7 @@ from raftq.cli.times import rfc3339
 
 if TYPE_CHECKING:
     from raftq import Doc, Task
-    from raftq.jobs.counts import JobCounts
+    from raftq.jobs.listing import JobCounts
     from raftq.wire.diagnosis import Failure, FailureReply, Worker
     from raftq.wire.docs import NamespaceCounts
     from raftq.wire.membership import ClusterReply, Member
@@ -83,8 +83,8 @@ def _base64(value: bytes) -> str:
 
 def job_document(task: "Task") -> Document:
     """Describe a job, with its function, its named arguments and its progress note."""
-    from raftq.jobs.counts import queue_of_function
     from raftq.jobs.job_state import header_of
+    from raftq.jobs.listing import queue_of_function
 
     return {
         "id": task.id,
@@ -99,7 +99,7 @@ def job_document(task: "Task") -> Document:
 
 def _arguments_of(task: "Task") -> Any:
     """Return a job's value without the header that raftq adds. Bytes are returned as base64."""
-    from raftq.jobs.arguments import HEADER
+    from raftq.jobs.serialization.arguments import HEADER
 
     value = task.value
     if isinstance(value, dict):
@@ -109,7 +109,7 @@ def _arguments_of(task: "Task") -> Any:
 
 def schedule_document(task: "Task") -> Document:
     """Describe a schedule: what it runs and by which rule, and when it runs next."""
-    from raftq.jobs.schedule_tasks import read_schedule
+    from raftq.jobs.scheduling.scheduler import read_schedule
 
     schedule = read_schedule(task)
     is_inactive = schedule.paused or schedule.unused_since is not None

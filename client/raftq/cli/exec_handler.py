@@ -14,8 +14,8 @@ from contextlib import suppress
 from tempfile import TemporaryFile
 from typing import Any, Final, Self
 
+from raftq.model.tasks import Task
 from raftq.supervisor import orphan_guard
-from raftq.tasks import Task
 from raftq.worker import MoveError, RetryError
 
 TRY_AGAIN: Final = 75  # EX_TEMPFAIL of sysexits.h

@@ -300,7 +300,7 @@ def error_filter_options(function: Function) -> Function:
 
     @wraps(function)
     def command(*args: Any, err: str, error: str, **options: Any) -> Any:
-        from raftq.failed_tasks import ErrorFilter
+        from raftq.client.async_client import ErrorFilter
 
         return function(*args, errors=ErrorFilter(err, error), **options)
 

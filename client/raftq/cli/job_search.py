@@ -64,7 +64,7 @@ def served_functions(client: "Client") -> set[str]:
 
 def functions_under(client: "Client", path: str) -> list[str]:
     """Return the queues of an app's functions, or of one function. "shop" also finds /shop; "" means all."""
-    from raftq.jobs.counts import count_jobs
+    from raftq.jobs.listing import count_jobs
 
     spellings = [path.rstrip("/"), f"/{path.strip('/')}"] if path else []  # shop and /shop
     queues = client.queues(prefix=spellings, limit=100_000)  # the most that a node lists
@@ -128,8 +128,8 @@ def pages_of(
     client: "Client", queue: str, state: "State | None", *, omit_values: bool = True
 ) -> Iterator[Sequence["Task"]]:
     """Yield pages of the jobs in the queue ``queue`` that are in ``state``, or in any state if it is None."""
+    from raftq.client.async_client import FIRST
     from raftq.jobs.listing import page_of_jobs
-    from raftq.page_calls import FIRST
 
     cursor = FIRST
     while cursor:

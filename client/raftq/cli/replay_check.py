@@ -13,7 +13,7 @@ from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under, pages_of
 from raftq.cli.user_code import client_for_apps, load_apps
 from raftq.jobs.functions import JobFunction
-from raftq.jobs.replay import why_cannot_continue
+from raftq.jobs.workflows.replay import why_cannot_continue
 
 
 class QueueReplay(NamedTuple):

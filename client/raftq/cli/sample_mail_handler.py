@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from raftq.tasks import Task
+from raftq.model.tasks import Task
 from raftq.worker import MoveError
 
 

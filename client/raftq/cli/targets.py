@@ -14,7 +14,7 @@ import click
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.tasks import Target, Task
+    from raftq.model.tasks import Target, Task
 
 STDIN: Final = "-"
 TARGET_HELP: Final = "TARGET is ID, ID@VERSION, or - for JSON lines on stdin."
@@ -74,7 +74,7 @@ def resolve_versions(client: "Client", refs: Sequence[TaskRef]) -> list["Target"
     Raises:
         NotFound: there is no such task.
     """
-    from raftq.tasks import Target
+    from raftq.model.tasks import Target
 
     unversioned = [ref.id for ref in refs if ref.version is None]
     tasks_by_id = {task.id: task for task in read_tasks(client, unversioned)}

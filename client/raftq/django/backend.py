@@ -23,12 +23,12 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
 from django.utils.module_loading import import_string
 
-import raftq.tasks
-from raftq.client import AsyncClient
+import raftq.model.tasks
+from raftq.client.async_client import AsyncClient
 from raftq.errors import NotFound, NotKept
 from raftq.jobs import App, Job, JobFunction, Reject, current_job
-from raftq.jobs.arguments import decode_custom
 from raftq.jobs.job_state import RESULT, header_of, state_of
+from raftq.jobs.serialization.arguments import decode_custom
 from raftq.worker.error_text import format_error
 
 try:
@@ -213,7 +213,7 @@ class RaftqBackend(BaseTaskBackend):
             TypeError: this code does not have the task.
         """
 
-        async def fetch(client: AsyncClient) -> tuple[raftq.tasks.Task, int]:
+        async def fetch(client: AsyncClient) -> tuple[raftq.model.tasks.Task, int]:
             return await client.task(result_id), await client.time()
 
         try:

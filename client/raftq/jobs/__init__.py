@@ -8,8 +8,8 @@ from raftq.jobs.batch import PartlyEnqueued
 from raftq.jobs.current import CurrentJob, Reject, current_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
-from raftq.jobs.schedules import Schedule
-from raftq.jobs.steps import StepFailed
+from raftq.jobs.scheduling.schedule import Schedule
+from raftq.jobs.workflows.steps import StepFailed
 
 __all__ = [
     "App",

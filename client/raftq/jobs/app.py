@@ -15,9 +15,9 @@ from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
 from math import inf
 from typing import Any, ClassVar, Final, ParamSpec, TypeAlias, TypeVar, overload
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import FIRST, AsyncClient
+from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest, NotFound, TooLarge
-from raftq.jobs.arguments import decode_custom, encode_custom
 from raftq.jobs.batch import Batch, current_batch
 from raftq.jobs.current import check_may_wait, defer_if_same_key
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
@@ -34,13 +34,12 @@ from raftq.jobs.migration_hints import (
 )
 from raftq.jobs.resources import AsyncResource, Resource
 from raftq.jobs.rules import JobRules, check_limits, exceptions_of, schedule_of
-from raftq.jobs.schedule_tasks import schedules_queue
-from raftq.jobs.schedules import Schedule
+from raftq.jobs.scheduling.schedule import Schedule
+from raftq.jobs.scheduling.scheduler import schedules_queue
+from raftq.jobs.serialization.arguments import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
+from raftq.model.tasks import Insert
 from raftq.old_names import renamed
-from raftq.page_calls import FIRST
-from raftq.sync_client import Client
-from raftq.tasks import Insert
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.worker.handlers import is_async_function

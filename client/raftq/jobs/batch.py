@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import Client
 from raftq.errors import DependencyError, OutcomeUnknown, RaftqError, TooBusy, TooLarge
 from raftq.jobs import enqueue
 from raftq.jobs.handles import Job
-from raftq.sync_client import Client
-from raftq.tasks import Insert
+from raftq.model.tasks import Insert
 
 if TYPE_CHECKING:
     from raftq.jobs.app import App

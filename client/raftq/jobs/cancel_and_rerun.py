@@ -1,4 +1,4 @@
-"""Make the changes that cancel a running job or run a job again. Pure.
+"""Cancel or rerun a job whose task a worker may hold.
 
 A running job cannot just be moved or deleted. Its task must stay until the function has stopped, because otherwise a new
 job with the same ``key=`` could run at the same time. So another client only writes a request into the job's header
@@ -10,12 +10,18 @@ result. A request names a run by its *number*, which is ``task.claims``. For a j
 - ``{AGAIN: 3, STOP: 3}``: the same, but stop the function. The job was cancelled first, and then enqueued or requeued.
 
 If the worker dies, the next run has the number 4. It ignores ``AGAIN`` and ``STOP``, and so is itself the rerun.
+
+Each renewal by the worker changes the task's version, so :func:`change_held` retries after a conflict.
 """
 
-from typing import Any
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import UNSET
 
+from raftq.client.async_client import AsyncClient
+from raftq.errors import DependencyError
 from raftq.jobs.job_state import (
     AGAIN,
     BEGIN_BY,
@@ -38,8 +44,14 @@ from raftq.jobs.job_state import (
     with_header,
     without_fields,
 )
-from raftq.tasks import Change, Task
+from raftq.model.tasks import Change, Task
 from raftq.worker.settlements import Replacement
+
+TRIES_MAX: Final = 50  # how often a change is tried if it conflicts with other clients' changes
+RETRY_PAUSE_S: Final = 0.02  # the pause between two tries
+
+DELETE: Final = "delete"
+Decision: TypeAlias = Change | Literal["delete"] | None
 
 
 def cancel_running(task: Task) -> Change:
@@ -124,3 +136,36 @@ def _requeued_header(task: Task, step: int | None, *, was_over: bool) -> dict[st
         first_repeated = max(step or 1, 1)
         header[STEPS] = header[STEPS][: first_repeated - 1]
     return header
+
+
+"""What to do with a task: a change, ``DELETE``, or None to leave it alone."""
+
+
+async def change_held(
+    client: AsyncClient,
+    find: Callable[[], Awaitable[Task]],
+    decide: Callable[[Task], Decision],
+) -> Task | None:
+    """Change a task on behalf of its claimant. Return the task as it was before, or None if nothing was changed.
+
+    ``find`` reads the task, and ``decide`` says what to do with it. Both are called again after a conflict.
+
+    Raises:
+        DependencyError: the task has changed during each try.
+    """
+    for _ in range(TRIES_MAX):
+        task = await find()
+        action = decide(task)
+        if action is None:
+            return None
+        try:
+            await client.modify(
+                changes=[action] if isinstance(action, Change) else [],
+                deletes=[task] if action == DELETE else [],
+                claimant=task.claimant,
+            )
+        except DependencyError:
+            await asyncio.sleep(RETRY_PAUSE_S)
+        else:
+            return task
+    raise DependencyError(f"the task {task.id} has changed during each of {TRIES_MAX} tries")

@@ -2,6 +2,7 @@
 
 A run changes its job in two ways. Header fields, such as the note and the steps, are written while the function runs.
 Follow-ups and other changes are only collected, and become part of the *final commit*, which finishes the job.
+``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
 
 The functions at the end apply two rules to code inside a job: ``defer_if_same_key`` and ``check_may_wait``.
 """
@@ -15,13 +16,19 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, ParamSpec, TypeVar, cast
 
 import msgspec
 
+from raftq.client.async_client import PARTS_MAX
+from raftq.client.calls import change_document, insert_document
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import job_state
-from raftq.jobs.arguments import HEADER, encode
-from raftq.jobs.end_size import FinalCommitSize
 from raftq.jobs.enqueue import reuse_for_new_job, send_follow_up
 from raftq.jobs.migration_hints import CURRENT_JOB_EQUIVALENTS, Equivalents, HintsForeignNames
-from raftq.tasks import Change, Insert, Modification, Task
+from raftq.jobs.serialization.arguments import HEADER, encode
+from raftq.model.docs import add_docs
+from raftq.model.tasks import Change, Insert, Modification, Task, versions_of
+from raftq.model.values import VALUE_BYTES_MAX
+from raftq.transport.failover import BODY_BYTES_MAX
+from raftq.wire import formats
+from raftq.wire.documents import ModifyRequest
 from raftq.wire.durations import Duration
 from raftq.worker.exceptions import FatalWorker, Later, MoveError, StopWorker, only_error
 from raftq.worker.handlers import Context, HandlerFunction
@@ -31,13 +38,62 @@ if TYPE_CHECKING:
     from raftq.jobs.functions import JobFunction
     from raftq.jobs.handles import Job
     from raftq.jobs.rules import JobRules
-    from raftq.jobs.steps import Steps
+    from raftq.jobs.workflows.steps import Steps
+
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 ENQUEUED_IDS_MAX: Final = 10_000  # how many enqueued jobs a run remembers, for check_may_wait
 NOTE_BYTES_MAX: Final = 300  # as JSON; a full node refuses to grow a value by much more
+
+# These limits leave room for the job's own task with its result, and for the rest of the request.
+ADDED_PARTS_MAX: Final = PARTS_MAX - 1
+ADDED_BYTES_MAX: Final = BODY_BYTES_MAX - VALUE_BYTES_MAX - 4096
+
+
+class FinalCommitSize:
+    """The size of a job's final commit, apart from the change of its own task."""
+
+    def __init__(self) -> None:
+        self._parts = 0
+        self._bytes = 0
+
+    def add(self, parts: Modification) -> None:
+        """Add a modification to the total.
+
+        Raises:
+            ValueError: the total would exceed a limit, or a value is too large.
+            InvalidRequest: a value cannot be written as JSON.
+        """
+        count = self._parts + sum(len(getattr(parts, field.name)) for field in fields(parts))
+        size_bytes = self._bytes + _size_of(parts)
+        if count > ADDED_PARTS_MAX or size_bytes > ADDED_BYTES_MAX:
+            raise ValueError(
+                f"at its end, a job can enqueue or change {ADDED_PARTS_MAX} others at most, of {ADDED_BYTES_MAX / 2**20:.0f} MiB together:"
+                " enqueue a few jobs that enqueue the others"
+            )
+        self._parts, self._bytes = count, size_bytes
+
+
+def _size_of(parts: Modification) -> int:
+    """Return the size of a modification in a request, in bytes."""
+    request = ModifyRequest(
+        inserts=[insert_document(insert, VALUE_BYTES_MAX) for insert in parts.inserts],
+        changes=[change_document(change, VALUE_BYTES_MAX) for change in parts.changes],
+        deletes=versions_of(parts.deletes),
+        depends=versions_of(parts.depends),
+    )
+    add_docs(
+        request,
+        VALUE_BYTES_MAX,
+        parts.doc_inserts,
+        parts.doc_changes,
+        parts.doc_deletes,
+        parts.doc_depends,
+        parts.doc_leases,
+    )
+    return len(formats.encode(request, "json"))
 
 
 class Reject(MoveError):  # noqa: N818 - an order, not an error

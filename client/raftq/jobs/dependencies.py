@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, get_args, get_
 
 from raftq.errors import NotKept
 from raftq.jobs import job_state
-from raftq.jobs.arguments import read_result
 from raftq.jobs.current import Reject
 from raftq.jobs.handles import KEEP_HINT, Job
-from raftq.tasks import Task
+from raftq.jobs.serialization.arguments import read_result
+from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
 from raftq.worker.exceptions import Later
 

@@ -16,13 +16,13 @@ There are three ways to replace an old job:
 from contextlib import suppress
 from typing import Any, Final
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, NotFound
 from raftq.jobs import job_state
 from raftq.jobs.cancel_and_rerun import request_rerun
 from raftq.jobs.handles import Job
 from raftq.jobs.listing import queues_for_state
-from raftq.tasks import Change, Insert, Task
+from raftq.model.tasks import Change, Insert, Task
 
 # How often to try while other clients keep changing the task with the job's id. A task that the token may not read looks
 # like one that was just deleted, so it uses up all tries too.

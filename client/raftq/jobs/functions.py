@@ -24,9 +24,7 @@ from typing import (
 )
 
 from raftq.errors import MisuseError
-from raftq.failed_tasks import error_queue
 from raftq.jobs import job_state
-from raftq.jobs.arguments import HEADER, Arguments, decode_custom, encode_custom
 from raftq.jobs.dependencies import JOB, is_job, reference
 from raftq.jobs.enqueue import send
 from raftq.jobs.handles import Job
@@ -38,8 +36,9 @@ from raftq.jobs.migration_hints import (
     reject_unknown_options,
 )
 from raftq.jobs.rules import JobRules
+from raftq.jobs.serialization.arguments import HEADER, Arguments, decode_custom, encode_custom
+from raftq.model.tasks import Insert, error_queue
 from raftq.postgres import insert as insert_in_transaction
-from raftq.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms, duration_s
 
 if TYPE_CHECKING:

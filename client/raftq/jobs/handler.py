@@ -14,7 +14,7 @@ from raftq.jobs.current import CurrentJob, reset_job_getter, set_job_getter
 from raftq.jobs.dependencies import aended_jobs, ended_jobs
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.runs import Run
-from raftq.tasks import Modification, Task
+from raftq.model.tasks import Modification, Task
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.handlers import Context, Handler, uses_context_call
 

@@ -26,7 +26,7 @@ from typing import (
     TypeVar,
 )
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import (
     InvalidRequest,
     JobFailed,
@@ -35,13 +35,14 @@ from raftq.errors import (
     RaftqError,
     TooLarge,
 )
-from raftq.jobs import cancel_and_rerun, job_state, questions
-from raftq.jobs.held_tasks import DELETE, RETRY_PAUSE_S, Decision, change_held
+from raftq.jobs import cancel_and_rerun, job_state
+from raftq.jobs.cancel_and_rerun import DELETE, RETRY_PAUSE_S, Decision, change_held
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, HintsForeignNames
-from raftq.jobs.parts import cancel_parts
-from raftq.tasks import Task
+from raftq.jobs.workflows import signals
+from raftq.jobs.workflows.children import cancel_parts
+from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_s, format_duration
 
 if TYPE_CHECKING:
@@ -249,7 +250,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             ValueError: the answer is larger than 16 KiB.
             NotKept: there is no such job.
         """
-        return await questions.send(
+        return await signals.send(
             client, partial(self._fetch_task, client), self.function.queue, name, value
         )
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import FIRST, AsyncClient
 from raftq.errors import DependencyError
 from raftq.jobs.cancel_and_rerun import replacement
 from raftq.jobs.current import CurrentJob, check_may_wait, current_job_or_none
@@ -24,8 +24,7 @@ from raftq.jobs.enqueue import send
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.handler import handler_of
 from raftq.jobs.handles import Job
-from raftq.page_calls import FIRST
-from raftq.tasks import Change, Insert, Modification, Task
+from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.worker.contexts import with_own_sentry_scopes
 from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Later, Waits, only_error

@@ -21,9 +21,8 @@ from typing import Any, Final, Literal, TypeAlias
 
 from msgspec import UNSET
 
-from raftq.failed_tasks import QUEUE_BYTES_MAX, error_queue
-from raftq.jobs.arguments import HEADER, Arguments
-from raftq.tasks import Change, Task
+from raftq.jobs.serialization.arguments import HEADER, Arguments
+from raftq.model.tasks import QUEUE_BYTES_MAX, Change, Task, error_queue
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 
 State: TypeAlias = Literal[

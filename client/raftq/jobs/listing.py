@@ -1,14 +1,16 @@
-"""List the jobs that are in a given state, by reading the queue for that state."""
+"""List and count jobs by state. A job's queue shows its state, so both need only the queues of its function."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final, NamedTuple, get_args
 
-from raftq.client import AsyncClient
-from raftq.failed_tasks import error_queue
-from raftq.jobs.job_state import CANCELLED, State, done_queue, header_of
-from raftq.page_calls import FIRST, PAGE_TASKS
-from raftq.tasks import Task
+from msgspec import UNSET
+
+from raftq.client.async_client import FIRST, PAGE_TASKS, AsyncClient
+from raftq.jobs.job_state import CANCELLED, DONE_SUFFIX, QUESTION, State, done_queue, header_of
+from raftq.model.tasks import ERROR_QUEUE_SUFFIX, Task, error_queue
 from raftq.wire.documents import TaskState
+from raftq.wire.queues import Queue
 
 # Maps the state of a job to the state of its task, by which the node can filter a page.
 _TASK_STATES: Final[dict[State | None, TaskState]] = {
@@ -70,3 +72,60 @@ def _is_in_state(task: Task, state: State | None) -> bool:
     if state in {"finished", "cancelled"}:
         return bool(header_of(task).get(CANCELLED)) == (state == "cancelled")
     return True
+
+
+@dataclass(slots=True)
+class JobCounts:
+    """The number of jobs of one function in each state, or the same for the tasks of any other queue."""
+
+    name: str
+    """The name of the queue."""
+    waiting: int = 0
+    scheduled: int = 0
+    """Jobs that are due later. ``count_jobs`` also counts retrying and blocked jobs here, and leaves those fields 0."""
+    retrying: int = 0
+    """Jobs that have failed and will be retried. ``raftq jobs`` splits these and ``blocked`` off ``scheduled``."""
+    blocked: int = 0
+    """Jobs that wait for other tasks."""
+    running: int = 0
+    failed: int = 0
+    finished: int = 0
+    """Finished and cancelled jobs that are still kept."""
+    paused: bool = False
+    full: bool = False
+
+
+def queue_of_function(queue: str) -> str:
+    """Return a function's queue, given that queue, its error queue or its done queue."""
+    return queue.removesuffix(DONE_SUFFIX).removesuffix(ERROR_QUEUE_SUFFIX)
+
+
+def is_full(queue: Queue) -> bool:
+    """Return whether a queue has reached its ``tasks_max``, so that inserts have to wait."""
+    return queue.tasks_max is not UNSET and queue.tasks >= queue.tasks_max
+
+
+def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCounts]:
+    """Return the counts of each function, including its error queue and its done queue, sorted by name.
+
+    The queues in ``known`` are listed even if they are empty. The queues of questions are skipped.
+    """
+    counts = {name: JobCounts(name) for name in known}
+
+    def entry_for(name: str) -> JobCounts:
+        return counts.setdefault(name, JobCounts(name))
+
+    for queue in queues:
+        if QUESTION in queue.name:
+            continue
+        entry = entry_for(queue_of_function(queue.name))
+        if queue.name.endswith(DONE_SUFFIX):
+            entry.finished += queue.tasks
+        elif queue.name.endswith(ERROR_QUEUE_SUFFIX):
+            entry.failed += queue.tasks
+        else:
+            entry.waiting = queue.ready
+            entry.scheduled = queue.delayed
+            entry.running = queue.claimed
+            entry.paused, entry.full = queue.paused, is_full(queue)
+    return sorted(counts.values(), key=lambda entry: entry.name)

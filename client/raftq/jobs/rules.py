@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import tzinfo
 from typing import get_args
 
-from raftq.jobs.schedules import Schedule
+from raftq.jobs.scheduling.schedule import Schedule
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN

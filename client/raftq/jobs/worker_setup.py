@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
 from raftq.jobs import cancel_and_rerun, job_state
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handler import handler_of
-from raftq.jobs.schedule_tasks import ScheduleRunner, schedules_queue
-from raftq.jobs.schedules_and_limits import SchedulesAndLimits
-from raftq.sync_client import Client
+from raftq.jobs.scheduling.deploy_sync import SchedulesAndLimits
+from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedules_queue
 from raftq.worker.worker import Worker
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from enum import IntEnum
 from signal import Signals
 from typing import Final
 
-from raftq.backoff import Backoff
+from raftq.transport.backoff import Backoff
 
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
 # The longest wait for a worker's first heartbeat; enough for Python to start on a very busy machine.

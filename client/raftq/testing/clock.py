@@ -17,7 +17,7 @@ THREAD_ROUNDS_MAX: Final = 1_000
 
 
 class ManualClock:
-    """A :class:`~raftq.clock.Clock` for tests. A :class:`MemoryQueue` can read its time from it. Threads can share it."""
+    """A :class:`~raftq.transport.clock.Clock` for tests. A :class:`MemoryQueue` can read its time from it. Threads can share it."""
 
     def __init__(self, now_ms: int = START_MS) -> None:
         self._start_ms = now_ms

@@ -7,13 +7,13 @@ from typing import Any, Final, Protocol, Self
 
 from msgspec import UNSET
 
-from raftq.client import AsyncClient
-from raftq.clock import SYSTEM_CLOCK
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import Client
 from raftq.errors import MisuseError
-from raftq.event_loop import running_loop
-from raftq.sync_client import Client
 from raftq.testing.clock import ManualClock, settle
 from raftq.testing.memory import MemoryQueue
+from raftq.transport.clock import SYSTEM_CLOCK
+from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_ms
 from raftq.wire.queues import Queue
 from raftq.worker.worker import Worker

@@ -7,12 +7,12 @@ real node. Any number of clients, threads and event loops can use it.
 from collections import deque
 from typing import Any, Generic, NamedTuple, TypeVar, overload
 
-from raftq.client import AsyncClient
-from raftq.clock import Clock, SystemClock
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import Client
 from raftq.errors import RaftqError
-from raftq.sync_client import Client
 from raftq.testing.node import Node
 from raftq.transport.api import CallResult
+from raftq.transport.clock import Clock, SystemClock
 from raftq.wire.documents import Document, Reply
 from raftq.wire.formats import decode, encode
 

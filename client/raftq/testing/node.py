@@ -15,9 +15,9 @@ from contextlib import suppress
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
-from raftq.clock import Clock
 from raftq.errors import error_of
 from raftq.testing.node_loop import NodeLoop, NodeTask
+from raftq.transport.clock import Clock
 from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode
 from raftq_cluster.backends.memory import MemoryBackend

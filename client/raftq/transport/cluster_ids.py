@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftq.errors import ConnectionLost, RaftqError, Unavailable
-from raftq.event_loop import enter_loop
 from raftq.transport.api import Channel
+from raftq.transport.event_loop import enter_loop
 from raftq.wire.formats import MalformedError, decode
 from raftq.wire.membership import ClusterReply
 

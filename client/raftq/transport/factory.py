@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from raftq.credentials import Credentials
 from raftq.transport.api import Channel, Transport
+from raftq.transport.credentials import Credentials
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.urls import Address, parse_urls, split_secret
 

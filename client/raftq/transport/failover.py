@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from raftq.backoff import Backoff
 from raftq.errors import (
     MisuseError,
     OutcomeUnknown,
@@ -20,9 +19,10 @@ from raftq.errors import (
     TooBusy,
     TooLarge,
 )
-from raftq.event_loop import enter_loop, monotonic
 from raftq.transport.api import WAITS_FOR_ROOM, CallResult, Channel
+from raftq.transport.backoff import Backoff
 from raftq.transport.cluster_ids import ClusterIds, Node
+from raftq.transport.event_loop import enter_loop, monotonic
 from raftq.transport.verdicts import FailedAttempts, is_node_specific
 from raftq.wire.documents import Document
 from raftq.wire.formats import MalformedError, decode, encode

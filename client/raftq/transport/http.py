@@ -16,7 +16,6 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from raftq.credentials import Credentials
 from raftq.errors import (
     ConnectionLost,
     MisuseError,
@@ -25,8 +24,9 @@ from raftq.errors import (
     Untrusted,
     error_of,
 )
-from raftq.event_loop import enter_loop, monotonic
 from raftq.transport.connect_errors import connect_error_text
+from raftq.transport.credentials import Credentials
+from raftq.transport.event_loop import enter_loop, monotonic
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.urls import Address
 from raftq.wire.documents import Problem

@@ -19,16 +19,16 @@ from typing import Final, TypeAlias, cast
 
 from aiohappyeyeballs import start_connection
 
-from raftq.credentials import Credentials
 from raftq.errors import (
     ConnectionLost,
     MisuseError,
     ProtocolError,
     RaftqError,
 )
-from raftq.event_loop import enter_loop, monotonic, running_loop
 from raftq.transport.blocking_connection import BlockingConnections
 from raftq.transport.connect_errors import connect_error_text
+from raftq.transport.credentials import Credentials
+from raftq.transport.event_loop import enter_loop, monotonic, running_loop
 from raftq.transport.text_errors import UNAUTHENTICATED, auth_error, reply_error
 from raftq.transport.tls import TlsContexts, explain_tls_error
 from raftq.transport.upload_progress import UploadProgress

@@ -4,8 +4,8 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from raftq.credentials import Credentials
 from raftq.errors import InvalidRequest, ProtocolError, RaftqError, Untrusted
+from raftq.transport.credentials import Credentials
 
 # The reasons that OpenSSL reports if the peer does not speak TLS; which one depends on the peer's first bytes.
 _NO_TLS: Final = frozenset(

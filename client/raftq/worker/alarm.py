@@ -3,7 +3,7 @@
 import asyncio
 import math
 
-from raftq.clock import Clock
+from raftq.transport.clock import Clock
 
 
 class Alarm(asyncio.Event):

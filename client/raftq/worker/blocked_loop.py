@@ -11,9 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.tasks import Task
+from raftq.model.tasks import Task
 from raftq.worker.leases import Lease, LeaseRenewer
 
 CHECKS_PER_LEASE: Final = 8

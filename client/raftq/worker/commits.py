@@ -14,12 +14,12 @@ from dataclasses import fields
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq.backoff import Backoff
-from raftq.client import PARTS_MAX, AsyncClient
-from raftq.clock import Clock
+from raftq.client.async_client import PARTS_MAX, AsyncClient
 from raftq.errors import OutcomeUnknown, RaftqError, TooBusy
-from raftq.tasks import Change, Insert, Modification, Target, Task
+from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.backoff import Backoff
+from raftq.transport.clock import Clock
 from raftq.worker.settlements import Parts
 from raftq.worker.stats import WorkerStats
 

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from msgspec import UNSET
 
-from raftq.tasks import Insert
+from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_ms
 
 

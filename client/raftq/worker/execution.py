@@ -35,10 +35,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Literal
 
-from raftq.client import AsyncClient
-from raftq.clock import Clock
+from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, TooBusy
-from raftq.tasks import Task
+from raftq.model.tasks import Task
+from raftq.transport.clock import Clock
 from raftq.worker.commits import Committer
 from raftq.worker.contexts import TaskContexts
 from raftq.worker.exceptions import FatalWorker, Later, StopWorker, only_error

@@ -2,7 +2,7 @@
 
 :class:`HandlerFunction` starts a handler, which can be ``async def`` or not, and takes one parameter or two.
 :class:`Context` is the second argument: through it, the worker tells the handler to stop (:class:`Lost`), and the
-handler sets new values for its task. :mod:`raftq.worker.value_writes` explains how these are written.
+handler sets new values for its task. :mod:`raftq.worker.leases` explains how these are written.
 """
 
 import asyncio
@@ -17,9 +17,9 @@ from typing import Any, Final, TypeAlias, TypeVar
 from msgspec import UNSET
 
 from raftq.errors import DependencyError
-from raftq.signatures import signature_of
-from raftq.tasks import Modification, Task
+from raftq.model.tasks import Modification, Task
 from raftq.worker.interrupts import FunctionStopped, call_directly
+from raftq.worker.signatures import signature_of
 from raftq.worker.threads import DaemonThreads
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])

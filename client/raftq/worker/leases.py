@@ -4,7 +4,7 @@ Every request about a held task must name its current version, and raises that v
 use a task at a time:
 
     a renewal   once half of any lease has passed, for all leases of which a third has passed
-    a write     of a value that the running handler has set, such as its progress (:mod:`raftq.worker.value_writes`)
+    a write     of a value that the running handler has set, such as its progress
     a rescue    a renewal by another thread, while a handler blocks the event loop (:mod:`raftq.worker.blocked_loop`)
     the commit  which first *freezes* the lease: it waits for the other three, and keeps them from starting
 
@@ -14,6 +14,11 @@ and the higher one counts.
 For example, a task is claimed for 30 s at version 1. After 15 s, a renewal makes that version 2. If the handler returns
 during this renewal, the commit waits for the response, and then deletes version 2. If the response says instead that
 another worker has the task, the lease is *lost*: the handler is told to stop, and nothing is committed.
+
+A handler sets a value in one of two ways. After ``Context.change_value`` it continues, and its latest value is written at
+most once in ``WRITE_S``. ``Context.store_value`` makes a *store*: the value is written at once, and the handler waits
+until the store is *resolved*, which calls its callback in ``context.stores`` with the outcome. The write loop batches the
+values of several tasks into one request (``ValueWrites``), and records the new versions as after a renewal.
 """
 
 import asyncio
@@ -23,21 +28,23 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from itertools import accumulate
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 
-from raftq.backoff import Backoff
-from raftq.client import AsyncClient
-from raftq.clock import Clock
-from raftq.errors import Denied, OutcomeUnknown, RaftqError
-from raftq.tasks import Renewed, Task
-from raftq.values import encode_value
+from raftq.client.async_client import AsyncClient
+from raftq.errors import Denied, DependencyError, OutcomeUnknown, RaftqError
+from raftq.model.tasks import Change, Renewed, Task
+from raftq.model.values import encode_value
+from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.backoff import Backoff
+from raftq.transport.clock import Clock
+from raftq.wire.documents import Lost
 from raftq.worker.alarm import Alarm
 from raftq.worker.handlers import Context
 from raftq.worker.stats import WorkerStats
-from raftq.worker.value_writes import ValueWrites, first_batch, resolve_needless_stores, write_at
 
 T = TypeVar("T")
 
@@ -57,6 +64,10 @@ _LOSS_REASONS: Final = {
     "claimed": "claimed by another worker",
     "forbidden": "denied to the worker's token",
 }
+
+BATCH_BYTES_MAX: Final = 2**20  # the total size of the values that one request writes
+WRITE_S: Final = 1.0  # the interval between writes of a task's value, unless a handler waits
+WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
 
 _log = logging.getLogger("raftq.worker")
 
@@ -97,7 +108,7 @@ class Lease:
         self.is_in_request = False  # a renewal or a write is in progress
         self.is_in_rescue = False  # the rescue thread is renewing the lease
 
-        # Set and explained by ``value_writes``.
+        # Set by ``ValueWrites``.
         self.written: object = UNSET  # the last value from the handler that was written or refused
         self.written_at = -math.inf
         self.next_store_at = -math.inf  # at once, unless a full cluster has just refused a write
@@ -455,3 +466,127 @@ class LeaseRenewer:
 def _remaining_s(task: Task) -> float:
     """Return how much of its lease a task had left when it got this version."""
     return max(0.001, (task.at - task.modified) / 1_000)
+
+
+class _Write(NamedTuple):
+    lease: Lease
+    store_count: int  # how many callbacks of ``store_value`` wait for this value
+    change: Change
+
+
+def write_at(lease: Lease) -> float:
+    """Return when to write the value that the handler has set, or infinity if there is no new value."""
+    if lease.context.stores:  # the handler waits
+        return lease.next_store_at
+    if lease.unwritten_value() is UNSET:
+        return math.inf
+    return lease.written_at + max(WRITE_S, _value_bytes(lease) / WRITE_BYTES_PER_S)
+
+
+def resolve_needless_stores(leases: list[Lease]) -> list[Lease]:
+    """Let the stores succeed that need no write. Return the other leases, which have a value to write.
+
+    No write is needed if the value is written already, or if another client has cancelled the job or given it new
+    arguments (``Lease.is_replaced``). A write would then overwrite that client's request. The store succeeds all the
+    same, so that the handler can finish: no later run continues from its value.
+    """
+    unwritten = []
+    for lease in leases:
+        store_count = len(lease.context.stores)  # before the value is read; see ``_take_value``
+        if lease.unwritten_value() is UNSET:
+            lease.context.resolve_stores(store_count)
+        else:
+            unwritten.append(lease)
+    return unwritten
+
+
+def first_batch(leases: list[Lease]) -> list[Lease]:
+    """Return the first leases whose values fit into one request; at least one, if there is any."""
+    totals = accumulate([_value_bytes(lease) for lease in leases])
+    fitting = [
+        lease for lease, total in zip(leases, totals, strict=True) if total <= BATCH_BYTES_MAX
+    ]
+    return fitting or leases[:1]
+
+
+class ValueWrites:
+    """One request. It takes the latest value of each lease in ``batch``, which must not be empty."""
+
+    def __init__(
+        self, client: AsyncClient, clock: Clock, lease_s: float, batch: list[Lease]
+    ) -> None:
+        self._client = client
+        self._clock = clock
+        self._lease_s = lease_s
+        self._writes = [self._take_value(lease) for lease in batch]
+        self.needs_splitting = False
+        """Whether several values were refused together. The caller writes them one by one, to find the bad one."""
+
+    def _take_value(self, lease: Lease) -> _Write:
+        # Count the callbacks before reading the value. Otherwise a handler in a thread could store a newer value in
+        # between, and be told that it is written.
+        store_count = len(lease.context.stores)
+        value = lease.context.value_to_write()
+        if store_count:
+            # A store counts as progress, so it resets the failures and extends the lease.
+            change = lease.task.change(value=value, attempt=0, err="", lease=self._lease_s)
+        else:
+            change = lease.task.change(value=value)
+        return _Write(lease, store_count, change)
+
+    async def send(self, key: str) -> Renewed:
+        """Send the request once, with the idempotency key ``key``. It has four outcomes.
+
+        - All values are written: ``renewed`` has the new versions of the tasks.
+        - Some tasks have changed or are gone: ``lost`` names them. Nothing is written, so the others stay due.
+        - The node refuses a value, or is full: both lists are empty. See ``_record_refusal``.
+        - A retryable error is raised, and the caller sends the request again.
+        """
+        changes = [write.change for write in self._writes]
+        # If the cluster is full (``store_full``), neither the client nor the caller may retry until there is room,
+        # because these leases are not renewed meanwhile.
+        token = WAITS_FOR_ROOM.set(False)
+        try:
+            modified = await self._client.modify(changes=changes, idempotency_key=key)
+        except DependencyError as error:
+            return Renewed(renewed=[], lost=_lost_tasks(error))
+        except RaftqError as error:
+            if error.retryable and error.code != "store_full":
+                raise
+            self._record_refusal(error)
+            return Renewed(renewed=[], lost=[])
+        finally:
+            WAITS_FOR_ROOM.reset(token)
+        for lease, store_count, change in self._writes:
+            lease.written, lease.written_at = change.value, self._clock.monotonic()
+            lease.context.resolve_stores(store_count)
+        return Renewed(renewed=modified.changed, lost=[])
+
+    def _record_refusal(self, error: RaftqError) -> None:
+        """Ask for a batch to be split. Postpone a single value if the cluster is full, and otherwise drop it."""
+        if len(self._writes) > 1:  # the error does not say which value is bad
+            self.needs_splitting = True
+            return
+        lease, store_count, change = self._writes[0]
+        lease.written_at = self._clock.monotonic()
+        if error.code == "store_full":
+            lease.next_store_at = lease.written_at + WRITE_S
+        else:
+            _log.warning("the new value of task %s was refused: %s", lease.task.id, error)
+            lease.written = change.value  # so that it is not sent again
+            lease.context.resolve_stores(store_count, error)
+
+
+def _value_bytes(lease: Lease) -> int:
+    """Return the size of the task's current value, as an estimate for the size of the next one."""
+    value = lease.task.value_json
+    return 0 if isinstance(value, UnsetType) else len(value)
+
+
+def _lost_tasks(error: DependencyError) -> list[Lost]:
+    # The filter narrows the type to the reasons of ``Lost``. The other two concern inserts, and a write has none.
+    return [
+        Lost(id=part.id, reason=part.reason)
+        for part in error.failed
+        if part.reason not in ("exists", "shard")
+    ]

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from contextvars import Context
 from typing import Any, Final
 
-from raftq.clock import Clock
-from raftq.tasks import Change, Task
+from raftq.model.tasks import Change, Task
+from raftq.transport.clock import Clock
 from raftq.wire.log_stream import non_blocking
 from raftq.wire.printable import printable
 from raftq.worker.contexts import run_in_copy

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftq.tasks import Task
+from raftq.model.tasks import Task
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.retry_policy import RetryPolicy
 from raftq.worker.settlements import Replacement

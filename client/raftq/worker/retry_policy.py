@@ -13,10 +13,10 @@ from dataclasses import dataclass
 
 from msgspec import UNSET
 
-from raftq.backoff import Backoff
 from raftq.errors import InvalidRequest
-from raftq.failed_tasks import error_queue as default_error_queue
-from raftq.tasks import Modification, Task
+from raftq.model.tasks import Modification, Task
+from raftq.model.tasks import error_queue as default_error_queue
+from raftq.transport.backoff import Backoff
 from raftq.worker.error_text import format_error, truncate
 from raftq.worker.exceptions import MoveError, RetryError
 from raftq.worker.settlements import DONE, Settlement, with_lists

@@ -15,7 +15,7 @@ from typing import Final, Literal
 
 from msgspec import UNSET
 
-from raftq.tasks import Change, Insert, Modification, Target, Task
+from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.error_text import truncate
 from raftq.worker.exceptions import Later, OtherCodeNeeded, Waits

@@ -6,7 +6,7 @@ The worker claims the next task while it still commits the last result. So a run
 import asyncio
 from collections import deque
 
-from raftq.tasks import Task
+from raftq.model.tasks import Task
 from raftq.worker.execution import TaskRun, WorkerServices
 
 

@@ -3,27 +3,30 @@
 :mod:`raftq.worker.execution` handles each task, as a *run*. A run is *settled* when its task is committed or lost, and
 has *ended* when its handler has ended too. The worker claims the next task as soon as a commit is on its way, but
 starts it only when the run has ended. A stopping worker first *drains*: it lets its runs finish.
+
+Two loops run beside the claims. ``log_outages`` probes the cluster, because claims wait and are retried, and would show
+an outage only after most of a minute. ``show_presence`` keeps a claim with the limit 0 waiting while the worker is full.
+The node detects a dead worker by the broken connection of a waiting claim; otherwise it would wait for the leases to expire.
 """
 
 import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal, NoReturn, TypeVar
 
-from raftq.backoff import Backoff
-from raftq.client import AsyncClient
-from raftq.clock import Clock
-from raftq.errors import InvalidRequest, MisuseError, RaftqError
-from raftq.event_loop import running_loop
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import Client
+from raftq.errors import ConnectionLost, InvalidRequest, MisuseError, RaftqError, Unavailable
+from raftq.model.tasks import Task
 from raftq.old_names import renamed
-from raftq.sync_client import Client
-from raftq.tasks import Task
+from raftq.transport.backoff import Backoff
+from raftq.transport.clock import SYSTEM_CLOCK, Clock
+from raftq.transport.event_loop import running_loop
 from raftq.wire.durations import Duration, duration_s
-from raftq.worker import loop_end
 from raftq.worker.blocked_loop import BlockedLoopRescue
 from raftq.worker.commits import Committer
 from raftq.worker.contexts import TaskContexts
@@ -31,8 +34,6 @@ from raftq.worker.execution import TaskRun, WorkerServices
 from raftq.worker.handlers import DependencyHandler, Handler, wrap_handler
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, abbreviate_queues, logging_to_stderr
-from raftq.worker.outages import log_outages
-from raftq.worker.presence import show_presence
 from raftq.worker.queue_rules import QueueRules
 from raftq.worker.retry_policy import RetryPolicy, error_queue_of
 from raftq.worker.settlements import Replacement
@@ -57,6 +58,14 @@ RECONNECT: Final = Backoff(0.1, 5.0)  # the pauses between failed claims
 OLD_NAMES: Final = {"max_attempts": "attempts", "retry_ms": "backoff", "work_timeout_s": "timeout"}
 
 State = Literal["new", "running", "retrying", "draining", "stopped"]
+
+PROBE_INTERVAL_S: Final = 9.0  # the shortest pause between a response and the next probe
+SILENCE_S: Final = 5  # a probe unanswered for this long is an outage; an election is shorter
+RETRY_PAUSE_S: Final = 1.0  # the pause before a failed probe is repeated
+
+PRESENCE_WAIT_S: Final = 60  # how long one claim waits, and the pause after an error
+
+CLOSE_S: Final = 5.0  # how long cancelled asyncio tasks have to clean up, e.g. close connections
 
 _log = logging.getLogger("raftq.worker")
 
@@ -214,7 +223,7 @@ class Worker:
                 with logging_to_stderr():
                     runner.run(self._serve_with_signals())
             finally:
-                loop_end.close(runner)
+                close_loop(runner)
 
     def stop(self) -> None:
         """Stop: running handlers have ``drain`` to finish. You can call it from any thread."""
@@ -474,3 +483,86 @@ def _open_client(source: str | Client | None, claimant: str = "") -> AsyncClient
     client = source.open_async() if isinstance(source, Client) else AsyncClient(source)
     client.claimant = claimant or client.claimant
     return client
+
+
+async def log_outages(
+    client: AsyncClient, on_success: Callable[[], None], clock: Clock = SYSTEM_CLOCK
+) -> None:
+    """Probe the cluster until cancelled, by asking for its time. That succeeds only while a majority of nodes runs.
+
+    ``on_success`` is called after each successful probe. It tells the worker that its token was accepted.
+    """
+    is_outage = False
+    while True:
+        probe = asyncio.create_task(_probe(client, on_success, clock))
+        try:
+            # Sleep one second at a time, so that a handler that blocks the event loop does not look like an outage.
+            for _ in range(SILENCE_S):
+                if not probe.done():
+                    await clock.sleep(1.0)
+            if not probe.done() and not is_outage:
+                is_outage = True
+                _log.warning(
+                    "the cluster does not answer: check that a majority of its nodes is running, and that the worker has their URL"
+                )
+            has_succeeded = await probe
+        finally:
+            probe.cancel()
+        if has_succeeded and is_outage:
+            is_outage = False
+            _log.info("the cluster answers again")
+        await clock.sleep(PROBE_INTERVAL_S)
+
+
+async def _probe(client: AsyncClient, on_success: Callable[[], None], clock: Clock) -> bool:
+    """Repeat the probe until a node answers. Return False if the answer is an error."""
+    while True:
+        try:
+            await client.time()
+        except (ConnectionLost, Unavailable):
+            await clock.sleep(RETRY_PAUSE_S)
+        except RaftqError:  # claims get the same error and log it
+            return False
+        else:
+            on_success()
+            return True
+
+
+async def show_presence(
+    client: AsyncClient, queues: Sequence[str], is_full: asyncio.Event, clock: Clock
+) -> NoReturn:
+    """Keep a claim of no tasks waiting whenever ``is_full`` is set. Runs until it is cancelled."""
+    while True:
+        await is_full.wait()
+        try:
+            await client.claim(*queues, wait=PRESENCE_WAIT_S, limit=0)
+        except RaftqError:
+            # Older nodes refuse the limit 0. Other errors also hit the real claims, which report them.
+            await clock.sleep(PRESENCE_WAIT_S)
+
+
+def close_loop(runner: asyncio.Runner) -> None:
+    """Close a runner. If a task ignores its cancellation, leave the loop open, because closing it would hang."""
+    if stuck := runner.get_loop().run_until_complete(_cancel_all()):
+        threading.Thread(target=_keep_alive, args=(stuck,), daemon=True).start()
+    else:
+        runner.close()
+
+
+def _keep_alive(_stuck: object) -> None:
+    """Keep stuck tasks referenced from a daemon thread's frame, which Python does not free even at exit.
+
+    Freeing a task throws GeneratorExit into its coroutine, which could ignore that too, and hang.
+    """
+    threading.Event().wait()
+
+
+async def _cancel_all() -> set[asyncio.Task[Any]]:
+    """Cancel all other tasks of the event loop, and return those that still run after ``CLOSE_S``."""
+    others = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in others:
+        task.cancel()
+    if not others:
+        return set()
+    _, stuck = await asyncio.wait(others, timeout=CLOSE_S)
+    return stuck

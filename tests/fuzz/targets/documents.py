@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.values import decode_json
+from raftq.model.values import decode_json
 from raftq.wire.formats import (
     Format,
     MalformedError,

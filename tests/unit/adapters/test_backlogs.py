@@ -27,7 +27,7 @@ from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_result
 from raftq.adapters.backlogs.moving import MoveCounts, PendingTask, move
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import parse_location
-from raftq.docs import DocInsert
+from raftq.model.docs import DocInsert
 from raftq.testing import MemoryQueue
 from raftq.wire.documents import FailedPart
 

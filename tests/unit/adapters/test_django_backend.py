@@ -34,8 +34,8 @@ from raftq.django import RaftqBackend
 from raftq.django.backend import RUNS, WORKER_CHARS_MAX
 from raftq.jobs.current import NOTE_BYTES_MAX
 from raftq.jobs.job_state import NOTE, base_value
+from raftq.model.values import encode_value
 from raftq.testing.jobs import AppInMemory
-from raftq.values import encode_value
 from raftq_cluster.core.handlers.growth import CHANGE_BYTES_FREE
 
 HERE = sys.modules[__name__]

@@ -23,8 +23,8 @@ from raftq.adapters.taskiq import (
     schedules,
 )
 from raftq.adapters.taskiq.ticks import Tick
-from raftq.backoff import Backoff
 from raftq.testing import ManualClock, MemoryQueue
+from raftq.transport.backoff import Backoff
 
 pytestmark = pytest.mark.asyncio
 

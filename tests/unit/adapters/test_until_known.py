@@ -3,9 +3,9 @@
 import pytest
 
 from raftq.adapters import until_known
-from raftq.backoff import Backoff
-from raftq.clock import SystemClock
 from raftq.errors import DependencyError, OutcomeUnknown, RaftqError
+from raftq.transport.backoff import Backoff
+from raftq.transport.clock import SystemClock
 
 
 @pytest.mark.asyncio

@@ -6,8 +6,8 @@ import pytest
 from tests.support.raftq_command import NOW_MS, invoke
 from tests.support.recording_client import RecordingClient
 
-from raftq.docs import Doc
-from raftq.tasks import Modified
+from raftq.model.docs import Doc
+from raftq.model.tasks import Modified
 from raftq.wire.docs import NamespaceCounts
 from raftq.wire.formats import encode
 

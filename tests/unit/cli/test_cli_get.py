@@ -7,7 +7,7 @@ from tests.support.recording_client import RecordingClient
 
 from raftq import NotFound
 from raftq.cli.times import local_clock
-from raftq.tasks import TaskPage
+from raftq.model.tasks import TaskPage
 from raftq.wire.diagnosis import Reason
 from raftq.wire.events import Event, HistoryReply
 

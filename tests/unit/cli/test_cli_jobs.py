@@ -9,8 +9,8 @@ from msgspec.structs import replace
 from tests.support.raftq_command import Opened, Ran, invoke
 
 from raftq import App, AsyncClient, Client, DependencyError, Insert, Job
-from raftq.jobs import questions
-from raftq.jobs.parts import part_ids
+from raftq.jobs.workflows import signals
+from raftq.jobs.workflows.children import part_ids
 from raftq.testing import ManualClock, MemoryQueue
 
 
@@ -201,9 +201,9 @@ def test_get_shows_that_a_step_runs(queue, client):
 
 
 def test_an_answer_to_a_job_that_changes_all_the_time_is_a_conflict(queue, client, monkeypatch):
-    monkeypatch.setattr(questions, "RETRY_PAUSE_S", 0)
+    monkeypatch.setattr(signals, "RETRY_PAUSE_S", 0)
     job = client.put("/shop/order")
-    for _ in range(questions.TRIES_MAX):
+    for _ in range(signals.TRIES_MAX):
         queue.fail_next("modify", DependencyError("it has stored a step"))
     ran = run(queue, "send", job.id, "approval")
     assert (ran.code, "has changed during each of" in ran.err) == (3, True)

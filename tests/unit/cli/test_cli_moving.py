@@ -8,10 +8,10 @@ import pytest
 from tests.support.raftq_command import cluster, invoke
 from tests.support.recording_client import RecordingClient
 
-from raftq.backup import export, http_addresses
 from raftq.cli.backup import opened_for_writing
-from raftq.credentials import Credentials
+from raftq.client.backup import export, http_addresses
 from raftq.errors import ConnectionLost, RaftqError, Unavailable
+from raftq.transport.credentials import Credentials
 from raftq.transport.http import HttpChannel
 from raftq.transport.urls import parse_urls
 from raftq.wire.export_file import Header, RecordCounts, Writer

@@ -4,9 +4,9 @@ import pytest
 from tests.support.raftq_command import invoke
 from tests.support.recording_client import RecordingClient
 
-from raftq.batches import BATCH_ITEMS_MAX
+from raftq.client.bulk import BATCH_ITEMS_MAX
 from raftq.errors import OutcomeUnknown, RaftqError, TooBusy
-from raftq.tasks import Modified
+from raftq.model.tasks import Modified
 
 BATCHES = b"1\n" * (2 * BATCH_ITEMS_MAX)
 

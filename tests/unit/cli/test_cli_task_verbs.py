@@ -6,9 +6,9 @@ import pytest
 from tests.support.raftq_command import invoke, queue, task
 from tests.support.recording_client import RecordingClient
 
-from raftq.batches import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
+from raftq.client.bulk import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
 from raftq.errors import DependencyError, InvalidRequest, TooBusy
-from raftq.tasks import Insert, Modified, Renewed, Target
+from raftq.model.tasks import Insert, Modified, Renewed, Target
 from raftq.wire.documents import FailedPart, Lost
 from raftq.wire.formats import encode
 

@@ -22,7 +22,7 @@ from tests.support.scripted_node import (
 )
 
 import raftq
-from raftq.idempotency_keys import BATCH_KEYS
+from raftq.client.calls import BATCH_KEYS
 from raftq.transport import blocking_connection, failover, text
 from raftq.transport.blocking_connection import BODY_BYTES_MAX, BlockingConnections
 from raftq.transport.urls import parse_urls

@@ -7,11 +7,11 @@ import pytest
 from tests.support.scripted_node import Call, HangUp, cluster_document, scripted
 
 import raftq
-from raftq.backoff import Backoff
 from raftq.errors import ConnectionLost
-from raftq.event_loop import monotonic
-from raftq.tasks import Modified
+from raftq.model.tasks import Modified
 from raftq.transport import failover as failover_module
+from raftq.transport.backoff import Backoff
+from raftq.transport.event_loop import monotonic
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.text import TextChannel
 from raftq.transport.urls import parse_urls

@@ -6,10 +6,10 @@ from collections.abc import Callable
 import pytest
 
 import raftq
-from raftq.backoff import Backoff
 from raftq.errors import ConnectionLost, RaftqError
-from raftq.tasks import Modified
+from raftq.model.tasks import Modified
 from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.backoff import Backoff
 from raftq.transport.failover import Failover, Timeouts
 from raftq.transport.verdicts import FailedAttempts
 from raftq.wire import documents, membership

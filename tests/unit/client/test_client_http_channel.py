@@ -10,8 +10,8 @@ import aiohttp
 import pytest
 
 import raftq
-from raftq.event_loop import monotonic
 from raftq.transport import http
+from raftq.transport.event_loop import monotonic
 from raftq.transport.http import HttpChannel
 from raftq.transport.urls import parse_urls
 

@@ -7,9 +7,9 @@ import msgspec
 import pytest
 
 from raftq import Insert, InvalidRequest, Target, Task
-from raftq.requests import change_document, insert_document
-from raftq.tasks import with_value
-from raftq.values import VALUE_BYTES_MAX
+from raftq.client.calls import change_document, insert_document
+from raftq.model.tasks import with_value
+from raftq.model.values import VALUE_BYTES_MAX
 from raftq.wire.formats import decode
 
 

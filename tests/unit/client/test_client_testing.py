@@ -11,10 +11,10 @@ import pytest
 from tests.support.node_process import child_environment
 
 import raftq
-from raftq import clock as clock_module
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 from raftq.testing.node_loop import NodeLoop, NodeTask
+from raftq.transport import clock as clock_module
 from raftq.wire.documents import ClaimRequest
 
 

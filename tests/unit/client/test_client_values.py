@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from raftq import InvalidRequest, TooLarge
-from raftq.values import decode_json, encode_value
+from raftq.model.values import decode_json, encode_value
 
 
 def written(value: object) -> bytes:

@@ -21,8 +21,7 @@ from tests.support.scripted_node import (
 import raftq
 import raftq.testing
 from raftq import AsyncClient
-from raftq.calls import REQUEST_WAIT_MS_MAX
-from raftq.idempotency_keys import BATCH_KEYS, KEYS_MAX, AnsweredKeys
+from raftq.client.calls import BATCH_KEYS, KEYS_MAX, REQUEST_WAIT_MS_MAX, AnsweredKeys
 from raftq.transport import failover
 
 

@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from raftq.identity import default_claimant
+from raftq.client.calls import default_claimant
 from raftq_cluster.service.workers import host_of, place_of, release_of
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftq import App, JobFailed, NotKept, current_job
-from raftq.jobs import questions
+from raftq.jobs.workflows import signals
 from raftq.testing import AppInMemory
 
 app = App("/shop")
@@ -51,16 +51,16 @@ def test_nobody_answers_in_time(jobs):
 
 
 def test_an_answer_that_comes_just_as_the_time_ends_is_not_lost(jobs, monkeypatch):
-    close = questions.close
+    close = signals.close
 
     async def close_too_late(client, question, id_, queue):
-        monkeypatch.setattr(questions, "close", close)
+        monkeypatch.setattr(signals, "close", close)
         if question is not None:
             await client.delete(question)
-        await client.put(queue, {questions.ANSWER: "yes"}, id=id_)
+        await client.put(queue, {signals.ANSWER: "yes"}, id=id_)
         return await close(client, None, id_, queue)
 
-    monkeypatch.setattr(questions, "close", close_too_late)
+    monkeypatch.setattr(signals, "close", close_too_late)
     job = order.enqueue(7)
     jobs.advance("8d")
     jobs.advance("10s")

@@ -9,8 +9,8 @@ import pytest
 
 import raftq
 from raftq import App, Job, JobFailed, NotKept, current_job
-from raftq.clock import SystemClock
 from raftq.jobs import JobFunction
+from raftq.transport.clock import SystemClock
 from raftq.worker.execution import WorkTimeoutError
 
 app = App("/shop", "raftq://127.0.0.1:1", timeout=0)  # no node is there

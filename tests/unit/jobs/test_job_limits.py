@@ -5,7 +5,7 @@ from tests.support.recording_client import RecordingClient
 from tests.unit.jobs.test_jobs import clock, queue, ship, working
 
 from raftq import App, Denied, NotKept
-from raftq.jobs.limits import write_limits
+from raftq.jobs.scheduling.deploy_sync import write_limits
 from raftq.wire.queue_settings import Settings
 
 

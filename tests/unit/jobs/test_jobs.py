@@ -458,7 +458,9 @@ async def test_all_that_has_failed_can_run_again() -> None:
 
 
 def test_jobs_are_listed_by_state_to_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftq.client.AsyncClient.page", partialmethod(AsyncClient.page, limit=2))
+    monkeypatch.setattr(
+        "raftq.client.async_client.AsyncClient.page", partialmethod(AsyncClient.page, limit=2)
+    )
     first = send_mail.enqueue("ada")
     listed = {
         "waiting": [first, *[send_mail.enqueue("ada") for _ in range(4)]],

@@ -8,7 +8,7 @@ from tests.support.working import serving
 
 import raftq
 from raftq import AsyncClient, TooBusy
-from raftq.jobs.newest_code import SeenCode
+from raftq.jobs.scheduling.deploy_sync import SeenCode
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 

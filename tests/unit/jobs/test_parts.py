@@ -8,7 +8,8 @@ import pytest
 from tests.support.raftq_command import Opened, invoke
 
 from raftq import App, AsyncClient, Insert, JobFailed, Reject, current_job
-from raftq.jobs import job_state, parts, steps
+from raftq.jobs import job_state
+from raftq.jobs.workflows import children, steps
 from raftq.testing import AppInMemory
 
 app = App("/shop")
@@ -18,7 +19,7 @@ broken: set[int] = set()
 
 @pytest.fixture
 def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[AppInMemory]:
-    monkeypatch.setattr(parts, "IDS_PER_REQUEST_MAX", 2)
+    monkeypatch.setattr(children, "IDS_PER_REQUEST_MAX", 2)
     packed.clear()
     broken.clear()
     with AppInMemory(app) as jobs:
@@ -132,7 +133,7 @@ def test_a_job_that_is_requeued_during_a_map_runs_each_part_once(jobs, step, is_
 def test_parts_that_a_job_enqueues_just_before_it_is_cancelled_do_not_run(jobs, monkeypatch):
     job, modify = order.enqueue(1), AsyncClient.modify
     step = {"call": "map", "parts": "ab", "count": 1, "until": 9}
-    part = Insert(pack.queue, {"item": 1}, id=parts.part_ids("ab", 1)[0])
+    part = Insert(pack.queue, {"item": 1}, id=children.part_ids("ab", 1)[0])
 
     async def too_late(client, **given):
         monkeypatch.setattr(AsyncClient, "modify", modify)
@@ -151,11 +152,11 @@ def test_a_part_that_a_worker_claims_or_renews_during_the_cancellation_is_cancel
     jobs, monkeypatch, was_claimed
 ):
     app.client.configure("/shop/pack", paused=True)
-    job, read_parts = order.enqueue(1), parts.read_parts
+    job, read_parts = order.enqueue(1), children.read_parts
     jobs.advance()
 
     async def then_a_worker_acts(client, ids):
-        monkeypatch.setattr(parts, "read_parts", read_parts)
+        monkeypatch.setattr(children, "read_parts", read_parts)
         read = await read_parts(client, ids)
         (part,) = read.values()
         if was_claimed:
@@ -165,7 +166,7 @@ def test_a_part_that_a_worker_claims_or_renews_during_the_cancellation_is_cancel
         await client.modify(changes=[part.change(lease="1m")])
         return read
 
-    monkeypatch.setattr(parts, "read_parts", then_a_worker_acts)
+    monkeypatch.setattr(children, "read_parts", then_a_worker_acts)
     assert job.cancel()
     (part,) = app.client.tasks("/shop/pack")
     assert job_state.is_over(part, "/shop/pack")

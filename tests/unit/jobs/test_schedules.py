@@ -9,8 +9,8 @@ import pytest
 from tests.support.raftq_command import Opened, invoke
 
 import raftq
-from raftq.jobs.schedule_tasks import ScheduleRunner
-from raftq.jobs.schedules import Schedule
+from raftq.jobs.scheduling.schedule import Schedule
+from raftq.jobs.scheduling.scheduler import ScheduleRunner
 from raftq.testing import AppInMemory, ManualClock, MemoryQueue
 from raftq.testing.clock import settle
 
@@ -332,7 +332,7 @@ async def test_an_update_does_not_create_a_schedule_that_was_just_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     hourly, runner = Hourly(), ScheduleRunner({})
-    monkeypatch.setattr("raftq.jobs.schedule_tasks.RETRY_PAUSE_S", 0)
+    monkeypatch.setattr("raftq.jobs.scheduling.scheduler.RETRY_PAUSE_S", 0)
     async with hourly.queue.async_client() as client:
         await runner.write(client, hourly.app().functions.values(), may_create=True)
 

@@ -1,6 +1,6 @@
 """How the calls of a run are matched to the stored steps."""
 
-from raftq.jobs.step_rows import Step, StepRows
+from raftq.jobs.workflows.history import Step, StepRows
 
 
 def test_a_cancelled_sequential_step_does_not_free_the_number_of_a_concurrent_one() -> None:

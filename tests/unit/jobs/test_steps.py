@@ -20,7 +20,7 @@ from raftq import (
     Unavailable,
     current_job,
 )
-from raftq.jobs import steps
+from raftq.jobs.workflows import steps
 from raftq.testing import AppInMemory
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, SecretStr
 from pydantic.alias_generators import to_camel
 
 import raftq
-from raftq.jobs.arguments import Arguments, decode_custom, encode, encode_custom
+from raftq.jobs.serialization.arguments import Arguments, decode_custom, encode, encode_custom
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

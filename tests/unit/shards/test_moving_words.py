@@ -9,7 +9,7 @@ from tests.support.task_table import change, claim, configure, modify, settle, t
 from tests.support.text_node import until
 
 from raftq import Insert
-from raftq.jobs.parts import enqueue_parts
+from raftq.jobs.workflows.children import enqueue_parts
 from raftq.wire.diagnosis import FailureRequest
 from raftq.wire.docs import DocsRequest
 from raftq.wire.documents import TasksRequest

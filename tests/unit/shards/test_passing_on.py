@@ -11,7 +11,7 @@ from tests.support.task_table import claim, configure, modify, renew, target
 from tests.support.text_node import until
 
 from raftq import DependencyError, Insert
-from raftq.jobs.parts import enqueue_parts
+from raftq.jobs.workflows.children import enqueue_parts
 from raftq.wire.diagnosis import NeedsRequest
 from raftq.wire.documents import TasksRequest
 from raftq.wire.membership import ClusterRequest, RemoveMemberRequest

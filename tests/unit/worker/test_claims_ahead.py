@@ -9,7 +9,7 @@ from tests.support import text_node
 from tests.support.working import serving, until
 
 from raftq import App, AsyncClient, Insert, Task, Worker
-from raftq.tasks import Modified
+from raftq.model.tasks import Modified
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.text import _Connection
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from raftq import DependencyError, OutcomeUnknown, TooBusy
-from raftq.tasks import Insert, Modification, Target
+from raftq.model.tasks import Insert, Modification, Target
 from raftq.testing import ManualClock
 from raftq.wire.documents import DocInsert
 from raftq.worker import commits

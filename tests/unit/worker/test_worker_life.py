@@ -326,7 +326,7 @@ def test_run_works_with_a_synchronous_client_and_stops_from_any_thread():
 
 def test_a_handler_that_cannot_be_cancelled_keeps_neither_its_task_nor_the_process(monkeypatch):
     monkeypatch.setattr(execution, "CANCEL_S", 0.01)
-    monkeypatch.setattr("raftq.worker.loop_end.CLOSE_S", 0.01)
+    monkeypatch.setattr("raftq.worker.worker.CLOSE_S", 0.01)
     queue = MemoryQueue()
     with queue.client() as client:
         client.put("q")

@@ -11,7 +11,7 @@ import pytest
 import raftq
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.worker.logs import DoneLog, TaskLog, logging_to_stderr
-from raftq.worker.outages import log_outages
+from raftq.worker.worker import log_outages
 
 
 async def work(clock: ManualClock, queue: MemoryQueue, *values: int) -> None:

@@ -3,7 +3,7 @@
 import pytest
 
 from raftq import Insert, Modification, MoveError, RetryError, Target, Task
-from raftq.backoff import Backoff
+from raftq.transport.backoff import Backoff
 from raftq.worker.error_text import ERR_BYTES_MAX, format_error
 from raftq.worker.retry_policy import RetryPolicy, error_queue_of
 from raftq.worker.settlements import Settlement, release

@@ -13,8 +13,8 @@ from raftq.adapters.backlogs.moving import import_driver
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import Location, doc_id
 from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
-from raftq.docs import DocInsert
 from raftq.errors import RaftqError
+from raftq.model.docs import DocInsert
 
 PAGE_SIZE: Final = 1_000  # keys to scan in one Redis request
 TASK_PREFIX: Final = "celery-task-meta-"

@@ -16,11 +16,11 @@ from importlib import import_module
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 from raftq.adapters.expiring_docs import CLAIMANT, LEASE_MS_MAX
-from raftq.batches import batches
-from raftq.docs import DocInsert
+from raftq.client.bulk import batches
+from raftq.client.sync_client import Client
 from raftq.errors import DependencyError, InvalidRequest, RaftqError, TooLarge
-from raftq.sync_client import Client
-from raftq.tasks import Insert
+from raftq.model.docs import DocInsert
+from raftq.model.tasks import Insert
 
 NAMESPACE: Final = "/imported/gc=0"  # with gc=0, the cluster deletes a marker when its lease ends
 # Client libraries of the sources. Their exceptions are reported as failures to read the source.

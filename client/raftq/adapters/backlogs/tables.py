@@ -8,8 +8,7 @@ from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 from raftq.adapters.backlogs.moving import PendingTask, import_driver
-from raftq.failed_tasks import error_queue
-from raftq.tasks import Insert
+from raftq.model.tasks import Insert, error_queue
 
 PAGE_SIZE: Final = 1_000  # rows to read in one query
 NAME_BYTES_MAX: Final = 64  # raftq's limit for task ids and group names

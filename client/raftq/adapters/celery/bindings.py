@@ -11,9 +11,9 @@ import logging
 from typing import Final, NamedTuple
 
 from raftq.adapters.celery.layout import Location, doc_id
-from raftq.client import AsyncClient
-from raftq.docs import Doc, DocInsert, DocSet, DocTarget
+from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
+from raftq.model.docs import Doc, DocInsert, DocSet, DocTarget
 
 # The most docs that one request can list. Further bindings of an exchange are ignored.
 BINDINGS_MAX: Final = 10_000

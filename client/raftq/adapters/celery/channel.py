@@ -23,19 +23,19 @@ from kombu.utils.uuid import uuid
 
 from raftq.adapters.celery.bindings import Binding, HeldBinding
 from raftq.adapters.celery.feed import Feed, Source
+from raftq.adapters.celery.messages import Message, check_celery_task, insert_of
 from raftq.adapters.celery.messages import Message as Payload
-from raftq.adapters.celery.messages import check_celery_task, insert_of
-from raftq.adapters.celery.publish_batch import PublishBatch
 from raftq.adapters.celery.queues import count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
 from raftq.adapters.queue_order import configure_priority_order
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import RaftqError
-from raftq.tasks import Insert
+from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_s
 
 if TYPE_CHECKING:
     from raftq.adapters.celery.transport import Transport
+
 
 R = TypeVar("R")
 
@@ -130,7 +130,7 @@ class Channel(virtual.Channel):
                 raise
             _log.warning("a message to %s %s is lost: %s", exchange, routing_key, error)
 
-    def create_publish_batch(self, max_size: int) -> PublishBatch:
+    def create_publish_batch(self, max_size: int) -> "PublishBatch":
         """Return a batch that collects messages and sends them together."""
         return PublishBatch(self, max_size)
 
@@ -424,3 +424,34 @@ class Channel(virtual.Channel):
 async def _release_bindings(bindings: list[HeldBinding]) -> None:
     for held in bindings:
         await held.release()
+
+
+class PublishBatch:
+    """Collects the messages of one channel, and sends them together when they make ``max_size`` tasks or more."""
+
+    def __init__(self, channel: Channel, max_size: int) -> None:
+        self.channel = channel
+        self._max_size = max_size
+        self._inserts: list[Insert] = []
+
+    def publish(self, message: Message, exchange: str, routing_key: str, **_kwargs: Any) -> None:
+        """Add a message to the batch, and flush the batch if it is full."""
+        self._inserts += self.channel.inserts_of(message, exchange, routing_key)
+        if len(self._inserts) >= self._max_size:
+            self.flush()
+
+    def flush(self) -> None:
+        """Send the collected messages.
+
+        Raises:
+            RaftqError: some of the messages may not have been sent.
+        """
+        inserts, self._inserts = self._inserts, []
+        self.channel.write(inserts)
+
+    def discard(self) -> None:
+        """Drop the collected messages without sending them."""
+        self._inserts.clear()
+
+    def close(self) -> None:
+        """Do nothing, because a batch holds no resources."""

@@ -21,9 +21,9 @@ from typing import Any, Final
 
 from raftq.adapters.celery.layout import doc_id
 from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
-from raftq.client import AsyncClient
-from raftq.docs import DocInsert
+from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, TooLarge
+from raftq.model.docs import DocInsert
 
 PARTS_MAX: Final = 10_000  # the most docs that one request can list
 SIZES_MAX: Final = 1_000  # chord sizes that a process caches

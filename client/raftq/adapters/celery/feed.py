@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 from raftq.adapters.celery.messages import Message, is_expired, message_of
 from raftq.adapters.deliveries import Deliveries
-from raftq.backoff import Backoff
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError
-from raftq.tasks import Task
+from raftq.model.tasks import Task
+from raftq.transport.backoff import Backoff
 
 WAIT_S: Final = 20  # how long one claim waits for tasks
 CLAIM_MAX: Final = 100  # the most tasks that one claim asks for

@@ -12,9 +12,9 @@ from urllib.parse import quote
 
 from kombu.utils.compat import detect_environment
 
+from raftq.client.sync_client import Client
 from raftq.errors import MisuseError
 from raftq.old_names import translate_keywords
-from raftq.sync_client import Client
 from raftq.transport.urls import split_secret
 from raftq.wire.durations import Duration
 

@@ -8,7 +8,7 @@ from kombu.exceptions import DecodeError
 from kombu.utils import json as kombu_json
 from msgspec import Struct, UnsetType, ValidationError, convert
 
-from raftq.tasks import Insert, Task
+from raftq.model.tasks import Insert, Task
 
 Message: TypeAlias = dict[str, Any]
 

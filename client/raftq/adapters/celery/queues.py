@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from raftq.queue_purge import delete_unclaimed
-from raftq.sync_client import Client
+from raftq.client.bulk import delete_unclaimed
+from raftq.client.sync_client import Client
 
 
 def count_waiting(client: Client, queues: Sequence[str]) -> int:

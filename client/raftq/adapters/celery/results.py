@@ -24,7 +24,7 @@ from raftq.adapters.celery.layout import (
 )
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.until_known import until_known
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import OutcomeUnknown, TooLarge
 
 R = TypeVar("R")

@@ -15,9 +15,9 @@ from typing import Any, Final
 from raftq.adapters.celery.layout import Location, doc_id
 from raftq.adapters.celery.messages import Message
 from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import Client
 from raftq.errors import RaftqError
-from raftq.sync_client import Client
 
 LIFETIME_MS: Final = LEASE_MS_MAX  # a revocation is forgotten after these 7 days
 PAGE_DOCS: Final = 10_000

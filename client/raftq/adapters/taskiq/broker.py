@@ -24,8 +24,8 @@ from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.taskiq.run_ends import RunEnds
 from raftq.adapters.taskiq.ticks import TICK_LABEL, SentTicks, Tick
 from raftq.adapters.until_known import until_known
+from raftq.model.tasks import Insert, Task
 from raftq.old_names import renamed
-from raftq.tasks import Insert, Task
 from raftq.wire.durations import Duration, duration_s
 
 WAIT_S: Final = 20  # how long one claim waits for a task

@@ -1,6 +1,6 @@
 """A mixin that manages the raftq client of a Taskiq broker, result backend or schedule source."""
 
-from raftq.client import AsyncClient
+from raftq.client.async_client import AsyncClient
 from raftq.errors import MisuseError
 
 

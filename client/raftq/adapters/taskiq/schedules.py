@@ -13,8 +13,8 @@ from taskiq.schedule_sources import LabelScheduleSource
 
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.taskiq.ticks import TICK_LABEL, Tick
-from raftq.docs import DocInsert
 from raftq.errors import DependencyError
+from raftq.model.docs import DocInsert
 
 PAGE_DOCS = 10_000  # the most docs that one request can list
 

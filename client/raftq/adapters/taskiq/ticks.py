@@ -11,8 +11,8 @@ from taskiq.scheduler.scheduled_task import ScheduledTask
 
 from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
 from raftq.adapters.until_known import until_known
-from raftq.client import AsyncClient
-from raftq.tasks import Insert
+from raftq.client.async_client import AsyncClient
+from raftq.model.tasks import Insert
 
 TICK_LABEL: Final = "raftq_tick"
 MINUTE_S: Final = 60

@@ -22,7 +22,7 @@ from raftq.cli.job_search import (
 if TYPE_CHECKING:
     from raftq import AsyncClient, Client, Task
     from raftq.cli.job_search import DisplayState
-    from raftq.jobs.held_tasks import Decision
+    from raftq.jobs.cancel_and_rerun import Decision
 
 
 @click.command(
@@ -57,7 +57,7 @@ def command(
     that is already done is not undone.
     """
     from raftq.cli.reports import report_count
-    from raftq.jobs.parts import has_ended
+    from raftq.jobs.workflows.children import has_ended
 
     if (everything or state) and len(args) > 1:
         raise click.UsageError("Name one app or function with --all or a state.")
@@ -144,8 +144,8 @@ class _Canceller:
 
 async def _cancel(client: "AsyncClient", id_: str, job_queues: set[str]) -> bool:
     """Cancel a task, and the parts that it has started with ``job.map``. Return False if nothing was changed."""
-    from raftq.jobs.held_tasks import change_held
-    from raftq.jobs.parts import cancel_parts
+    from raftq.jobs.cancel_and_rerun import change_held
+    from raftq.jobs.workflows.children import cancel_parts
 
     cancelled = await change_held(
         client, find=partial(client.task, id_), decide=partial(_cancellation, job_queues=job_queues)
@@ -163,10 +163,9 @@ def _cancellation(task: "Task", job_queues: set[str]) -> "Decision":
     it. Any other task is deleted, also a failed one. Workers of plain tasks do not know the mark, but stop when their
     task is gone.
     """
-    from raftq.jobs.cancel_and_rerun import cancel_running
-    from raftq.jobs.held_tasks import DELETE
+    from raftq.jobs.cancel_and_rerun import DELETE, cancel_running
     from raftq.jobs.job_state import CANCELLED, header_of, is_held
-    from raftq.jobs.parts import has_ended
+    from raftq.jobs.workflows.children import has_ended
 
     if has_ended(task):
         return None

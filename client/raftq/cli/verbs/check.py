@@ -182,7 +182,7 @@ def _check_with_fallback(
 
 def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresholds) -> Report:
     """Check what the nodes report, the cluster's time, and the thresholds of the queues."""
-    from raftq.failed_tasks import ERROR_QUEUE_SUFFIX
+    from raftq.model.tasks import ERROR_QUEUE_SUFFIX
 
     cluster = client.cluster()
     local_ms = wall_clock_ms()

@@ -15,7 +15,7 @@ from raftq.cli.invocation import (
 )
 
 if TYPE_CHECKING:
-    from raftq.docs import Doc
+    from raftq.model.docs import Doc
 
 _VERBS: Final = {
     "Docs": {
@@ -117,7 +117,7 @@ def put(
     """
     from raftq.cli.columns import DOCS_WITHOUT_VALUES
     from raftq.cli.verbs.put import parse_value
-    from raftq.docs import DocInsert
+    from raftq.model.docs import DocInsert
 
     if (value is None) == (file is None):
         raise click.UsageError("Give either VALUE or --file.")

@@ -33,7 +33,6 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
     """
     import asyncio
 
-    from raftq import backup
     from raftq.cli.backup import (
         STDIO,
         opened_for_writing,
@@ -41,6 +40,7 @@ def command(invocation: Invocation, path: str, *, force: bool, stale: bool) -> N
         report,
         resolve_nodes,
     )
+    from raftq.client import backup
 
     credentials, addresses = resolve_nodes(invocation)
     with os_errors_as_bad_file(path), opened_for_writing(path, force=force) as write:

@@ -16,7 +16,7 @@ from raftq.cli.option_types import DURATION
 from raftq.cli.targets import TARGET_HELP
 
 if TYPE_CHECKING:
-    from raftq.tasks import Change, Task
+    from raftq.model.tasks import Change, Task
 
 
 @click.command(
@@ -60,7 +60,8 @@ def command(
 
 
 def _failure_change(task: "Task", err: str, retry_in: float | None) -> "Change":
-    from raftq.failed_tasks import DEFAULT_QUARANTINE_ERROR, ERROR_QUEUE_SUFFIX, error_queue
+    from raftq.client.async_client import DEFAULT_QUARANTINE_ERROR
+    from raftq.model.tasks import ERROR_QUEUE_SUFFIX, error_queue
 
     if retry_in is not None:
         return task.change(delay=retry_in, attempt=task.attempt + 1, err=err)

@@ -72,7 +72,6 @@ def _import(
 ) -> None:
     import asyncio
 
-    from raftq import backup
     from raftq.cli.backup import (
         STDIO,
         os_errors_as_bad_file,
@@ -81,6 +80,7 @@ def _import(
         report,
         resolve_nodes,
     )
+    from raftq.client import backup
 
     with os_errors_as_bad_file(path):
         # Check a whole file before the import begins. That is not possible for stdin, which can be read only once.
@@ -106,8 +106,8 @@ def _import(
 def _abandon(invocation: Invocation) -> None:
     import asyncio
 
-    from raftq import backup
     from raftq.cli.backup import resolve_nodes
+    from raftq.client import backup
 
     invocation.confirm("Drop everything that the unfinished import has left in this store?")
     credentials, addresses = resolve_nodes(invocation)

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from raftq import Client
     from raftq.adapters.backlogs.moving import MoveCounts, PendingTask
     from raftq.adapters.celery.layout import Location
-    from raftq.docs import DocInsert
+    from raftq.model.docs import DocInsert
 
 
 @click.command(

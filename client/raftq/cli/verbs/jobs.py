@@ -26,7 +26,7 @@ from raftq.cli.verbs.queues import QUEUES_MAX
 if TYPE_CHECKING:
     from raftq import Client, Task
     from raftq.cli.job_search import DisplayState
-    from raftq.jobs.counts import JobCounts
+    from raftq.jobs.listing import JobCounts
 
 
 _PERFECTQUEUE: Final = {
@@ -136,7 +136,7 @@ def _report_retrying(
 def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     """Print a row for each function under ``path`` that has jobs or a worker."""
     from raftq.cli.columns import JOB_COUNTS
-    from raftq.jobs.counts import count_jobs
+    from raftq.jobs.listing import count_jobs
 
     prefixes = [path] if path else []
     if path and not path.startswith("/"):

@@ -22,7 +22,7 @@ def command(invocation: Invocation, queue: str, to: str) -> int:
     """
     from raftq.cli.close_names import warn_if_unknown_queue
     from raftq.cli.reports import report_count
-    from raftq.queue_purge import move_unclaimed, unclaimed
+    from raftq.client.bulk import move_unclaimed, unclaimed
 
     if queue == to:
         raise click.UsageError("QUEUE and TO are the same.")

@@ -126,8 +126,8 @@ def submit(
     object with its arguments.
     """
     from raftq.cli.verbs.put import parse_value
-    from raftq.jobs.arguments import HEADER
     from raftq.jobs.job_state import KEEP_MS
+    from raftq.jobs.serialization.arguments import HEADER
 
     arguments = parse_value(data.encode())
     if not isinstance(arguments, dict):
@@ -195,8 +195,8 @@ def _end_job(invocation: Invocation, id_: str, end: Callable[["Job[None]"], bool
     """Call ``end`` with the handle of a job. ``end`` returns False if the job has ended before."""
     from raftq.errors import NotFound
     from raftq.jobs.app import App
-    from raftq.jobs.counts import queue_of_function
     from raftq.jobs.handles import Job
+    from raftq.jobs.listing import queue_of_function
 
     with invocation.client() as client:
         queue = queue_of_function(client.task(id_).queue)
@@ -215,8 +215,8 @@ def _all_jobs(client: "Client", prefix: str) -> "Iterator[Task]":
     """Yield the jobs, also failed and finished ones, in the queues whose names begin with ``prefix``."""
     from raftq.cli.job_search import SCHEDULES, may_be_function
     from raftq.cli.verbs.queues import QUEUES_MAX
-    from raftq.jobs.counts import queue_of_function
-    from raftq.page_calls import FIRST
+    from raftq.client.async_client import FIRST
+    from raftq.jobs.listing import queue_of_function
 
     for queue in client.queues(prefix=prefix, limit=QUEUES_MAX):
         holds_jobs = may_be_function(queue_of_function(queue.name))
@@ -231,9 +231,9 @@ def _all_jobs(client: "Client", prefix: str) -> "Iterator[Task]":
 
 def _row(job: "Task", prefix: str, now_ms: int) -> tuple[str, ...]:
     """Return the cells of a job, in the order of ``HEADERS``."""
-    from raftq.jobs.arguments import HEADER
-    from raftq.jobs.counts import queue_of_function
     from raftq.jobs.job_state import state_of
+    from raftq.jobs.listing import queue_of_function
+    from raftq.jobs.serialization.arguments import HEADER
 
     queue = queue_of_function(job.queue)
     state = state_of(job, queue, now_ms)

@@ -18,7 +18,7 @@ from raftq.cli.invocation import (
 from raftq.cli.option_types import DURATION, MOMENT
 
 if TYPE_CHECKING:
-    from raftq.tasks import Insert
+    from raftq.model.tasks import Insert
 
 
 class TaskOptions(TypedDict):
@@ -103,8 +103,8 @@ def command(
 
 def _put_lines(invocation: Invocation, queue: str, lines: Iterator[_Line]) -> None:
     """Insert the tasks of the lines in batches. If a batch fails, print how to insert the rest."""
-    from raftq.batches import batches
     from raftq.cli.reports import report_rows
+    from raftq.client.bulk import batches
 
     key = invocation.idempotency_key
     count = last_line = 0
@@ -194,7 +194,7 @@ def _parse_lines(queue: str, stream: BinaryIO, options: TaskOptions) -> Iterator
 
 
 def _make_insert(queue: str, body: bytes, options: TaskOptions) -> "Insert":
-    from raftq.tasks import Insert
+    from raftq.model.tasks import Insert
 
     return Insert(
         queue,

@@ -18,7 +18,7 @@ from raftq.cli.invocation import (
 
 if TYPE_CHECKING:
     from raftq import AsyncClient, Change, Client, Task
-    from raftq.failed_tasks import ErrorFilter
+    from raftq.client.async_client import ErrorFilter
 
 
 @click.command(
@@ -80,7 +80,7 @@ def _requeue_ids(
     invocation: Invocation, client: "Client", ids: tuple[str, ...], to: str, step: int | None
 ) -> int:
     from raftq.cli.targets import read_tasks
-    from raftq.failed_tasks import requeue_tasks
+    from raftq.client.async_client import requeue_tasks
 
     _reject_queue_name(client, ids[0])
     if step and invocation.dry_run:
@@ -94,10 +94,9 @@ def _requeue_ids(
 
 def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
     """Requeue a job so that it repeats its steps from number ``step`` on. Return whether it was requeued."""
-    from raftq.jobs.cancel_and_rerun import requeued
-    from raftq.jobs.counts import queue_of_function
-    from raftq.jobs.held_tasks import change_held
-    from raftq.jobs.parts import cancel_parts
+    from raftq.jobs.cancel_and_rerun import change_held, requeued
+    from raftq.jobs.listing import queue_of_function
+    from raftq.jobs.workflows.children import cancel_parts
 
     now_ms = client.time()
 
@@ -118,7 +117,7 @@ def _requeue_all(
 ) -> int:
     """Requeue the tasks of an error queue, or the failed and retrying jobs of an app or function. Return the count."""
     from raftq.cli.job_search import functions_under
-    from raftq.failed_tasks import ERROR_QUEUE_SUFFIX, error_queue
+    from raftq.model.tasks import ERROR_QUEUE_SUFFIX, error_queue
 
     first = client.tasks(name, limit=1, omit_values=True)
     # An error queue can have any name, but only its tasks have an origin.
@@ -136,7 +135,7 @@ def _requeue_all(
 def _requeue_failed(
     invocation: Invocation, client: "Client", queue: str, errors: "ErrorFilter", to: str
 ) -> int:
-    from raftq.queue_purge import unclaimed
+    from raftq.client.bulk import unclaimed
 
     if invocation.dry_run:
         return sum(len(tasks) for tasks in unclaimed(client, queue, errors))
@@ -147,7 +146,7 @@ def _retry_now(
     invocation: Invocation, client: "Client", queue: str, errors: "ErrorFilter", to: str
 ) -> int:
     from raftq.cli.job_search import pages_of
-    from raftq.failed_tasks import awaits_retry, retry_now
+    from raftq.client.async_client import awaits_retry, retry_now
 
     if invocation.dry_run:
         pages = pages_of(client, queue, "scheduled")

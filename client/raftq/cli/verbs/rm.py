@@ -18,7 +18,7 @@ from raftq.cli.targets import TARGET_HELP
 
 if TYPE_CHECKING:
     from raftq import Client
-    from raftq.failed_tasks import ErrorFilter
+    from raftq.client.async_client import ErrorFilter
 
 
 @click.command(
@@ -74,7 +74,7 @@ def _purge_queue(
 ) -> int:
     """Delete the unclaimed tasks of a queue after confirmation. Each batch is atomic, but the whole is not."""
     from raftq.cli.reports import report_count
-    from raftq.queue_purge import delete_unclaimed, unclaimed
+    from raftq.client.bulk import delete_unclaimed, unclaimed
 
     def count_deletable() -> int:
         stats = client.queues(exact=[queue], limit=1)

@@ -104,8 +104,8 @@ def add(
     raftq put JOB ARGUMENTS --at TIME.
     """
     from raftq.cli.verbs.put import parse_value
-    from raftq.jobs.schedule_tasks import ScheduleTask, schedules_queue
-    from raftq.tasks import Insert
+    from raftq.jobs.scheduling.scheduler import ScheduleTask, schedules_queue
+    from raftq.model.tasks import Insert
     from raftq.wire.durations import duration_ms
 
     path, slash, name = job.rpartition("/")
@@ -195,7 +195,7 @@ def remove(invocation: Invocation, ids: tuple[str, ...]) -> None:
     """
     from raftq.cli.reports import report_count
     from raftq.cli.targets import read_tasks
-    from raftq.jobs.schedule_tasks import SCHEDULES
+    from raftq.jobs.scheduling.scheduler import SCHEDULES
 
     with invocation.client() as client:
         tasks = read_tasks(client, ids)
@@ -209,7 +209,7 @@ def _set_paused(invocation: Invocation, names: tuple[str, ...], *, is_paused: bo
     """Pause or resume schedules. A resumed schedule does not make up for skipped runs."""
     from msgspec.structs import replace
 
-    from raftq.jobs.schedule_tasks import read_schedule
+    from raftq.jobs.scheduling.scheduler import read_schedule
 
     with invocation.client() as client:
         now_ms = client.time()
@@ -256,7 +256,7 @@ def _read_schedules(invocation: Invocation, client: "Client", prefix: str) -> "l
     """Return the schedules of all apps, sorted by next run. Warn about tasks that are not valid schedules."""
     from raftq.cli.verbs.queues import QUEUES_MAX
     from raftq.errors import InvalidRequest
-    from raftq.jobs.schedule_tasks import SCHEDULES, read_schedule
+    from raftq.jobs.scheduling.scheduler import SCHEDULES, read_schedule
 
     tasks = []
     for queue in client.queues(prefix=prefix, limit=QUEUES_MAX):

@@ -27,8 +27,8 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
     the job is over.
     """
     from raftq.cli.verbs.put import parse_value
-    from raftq.jobs.counts import queue_of_function
-    from raftq.jobs.questions import send, step_of
+    from raftq.jobs.listing import queue_of_function
+    from raftq.jobs.workflows.signals import send, step_of
 
     answer = parse_value(value.encode())
     is_plain_text = answer == value  # it is not JSON, such as no or False

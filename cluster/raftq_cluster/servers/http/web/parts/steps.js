@@ -1,4 +1,4 @@
-// The steps of a job: what it has done, and for whose answer it waits. Source: client/raftq/jobs/steps.py, questions.py.
+// The steps of a job: what it has done, and for whose answer it waits. Source: client/raftq/jobs/workflows/steps.py, signals.py.
 import { html } from './html.js'
 import { count, moment, word } from './format.js'
 import { section, table } from './page.js'

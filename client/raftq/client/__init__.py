@@ -1,0 +1,1 @@
+"""The synchronous and asynchronous clients, bulk operations and backups."""

@@ -1,0 +1,971 @@
+"""The asynchronous client. It builds requests and decodes responses; the transport selects a node and retries.
+
+:class:`raftq.Client` offers the same methods synchronously. The functions after the class requeue failed tasks: they
+reset the error and ``attempt``, and move each task to the queue ``to`` or, if that is "", to the queue in which it failed.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final, NamedTuple, Self, TypeVar, Unpack
+
+from msgspec import UNSET
+
+from raftq.client.calls import (
+    Calls,
+    as_list,
+    change_document,
+    check_unique_ids,
+    consistency,
+    default_claimant,
+    insert_document,
+)
+from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
+from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
+from raftq.model.tasks import (
+    ERROR_QUEUE_SUFFIX,
+    Change,
+    IndexedReply,
+    Insert,
+    Modified,
+    Renewed,
+    Target,
+    Task,
+    TaskList,
+    TaskPage,
+    complete_reply,
+    error_queue,
+    versions_of,
+    with_err,
+    with_value,
+)
+from raftq.model.values import VALUE_BYTES_MAX
+from raftq.old_names import renamed
+from raftq.transport.api import Transport
+from raftq.transport.clock import SYSTEM_CLOCK, Clock
+from raftq.transport.credentials import Credentials
+from raftq.transport.event_loop import enter_loop
+from raftq.transport.factory import open_transport
+from raftq.transport.failover import BODY_BYTES_MAX
+from raftq.wire import documents, membership, verification
+from raftq.wire.diagnosis import (
+    Failure,
+    FailureReply,
+    FailureRequest,
+    FailuresReply,
+    FailuresRequest,
+    Need,
+    NeedsReply,
+    NeedsRequest,
+    Reason,
+    ReasonRequest,
+    Worker,
+    WorkersReply,
+    WorkersRequest,
+)
+from raftq.wire.docs import (
+    ClaimDocsRequest,
+    DocsRequest,
+    NamespaceCounts,
+    NamespacesReply,
+    NamespacesRequest,
+    SetClaim,
+)
+from raftq.wire.documents import DocDepend, DocLease, TasksRequest, TaskState
+from raftq.wire.durations import Duration, duration_ms, duration_s
+from raftq.wire.events import (
+    DurationsReply,
+    DurationsRequest,
+    EventsReply,
+    EventsRequest,
+    HistoryReply,
+    HistoryRequest,
+    Kind,
+    QueueDurations,
+    SeriesReply,
+    SeriesRequest,
+)
+from raftq.wire.formats import encode
+from raftq.wire.membership import ClusterReply
+from raftq.wire.queue_settings import (
+    Changes,
+    ConfigureReply,
+    ConfigureRequest,
+    Settings,
+    SettingsReply,
+    SettingsRequest,
+    fields_of,
+)
+from raftq.wire.queues import Queue, QueueSort, QueuesReply, QueuesRequest
+
+R = TypeVar("R")
+
+# The default timeout of a call with all its retries; much longer than a leader election takes.
+TIMEOUT_S: Final = 30.0
+# The most inserts that put_many sends in one request; a node's default limit.
+PARTS_MAX: Final = 1_000
+# The most ids in one request of tasks(), because over HTTP they must fit into the request line.
+IDS_PER_REQUEST: Final = 64
+_ENVELOPE_BYTES: Final = 1024  # room for the fields of a request other than its inserts
+POLL_S_FIRST: Final = 0.05  # the first pause of wait_empty; it doubles up to POLL_S_MAX
+POLL_S_MAX: Final = 2.0
+
+FIRST: Final = "0"  # the cursor of the first page
+PAGE_TASKS: Final = 1_000  # the default page size
+
+Part = TypeVar("Part", bound="Change | Task | Target")
+
+# The default error of a quarantined task. It needs one, because a move without an error does not count as a failure.
+DEFAULT_QUARANTINE_ERROR: Final = "quarantined without an error text"
+
+
+class ClaimedDocs(IndexedReply, kw_only=True):
+    """The claimed sets in the order of the call, and their docs ordered by set, secondary key and id."""
+
+    sets: list[DocSet]
+    docs: list[Doc]
+
+
+class DocList(IndexedReply, kw_only=True):
+    """The answer of ``docs``."""
+
+    docs: list[Doc]
+
+
+class AsyncClient:
+    """A client for one event loop. It connects with its first call. You can make many calls at the same time.
+
+    Args:
+        urls: the nodes of one cluster: ``raftq://HOST:PORT[,HOST:PORT]`` (faster) or
+            ``http://HOST:PORT[,…]``; with TLS ``raftqs://`` and ``https://``. Default:
+            ``RAFTQ_URL``, or a node on this machine.
+        credentials: a token and certificates, see :class:`raftq.Credentials`. Default: environment
+            variables.
+        claimant: the name under which this client claims tasks. Default: a random name.
+        timeout: how long a call may take with all its retries. The time that a call waits for a task
+            is not counted.
+        value_bytes_max: the largest value of a task, in bytes. Larger ones are not sent.
+        transport: sends the calls in place of ``urls``, for tests.
+        clock: measures waits and pauses, for tests.
+
+    Durations are written as ``"30s"`` or ``"1h30m"``, as a timedelta, or as a number of seconds.
+
+    Every method can raise the errors in :mod:`raftq.errors`. The client repeats a failed call until
+    ``timeout`` has passed, and the cluster does it only once. Pass ``idempotency_key`` only to
+    repeat a call that raised :class:`~raftq.errors.OutcomeUnknown`, with the same arguments.
+    """
+
+    @renamed(timeout_s="timeout")
+    def __init__(
+        self,
+        urls: str | Sequence[str] | None = None,
+        *,
+        credentials: Credentials | None = None,
+        claimant: str | None = None,
+        timeout: Duration = TIMEOUT_S,
+        value_bytes_max: int = VALUE_BYTES_MAX,
+        transport: Transport | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+    ) -> None:
+        self.claimant = claimant or default_claimant()
+        self.clock = clock
+        self._value_bytes_max = value_bytes_max
+        body_bytes_max = max(BODY_BYTES_MAX, 2 * value_bytes_max)  # for base64 and other fields
+        transport = transport or open_transport(urls, body_bytes_max, credentials=credentials)
+        self._calls = Calls(transport, duration_s(timeout), self._release_unstarted, clock)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections. Calls that are still running fail. You can call it twice."""
+        await self._calls.close()
+
+    @property
+    def last_index(self) -> int:
+        """The highest log index in any answer to this client, or 0 if no answer had one."""
+        return self._calls.last_index
+
+    # --- claim, modify, renew -----------------------------------------------------------------
+
+    @renamed(lease_ms="lease", wait_ms="wait")
+    async def claim(
+        self,
+        *queues: str,
+        lease: Duration = "30s",
+        wait: Duration = 0,
+        limit: int = 1,
+        idempotency_key: str = "",
+    ) -> list[Task]:
+        """Claim up to ``limit`` tasks from one or several queues, and return them.
+
+        For ``lease`` (up to 7 days), no other client can claim or change these tasks. After that, they are ready
+        again. Tasks come in random order, unless the queue is configured otherwise.
+
+        If there is no task, the call waits for up to ``wait``, and then returns an empty list.
+        If you repeat a claim with its ``idempotency_key``, you get the same tasks, without those
+        that have changed since.
+        """
+        request = documents.ClaimRequest(
+            queues=list(queues),
+            claimant=self.claimant,
+            lease_ms=duration_ms(lease),
+            wait_ms=duration_ms(wait),
+            limit=limit,
+        )
+        return await self._calls.claim(request, idempotency_key)
+
+    async def modify(  # noqa: PLR0913 - the lists of a modification
+        self,
+        *,
+        inserts: Iterable[Insert] = (),
+        changes: Iterable[Change] = (),
+        deletes: Iterable[Task | Target] = (),
+        depends: Iterable[Task | Target] = (),
+        doc_inserts: Iterable[DocInsert] = (),
+        doc_changes: Iterable[DocChange] = (),
+        doc_deletes: Iterable[Doc | DocTarget] = (),
+        doc_depends: Iterable[Doc | DocTarget | DocDepend] = (),
+        doc_leases: Iterable[DocLease] = (),
+        dry_run: bool = False,
+        claimant: str = "",
+        idempotency_key: str = "",
+    ) -> Modified:
+        """Insert, change and delete tasks and docs in one atomic step: either all of it happens or nothing.
+
+        ``changes`` come from :meth:`Task.change`. ``deletes`` and ``depends`` are tasks. Each of
+        them must still have the version that you have. ``depends`` requires that without changing
+        the task. Each task can be in one list only.
+
+        With ``dry_run``, the call returns what would happen, and changes nothing. ``claimant`` lets
+        you change a task that another client has claimed: pass the name of that client. Events still show your own
+        name.
+
+        Raises:
+            DependencyError: a task has changed, does not exist or is claimed by another client, or
+                a new id exists already. ``failed`` lists all of them. Nothing was done.
+        """
+        changes = list(changes)
+        request = documents.ModifyRequest(
+            claimant=claimant or self.claimant,
+            by=self.claimant if claimant not in {"", self.claimant} else "",
+            inserts=[insert_document(insert, self._value_bytes_max) for insert in inserts],
+            changes=[change_document(change, self._value_bytes_max) for change in changes],
+            deletes=versions_of(deletes),
+            depends=versions_of(depends),
+            dry_run=dry_run,
+        )
+        bytes_max = self._value_bytes_max
+        add_docs(request, bytes_max, doc_inserts, doc_changes, doc_deletes, doc_depends, doc_leases)
+        known = [change.task for change in changes]
+        return await self.send_modification(request, idempotency_key, known)
+
+    @renamed(lease_ms="lease")
+    async def renew(
+        self,
+        tasks: Iterable[Task | Target],
+        *,
+        lease: Duration = "30s",
+        idempotency_key: str = "",
+    ) -> Renewed:
+        """Extend the lease of claimed tasks to ``lease`` from now.
+
+        The answer has the new versions in ``renewed``, and in ``lost`` the tasks that you do not
+        hold any more. With shards, a task is in neither list if its shard refused or was unavailable.
+        """
+        tasks = list(tasks)
+        request = documents.RenewRequest(
+            tasks=versions_of(tasks), claimant=self.claimant, lease_ms=duration_ms(lease)
+        )
+        renewed = await self._calls.change("renew", request, Renewed, idempotency_key)
+        known = {task.id: task for task in tasks if isinstance(task, Task)}
+        for position, task in enumerate(renewed.renewed):  # the reply omits values and errors
+            before = known.get(task.id, task)
+            renewed.renewed[position] = with_err(with_value(task, before), before.err)
+        return renewed
+
+    # --- queries ------------------------------------------------------------------------------
+
+    async def queues(
+        self,
+        prefix: str | Iterable[str] = (),
+        exact: str | Iterable[str] = (),
+        limit: int = 1_000,
+        *,
+        sort: QueueSort = "name",
+        stale: bool = False,
+    ) -> list[Queue]:
+        """List queues with the number of their tasks, by name or those with the most tasks first.
+
+        Give prefixes, exact names, or neither for all. With ``stale``, the node does not ask the leader.
+        """
+        request = QueuesRequest(
+            prefix=as_list(prefix),
+            exact=as_list(exact),
+            sort=sort,
+            limit=limit,
+            consistency=consistency(stale),
+        )
+        return (await self._calls.reply("queues", request, QueuesReply)).queues
+
+    async def tasks(
+        self,
+        queue: str = "",
+        *,
+        claimant: str = "",
+        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        limit: int = 100,
+        omit_values: bool = False,
+        stale: bool = False,
+        state: documents.TaskState = "",
+    ) -> list[Task]:
+        """List up to ``limit`` tasks: those of a queue, or those with the given ids.
+
+        Tasks with given ids come in the order of the ids, and missing ones are left out.
+        ``claimant`` selects the tasks that the client of this name holds now. ``state`` is ``ready``, ``claimed`` or
+        ``delayed``.
+        """
+        ids = as_list(id)
+        tasks: list[Task] = []
+        for start in range(0, max(1, len(ids)), IDS_PER_REQUEST):  # once, without ids
+            request = documents.TasksRequest(
+                queue=queue,
+                claimant=claimant,
+                id=ids[start : start + IDS_PER_REQUEST],
+                limit=limit - len(tasks),
+                omit_values=omit_values,
+                state=state,
+                consistency=consistency(stale),
+            )
+            tasks += (await self._calls.reply("tasks", request, TaskList)).tasks
+            if len(tasks) >= limit:
+                break
+        return tasks
+
+    async def page(
+        self,
+        queue: str = "",
+        cursor: str = FIRST,
+        *,
+        after: str = "",
+        state: TaskState = "",
+        limit: int = PAGE_TASKS,
+        omit_values: bool = False,
+    ) -> TaskPage:
+        """Return up to ``limit`` tasks of a queue, and in ``next`` the cursor for the next page.
+
+        To list the whole queue, call this again with ``next`` as ``cursor``, until ``next`` is
+        empty. A page can have fewer tasks, or none, without being the last one. A task that stays
+        in the queue is on one of the pages, even if it is claimed or changed meanwhile.
+
+        ``state`` and ``omit_values`` are as in :meth:`tasks`. ``after`` is not a cursor but the id of a task: it
+        selects the tasks that wait for that task to end. You can then leave out ``queue`` to search all queues.
+        """
+        while True:
+            request = TasksRequest(
+                queue=queue,
+                state=state,
+                limit=limit,
+                omit_values=omit_values,
+                cursor=cursor,
+                after=after,
+            )
+            try:
+                return await self._calls.reply("tasks", request, TaskPage)
+            except TooLarge:  # the values do not fit into one answer, so ask for fewer tasks
+                if limit == 1:
+                    raise
+                limit //= 2
+
+    async def time(self) -> int:
+        """Return the time that decides when tasks are ready and leases expire, in ms since 1970."""
+        return (await self._calls.reply("time", documents.TimeRequest(), documents.TimeReply)).now
+
+    async def settings(self, *, stale: bool = False) -> list[Settings]:
+        """List the settings of queues, sorted by pattern."""
+        request = SettingsRequest(consistency=consistency(stale))
+        return (await self._calls.reply("settings", request, SettingsReply)).settings
+
+    @renamed(lease_ms="lease", lease_ms_min="lease_min", lease_ms_max="lease_max")
+    async def configure(
+        self, pattern: str, *, idempotency_key: str = "", **settings: Unpack[Changes]
+    ) -> None:
+        """Change settings of the queues that match ``pattern``: a queue name, or a prefix followed by ``*``.
+
+        :class:`~raftq.wire.queue_settings.Settings` explains the settings. Those that you leave out stay as they are.
+        ``None`` removes a setting, so that the next less specific pattern or the default applies. A call without
+        settings removes all settings of the pattern.
+        """
+        fields = fields_of(settings)
+        request = ConfigureRequest(pattern=pattern, claimant=self.claimant, only=list(fields))
+        for name, value in fields.items():
+            if value is not None:
+                setattr(request, name, value)
+        await self._calls.change("configure", request, ConfigureReply, idempotency_key)
+
+    # --- docs -----------------------------------------------------------------------------------
+
+    @renamed(lease_ms="lease")
+    async def claim_docs(
+        self,
+        *sets: tuple[str, str] | DocSet,
+        lease: Duration = "30s",
+        task: Task | Target | None = None,
+        omit_docs: bool = False,
+        idempotency_key: str = "",
+    ) -> ClaimedDocs:
+        """Claim sets of docs, all or none. A *set* is the docs with one ``(namespace, key)``; it can be empty.
+
+        The claim locks the sets: only this client can write to them. It ends after ``lease`` or, if you give ``task``,
+        with the current lease of that task instead. With ``omit_docs``, the answer has the sets without their docs.
+
+        Raises:
+            DependencyError: another client has locked one of them, or you do not hold this version
+                of the task.
+        """
+        names = [(item.namespace, item.key) if isinstance(item, DocSet) else item for item in sets]
+        request = ClaimDocsRequest(
+            sets=[
+                SetClaim(namespace=namespace, key=key, omit_docs=omit_docs)
+                for namespace, key in names
+            ],
+            claimant=self.claimant,
+            lease_ms=duration_ms(lease),
+            task=UNSET if task is None else documents.Target(id=task.id, version=task.version),
+        )
+        return await self._calls.change("claim_docs", request, ClaimedDocs, idempotency_key)
+
+    async def docs(  # noqa: PLR0913 - the fields of the request
+        self,
+        namespace: str,
+        *,
+        key: str | None = None,
+        key_start: str = "",
+        key_end: str = "",
+        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        limit: int = 100,
+        omit_values: bool = False,
+        stale: bool = False,
+    ) -> list[Doc]:
+        """List up to ``limit`` docs of a namespace.
+
+        Select them by ids, by one key, or by the range from ``key_start`` (inclusive) to ``key_end`` (exclusive).
+        """
+        request = DocsRequest(
+            namespace=namespace,
+            id=as_list(id),
+            key=UNSET if key is None else key,
+            key_start=key_start,
+            key_end=key_end,
+            limit=limit,
+            omit_values=omit_values,
+            consistency=consistency(stale),
+        )
+        return (await self._calls.reply("docs", request, DocList)).docs
+
+    async def namespaces(
+        self,
+        prefix: str | Iterable[str] = (),
+        exact: str | Iterable[str] = (),
+        limit: int = 1_000,
+        *,
+        stale: bool = False,
+    ) -> list[NamespaceCounts]:
+        """List namespaces with the number of their docs, sorted.
+
+        Give prefixes, or exact names, or neither for all.
+        """
+        request = NamespacesRequest(
+            prefix=as_list(prefix),
+            exact=as_list(exact),
+            limit=limit,
+            consistency=consistency(stale),
+        )
+        return (await self._calls.reply("namespaces", request, NamespacesReply)).namespaces
+
+    # --- events and diagnostics -----------------------------------------------------------------
+
+    @renamed(wait_ms="wait")
+    async def task(
+        self,
+        id: str,  # noqa: A002 - the field's name
+        *,
+        newer_than: int = -1,
+        while_in: str = "",
+        wait: Duration = 0,
+        stale: bool = False,
+    ) -> Task:
+        """Return one task.
+
+        With ``wait``, wait until the task has a version above ``newer_than``, and is not in the
+        queue ``while_in``. If that does not happen in time, return the task as it is. With ``stale``, the node does
+        not ask the leader.
+
+        Raises:
+            NotFound: there is no task with this id, or it was deleted while you waited.
+        """
+        request = documents.TaskRequest(
+            id=id, newer_than=newer_than, while_in=while_in, consistency=consistency(stale)
+        )
+        return await self._calls.wait(
+            "task",
+            request,
+            Task,
+            duration_ms(wait),
+            lambda task: task.version > newer_than and task.queue != while_in,
+        )
+
+    @renamed(wait_ms="wait")
+    async def events(
+        self,
+        *,
+        after: str = "",
+        prefix: str | Iterable[str] = (),
+        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        kind: Kind | Iterable[Kind] = (),
+        limit: int = 1_000,
+        wait: Duration = 0,
+    ) -> EventsReply:
+        """Return what happened to tasks and settings after a cursor, oldest first.
+
+        Without ``after``, you get only events that happen from now on. ``after="0"`` starts with the oldest event that
+        the node still has. If there is no event, wait up to ``wait`` for one. To continue without missing an event,
+        pass the ``cursor`` of the answer as ``after``.
+
+        Raises:
+            EventsGone: the node no longer has the events after this cursor.
+        """
+        request = EventsRequest(
+            after=after,
+            prefix=as_list(prefix),
+            id=as_list(id),
+            kind=as_list(kind),
+            limit=limit,
+        )
+
+        def advance_and_check(reply: EventsReply) -> bool:
+            request.after = reply.cursor  # the next poll continues from here
+            return bool(reply.events)
+
+        return await self._calls.wait(
+            "events", request, EventsReply, duration_ms(wait), advance_and_check
+        )
+
+    async def history(self, id: str) -> HistoryReply:  # noqa: A002 - the field's name
+        """Return the recent events of a task, even if it was deleted."""
+        return await self._calls.reply("history", HistoryRequest(id=id), HistoryReply)
+
+    async def reason(self, id: str) -> Reason:  # noqa: A002 - the field's name
+        """Return the reason why no worker is running a task.
+
+        Raises:
+            NotFound: there is no task with this id.
+        """
+        return await self._calls.reply("reason", ReasonRequest(id=id), Reason)
+
+    async def series(self, queue: str = "") -> SeriesReply:
+        """Return how much work was done in the last hour, in one queue or in all."""
+        return await self._calls.reply("series", SeriesRequest(queue=queue), SeriesReply)
+
+    async def durations(
+        self, prefix: str | Iterable[str] = (), exact: str | Iterable[str] = ()
+    ) -> list[QueueDurations]:
+        """Return how long the tasks of each queue waited and ran in the last hour."""
+        request = DurationsRequest(prefix=as_list(prefix), exact=as_list(exact))
+        return (await self._calls.reply("durations", request, DurationsReply)).queues
+
+    async def failures(
+        self, prefix: str | Iterable[str] = (), limit: int = 100, *, retried: bool = False
+    ) -> list[Failure]:
+        """Count failed tasks by their error. With ``retried``, count the tasks that wait for a retry instead."""
+        request = FailuresRequest(prefix=as_list(prefix), limit=limit, retried=retried)
+        return (await self._calls.reply("failures", request, FailuresReply)).failures
+
+    async def failure(self, queue: str, error: str = "", *, retried: bool = False) -> FailureReply:
+        """Return what the tasks with one error have in common, and what changed just before the first one failed.
+
+        ``error`` is a substring of the error; the default is the most frequent error of the queue. With ``retried``,
+        the answer is about tasks that wait for a retry.
+
+        Raises:
+            NotFound: no task of the queue has failed with this error.
+        """
+        request = FailureRequest(queue=queue, error=error, retried=retried)
+        return await self._calls.reply("failure", request, FailureReply)
+
+    async def workers(self) -> list[Worker]:
+        """List the active workers, and those that have stopped within the last day."""
+        return (await self._calls.reply("workers", WorkersRequest(), WorkersReply)).workers
+
+    async def needs(self) -> list[Need]:
+        """List the problems that need an operator's attention now, the worst first."""
+        return (await self._calls.reply("needs", NeedsRequest(), NeedsReply)).needs
+
+    # --- cluster membership ---------------------------------------------------------------------
+
+    async def cluster(self) -> ClusterReply:
+        """Return the state of the cluster and its nodes, as the answering node sees them."""
+        return await self._calls.reply("cluster", membership.ClusterRequest(), ClusterReply)
+
+    async def add_member(self, peer: str, *, voter: bool = True) -> ClusterReply:
+        """Add a node that was started with ``--join wait``. ``peer`` is its ``--peer`` address.
+
+        With ``voter=False``, the node stays a learner. A node that was started with ``--join HOST:PORT`` joins by
+        itself. You can repeat this and the other changes of the cluster safely.
+        """
+        request = membership.AddMemberRequest(peer=peer, voter=voter)
+        return await self._calls.reply("add_member", request, ClusterReply)
+
+    async def remove_member(self, id: str) -> ClusterReply:  # noqa: A002 - the field's name
+        """Remove a node from the cluster, running or dead.
+
+        Raises:
+            NotFound: the cluster has no node with this id.
+            ChangeRefused: the remaining nodes would have no majority.
+        """
+        request = membership.RemoveMemberRequest(id=id)
+        return await self._calls.reply("remove_member", request, ClusterReply)
+
+    async def ban_member(self, id: str, *, undo: bool = False) -> ClusterReply:  # noqa: A002 - the field's name
+        """Remove a node, and let no node of this name join, for example because its key was stolen.
+
+        Args:
+            id: the name of the node. It need not be a member.
+            undo: let nodes of this name join again.
+
+        Raises:
+            ChangeRefused: the remaining nodes would have no majority.
+        """
+        request = membership.BanMemberRequest(id=id, undo=undo)
+        return await self._calls.reply("ban_member", request, ClusterReply)
+
+    async def promote_member(self, id: str) -> ClusterReply:  # noqa: A002 - the field's name
+        """Let a learner vote."""
+        request = membership.PromoteMemberRequest(id=id)
+        return await self._calls.reply("promote_member", request, ClusterReply)
+
+    async def replace_member(self, id: str, by: str) -> ClusterReply:  # noqa: A002 - the field's name
+        """Let the node ``by`` vote in place of the node ``id``, which leaves the cluster.
+
+        ``by`` is a node of the cluster, or the ``--peer`` address of a node that was started with
+        ``--join wait``.
+
+        Raises:
+            Unavailable: the new node is still copying the tasks. Repeat the call to continue.
+        """
+        request = membership.ReplaceMemberRequest(id=id, by=by)
+        return await self._calls.reply("replace_member", request, ClusterReply)
+
+    async def transfer(self, to: str = "") -> ClusterReply:
+        """Make the node ``to`` the leader. Without ``to``, the cluster chooses a node other than the current leader."""
+        return await self._calls.reply("transfer", membership.TransferRequest(to=to), ClusterReply)
+
+    async def upgrade_cluster(self) -> ClusterReply:
+        """Enable the new features of this version of raftq, after all nodes have been upgraded to it.
+
+        You cannot go back to the old version afterwards.
+
+        Raises:
+            ChangeRefused: a node is lost, or runs an older version.
+        """
+        request = membership.UpgradeClusterRequest()
+        return await self._calls.reply("upgrade_cluster", request, ClusterReply)
+
+    async def verify(self, entry: int = 0) -> verification.VerifyReply:
+        """Check that all nodes store the same data.
+
+        The first call (``entry=0``) starts the check. While a node in the answer is ``pending``,
+        call again with the ``entry`` of the answer: the log index at which the nodes are compared.
+        """
+        request = verification.VerifyRequest(entry=entry)
+        return await self._calls.reply("verify", request, verification.VerifyReply)
+
+    # --- shorthands and helpers ---------------------------------------------------------------
+
+    @renamed(delay_ms="delay")
+    async def put(  # noqa: PLR0913 - the fields of a task
+        self,
+        queue: str,
+        value: object = None,
+        *,
+        id: str | None = None,  # noqa: A002 - the field's name
+        at: int | None = None,
+        delay: Duration | None = None,
+        priority: int = 0,
+        group: str = "",
+        expires: Duration | None = None,
+        idempotency_key: str = "",
+    ) -> Task:
+        """Insert a task, and return it. :class:`~raftq.Insert` explains the arguments.
+
+        Raises:
+            DependencyError: a task with this ``id`` exists.
+        """
+        insert = Insert(
+            queue, value, id=id, at=at, delay=delay, priority=priority, group=group, expires=expires
+        )
+        modified = await self.modify(inserts=(insert,), idempotency_key=idempotency_key)
+        return modified.inserted[0]
+
+    async def put_many(self, inserts: Iterable[Insert]) -> list[Task]:
+        """Insert many tasks with few requests.
+
+        Each request inserts all of its tasks or none. If a later request fails, the tasks of the
+        earlier ones exist.
+
+        Raises:
+            InvalidRequest: two of the tasks have the same id. No task was inserted.
+        """
+        wire_inserts = [insert_document(insert, self._value_bytes_max) for insert in inserts]
+        check_unique_ids(wire_inserts)
+        inserted: list[Task] = []
+        while len(inserted) < len(wire_inserts):
+            batch = _next_batch(wire_inserts, len(inserted))
+            request = documents.ModifyRequest(claimant=self.claimant, inserts=batch)
+            inserted += (await self.send_modification(request)).inserted
+        return inserted
+
+    async def done(self, *tasks: Task | Target) -> None:
+        """Delete claimed tasks after their work is done: all or none.
+
+        Raises DependencyError if you no longer hold one of the tasks.
+        """
+        await self.delete(*tasks)
+
+    async def delete(self, *tasks: Task | Target) -> None:
+        """Delete tasks, all or none. Raises DependencyError if another client has claimed one."""
+        if tasks:
+            await self.modify(deletes=tasks)
+
+    async def release(self, *tasks: Task) -> list[Task]:
+        """Make claimed tasks ready again at once, without counting a failure."""
+        if not tasks:
+            return []
+        return (await self.modify(changes=[task.change(delay=0) for task in tasks])).changed
+
+    @renamed(delay_ms="delay")
+    async def retry(self, task: Task, *, delay: Duration = 0, err: str = "") -> Task:
+        """Count a failure, store ``err`` in the task, and make it ready again after ``delay``."""
+        change = task.change(delay=delay, attempt=task.attempt + 1, err=err)
+        return (await self.modify(changes=[change])).changed[0]
+
+    async def quarantine(self, task: Task, err: str = "", *, queue: str | None = None) -> Task:
+        """Move a task to the error queue with its error: to ``QUEUE/err``, or to ``queue``.
+
+        The task remembers the queue from which it came, and :meth:`requeue` brings it back there.
+        """
+        change = task.change(
+            queue=queue or error_queue(task.queue), delay=0, err=err or DEFAULT_QUARANTINE_ERROR
+        )
+        return (await self.modify(changes=[change])).changed[0]
+
+    async def requeue(
+        self,
+        queue: str = "",
+        *,
+        id: str | Iterable[str] = (),  # noqa: A002 - the field's name
+        err: str = "",
+        error: str = "",
+        to: str = "",
+    ) -> int:
+        """Move failed tasks back to the queues in which they failed, and return how many there were.
+
+        The tasks are ready at once, with no failures counted. This also works for a task that is waiting in its own
+        queue for a retry. Claimed tasks stay where they are.
+
+        Pass an error queue or the ids of tasks. With an error queue, ``err`` selects the tasks whose error contains
+        this text, and ``error`` those with exactly this error, as :meth:`failures` returns it. With ids, both are
+        ignored. ``to`` moves all the tasks to that queue instead.
+
+        Raises:
+            InvalidRequest: a task has no error and would stay in its queue.
+        """
+        ids = as_list(id)
+        if bool(ids) == bool(queue):
+            raise InvalidRequest("name an error queue, or the ids of tasks")
+        if ids:
+            return await requeue_tasks(self, ids, to)
+        return await requeue_all(self, queue, ErrorFilter(err, error), to)
+
+    async def move(self, task: Task, queue: str) -> Task:
+        """Move a task to another queue, where it is ready at once."""
+        return (await self.modify(changes=[task.change(queue=queue, delay=0)])).changed[0]
+
+    async def peek(self, queue: str, limit: int = 10) -> list[Task]:
+        """Return some tasks of a queue, in no particular order, without claiming them."""
+        return await self.tasks(queue, limit=limit)
+
+    @renamed(timeout_ms="timeout")
+    async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - uses self.clock
+        """Wait until these queues, or without names all queues, are empty. Return False after ``timeout``."""
+        await enter_loop()  # the pauses below need an event loop
+        deadline = math.inf if timeout is None else self.clock.monotonic() + duration_s(timeout)
+        pause_s = POLL_S_FIRST
+        while any(queue.tasks for queue in await self.queues(exact=queues)):
+            if (left_s := deadline - self.clock.monotonic()) <= 0:
+                return False
+            await self.clock.sleep(min(pause_s, left_s))
+            pause_s = min(2 * pause_s, POLL_S_MAX)
+        return True
+
+    def new_key(self) -> str:
+        """Return a new idempotency key, for a call that you may have to repeat."""
+        return self._calls.new_key()
+
+    async def send_modification(
+        self,
+        request: documents.ModifyRequest,
+        idempotency_key: str = "",
+        known: Sequence[Task | None] = (),
+    ) -> Modified:
+        """Like :meth:`modify`, but send a prepared request.
+
+        ``known`` has the old task for each change, so that the returned tasks keep their values and errors.
+        """
+
+        def matches_request(reply: Modified) -> bool:
+            return _reply_matches(reply, request)
+
+        if request.dry_run:
+            modified = await self._calls.reply("modify", request, Modified)
+            if not matches_request(modified):
+                raise ProtocolError("the answer does not match the modification")
+        else:
+            modified = await self._calls.change(
+                "modify", request, Modified, idempotency_key, matches_request
+            )
+        return complete_reply(modified, request, known or [None] * len(request.changes))
+
+    async def _release_unstarted(self, tasks: list[Task]) -> None:
+        """Release the tasks that a claim got after its caller was cancelled."""
+        await self.modify(changes=[task.unclaim() for task in tasks])
+
+
+def _reply_matches(modified: Modified, request: documents.ModifyRequest) -> bool:
+    """Return whether the reply has one task or doc for each insert and change of the request."""
+    return (
+        len(modified.inserted) == len(request.inserts)
+        and len(modified.changed) == len(request.changes)
+        and len(modified.docs_inserted) == len(request.doc_inserts)
+        and len(modified.docs_changed) == len(request.doc_changes)
+    )
+
+
+def _next_batch(inserts: Sequence[documents.Insert], start: int) -> list[documents.Insert]:
+    """Return as many inserts from index ``start`` on as fit into one request, but at least one."""
+    room_bytes = BODY_BYTES_MAX - _ENVELOPE_BYTES
+    batch: list[documents.Insert] = []
+    for insert in inserts[start : start + PARTS_MAX]:
+        room_bytes -= len(encode(insert, "json")) + 1
+        if room_bytes < 0 and batch:
+            break
+        batch.append(insert)
+    return batch
+
+
+class ErrorFilter(NamedTuple):
+    """Selects tasks by their last error. An empty field matches every task."""
+
+    substring: str = ""  # a part of the full error, including its traceback
+    short_error: str = ""  # the exact short error, as ``raftq failures`` shows it
+
+    def matches(self, task: Task) -> bool:
+        """Return whether the task matches the filter."""
+        return self.substring in task.err and self.short_error in {"", task.error}
+
+
+_ANY_ERROR: Final = ErrorFilter()
+
+
+async def requeue_tasks(
+    client: AsyncClient, ids: Sequence[str], to: str, *, dry_run: bool = False
+) -> int:
+    """Requeue the tasks with these ids, all or none. Return their number."""
+    tasks = await client.tasks(id=ids, limit=len(ids), omit_values=True)
+    if len(tasks) < len(set(ids)):
+        missing = set(ids) - {task.id for task in tasks}
+        raise NotFound(f"there is no task {', '.join(sorted(missing))}")
+    await client.modify(changes=[_requeue_change(task, to) for task in tasks], dry_run=dry_run)
+    return len(tasks)
+
+
+async def requeue_all(client: AsyncClient, queue: str, errors: ErrorFilter, to: str) -> int:
+    """Requeue the tasks of an error queue that match ``errors``. Return their number.
+
+    Tasks that fail after the call began are skipped. Otherwise fast workers could keep the call running forever.
+    """
+    return await _requeue_pages(client, queue, "", errors.matches, to)
+
+
+async def retry_now(client: AsyncClient, queue: str, errors: ErrorFilter, to: str) -> int:
+    """Requeue the tasks that wait for a retry and match ``errors``. Return their number."""
+    return await _requeue_pages(
+        client, queue, "delayed", lambda task: awaits_retry(task, errors), to
+    )
+
+
+def awaits_retry(task: Task, errors: ErrorFilter = _ANY_ERROR) -> bool:
+    """Return whether a delayed task waits for a retry, not for other tasks, and matches ``errors``."""
+    return bool(task.err) and errors.matches(task) and not task.after
+
+
+async def _requeue_pages(
+    client: AsyncClient,
+    queue: str,
+    state: TaskState,
+    is_wanted: Callable[[Task], bool],
+    to: str,
+) -> int:
+    """Requeue the wanted tasks in ``state`` ("" for any), page by page. Return their number."""
+    began_at = await client.time()
+    count = 0
+    cursor = FIRST
+    while cursor:
+        page = await client.page(queue, cursor, state=state, omit_values=True)
+        cursor = page.next
+        wanted = [task for task in page.tasks if task.modified <= began_at and is_wanted(task)]
+        changes = [_requeue_change(task, to) for task in wanted]
+        count += await modify_skipping_conflicts(client, changes=changes)
+    return count
+
+
+def _requeue_change(task: Task, to: str) -> Change:
+    queue = to or task.origin or task.queue.removesuffix(ERROR_QUEUE_SUFFIX)
+    if queue == task.queue and not task.err:
+        raise InvalidRequest(f"task {task.id} has not failed")
+    # Keep the claim count. It shows that the task was started before, so that a job's ``expires`` no longer applies.
+    return task.change(queue=queue, delay=0, attempt=0, err="")
+
+
+async def modify_skipping_conflicts(
+    client: AsyncClient,
+    *,
+    changes: Sequence[Change] = (),
+    deletes: Sequence[Task | Target] = (),
+) -> int:
+    """Change or delete tasks, skipping those that another client has changed meanwhile. Return how many succeeded."""
+    changed = await _send_skipping_conflicts(lambda parts: client.modify(changes=parts), changes)
+    deleted = await _send_skipping_conflicts(lambda parts: client.modify(deletes=parts), deletes)
+    return changed + deleted
+
+
+async def _send_skipping_conflicts(
+    send: Callable[[Sequence[Part]], Awaitable[object]], parts: Sequence[Part]
+) -> int:
+    while parts:
+        try:
+            await send(parts)
+        except DependencyError as error:
+            failed = {part.id for part in error.failed}
+            parts = [part for part in parts if part.id not in failed]
+        except TooLarge:  # an operator can lower operations_max
+            if len(parts) == 1:
+                raise
+            half = len(parts) // 2
+            count = await _send_skipping_conflicts(send, parts[:half])
+            return count + await _send_skipping_conflicts(send, parts[half:])
+        else:
+            break
+    return len(parts)

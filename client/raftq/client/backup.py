@@ -1,0 +1,168 @@
+"""Export and import the whole state of a cluster, as a stream through a node's HTTP port.
+
+The client verifies an export while it downloads it (``raftq.wire.export_file``), so it notices an incomplete file. This
+module opens no file: the caller reads and writes the bytes.
+"""
+
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, Final
+
+from raftq.errors import ConnectionLost, RaftqError, Unavailable
+from raftq.transport.credentials import Credentials
+from raftq.transport.http import HttpChannel
+from raftq.transport.urls import Address, parse_urls, split_secret
+from raftq.wire.export_file import (
+    AbandonReply,
+    ExportFileError,
+    Footer,
+    Header,
+    ImportReply,
+    Reader,
+)
+from raftq.wire.formats import decode
+
+if TYPE_CHECKING:
+    from raftq.wire.membership import ClusterReply
+
+BACKUP_PATH: Final = "/v1/backup"
+IMPORT_PATH: Final = "/v1/import"
+PIECE_BYTES: Final = 256 * 1024  # how much of an export file a caller should read at a time
+BAD_FILE: Final = "bad_file"
+_WILDCARD_HOSTS: Final = frozenset({"", "0.0.0.0", "::"})  # noqa: S104 - wildcard hosts that a node may report
+_HTTP_SCHEMES: Final = {"raftq": "http", "raftqs": "https"}  # for URLs of the text protocol
+
+
+def http_addresses(url: str, cluster: "Callable[[], ClusterReply]") -> list[Address]:
+    """Return the HTTP addresses of the nodes: from ``url`` if it is an HTTP URL, otherwise from ``cluster()``.
+
+    Raises:
+        RaftqError: ``url`` is invalid, ``cluster`` failed, or no node reports an HTTP address.
+    """
+    url_addresses = parse_urls(split_secret(url)[0])
+    if url_addresses[0].scheme in ("http", "https"):
+        return url_addresses
+    scheme, reply = _HTTP_SCHEMES[url_addresses[0].scheme], cluster()
+    answering = [member.http for member in reply.members if member.id == reply.node]
+    others = [member.http for member in reply.members if member.id != reply.node]
+    addresses = []
+    for host_port in filter(None, (*answering, *others)):
+        address = parse_urls(f"{scheme}://{host_port}")[0]
+        if address.host in _WILDCARD_HOSTS:  # a guess: the node is on the URL's first host
+            address = address._replace(host=url_addresses[0].host)
+        addresses.append(address)
+    if not addresses:
+        raise Unavailable("no node reports an HTTP address: pass one in the URL (http://HOST:PORT)")
+    return addresses
+
+
+async def export(
+    addresses: Sequence[Address],
+    credentials: Credentials,
+    write: Callable[[bytes], object],
+    *,
+    stale: bool = False,
+) -> tuple[Header, Footer]:
+    """Download an export from the first reachable node, and pass its bytes to ``write``.
+
+    With ``stale``, the node exports its local state even if it cannot reach a leader. The newest tasks may be missing.
+
+    Raises:
+        RaftqError: the node refused the request, or the download was interrupted. The written file is incomplete.
+    """
+    path = f"{BACKUP_PATH}?stale" if stale else BACKUP_PATH
+    has_written = False
+    for number, address in enumerate(addresses, 1):
+        channel = HttpChannel(address, credentials)
+        reader = Reader()
+        try:
+            async for chunk in channel.download(path):
+                _verify_chunk(reader, chunk)
+                write(chunk)
+                has_written = True
+            return _verify_end(reader)
+        except ConnectionLost:
+            # Try the next node only if nothing is written yet, because written bytes cannot be taken back.
+            if has_written or number == len(addresses):
+                raise
+        except ExportFileError as error:
+            raise ConnectionLost(f"the export was interrupted: {error}", maybe_done=True) from error
+        finally:
+            await channel.close()
+    raise AssertionError("there is always an address")
+
+
+async def import_state(
+    addresses: Sequence[Address],
+    credentials: Credentials,
+    chunks: AsyncIterator[bytes],
+    *,
+    is_paused: bool = False,
+    replaces: bool = False,
+) -> ImportReply:
+    """Upload an export file to a node, which imports it.
+
+    ``replaces`` first deletes the data that the cluster has. ``is_paused`` pauses all queues.
+
+    Raises:
+        RaftqError: the import was refused or failed, or its outcome is unknown. You can send the same file again.
+    """
+    channel = HttpChannel(await _first_reachable(addresses, credentials), credentials)
+    try:
+        flags = ["paused=true"] if is_paused else []
+        if replaces:
+            flags.append("replace=true")
+        path = f"{IMPORT_PATH}?{'&'.join(flags)}" if flags else IMPORT_PATH
+        return decode(await channel.upload("POST", path, chunks), ImportReply, "json")
+    finally:
+        await channel.close()
+
+
+async def abandon_import(addresses: Sequence[Address], credentials: Credentials) -> AbandonReply:
+    """Delete the data of an unfinished import. Raises the same errors as :func:`import_state`."""
+    channel = HttpChannel(await _first_reachable(addresses, credentials), credentials)
+    try:
+        return decode(await channel.upload("DELETE", IMPORT_PATH), AbandonReply, "json")
+    finally:
+        await channel.close()
+
+
+async def _first_reachable(addresses: Sequence[Address], credentials: Credentials) -> Address:
+    """Return the first address that answers, or else the last one. Needed because an upload cannot be replayed."""
+    for address in addresses[:-1]:
+        channel = HttpChannel(address, credentials)
+        try:
+            async for _ in channel.download("/livez"):
+                pass
+        except RaftqError:
+            continue
+        else:
+            return address
+        finally:
+            await channel.close()
+    return addresses[-1]
+
+
+def check(chunks: Iterator[bytes]) -> tuple[Header, Footer]:
+    """Verify an export file, and return its header and footer.
+
+    Raises:
+        RaftqError: with the code ``bad_file``, if the file is damaged, incomplete or not an export file.
+    """
+    reader = Reader()
+    try:
+        for chunk in chunks:
+            _verify_chunk(reader, chunk)
+        return _verify_end(reader)
+    except ExportFileError as error:
+        raise RaftqError(str(error), code=BAD_FILE) from error
+
+
+def _verify_chunk(reader: Reader, chunk: bytes) -> None:
+    for _ in reader.feed(chunk):  # a generator, which verifies only what is taken from it
+        pass
+
+
+def _verify_end(reader: Reader) -> tuple[Header, Footer]:
+    footer = reader.end()
+    assert reader.header is not None
+    return reader.header, footer

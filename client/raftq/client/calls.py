@@ -1,0 +1,430 @@
+"""The layer between the methods of a client and its transport.
+
+It builds wire documents, adds idempotency keys, splits long waits into several requests, cleans up after cancelled
+claims, and checks that the client is used in one process and one event loop. Retries are left to the transport.
+
+The cluster stores each response under the call's idempotency key for some minutes, and has room for a million keys. A
+busy client would fill that, so ``AnsweredKeys`` deletes keys in the background with the verb ``forget``. It deletes only
+keys of calls whose first attempt got a response. After a retry, another copy of the request may still arrive, and would
+be applied twice if its key were gone. ``forget`` also ends a waiting claim that has the key.
+
+A call of a synchronous client begins in the caller's thread, without an event loop. ``await enter_loop()`` moves the
+call into the client's loop, which it needs to create an asyncio task (see :mod:`raftq.transport.event_loop`).
+"""
+
+import asyncio
+import os
+import re
+import secrets
+import socket
+import threading
+import weakref
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from itertools import count
+from typing import Any, Final, Literal, TypeVar
+
+from msgspec import UNSET
+from msgspec.structs import astuple
+
+from raftq.errors import InvalidRequest, MisuseError, OutcomeUnknown, RaftqError
+from raftq.model.tasks import Change, ClaimedTasks, IndexedReply, Insert, Task
+from raftq.model.values import encode_value
+from raftq.transport.api import CallResult, Transport
+from raftq.transport.clock import Clock
+from raftq.transport.event_loop import enter_loop, running_loop
+from raftq.wire import documents
+from raftq.wire.docs import ClaimDocsRequest
+from raftq.wire.events import EventsRequest
+from raftq.wire.queue_settings import ConfigureRequest
+
+R = TypeVar("R")
+
+# The longest wait in one request. Longer waits are split, so that the client notices a lost node within this time.
+REQUEST_WAIT_MS_MAX: Final = 20_000
+# How long close() waits for the tasks of cancelled claims to be released. After that, their leases simply expire.
+CLOSE_S: Final = 2.0
+
+_instances: "weakref.WeakSet[Calls]" = weakref.WeakSet()  # a forked child disowns them all
+
+# Send a batch when this many keys are collected. Smaller numbers of keys can simply expire.
+BATCH_KEYS: Final = 500
+# Also send a batch when the stored answers have this many tasks or docs, a few hundred kilobytes at each node.
+BATCH_ROWS: Final = 10_000
+# The most keys to buffer while a batch is in flight. Further keys are not reported, and expire.
+KEYS_MAX: Final = 100_000
+
+_KEY_RANDOM_BYTES: Final = 9  # the length of a key prefix; enough to make collisions negligible
+_CLAIMANT_CHARS_MAX: Final = 64
+_RELEASE_CHARS_MAX: Final = 24
+_INVALID_CHARS: Final = re.compile(r"[^A-Za-z0-9._-]")
+
+Name = TypeVar("Name", bound=str)
+
+
+class Calls:
+    """Sends the documents of one client, in one event loop of one process.
+
+    Args:
+        transport: carries the calls.
+        timeout_s: how long one call may take with all its retries, not counting the time that it waits for a task.
+        release_tasks: releases tasks that were claimed for a caller that no longer waits.
+        clock: measures waits for tasks.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        timeout_s: float,
+        release_tasks: Callable[[list[Task]], Awaitable[object]],
+        clock: Clock,
+    ) -> None:
+        self._transport = transport
+        self._timeout_s = timeout_s
+        self._release_tasks = release_tasks
+        self._clock = clock
+        self.last_index = 0  # the highest log index in any answer
+        self._index_lock = threading.RLock()  # reentrant: a signal handler can make a call, too
+        self.new_key = key_source()
+        self._answered_keys = AnsweredKeys(self._forget)
+        self._withdrawing: set[asyncio.Task[None]] = set()  # one for each cancelled claim
+        self._loop: asyncio.AbstractEventLoop | None = None  # set by the first call in a loop
+        self._misuse_reason = ""  # why the client can no longer be used; "" while it can
+        _instances.add(self)
+
+    async def ask(
+        self,
+        verb: str,
+        document: documents.Document,
+        reply_type: type[R],
+        wait_s: float = 0.0,
+    ) -> CallResult[R]:
+        """Send a request that needs no idempotency key, or already has one.
+
+        Raises:
+            MisuseError: the client is closed, or belongs to another process or event loop.
+            RaftqError: the call failed.
+        """
+        self.check_use()
+        if wait_s:  # wait in the event loop, so that close() in another thread can end the call
+            await enter_loop()
+        if self._answered_keys.needs_flush():
+            await enter_loop()
+            self._answered_keys.flush()
+        answer = await self._transport.call(
+            verb, document, reply_type, timeout_s=self._timeout_s, wait_s=wait_s
+        )
+        with self._index_lock:
+            self.last_index = max(self.last_index, answer.log_index)
+        if isinstance(answer.reply, IndexedReply):
+            answer.reply.index = answer.log_index
+        return answer
+
+    async def reply(
+        self, verb: str, document: documents.Document, reply_type: type[R], wait_s: float = 0.0
+    ) -> R:
+        """Like :meth:`ask`, but return only the reply document."""
+        return (await self.ask(verb, document, reply_type, wait_s)).reply
+
+    async def wait(
+        self,
+        verb: str,
+        document: documents.TaskRequest | EventsRequest,
+        reply_type: type[R],
+        wait_ms: int,
+        is_wanted: Callable[[R], bool],
+    ) -> R:
+        """Long-poll until ``is_wanted`` accepts a reply or ``wait_ms`` has passed. Return the last reply."""
+        deadline = self._clock.monotonic() + wait_ms / 1_000
+        while True:
+            document.wait_ms = min(wait_ms, REQUEST_WAIT_MS_MAX)
+            reply = await self.reply(verb, document, reply_type, document.wait_ms / 1_000)
+            wait_ms = max(0, round((deadline - self._clock.monotonic()) * 1_000))
+            if is_wanted(reply) or not wait_ms:
+                return reply
+
+    async def change(
+        self,
+        verb: str,
+        document: documents.ModifyRequest
+        | documents.RenewRequest
+        | ConfigureRequest
+        | ClaimDocsRequest,
+        reply_type: type[R],
+        idempotency_key: str,
+        matches_request: Callable[[R], bool] = lambda _reply: True,
+    ) -> R:
+        """Send a request that changes state, with ``idempotency_key`` or, if that is empty, a new key.
+
+        Raises:
+            OutcomeUnknown: the transport raised it, or ``matches_request`` rejects the reply.
+        """
+        document.idempotency_key = key = idempotency_key or self.new_key()
+        answer = await self.ask(verb, document, reply_type)
+        if not matches_request(answer.reply):
+            reason = "it is not known whether the call was done: the answer does not match it"
+            raise OutcomeUnknown(reason, idempotency_key=key)
+        # Let the cluster forget the key only if no copy can arrive: the caller cannot repeat it, and it was sent once.
+        if not idempotency_key and answer.is_first_try:
+            self._answered_keys.add(key, _count_rows(answer.reply))
+        return answer.reply
+
+    async def claim(self, request: documents.ClaimRequest, idempotency_key: str) -> list[Task]:
+        """Claim tasks, with ``idempotency_key`` or a new key. A long wait is split into several requests.
+
+        The requests share one key, until a reply says ``gone``. That happens if an attempt has claimed tasks, its reply
+        was lost, and the client no longer holds these tasks when it retries. Such a key can claim nothing more. So the
+        wait continues with a new key or, if the caller chose the key, ends with an empty list.
+        """
+        request.idempotency_key = idempotency_key or self.new_key()
+        can_forget_key = not idempotency_key  # by the same rule as in ``change``
+        deadline = self._clock.monotonic() + request.wait_ms / 1_000
+        remaining_ms = request.wait_ms
+        while True:
+            request.wait_ms = min(remaining_ms, REQUEST_WAIT_MS_MAX)
+            send = self._wait_and_claim if remaining_ms else self._claim
+            answer = await send(request)
+            can_forget_key = can_forget_key and answer.is_first_try
+            remaining_ms = max(0, round((deadline - self._clock.monotonic()) * 1_000))
+            tasks = answer.reply.tasks
+            if tasks and can_forget_key:  # the cluster stores no key for an empty claim
+                self._answered_keys.add(request.idempotency_key, len(tasks))
+            if tasks or not remaining_ms:
+                return tasks
+            if answer.reply.gone:
+                if idempotency_key:
+                    return []
+                request.idempotency_key = self.new_key()
+                can_forget_key = True
+
+    async def close(self) -> None:
+        """Release the tasks of cancelled claims, then close the transport. Calls in flight fail. Idempotent."""
+        withdrawing = list(self._withdrawing)
+        if withdrawing:
+            await asyncio.wait(withdrawing, timeout=CLOSE_S)
+        self._misuse_reason = self._misuse_reason or "the client is closed"
+        await self._answered_keys.close()
+        for task in withdrawing:
+            task.cancel()
+        await asyncio.gather(*withdrawing, return_exceptions=True)
+        await self._transport.close()
+
+    def check_use(self) -> None:
+        """Check that the client can be used here. The first call binds the client to its event loop.
+
+        Raises:
+            MisuseError: the client is closed, or belongs to another process or event loop.
+        """
+        if self._misuse_reason:
+            raise MisuseError(self._misuse_reason)
+        loop = running_loop()
+        if loop is not None and loop is not self._loop:
+            if self._loop is not None:
+                raise MisuseError("the client belongs to another event loop")
+            self._loop = loop
+
+    def disown(self, reason: str) -> None:
+        """Make all further calls raise MisuseError with the message ``reason``. Used in the child after a fork."""
+        self._misuse_reason = reason
+
+    async def _claim(self, request: documents.ClaimRequest) -> CallResult[ClaimedTasks]:
+        return await self.ask("claim", request, ClaimedTasks, request.wait_ms / 1_000)
+
+    async def _wait_and_claim(self, request: documents.ClaimRequest) -> CallResult[ClaimedTasks]:
+        """Send a claim that waits for tasks. If the caller is cancelled, withdraw the claim in the background."""
+        await enter_loop()
+        claiming = asyncio.create_task(self._claim(request))
+        try:
+            return await asyncio.shield(claiming)
+        except asyncio.CancelledError:
+            if claiming.cancelling():
+                # The event loop shuts down and has cancelled all its tasks. Closing the connection ends the claim.
+                raise
+            withdrawing = asyncio.create_task(self._withdraw(claiming, request.idempotency_key))
+            self._withdrawing.add(withdrawing)
+            withdrawing.add_done_callback(self._withdrawing.discard)
+            raise
+
+    async def _withdraw(
+        self, claiming: asyncio.Task[CallResult[ClaimedTasks]], idempotency_key: str
+    ) -> None:
+        """End a waiting claim whose caller was cancelled, and release any tasks that it has claimed anyway."""
+        try:
+            await self._forget([idempotency_key])
+            if tasks := (await claiming).reply.tasks:
+                await self._release_tasks(tasks)
+        except (RaftqError, RuntimeError):  # RuntimeError: the program is exiting
+            return  # the leases will expire
+        finally:
+            claiming.cancel()
+
+    async def _forget(self, keys: list[str]) -> None:
+        await self.ask("forget", documents.ForgetRequest(keys=keys), documents.ForgetReply)
+
+
+def _count_rows(reply: Any) -> int:
+    """Count the items in the lists of an answer, as a measure of the memory that the cluster needs to keep it."""
+    return sum([len(rows) for rows in astuple(reply) if isinstance(rows, list)])
+
+
+def _after_fork_in_child() -> None:
+    for calls in list(_instances):
+        calls.disown("the client belongs to the process that this one was forked from")
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)
+
+
+class AnsweredKeys:
+    """Collects keys of answered calls and hands them in batches to ``forget``. If ``forget`` fails, the keys expire.
+
+    Any thread can call ``add`` and ``needs_flush``. The other methods need the client's event loop.
+    """
+
+    def __init__(self, forget: Callable[[list[str]], Awaitable[object]]) -> None:
+        self._forget = forget
+        self._keys: list[str] = []
+        self._rows = 0  # tasks and docs in the answers that were added since the last batch
+        self._flushing: asyncio.Task[None] | None = None
+
+    def add(self, key: str, rows: int = 1) -> None:
+        """Record the key of an answered call. ``rows`` is the number of tasks or docs in the answer."""
+        if len(self._keys) < KEYS_MAX:
+            self._keys.append(key)
+            self._rows += rows
+
+    def needs_flush(self) -> bool:
+        """Return whether a batch is due and none is in flight, so that :meth:`flush` should be called."""
+        return self._is_due() and self._flushing is None
+
+    def flush(self) -> None:
+        """Start sending the due batches in a background task of the running event loop. Idempotent."""
+        self._flushing = self._flushing or asyncio.create_task(self._flush())
+
+    async def close(self) -> None:
+        """Cancel the background task. Idempotent."""
+        if self._flushing is not None:
+            self._flushing.cancel()
+            await asyncio.wait({self._flushing})
+
+    def _is_due(self) -> bool:
+        return len(self._keys) >= BATCH_KEYS or self._rows >= BATCH_ROWS
+
+    async def _flush(self) -> None:
+        try:
+            while self._is_due():
+                batch = self._keys[:BATCH_KEYS]
+                del self._keys[:BATCH_KEYS]  # in place, because other threads append to this list
+                self._rows = 0  # an estimate: the rows of the remaining keys are not counted
+                await self._forget(batch)
+        except RaftqError:
+            pass  # the keys will expire
+        finally:
+            self._flushing = None
+
+
+def default_claimant() -> str:
+    """Return a unique claimant name, HOST.PID.RANDOM, so that no two clients hold each other's tasks.
+
+    If the environment variable ``RAFTQ_RELEASE`` is set, +RELEASE is appended. The history of a task then shows
+    which release of the program worked on it.
+    """
+    release = _INVALID_CHARS.sub("-", os.environ.get("RAFTQ_RELEASE", ""))[:_RELEASE_CHARS_MAX]
+    suffix = f".{os.getpid()}.{secrets.token_hex(4)}"
+    if release:
+        suffix += f"+{release}"
+    host = _INVALID_CHARS.sub("-", socket.gethostname())
+    return host[: _CLAIMANT_CHARS_MAX - len(suffix)] + suffix
+
+
+def key_source() -> Callable[[], str]:
+    """Return a function that generates a new idempotency key at each call.
+
+    A key is a random prefix plus a counter, which is ten times faster than a fully random key. A forked process must
+    create its own source, otherwise it would repeat the keys of its parent.
+    """
+    prefix = secrets.token_urlsafe(_KEY_RANDOM_BYTES)
+    numbers = count(1)
+    return lambda: f"{prefix}.{next(numbers)}"
+
+
+def as_list(names: Name | Iterable[Name]) -> list[Name]:
+    """Return one name or several names as a list."""
+    return [names] if isinstance(names, str) else list(names)
+
+
+def consistency(stale: bool) -> Literal["linearizable", "stale"]:
+    """Return the ``consistency`` field of a query. A stale read is answered without asking the leader."""
+    return "stale" if stale else "linearizable"
+
+
+def insert_document(insert: Insert, value_bytes_max: int) -> documents.Insert:
+    """Return the wire document for a new task.
+
+    Raises:
+        InvalidRequest: the value cannot be encoded as JSON, or both ``at`` and ``delay`` are given.
+        TooLarge: the value is too large.
+    """
+    if insert.at is not None and insert.delay_ms is not None:
+        raise InvalidRequest("at most one of at and delay can be given")
+    value, value_b64 = encode_value(insert.value, value_bytes_max)
+    delay_ms, expires_ms, keep_ms = insert.delay_ms, insert.expires_ms, insert.keep_ms
+    # None means the default, also in the fields whose type does not allow None, because callers may be untyped.
+    return documents.Insert(
+        queue=insert.queue,
+        id=UNSET if insert.id is None else insert.id,
+        at=UNSET if insert.at is None else insert.at,
+        delay_ms=UNSET if delay_ms is None else delay_ms,
+        value=value,
+        value_b64=value_b64,
+        attempt=0 if insert.attempt is None else insert.attempt,
+        priority=0 if insert.priority is None else insert.priority,
+        err="" if insert.err is None else insert.err,
+        after=list(insert.after),
+        group="" if insert.group is None else insert.group,
+        expires_ms=UNSET if expires_ms is None else expires_ms,
+        keep_ms=UNSET if keep_ms is None else keep_ms,
+    )
+
+
+def check_unique_ids(inserts: Sequence[documents.Insert]) -> None:
+    """Check that no two inserts have the same id.
+
+    Raises:
+        InvalidRequest: an id occurs twice.
+    """
+    seen = set[str]()
+    for insert in inserts:
+        if insert.id in seen:
+            raise InvalidRequest(f"two of the new tasks have the id {insert.id}")
+        if insert.id is not UNSET:
+            seen.add(insert.id)
+
+
+def change_document(change: Change, value_bytes_max: int) -> documents.Change:
+    """Return the wire document for a change of a task.
+
+    Raises:
+        InvalidRequest: the value cannot be encoded, or more than one of ``at``, ``delay`` and ``lease`` is given.
+        TooLarge: the value is too large.
+    """
+    arrivals = (change.at, change.delay_ms, change.lease_ms)
+    if sum(ms is not None for ms in arrivals) > 1:
+        raise InvalidRequest("at most one of at, delay and lease can be given")
+    value, value_b64 = (
+        (UNSET, UNSET) if change.value is UNSET else encode_value(change.value, value_bytes_max)
+    )
+    return documents.Change(
+        id=change.id,
+        version=change.version,
+        queue=UNSET if change.queue is None else change.queue,
+        at=UNSET if change.at is None else change.at,
+        delay_ms=UNSET if change.delay_ms is None else change.delay_ms,
+        lease_ms=UNSET if change.lease_ms is None else change.lease_ms,
+        value=value,
+        value_b64=value_b64,
+        attempt=UNSET if change.attempt is None else change.attempt,
+        priority=UNSET if change.priority is None else change.priority,
+        err=UNSET if change.err is None else change.err,
+        reset_claims=change.reset_claims,
+        after=list(change.after),
+    )

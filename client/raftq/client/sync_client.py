@@ -1,0 +1,311 @@
+"""The synchronous client. Each method wraps the method of the same name in :class:`~raftq.client.async_client.AsyncClient`.
+
+A call starts in the caller's thread. If it has to wait, for example before a retry, it awaits ``event_loop.enter_loop``.
+That yields once, and the call continues in the event loop of a background thread. Any number of threads can share a
+client.
+"""
+
+import asyncio
+import contextlib
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import CancelledError, Future
+from functools import wraps
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
+
+from raftq.client.async_client import TIMEOUT_S, AsyncClient
+from raftq.errors import MisuseError
+from raftq.model.values import VALUE_BYTES_MAX
+from raftq.old_names import renamed
+from raftq.transport.api import Transport
+from raftq.transport.clock import SYSTEM_CLOCK, Clock
+from raftq.transport.credentials import Credentials
+from raftq.transport.event_loop import running_loop
+from raftq.transport.factory import resolve_target
+from raftq.wire.durations import Duration
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+CLOSE_S: Final = 5.0  # how long close() waits for the connections and the background thread
+
+_clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
+# Keeps the parent's objects alive after a fork. Using or freeing them in the child would disturb the parent's
+# connections.
+_inherited: list[object] = []
+
+
+def _blocking(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, R]],
+) -> Callable[Concatenate["Client", P], R]:
+    """Wrap a method of AsyncClient in a blocking method with the same signature and docstring."""
+
+    @wraps(method)
+    def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return self.call(lambda client: method(client, *args, **kwargs))
+
+    return call
+
+
+class Client:
+    """A client for programs without an event loop. It takes the same arguments as :class:`~raftq.AsyncClient`.
+
+    Threads can share it. After a fork, the client in the child process connects again. If you gave no claimant, it also
+    gets a name of its own.
+    """
+
+    @renamed(timeout_s="timeout")
+    def __init__(
+        self,
+        urls: str | Sequence[str] | None = None,
+        *,
+        credentials: Credentials | None = None,
+        claimant: str | None = None,
+        timeout: Duration = TIMEOUT_S,
+        value_bytes_max: int = VALUE_BYTES_MAX,
+        transport: Transport | None = None,
+        clock: Clock = SYSTEM_CLOCK,
+    ) -> None:
+        def open_async() -> AsyncClient:
+            return AsyncClient(
+                urls,
+                credentials=credentials,
+                claimant=claimant,
+                timeout=timeout,
+                value_bytes_max=value_bytes_max,
+                transport=transport,
+                clock=clock,
+            )
+
+        self.open_async: Callable[[], AsyncClient] = open_async
+        """Return a new async client with the same arguments, for use in your own event loop."""
+        self.destination: Final[object] = transport or resolve_target(urls, credentials)
+        """The nodes and credentials. Clients with an equal ``destination`` can send each other's calls."""
+        self._needs_loop = transport is not None  # a custom transport may need an event loop
+        self._client = open_async()
+        self._lock = threading.Lock()
+        self._loop_thread: _LoopThread | None = None
+        self._is_closed = False
+        _clients.add(self)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    @property
+    def claimant(self) -> str:
+        """The name under which this client claims tasks."""
+        return self._client.claimant
+
+    @property
+    def clock(self) -> Clock:
+        """The clock that the client was given, or the machine's."""
+        return self._client.clock
+
+    @property
+    def last_index(self) -> int:
+        """The highest log index in any answer to this client, or 0 if no answer had one."""
+        return self._client.last_index
+
+    def new_key(self) -> str:
+        """Return a new idempotency key, for a call that you may have to repeat."""
+        return self._client.new_key()
+
+    def close(self) -> None:
+        """Close the connections and end the thread. Idempotent.
+
+        Calls that wait for the cluster fail. A call whose request was already sent may still get its answer. With
+        gevent, a coroutine of :meth:`run` that waits for something else is not cancelled.
+        """
+        with self._lock:
+            self._is_closed = True
+            loop_thread, self._loop_thread = self._loop_thread, None
+        if loop_thread is not None:
+            loop_thread.stop()
+
+    def run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Run ``start(async_client)`` in the client's background thread, and return its result.
+
+        The coroutine can make several calls concurrently: ``client.run(insert_all)``. If the waiting thread is
+        interrupted, the coroutine is cancelled.
+        """
+        return self._run_in_loop(start(self._client))
+
+    def call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`run`, but start in the caller's thread. Only for a coroutine that makes one call at a time.
+
+        When the coroutine needs the event loop, for example to retry a call, it moves to the background thread.
+        """
+        coroutine = start(self._client)
+        # If the caller has a running loop, ``event_loop.enter_loop`` would take it for the client's and not yield.
+        if self._needs_loop or running_loop() is not None:
+            return self._run_in_loop(coroutine)
+        try:
+            coroutine.send(None)  # runs until the coroutine ends or ``enter_loop`` yields
+        except StopIteration as stop:
+            result: R = stop.value
+            return result
+        return self._run_in_loop(coroutine)
+
+    def _run_in_loop(self, coroutine: Coroutine[Any, Any, R]) -> R:
+        future = self._submit(coroutine)
+        try:
+            return future.result()
+        except CancelledError:
+            raise MisuseError("the client was closed during the call") from None
+        except BaseException:
+            future.cancel()
+            raise
+
+    async def arun(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`run`, but await the result, so that your own event loop is not blocked."""
+        return await asyncio.wrap_future(self._submit(start(self._client)))
+
+    def _submit(self, coroutine: Coroutine[Any, Any, R]) -> "Future[R]":
+        """Schedule the coroutine in the background thread, which starts with the first call."""
+        # Hold the lock until the call is submitted to the loop, so that a concurrent close() cannot miss it.
+        with self._lock:
+            if self._is_closed:
+                closed = MisuseError("the client is closed")
+                # Let the coroutine choose the error. If it has already sent a change, it may raise OutcomeUnknown.
+                with contextlib.suppress(StopIteration):
+                    coroutine.throw(closed)
+                raise closed  # the coroutine has caught the error
+            if self._loop_thread is None:
+                self._loop_thread = _LoopThread(self._client)
+                # Do not stop at interpreter exit, because exit hooks and logging handlers may still make calls.
+                weakref.finalize(self, self._loop_thread.stop).atexit = False
+            return asyncio.run_coroutine_threadsafe(coroutine, self._loop_thread.loop)
+
+    def after_fork_in_child(self) -> None:
+        """Start over with a new async client, without touching the parent's thread and connections."""
+        _inherited.append((self._client, self._loop_thread, self._lock))
+        self._lock = threading.Lock()
+        self._loop_thread = None
+        self._client = self.open_async()
+
+    claim = _blocking(AsyncClient.claim)
+    modify = _blocking(AsyncClient.modify)
+    send_modification = _blocking(AsyncClient.send_modification)
+    renew = _blocking(AsyncClient.renew)
+    queues = _blocking(AsyncClient.queues)
+    tasks = _blocking(AsyncClient.tasks)
+    page = _blocking(AsyncClient.page)
+    task = _blocking(AsyncClient.task)
+    events = _blocking(AsyncClient.events)
+    history = _blocking(AsyncClient.history)
+    reason = _blocking(AsyncClient.reason)
+    series = _blocking(AsyncClient.series)
+    durations = _blocking(AsyncClient.durations)
+    failures = _blocking(AsyncClient.failures)
+    failure = _blocking(AsyncClient.failure)
+    needs = _blocking(AsyncClient.needs)
+    workers = _blocking(AsyncClient.workers)
+    time = _blocking(AsyncClient.time)
+    claim_docs = _blocking(AsyncClient.claim_docs)
+    docs = _blocking(AsyncClient.docs)
+    namespaces = _blocking(AsyncClient.namespaces)
+    cluster = _blocking(AsyncClient.cluster)
+    add_member = _blocking(AsyncClient.add_member)
+    remove_member = _blocking(AsyncClient.remove_member)
+    ban_member = _blocking(AsyncClient.ban_member)
+    promote_member = _blocking(AsyncClient.promote_member)
+    replace_member = _blocking(AsyncClient.replace_member)
+    transfer = _blocking(AsyncClient.transfer)
+    upgrade_cluster = _blocking(AsyncClient.upgrade_cluster)
+    verify = _blocking(AsyncClient.verify)
+    settings = _blocking(AsyncClient.settings)
+    configure = _blocking(AsyncClient.configure)
+    put = _blocking(AsyncClient.put)
+    put_many = _blocking(AsyncClient.put_many)
+    done = _blocking(AsyncClient.done)
+    delete = _blocking(AsyncClient.delete)
+    release = _blocking(AsyncClient.release)
+    retry = _blocking(AsyncClient.retry)
+    quarantine = _blocking(AsyncClient.quarantine)
+    requeue = _blocking(AsyncClient.requeue)
+    move = _blocking(AsyncClient.move)
+    peek = _blocking(AsyncClient.peek)
+    wait_empty = _blocking(AsyncClient.wait_empty)
+
+
+class _LoopThread:
+    """A thread with an event loop, and one async client in it.
+
+    With gevent, threads are greenlets of one OS thread, which can run only one event loop. All clients then share it.
+    """
+
+    loop: asyncio.AbstractEventLoop
+    thread: threading.Thread
+    _shared: "dict[int, _LoopThread]" = {}  # noqa: RUF012 - pid -> the instance whose loop is shared
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._pid = os.getpid()
+        self._is_stopped = False
+        self._is_shared = _are_threads_greenlets()
+        if self._is_shared and self._pid in self._shared:
+            owner = self._shared[self._pid]
+            self.loop, self.thread = owner.loop, owner.thread
+            return
+        self.loop = asyncio.new_event_loop()  # not uvloop, which would block all greenlets
+        self.thread = threading.Thread(target=self._serve, name="raftq-client", daemon=True)
+        if self._is_shared:
+            self._shared[self._pid] = self  # before start(), which can switch greenlets
+        self.thread.start()
+
+    def stop(self) -> None:
+        """Close the client and end the thread. Idempotent. Does nothing in a forked child."""
+        if self._is_stopped or self._pid != os.getpid():
+            return
+        self._is_stopped = True
+        # The garbage collector can call this method in the loop's own thread, which must not wait for itself.
+        is_own_thread = threading.current_thread() is self.thread
+        if self._is_shared:
+            self._close_client(wait=not is_own_thread)
+        else:
+            self._stop_loop(wait=not is_own_thread)
+
+    def _stop_loop(self, *, wait: bool) -> None:
+        """Stop the event loop. ``_serve`` then closes the client."""
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        if wait:
+            self.thread.join(CLOSE_S)
+
+    def _close_client(self, *, wait: bool) -> None:
+        """Close the client, but leave the shared event loop running for the other clients."""
+        closing = asyncio.run_coroutine_threadsafe(self._client.close(), self.loop)
+        if wait:
+            with contextlib.suppress(TimeoutError):
+                closing.result(CLOSE_S)
+
+    def _serve(self) -> None:
+        """Run the event loop until it is stopped. Then close the client and cancel the remaining tasks."""
+        asyncio.set_event_loop(self.loop)
+        try:
+            self.loop.run_forever()
+            self.loop.run_until_complete(self._client.close())
+            remaining = asyncio.all_tasks(self.loop)
+            for task in remaining:
+                task.cancel()
+            self.loop.run_until_complete(asyncio.gather(*remaining, return_exceptions=True))
+        finally:
+            self.loop.close()
+
+
+def _are_threads_greenlets() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
+
+
+def _after_fork_in_child() -> None:
+    for client in list(_clients):
+        client.after_fork_in_child()
+
+
+os.register_at_fork(after_in_child=_after_fork_in_child)

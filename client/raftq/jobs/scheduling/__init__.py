@@ -1,0 +1,1 @@
+"""Periodic jobs: schedules, the scheduler, and what a deploy stores in the cluster."""

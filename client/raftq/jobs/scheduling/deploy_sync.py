@@ -1,0 +1,264 @@
+"""Store the schedules and queue limits that a worker's code defines, unless another worker runs newer code.
+
+During a deploy, workers with old and new code run side by side, and any of them can start last. The newest code that
+some worker still runs decides. So old code overwrites nothing during a deploy, but takes over some minutes after a
+rollback.
+
+A version is identified by a digest of the function's schedule and limits. For each function, a doc lists the digests in
+the order in which they first appeared, and names the *current* one. Each worker checks that doc once a minute. A worker
+with older code *asks* whether the current code still runs, by incrementing a counter, and a worker with the current
+code *answers* by resetting it. After ``UNANSWERED_MAX`` unanswered questions, the older code becomes current.
+"""
+
+import asyncio
+import logging
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import Denied, DependencyError, RaftqError, TooBusy
+from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
+from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code, schedules_queue
+from raftq.model.docs import Doc, DocInsert
+from raftq.model.tasks import Modification
+from raftq.transport.api import WAITS_FOR_ROOM
+from raftq.transport.clock import Clock
+from raftq.wire.queue_settings import Settings
+
+if TYPE_CHECKING:
+    from raftq.jobs.functions import JobFunction
+
+
+CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
+ASK_AGAIN_MS: Final = 50_000  # the minimum time between questions, however many workers ask
+UNANSWERED_MAX: Final = 4  # after so many unanswered questions, the current code counts as gone
+SEEN_MAX: Final = 20  # how many digests a doc lists
+_DIGEST_BYTES: Final = 8
+_EMPTY_DIGEST: Final = ""  # the digest of a function without a schedule and without limits
+
+_LIMITS: Final[tuple[str, ...]] = ("running_max", "running_max_per_group", "rate", "rate_per_group")
+
+_log: Final = logging.getLogger("raftq.worker")
+
+
+class SchedulesAndLimits:
+    """Keeps the stored schedules and limits of one worker's functions up to date."""
+
+    def __init__(
+        self, functions: Mapping[str, "JobFunction[..., Any]"], schedules: ScheduleRunner
+    ) -> None:
+        self._functions = functions  # by queue
+        self._schedules = schedules
+        self._current_queues: set[str] = set()  # the queues for which this code is current
+
+    async def write(self, client: AsyncClient) -> None:
+        """Store all schedules and limits, before the worker claims its first task.
+
+        If the cluster is full, do not wait, because only running tasks can make room. :meth:`keep_updated` retries.
+        """
+        self._current_queues.clear()
+        token = WAITS_FOR_ROOM.set(False)
+        try:
+            await self._write(client)
+        except TooBusy as error:
+            _log.warning("schedules and limits will be stored later: %s", error)
+        finally:
+            WAITS_FOR_ROOM.reset(token)
+
+    async def keep_updated(self, client: AsyncClient, clock: Clock) -> None:
+        """Check every ``CHECK_INTERVAL_S`` whether this code has become current, and if so, store its settings."""
+        while True:
+            await clock.sleep(CHECK_INTERVAL_S)
+            try:
+                await self._write(client)
+            except RaftqError as error:  # if the problem lasts, the failing claims log it
+                _log.debug("cannot update schedules and limits: %s", error)
+
+    async def _write(self, client: AsyncClient) -> None:
+        current = await update_current_versions(client, self._functions.values())
+        newly_current = [
+            function for function in current if function.queue not in self._current_queues
+        ]
+        still_current = [function for function in current if function.queue in self._current_queues]
+        # Write limits only when this code becomes current, because an operator may have changed them since.
+        await write_limits(
+            client, [function for function in newly_current if not function.rules.is_external]
+        )
+        await self._schedules.write(client, newly_current, may_create=True)
+        # Write existing schedules again, in case a write has failed or was overwritten: workers of raftq 0.1 from before
+        # December 2026 store their schedules even if their code is not current.
+        await self._schedules.write(
+            client,
+            [function for function in still_current if function.rules.schedule],
+            may_create=False,
+        )
+        self._current_queues = {function.queue for function in current}
+
+
+class SeenCode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The value of a function's doc: the digests of the code versions that workers have run."""
+
+    seen: tuple[str, ...]
+    """The last ``SEEN_MAX`` digests, in the order in which they first appeared."""
+    current: str
+    """The digest of the code that may store the schedule and the limits."""
+    unanswered: int = 0
+    """How often workers with older code have asked since a worker with the current code last answered."""
+    asked_at: int = 0
+    """When the last of these questions was asked, in ms since the epoch."""
+
+    def after_check(self, digest: str, now_ms: int) -> "SeenCode":
+        """Return the new value of the doc after a worker with the digest ``digest`` has checked it."""
+        seen = self.seen if digest in self.seen else (*self.seen, digest)[-SEEN_MAX:]
+        is_newer = self.current not in seen or seen.index(digest) > seen.index(self.current)
+        if is_newer or (digest != self.current and self.unanswered >= UNANSWERED_MAX):
+            return SeenCode(seen=seen, current=digest)
+        if digest == self.current:
+            return replace(self, unanswered=0, asked_at=0)
+        if now_ms < self.asked_at + ASK_AGAIN_MS:
+            return self
+        return replace(self, unanswered=self.unanswered + 1, asked_at=now_ms)
+
+
+def digest_of(function: "JobFunction[..., Any]") -> str:
+    """Return a digest of the schedule and the limits that the code sets for a function."""
+    limits, schedule = limits_of(function), schedule_in_code(function)
+    if not limits and schedule is None:
+        return _EMPTY_DIGEST
+    text = msgspec.json.encode((limits, schedule), order="sorted")
+    return blake2b(text, digest_size=_DIGEST_BYTES).hexdigest()
+
+
+async def update_current_versions(
+    client: AsyncClient, functions: Iterable["JobFunction[..., Any]"]
+) -> list["JobFunction[..., Any]"]:
+    """Return the functions for which this worker's code is the current one, and update their docs."""
+    functions = list(functions)
+    for _ in range(TRIES_MAX):
+        try:
+            current_functions, change = await _plan_updates(client, functions)
+            if change.doc_inserts or change.doc_changes:
+                await client.modify(doc_inserts=change.doc_inserts, doc_changes=change.doc_changes)
+        except DependencyError:  # another worker was faster
+            await asyncio.sleep(RETRY_PAUSE_S)
+        except Denied:
+            # Without rights on the schedules, the worker cannot find out which code is the newest. It acts as current,
+            # because otherwise its limits might never be stored.
+            return functions
+        else:
+            return current_functions
+    return []  # the next periodic check tries again
+
+
+async def _plan_updates(
+    client: AsyncClient, functions: list["JobFunction[..., Any]"]
+) -> tuple[list["JobFunction[..., Any]"], Modification]:
+    """Read the docs. Return the functions for which this code is current, and the updates for the docs."""
+    now_ms = await client.time()
+    docs = await _read_docs(client, functions)
+    current_functions, inserts, changes = [], [], []
+    for function in functions:
+        digest, id_ = digest_of(function), function.schedule_id()
+        doc = docs.get(id_)
+        # A function that has never had a schedule or limits needs no doc.
+        if doc is None and digest == _EMPTY_DIGEST:
+            current_functions.append(function)
+            continue
+        before = _decode_doc(doc)
+        after = before.after_check(digest, now_ms)
+        if after.current == digest:
+            current_functions.append(function)
+        if after == before:
+            continue
+        value = msgspec.to_builtins(after)
+        if doc is None:
+            namespace = schedules_queue(function.app.path)
+            inserts.append(DocInsert(namespace, key=id_, value=value, id=id_))
+        else:
+            changes.append(doc.change(value=value))
+    return current_functions, Modification(doc_inserts=inserts, doc_changes=changes)
+
+
+def _decode_doc(doc: Doc | None) -> SeenCode:
+    """Decode a doc. A missing or invalid doc means that the earlier code had no schedule and no limits."""
+    with suppress(msgspec.ValidationError):  # other programs can write there
+        if doc is not None:
+            return msgspec.convert(doc.value, SeenCode)
+    return SeenCode(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
+
+
+async def _read_docs(
+    client: AsyncClient, functions: list["JobFunction[..., Any]"]
+) -> dict[str, Doc]:
+    ids_by_namespace: dict[str, list[str]] = {}
+    for function in functions:
+        namespace = schedules_queue(function.app.path)
+        ids_by_namespace.setdefault(namespace, []).append(function.schedule_id())
+    return {
+        doc.id: doc
+        for namespace, ids in ids_by_namespace.items()
+        for doc in await client.docs(namespace, id=ids, limit=len(ids))
+    }
+
+
+async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[..., Any]"]) -> None:
+    """Store the limits and the order that the code sets for functions. Other settings of their queues stay as they are.
+
+    A limit that only the queue has is kept, because an operator may have set it. The log says how to remove it.
+
+    Raises:
+        Denied: there is something to store, and the token may not read or change the settings.
+    """
+    wanted = {function.queue: limits_of(function) for function in functions}
+    try:
+        rows = {row.pattern: row for row in await client.settings()}
+    except Denied:
+        if any(wanted.values()):
+            raise
+        return  # nothing is to be stored, so only the warning about extra limits is lost
+    for queue, limits in wanted.items():
+        row = rows.get(queue, Settings(pattern=queue))
+        current = {name: value for name, value in asdict(row).items() if value is not UNSET}
+        del current["pattern"]
+        _warn_about_extra_limits(queue, current, limits)
+        if any(current.get(name) != value for name, value in limits.items()):
+            try:
+                await client.configure(queue, **limits)
+            except Denied as error:
+                raise Denied(_permission_hint(queue, limits), code=error.code) from error
+
+
+def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[str, Any]) -> None:
+    extra = {name: current[name] for name in _LIMITS if name in current and name not in in_code}
+    if extra:
+        _log.warning(
+            "%s has a limit that its code does not have: %s. If older code has set it, remove it: raftq queues set %s %s",
+            queue,
+            _format_options(extra),
+            queue,
+            _format_options(dict.fromkeys(extra, 0)),  # 0 removes a limit
+        )
+
+
+def _permission_hint(queue: str, limits: dict[str, Any]) -> str:
+    return (
+        f"the token of this worker may not set the limits of {queue}. Ask an administrator to set them once:"
+        f" raftq queues set {queue} {_format_options(limits)}. To see them, the worker needs the read right"
+    )
+
+
+def _format_options(limits: dict[str, Any]) -> str:
+    """Format limits as command-line options."""
+    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in limits.items())
+
+
+def limits_of(function: "JobFunction[..., Any]") -> dict[str, Any]:
+    """Return the limits and the order that the code sets for a function, as queue settings."""
+    limits = {name: getattr(function.rules, name) for name in (*_LIMITS, "order")}
+    return {name: value for name, value in limits.items() if value is not None}

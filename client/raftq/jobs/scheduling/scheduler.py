@@ -1,0 +1,288 @@
+"""Keep schedules as tasks, and enqueue their jobs when they are due.
+
+The schedules of an app are tasks in the queue ``PATH/schedules``. Such a task becomes ready when the next run is due.
+The worker that claims it inserts the job and sets the time of the next run, in one modification. So no crash
+loses a run or doubles it. If runs were missed because no worker was there, one job makes up for all of them.
+
+A schedule that comes from ``@app.job`` is written by the workers with the newest code (:mod:`raftq.jobs.scheduling.deploy_sync`).
+They leave its state, such as a pause, unchanged. If the code no longer has the schedule, it is deleted after a week:
+
+- If the function still exists, its workers set ``unused_since``, and no more jobs are enqueued.
+- If the function is gone too, the only sign is that no worker ever claims the last job. A paused schedule
+  enqueues no job that could show this, so it usually stays.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftq.client.async_client import AsyncClient
+from raftq.errors import DependencyError, InvalidRequest
+from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
+from raftq.jobs.job_state import BEGIN_BY, has_failed, is_held
+from raftq.jobs.scheduling.schedule import Schedule
+from raftq.jobs.serialization.arguments import HEADER
+from raftq.model.tasks import Insert, Modification, Task
+from raftq.wire.durations import DAY_MS
+from raftq.worker.exceptions import MoveError
+
+if TYPE_CHECKING:
+    from raftq.jobs.functions import JobFunction
+
+SCHEDULES: Final = "/schedules"
+# A schedule that no worker's code has any more is deleted after this time. The delay is needed because during a deploy
+# only some workers have the schedule.
+UNUSED_LIFETIME_MS: Final = 7 * DAY_MS
+_JOB_ID_BYTES: Final = 10
+
+
+class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The value of a schedule's task. Any program can insert one: it needs ``queue`` and ``schedule``."""
+
+    queue: str
+    """The queue into which the jobs are inserted."""
+    schedule: str
+    timezone: str = "UTC"
+    arguments: dict[str, Any] = {}
+    jitter_ms: int = 0
+    start: int | None = None
+    end: int | None = None
+    overlap: bool = True
+    expires_ms: int | None = None
+    in_code: bool = False
+    """Whether the schedule comes from ``@app.job``, as opposed to being inserted by another program."""
+    unused_since: int | None = None
+    """When a worker found that the function no longer has a schedule. While this is set, no jobs are enqueued."""
+    paused: bool = False
+    due: int | None = None
+    """The time of the next run, in ms since the epoch; None if a worker has yet to calculate it."""
+    last_job: str = ""  # the id of the job of the last run
+
+    def parse(self) -> Schedule:
+        """Return the parsed schedule. Raise ValueError if it is invalid."""
+        return Schedule(
+            self.schedule,
+            self.timezone,
+            jitter=timedelta(milliseconds=self.jitter_ms),
+            start=_to_datetime(self.start),
+            end=_to_datetime(self.end),
+            overlap=self.overlap,
+        )
+
+    def is_active(self) -> bool:
+        """Return whether a run is planned, and the schedule is neither paused nor removed from the code."""
+        return self.due is not None and not self.paused and self.unused_since is None
+
+    def with_next_due(self, now_ms: int) -> "ScheduleTask":
+        """Return a copy with ``due`` set to the first run after ``now_ms``, which is the cluster's time."""
+        return replace(self, due=self.parse().next_ms(now_ms, self.queue))
+
+    def value(self) -> dict[str, Any]:
+        """Return the schedule as the value of a task. Defaults are omitted, except the time zone."""
+        return {"timezone": self.timezone, **msgspec.to_builtins(self)}
+
+    def job(self, id_: str) -> Insert:
+        """Return the insert for the job of the run that is due."""
+        header = {}
+        if self.expires_ms is not None and self.due is not None:
+            header[HEADER] = {BEGIN_BY: self.due + self.expires_ms}
+        return Insert(self.queue, self.arguments | header, id=id_)
+
+
+def _to_datetime(ms: int | None) -> datetime | None:
+    return None if ms is None else datetime.fromtimestamp(ms / 1_000, UTC)
+
+
+def read_schedule(task: Task) -> ScheduleTask:
+    """Read the value of a schedule's task.
+
+    Raises:
+        InvalidRequest: the value is not a valid schedule.
+    """
+    schedule = task.value_as(ScheduleTask)
+    try:
+        schedule.parse()
+    except (ValueError, OverflowError) as error:
+        raise InvalidRequest(f"the schedule {task.id} cannot run: {error}") from error
+    return schedule
+
+
+def schedules_queue(path: str) -> str:
+    """Return the name of the queue with an app's schedules."""
+    return f"{path}{SCHEDULES}"
+
+
+class ScheduleRunner:
+    """Stores the schedules of a worker's functions, and handles the schedule tasks that become due."""
+
+    def __init__(self, functions: Mapping[str, "JobFunction[..., Any]"]) -> None:
+        self._functions = functions  # by queue
+        # For ``run_due``, because handlers get no client. ``write`` sets it, which a worker calls before its first claim.
+        self._client: AsyncClient | None = None
+
+    async def write(
+        self,
+        client: AsyncClient,
+        functions: Collection["JobFunction[..., Any]"],
+        *,
+        may_create: bool,
+    ) -> None:
+        """Store the schedules that the code defines. Without ``may_create``, deleted ones stay deleted."""
+        self._client = client
+        by_id = {function.schedule_id(): function for function in functions}
+        if not by_id:
+            return
+        tasks = {task.id: task for task in await client.tasks(id=by_id, limit=len(by_id))}
+        now_ms = await client.time()
+        for id_, function in by_id.items():
+            await _store_schedule(client, function, tasks.get(id_), now_ms, may_create=may_create)
+
+    async def run_due(self, task: Task) -> Modification:
+        """Handle a due schedule: return the modification that inserts its job and sets the time of the next run.
+
+        The worker deletes the schedule's task unless the modification changes it.
+
+        Raises:
+            MoveError: the schedule is invalid, so its task belongs in the error queue.
+        """
+        try:
+            schedule = read_schedule(task)
+        except InvalidRequest as error:
+            raise MoveError(str(error)) from error
+        path = task.queue.removesuffix(SCHEDULES)
+        # The author of the schedule may not be allowed to insert outside the app's path.
+        if not schedule.queue.startswith(f"{path}/"):
+            raise MoveError(
+                f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
+            )
+        last = await self._last_job(schedule)
+        if last is None:
+            return _advance(task, schedule, enqueue=True)
+        return self._advance_with_open_job(task, schedule, last)
+
+    def _advance_with_open_job(
+        self, task: Task, schedule: ScheduleTask, last: Task
+    ) -> Modification:
+        """Return the modification for a due schedule whose last job, ``last``, is not over yet."""
+        now_ms = task.modified  # the time of the claim
+        if schedule.queue in self._functions:
+            waits_for_retry = has_failed(last) and not is_held(last, last.queue, now_ms)
+            if waits_for_retry:  # retry it now instead of adding a job that would run beside it
+                return _advance(task, schedule, enqueue=False, retry=last)
+        elif not last.claims:
+            # This worker lacks the function, and the others lack it too or are behind. So add no job, even with ``overlap``.
+            if schedule.in_code and now_ms - last.created > UNUSED_LIFETIME_MS:
+                return Modification(deletes=[last])  # the worker adds the delete of ``task``
+            return _advance(task, schedule, enqueue=False)
+        return _advance(task, schedule, enqueue=schedule.overlap)
+
+    async def _last_job(self, schedule: ScheduleTask) -> Task | None:
+        """Return the job of the last run, if it is not over."""
+        if not schedule.last_job:
+            return None
+        assert self._client is not None
+        jobs = await self._client.tasks(id=schedule.last_job)
+        return next((job for job in jobs if job.queue == schedule.queue), None)
+
+
+def _advance(
+    task: Task, schedule: ScheduleTask, *, enqueue: bool, retry: Task | None = None
+) -> Modification:
+    """Return the modification that sets the next run of a schedule that was just claimed, unless it has ended.
+
+    If the schedule is active, the modification also inserts a job if ``enqueue``, and makes the job ``retry`` ready.
+    """
+    now_ms = task.modified  # by the cluster's clock
+    if schedule.unused_since is not None and now_ms - schedule.unused_since > UNUSED_LIFETIME_MS:
+        return Modification()  # the worker deletes ``task``
+    updated = schedule.with_next_due(now_ms)
+    inserts = []
+    changes = []
+    if schedule.is_active():
+        if retry is not None:
+            changes.append(retry.change(delay=0))
+        if enqueue:
+            updated = replace(updated, last_job=secrets.token_hex(_JOB_ID_BYTES))
+            inserts.append(schedule.job(updated.last_job))
+    at = updated.due
+    if at is None and schedule.in_code and schedule.paused:
+        # Keep the task, and look again each week, so that the pause still holds if new code extends the schedule.
+        at = now_ms + UNUSED_LIFETIME_MS
+    if at is not None:  # otherwise there is no further run, and the worker deletes ``task``
+        changes.append(task.change(at=at, value=updated.value(), attempt=0, err=""))
+    return Modification(inserts=inserts, changes=changes)
+
+
+def schedule_in_code(function: "JobFunction[..., Any]") -> ScheduleTask | None:
+    """Return the schedule that the code defines for a function, or None."""
+    schedule = function.rules.schedule
+    if schedule is None:
+        return None
+    return ScheduleTask(
+        queue=function.queue,
+        schedule=schedule.text,
+        timezone=schedule.timezone,
+        jitter_ms=schedule.jitter_ms,
+        start=schedule.start_ms,
+        end=schedule.end_ms,
+        overlap=schedule.overlap,
+        expires_ms=function.rules.expires_ms,
+        in_code=True,
+    )
+
+
+def _merge_with_code(
+    function: "JobFunction[..., Any]", stored: ScheduleTask | None, now_ms: int
+) -> ScheduleTask | None:
+    """Merge the code's schedule with the stored one, ``stored``. Return None if neither exists."""
+    defined = schedule_in_code(function)
+    if stored is None:
+        return defined
+    if defined is None:
+        return replace(stored, unused_since=stored.unused_since or now_ms)
+    return replace(defined, paused=stored.paused, due=stored.due, last_job=stored.last_job)
+
+
+async def _store_schedule(
+    client: AsyncClient,
+    function: "JobFunction[..., Any]",
+    task: Task | None,
+    now_ms: int,
+    *,
+    may_create: bool,
+) -> None:
+    """Store a function's schedule as the code defines it.
+
+    While other workers change the same task, retry, and in the end give up silently: if the function has a schedule,
+    ``SchedulesAndLimits`` writes it again a minute later.
+    """
+    id_ = function.schedule_id()
+    for _ in range(TRIES_MAX):
+        stored = None
+        with suppress(InvalidRequest):  # the stored value is not a valid schedule
+            stored = None if task is None else read_schedule(task)
+        wanted = _merge_with_code(function, stored, now_ms)
+        if wanted is None or wanted == stored:
+            return
+        # If a run was missed, search from just before it, so that the changed schedule still makes up for it.
+        due_ms = stored.due if stored is not None and stored.is_active() else None
+        updated = wanted.with_next_due(now_ms if due_ms is None else min(now_ms, due_ms - 1))
+        try:
+            if task is not None:
+                # Let ``claims`` count only the runs of the changed schedule.
+                change = task.change(value=updated.value(), at=updated.due, reset_claims=True)
+                await client.modify(changes=[change])
+            elif may_create and updated.due is not None:
+                queue = schedules_queue(function.app.path)
+                await client.put(queue, updated.value(), id=id_, at=updated.due)
+        except DependencyError:
+            await asyncio.sleep(RETRY_PAUSE_S)
+            task = next(iter(await client.tasks(id=id_)), None)
+        else:
+            return

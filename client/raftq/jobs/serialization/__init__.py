@@ -1,0 +1,1 @@
+"""Serialization of job arguments and results."""

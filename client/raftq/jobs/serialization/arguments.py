@@ -1,0 +1,355 @@
+"""Encode a function's arguments as a JSON object by name, and its result as JSON. Decode both by its type hints.
+
+Any program can write and read such an object: ``{"to": "ada@example.org"}``. The field ``#`` is reserved for the
+*header*, which holds raftq's own data about the job.
+
+A value has three forms: the *original*, its *encoded* form in JSON types, and the *decoded* copy that a worker gets.
+Encoding includes a trial decoding, so that the caller gets an error if the copy would differ from the original.
+
+Type hints are read when a function is decorated. If one names a type that the module defines further down, all are read
+once more at the first use.
+"""
+
+import inspect
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import PurePath
+from types import SimpleNamespace
+from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
+
+import msgspec
+
+from raftq.jobs.migration_hints import hint_for_call
+from raftq.jobs.serialization.round_trip import Zones, compare, with_zones
+from raftq.model.values import to_plain
+from raftq.worker.signatures import annotations_of, signature_of
+
+HEADER: Final = "#"
+ZONES: Final = "zones"  # the header field with the time zones of datetime arguments
+_RESULT: Final = "result"  # the name of a result in errors, and in the paths of its time zones
+_SECRET_REPR: Final = re.compile(r"Secret\w*\(b?'\*")  # pydantic's SecretStr('**********')
+_VAR_POSITIONAL: Final = inspect.Parameter.VAR_POSITIONAL
+_VAR_KEYWORD: Final = inspect.Parameter.VAR_KEYWORD
+_POSITIONAL_OR_KEYWORD: Final = inspect.Parameter.POSITIONAL_OR_KEYWORD
+
+
+EncodeHook: TypeAlias = Callable[[Any], Any]
+"""An encoding hook for types that msgspec does not know. Raises TypeError if it does not know them either."""
+DecodeHook: TypeAlias = Callable[[Any, Any], Any]
+"""The matching decoding hook: takes a type and the output of :data:`EncodeHook`. Raises TypeError on a mismatch."""
+
+
+class Result:
+    """Encodes and decodes the results of one function, by its return type hint. A step needs no more than this."""
+
+    # Set by _read_hints.
+    _result_type: Any
+    _unresolved: set[str]  # the parameters, and "return", whose hints name an unknown type
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._function = function
+        self._has_reread_hints = False
+        self._read_hints()
+
+    def _read_hints(self) -> dict[str, Any]:
+        """Set the fields that depend on the type hints. Return the hints, for the same method of ``Arguments``."""
+        hints, self._unresolved = _hints_of(self._function)
+        self._result_type = _decodable_type(hints.get("return", Any))
+        return hints
+
+    def _resolve_late_hints(self) -> None:
+        """Resolve the type hints once more, because the module may define a type after the function."""
+        if self._unresolved and not self._has_reread_hints:
+            self._has_reread_hints = True
+            self._read_hints()
+
+    def check_result(self) -> None:
+        """Raise TypeError if no result can be decoded by the function's return type hint."""
+        _check_hint(self._result_type, "result")
+
+    def encode_result(self, result: object) -> tuple[Any, Zones]:
+        """Return a result as JSON types, and the time zones in it, which JSON cannot represent.
+
+        Raises:
+            TypeError: the result cannot be encoded, or would not be decoded as the same value.
+        """
+        encoded = encode(result, "the result")
+        zones: Zones = {}
+        try:
+            compare(result, self.decode_result(encoded), [_RESULT], zones)
+        except TypeError as error:
+            raise TypeError(f"the result does not match its type hint: {error}") from error
+        return encoded, zones
+
+    def decode_result(self, result: object, zones: Zones | None = None) -> Any:
+        """Decode a stored result. Raise TypeError if it does not match the type hint."""
+        self._resolve_late_hints()
+        return read_result(result, self._result_type, zones)
+
+
+class Arguments(Result):
+    """Encodes and decodes the arguments of one function, and inherits the same for its results.
+
+    Only arguments take hooks from the caller, because only they can contain other jobs.
+
+    Raises:
+        TypeError: workers cannot read an argument by its type hint.
+        ValueError: the function is a built-in one without a signature.
+    """
+
+    _types: dict[str, Any]  # the type to decode each parameter as; set by _read_hints
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self._signature = signature_of(function)
+        parameters = self._signature.parameters
+        self._parameters = list(parameters.items())
+        self._allowed_keys = {HEADER, *parameters}
+        is_plain = all(each.kind is _POSITIONAL_OR_KEYWORD for each in parameters.values())
+        # For the fast path of _bind. None if a parameter is positional-only, keyword-only, *args or **kwargs.
+        self._plain_names = set(parameters) if is_plain else None
+        super().__init__(function)  # last, because it calls _read_hints
+
+    def _read_hints(self) -> dict[str, Any]:
+        hints = super()._read_hints()
+        self._types = {
+            name: _type_of(parameter, hints.get(name, Any)) for name, parameter in self._parameters
+        }
+        for name, type_ in self._types.items():
+            _check_hint(type_, name)
+        return hints
+
+    def encode(
+        self,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
+        encode_hook: EncodeHook,
+        decode_hook: DecodeHook,
+    ) -> dict[str, Any]:
+        """Return the arguments of a call by name, as JSON types.
+
+        Raises:
+            TypeError: the arguments do not match the signature, or one cannot be encoded and decoded without loss.
+        """
+        self._resolve_late_hints()
+        try:
+            bound = self._bind(args, kwargs)
+        except TypeError as error:
+            raise TypeError(f"{error}{self._advice_for_mismatch(kwargs)}") from None
+        document = {name: encode(value, name, encode_hook) for name, value in bound.items()}
+        for name in self._unresolved & document.keys():
+            _check_needs_no_hint(name, bound[name], document[name])
+        if zones := self._check_round_trip(bound, document, decode_hook):
+            document[HEADER] = {ZONES: zones}
+        return document
+
+    def _check_round_trip(
+        self, originals: dict[str, Any], document: dict[str, Any], decode_hook: DecodeHook
+    ) -> Zones:
+        """Raise TypeError unless a worker would decode ``document`` as ``originals``. Return the time zones in them."""
+        zones: Zones = {}
+        for name, encoded in document.items():
+            original = originals[name]
+            if type(encoded) is self._types[name]:  # fast path, such as a str for the hint str
+                decoded = encoded
+            else:
+                decoded = decode(encoded, self._types[name], name, decode_hook)
+            if decoded is not original and not _is_unchanged(original, encoded, decoded):
+                compare(original, decoded, [name], zones)
+        return zones
+
+    def _advice_for_mismatch(self, kwargs: Mapping[str, Any]) -> str:
+        """Return the likely reason why a call does not match the signature, to append to the error; or ""."""
+        advice = [hint_for_call(name) for name in kwargs.keys() - self._types.keys()]
+        if next(iter(self._types), "") == "self":
+            advice.append("; a method cannot be a job, because workers have no object for it")
+        return next(filter(None, sorted(advice)), "")  # sorted, to be repeatable
+
+    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by name. Raise TypeError if they do not match the signature."""
+        bound = {**dict(zip(self._types, args, strict=False)), **kwargs}
+        # Fast path: each parameter has exactly one argument. ``bind`` takes five times as long.
+        if len(bound) == len(args) + len(kwargs) and bound.keys() == self._plain_names:
+            return bound
+        try:
+            return self._signature.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            raise TypeError(f"{error}; expected one of: {', '.join(self._types)}") from None
+
+    def decode(self, document: object, decode_hook: DecodeHook) -> tuple[list[Any], dict[str, Any]]:
+        """Decode the positional and keyword arguments from the value of a job.
+
+        Raises:
+            TypeError: the arguments do not match the signature or the type hints.
+        """
+        if not isinstance(document, dict):
+            raise TypeError("the value of a job is an object with its arguments by name")
+        if not self._allowed_keys.issuperset(document):
+            unknown = min(document.keys() - self._allowed_keys)
+            raise TypeError(
+                f"unknown argument {unknown}; expected one of: {', '.join(self._types)}"
+            )
+        self._resolve_late_hints()
+        positional: list[Any] = []
+        named: dict[str, Any] = {}
+        zones = _zones_in(document[HEADER]) if HEADER in document else None
+        for name, parameter in self._parameters:
+            if name in document:
+                value = decode(document[name], self._types[name], name, decode_hook)
+                value = with_zones(value, name, zones) if zones else value
+            elif parameter.default is not parameter.empty:
+                value = parameter.default
+            elif parameter.kind in {_VAR_POSITIONAL, _VAR_KEYWORD}:
+                continue
+            else:
+                raise TypeError(f"the argument {name} is missing")
+            if parameter.kind is _VAR_POSITIONAL:
+                positional.extend(value)
+            elif parameter.kind is _VAR_KEYWORD:
+                named.update(value)
+            elif parameter.kind is inspect.Parameter.KEYWORD_ONLY:
+                named[name] = value
+            else:
+                positional.append(value)
+        return positional, named
+
+
+def encode_custom(value: Any) -> Any:
+    """Encode a path, a pydantic model, or an instance of a subclass of a string or number type.
+
+    Raises:
+        TypeError: the value is none of these, or it has a secret that pydantic would mask.
+    """
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    try:
+        if not hasattr(value, "model_dump"):
+            return to_plain(value)
+    except TypeError as error:
+        raise TypeError(f"{error}; use its id, a string or a dataclass instead") from None
+    # These options make the output readable by model_validate.
+    dumped = value.model_dump(mode="json", by_alias=True, round_trip=True)
+    # A secret is written as stars. An ordinary string may have stars too, so look for the repr of a secret.
+    if "*****" in str(dumped) and _SECRET_REPR.search(str(value.model_dump())):
+        raise TypeError(
+            "pydantic writes only stars for a secret; pass what its get_secret_value() returns"
+        )
+    return dumped
+
+
+def decode_custom(type_: Any, value: Any) -> Any:
+    """Decode a value that :func:`encode_custom` has encoded."""
+    if type_ is object:
+        return value
+    if hasattr(type_, "model_validate"):
+        return type_.model_validate(value)
+    if isinstance(type_, type) and issubclass(type_, PurePath) and isinstance(value, str):
+        return type_(value)
+    raise TypeError(f"a {type_} cannot be read from JSON")
+
+
+def encode(value: object, name: str, hook: EncodeHook = encode_custom) -> Any:
+    """Convert a value to JSON types: dataclasses, structs and pydantic models to dicts, paths and dates to strings.
+
+    Raises:
+        TypeError: the value cannot be encoded.
+    """
+    try:
+        return msgspec.to_builtins(value, str_keys=True, enc_hook=hook)
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{name} cannot be written as JSON: {error}") from error
+
+
+def decode(value: object, type_: Any, name: str, hook: DecodeHook = decode_custom) -> Any:
+    """Convert the output of :func:`encode` to ``type_``.
+
+    Raises:
+        TypeError: the value does not match the type.
+    """
+    try:
+        return msgspec.convert(value, type_, str_keys=True, dec_hook=hook)
+    except NameError as error:
+        raise TypeError(
+            f"{name}: {error}; import the types of fields outside of `if TYPE_CHECKING:`"
+        ) from error
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{name}: {error}") from error
+
+
+def read_result(result: object, type_: Any, zones: Zones | None) -> Any:
+    """Decode a result as ``type_``, and restore its time zones. Raise TypeError if it does not match."""
+    return with_zones(decode(result, type_, _RESULT), _RESULT, zones or {})
+
+
+def _check_needs_no_hint(name: str, original: object, encoded: object) -> None:
+    """Refuse an object that was encoded as a string or a dict. Without its type hint, it would arrive in that form.
+
+    The items of a list or dict are not checked.
+    """
+    if isinstance(encoded, str | dict) and not isinstance(original, type(encoded)):
+        raise TypeError(
+            f"{name}: workers could not decode it as {type(original).__name__}, because its type hint"
+            " cannot be found at run time. Import or define the type at the top of the module, not in a function nor"
+            " under `if TYPE_CHECKING:`"
+        )
+
+
+def _is_unchanged(original: Any, encoded: Any, decoded: Any) -> bool:
+    """Return whether a list or dict is equal in all three forms. This is a fast path around ``compare``."""
+    return type(original) in {dict, list} and bool(encoded == original) and bool(encoded == decoded)
+
+
+def _zones_in(header: object) -> Zones:
+    """Return the time zones in a header. Invalid data is ignored, because other programs can write the header."""
+    zones = header.get(ZONES) if isinstance(header, dict) else None
+    if zones:
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(zones, Zones)
+    return {}
+
+
+def _check_hint(type_: Any, name: str) -> None:
+    """Refuse a type hint that cannot be decoded, such as ``str | UUID``, where both types are JSON strings."""
+    try:
+        msgspec.convert(None, type_)  # any value will do, because msgspec checks the type first
+    except (msgspec.ValidationError, NameError):  # usable, or its class is defined later
+        return
+    except TypeError as error:
+        if not str(error).startswith("Type unions"):
+            raise TypeError(f"{name}: {error}") from None
+        _, _, union = str(error).partition(" - type ")  # "… - type `str | UUID` is not supported"
+        raise TypeError(
+            f"{name}: a worker cannot tell the types of {union.removesuffix(' is not supported')} apart when it reads JSON;"
+            " write one of them as the type hint"
+        ) from None
+
+
+def _decodable_type(hint: Any) -> Any:
+    """Return the type to decode a value as. ``Iterable`` becomes ``Sequence``, because msgspec cannot decode it."""
+    if hint is Iterable or get_origin(hint) is Iterable:
+        return Sequence[get_args(hint) or Any]  # type: ignore[misc] # known at run time only
+    return hint
+
+
+def _type_of(parameter: inspect.Parameter, hint: Any) -> Any:
+    hint = _decodable_type(hint)
+    if parameter.kind is _VAR_POSITIONAL:
+        return tuple[hint, ...]
+    return dict[str, hint] if parameter.kind is _VAR_KEYWORD else hint
+
+
+def _hints_of(function: Callable[..., Any]) -> tuple[dict[str, Any], set[str]]:
+    """Return the type hints, and the names of the parameters whose hints cannot be resolved at run time."""
+    function = inspect.unwrap(function)
+    resolved: dict[str, Any] = {}
+    annotations = annotations_of(function)
+    for name, hint in annotations.items():
+        if isinstance(hint, type):  # fast path, because each step reads its function's hints
+            resolved[name] = hint
+            continue
+        # Resolve each hint separately, because get_type_hints fails as a whole if one of them is unknown.
+        with suppress(NameError, TypeError, AttributeError):
+            holder: Any = SimpleNamespace(__annotations__={name: hint})
+            resolved |= get_type_hints(holder, getattr(function, "__globals__", {}))
+    return resolved, annotations.keys() - resolved.keys()

@@ -1,0 +1,1 @@
+"""Durable workflows: checkpointed steps, timers, child jobs and signals."""

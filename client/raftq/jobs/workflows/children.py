@@ -1,0 +1,132 @@
+"""Enqueue, read and cancel the parts of ``current_job().map``, for :mod:`raftq.jobs.workflows.step_waits` and ``Job``.
+
+A parent job enqueues one job (a *part*) for each item, and waits for all of them. The ids of the parts are derived from
+a random text that the parent stores first, so a retry never enqueues a part twice.
+"""
+
+import dataclasses
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from raftq.client.async_client import AsyncClient, modify_skipping_conflicts
+from raftq.client.bulk import batches
+from raftq.errors import DependencyError, NotFound, TooLarge
+from raftq.jobs import job_state
+from raftq.jobs.cancel_and_rerun import DELETE, Decision, cancel_running, change_held
+from raftq.jobs.serialization.round_trip import Zones
+from raftq.model.tasks import Insert, Task
+
+if TYPE_CHECKING:
+    from raftq.jobs.functions import JobFunction
+
+PARTS_MAX: Final = 10_000
+IDS_PER_REQUEST_MAX: Final = 900  # the most ids that one request reads or waits for
+KEPT_MS: Final = 30 * 86_400_000  # the minimum time for which an unread result is kept
+_ID_BYTES: Final = 12
+
+
+def part_ids(origin: str, count: int) -> list[str]:
+    """Return the ids of the parts of one ``map`` call. ``origin`` is the random text stored in its step."""
+    return [
+        blake2b(f"{origin} {number}".encode(), digest_size=_ID_BYTES).hexdigest()
+        for number in range(count)
+    ]
+
+
+def inserts_of(
+    function: "JobFunction[..., Any]", items: Sequence[Any], ids: Sequence[str]
+) -> list[Insert]:
+    """Return the inserts for the parts. Raise TypeError if an item is not a valid argument of the function."""
+    keeping_function = function.options(keep=max(function.keep_ms() or 0, KEPT_MS) / 1_000)
+    inserts = []
+    for item, id_ in zip(items, ids, strict=True):
+        _, insert = keeping_function.prepare((item,), {})
+        inserts.append(dataclasses.replace(insert, id=id_))
+    return inserts
+
+
+async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Insert]) -> None:
+    """Insert the parts that do not exist yet.
+
+    Each request depends on the parent's task. That sends the parts to the parent's shard, where it can wait for them.
+
+    Raises:
+        DependencyError: the queue of the parts is in another shard.
+    """
+    pending = list(batches(inserts, lambda insert: insert.value))
+    while pending:
+        chunk = pending.pop(0)
+        parent = await client.tasks(id=job_id, omit_values=True)
+        try:
+            await client.modify(inserts=chunk, depends=parent)
+        except DependencyError as error:
+            if any(conflict.reason == "shard" for conflict in error.failed):
+                raise
+            # Either an earlier run has inserted some parts, or the parent's lease was renewed since it was read.
+            # In both cases, send the parts that do not exist again.
+            failed = {conflict.id for conflict in error.failed}
+            if rest := [insert for insert in chunk if insert.id not in failed]:
+                pending.insert(0, rest)
+        except TooLarge:  # an operator can lower operations_max
+            if len(chunk) == 1:
+                raise
+            half = len(chunk) // 2
+            pending = [chunk[:half], chunk[half:], *pending]
+
+
+async def read_parts(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]:
+    """Return the tasks of the parts by their ids."""
+    tasks: list[Task] = []
+    for start in range(0, len(ids), IDS_PER_REQUEST_MAX):
+        chunk = ids[start : start + IDS_PER_REQUEST_MAX]
+        tasks += await client.tasks(id=chunk, limit=len(chunk))
+    return {task.id: task for task in tasks}
+
+
+async def cancel_parts(client: AsyncClient, job: Task, first_step: int = 1) -> None:
+    """Cancel the parts of a job, and their own parts. Only steps from ``first_step`` on count; the first one is 1."""
+    for number, step in enumerate(job_state.header_of(job).get(job_state.STEPS, ()), 1):
+        # These are fields of ``history.Step``. Only a map has "parts", and it has "until" only while it waits.
+        origin, is_waiting = step.get("parts"), step.get("until")
+        if number >= first_step and origin and is_waiting:
+            await _cancel_each(client, part_ids(origin, step["count"]))
+
+
+async def _cancel_each(client: AsyncClient, ids: Sequence[str]) -> None:
+    """Delete the parts that are not claimed, also ended ones, in a few requests. Then cancel the others one by one."""
+    parts = await read_parts(client, ids)
+    deletes = [part for part in parts.values() if _cancellation(part) == DELETE]
+    await modify_skipping_conflicts(client, deletes=deletes)
+    remaining = await read_parts(client, list(parts))
+    for id_ in remaining:
+        with suppress(NotFound):
+            before = await change_held(client, partial(client.task, id_), _cancellation)
+            parts[id_] = before or parts[id_]  # it may have begun a map meanwhile
+    for part in parts.values():
+        await cancel_parts(client, part)
+
+
+def _cancellation(part: Task) -> Decision:
+    """Return how to cancel a part. A claimed one is told to stop even if its lease has expired: it may still run."""
+    is_claimed = job_state.is_held(part, part.queue, now_ms=0)  # in any queue, with any lease
+    return cancel_running(part) if is_claimed else DELETE
+
+
+def has_ended(part: Task) -> bool:
+    """Return whether a part has finished or was cancelled."""
+    return part.queue.endswith(job_state.DONE_SUFFIX)
+
+
+def results_of(ids: Sequence[str], tasks: dict[str, Task]) -> tuple[list[Any], Zones]:
+    """Return the results of finished parts as JSON types, and the time zones in them."""
+    results, zones = [], Zones()
+    for number, id_ in enumerate(ids):
+        header = job_state.header_of(tasks[id_])
+        results.append(header.get(job_state.RESULT))
+        for zone, paths in header.get(job_state.RESULT_ZONES, {}).items():
+            # Insert the part's index into each path, after the leading "result".
+            zones.setdefault(zone, []).extend([[path[0], number, *path[1:]] for path in paths])
+    return results, zones

@@ -1,0 +1,1 @@
+"""The data model: tasks, docs and their values."""

@@ -1,0 +1,348 @@
+"""Tasks, the parts of a modification, and the answers that contain tasks.
+
+A :class:`Task` is a copy as of one version. It never changes; a call that changes the task in the cluster returns a new
+copy. To save bytes, the answer to a change leaves out what the client already knows, such as the value.
+:func:`complete_reply` puts that back, so that callers always get complete tasks.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import UNSET, Raw, Struct, UnsetType
+
+from raftq.errors import InvalidRequest
+from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, with_doc_value
+from raftq.model.values import cached_value, decode_json
+from raftq.old_names import renamed
+from raftq.wire import documents
+from raftq.wire.documents import Lost
+from raftq.wire.durations import Duration, duration_ms
+
+T = TypeVar("T")
+
+ERROR_QUEUE_SUFFIX: Final = "/err"
+QUEUE_BYTES_MAX: Final = 256  # the longest queue name that a node accepts
+
+
+class Target(NamedTuple):
+    """The id and version of a task, for ``deletes`` and ``depends`` of ``modify``."""
+
+    id: str
+    version: int
+
+
+class Task(Struct, frozen=True, kw_only=True, dict=True):
+    """A copy of a task at one version. Times are milliseconds since 1970, by the cluster's clock.
+
+    ``at`` is when the task is ready or, if a ``claimant`` holds it, when the lease expires. In a listing,
+    ``claimed_at`` is when the claimant claimed the task, if the node knows it.
+
+    ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired in a row
+    without a result; a high number suggests that the task crashes its workers. ``err`` is the last error, and ``error``
+    its short form in ``raftq failures``. In an error queue, ``origin`` is the queue in which the task failed.
+    ``after``, ``group``, ``expires_ms`` and ``keep_ms`` are explained in :class:`Insert`.
+
+    Two tasks are equal if their values and all fields except ``claimed_at`` are equal.
+    """
+
+    id: str
+    version: int
+    queue: str
+    at: int
+    claimant: str = ""
+    claimed_at: int = 0
+    claims: int = 0
+    attempt: int = 0
+    priority: int = 0
+    err: str = ""
+    error: str = ""
+    origin: str = ""
+    expired_leases: int = 0
+    created: int = 0
+    modified: int = 0
+    after: tuple[str, ...] = ()
+    group: str = ""
+    expires_ms: int = 0
+    keep_ms: int = 0
+    value_json: Raw | UnsetType = msgspec.field(default=UNSET, name="value")
+    value_bytes: bytes | UnsetType = msgspec.field(default=UNSET, name="value_b64")
+
+    # The hash that msgspec 0.23 generates would fail, because its Raw is not hashable. See
+    # tests/unit/client/test_client_tasks.py.
+    def __hash__(self) -> int:
+        return hash((self.id, self.version))
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Task):
+            return NotImplemented
+        names = [name for name in self.__struct_fields__ if name != "claimed_at"]
+        return all(getattr(self, name) == getattr(other, name) for name in names)
+
+    @cached_value
+    def value(self) -> Any:
+        """The value: decoded JSON, or bytes.
+
+        None if the value is null, or if the listing was made without values.
+        """
+        if not isinstance(self.value_bytes, UnsetType):
+            return self.value_bytes
+        return None if isinstance(self.value_json, UnsetType) else decode_json(self.value_json)
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return all fields and the value as a dict that can be written as JSON. Bytes become Base64."""
+        document: dict[str, Any] = decode_json(msgspec.json.encode(self))
+        return document
+
+    def value_as(self, type_: type[T]) -> T:
+        """Return the value as a dataclass, msgspec struct, TypedDict or another type that msgspec can read.
+
+        Raises:
+            InvalidRequest: the value does not fit the type.
+        """
+        try:
+            if isinstance(self.value_json, UnsetType):
+                return msgspec.convert(self.value, type_)
+            return msgspec.json.decode(self.value_json, type=type_)
+        except msgspec.MsgspecError as error:
+            name = getattr(type_, "__name__", type_)
+            raise InvalidRequest(
+                f"the value of task {self.id} is not a valid {name}: {error}"
+            ) from error
+
+    def delete(self) -> Target:
+        """Return a deletion of this task, for ``modify(deletes=[…])``. It fails if the task has changed."""
+        return Target(self.id, self.version)
+
+    def depend(self) -> Target:
+        """Return a condition for ``modify(depends=[…])``: this task must still have this version."""
+        return Target(self.id, self.version)
+
+    @renamed(delay_ms="delay", lease_ms="lease")
+    def change(  # noqa: PLR0913 - the fields of a task
+        self,
+        *,
+        queue: str | None = None,
+        at: int | None = None,
+        delay: Duration | None = None,
+        lease: Duration | None = None,
+        value: object = UNSET,
+        attempt: int | None = None,
+        priority: int | None = None,
+        err: str | None = None,
+        reset_claims: bool = False,
+        after: Sequence[str] = (),
+    ) -> "Change":
+        """Return a change of this task, for ``modify(changes=[…])``.
+
+        Fields that you leave out stay as they are.
+
+        Pass at most one of ``at``, ``delay`` and ``lease``. With ``at`` or ``delay``, the task is no longer claimed,
+        and is ready at that time. With ``lease``, you hold it for that long from now. With ``after``, the task is ready
+        when the tasks with these ids have ended, or ``delay`` after that.
+
+        ``reset_claims`` sets the number of claims to 0. The task then counts as never started, so a job whose
+        ``expires`` has passed does not run.
+        """
+        return Change(
+            id=self.id,
+            version=self.version,
+            queue=queue,
+            at=at,
+            delay_ms=None if delay is None else duration_ms(delay),
+            lease_ms=None if lease is None else duration_ms(lease),
+            value=value,
+            attempt=attempt,
+            priority=priority,
+            err=err,
+            reset_claims=reset_claims,
+            after=after,
+            task=self,
+        )
+
+    def unclaim(self, *, delay: Duration = 0) -> "Change":
+        """Return a change that releases a task that was never started. A first claim is then not counted."""
+        return self.change(delay=delay, reset_claims=self.claims == 1)
+
+    def __repr__(self) -> str:
+        return f"Task(id={self.id!r}, version={self.version}, queue={self.queue!r}, at={self.at})"
+
+
+@dataclass(frozen=True, slots=True)
+class Insert:
+    """A new task.
+
+    ``value`` is bytes, or anything that JSON can express. Without ``id``, the task gets a random
+    one. It is ready at once, unless you give ``at`` (milliseconds since 1970) or ``delay``. With
+    ``after``, it waits until the tasks with these ids have ended. A larger ``priority`` comes
+    first, in queues with the order ``priority``. The groups of a queue take turns: give each
+    customer a ``group``, and none has to wait for all tasks of another one.
+
+    With ``expires``, the cluster deletes the task if no client has claimed it within that time after it became ready.
+    With ``keep``, the expired task is first kept for that long in the queue ``QUEUE/done/gc=0``. The cluster deletes
+    the ready tasks of any queue whose name ends in ``/gc=0``.
+    """
+
+    queue: str
+    value: object = None
+    _: KW_ONLY
+    id: str | None = None
+    at: int | None = None
+    delay: Duration | None = None
+    priority: int = 0
+    attempt: int = 0
+    err: str = ""
+    after: Sequence[str] = ()
+    group: str = ""
+    expires: Duration | None = None
+    keep: Duration | None = None
+
+    @property
+    def delay_ms(self) -> int | None:
+        """The delay in milliseconds."""
+        return None if self.delay is None else duration_ms(self.delay)
+
+    @property
+    def expires_ms(self) -> int | None:
+        """``expires`` in milliseconds."""
+        return None if self.expires is None else duration_ms(self.expires)
+
+    @property
+    def keep_ms(self) -> int | None:
+        """``keep`` in milliseconds."""
+        return None if self.keep is None else duration_ms(self.keep)
+
+
+# The dataclass generates ``__init__``, so it cannot be decorated in place.
+Insert.__init__ = renamed(delay_ms="delay")(Insert.__init__)  # type: ignore[method-assign]
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Change:
+    """A change of one task, made by :meth:`Task.change`, which describes the fields."""
+
+    id: str
+    version: int
+    queue: str | None = None
+    at: int | None = None
+    delay_ms: int | None = None
+    lease_ms: int | None = None
+    value: object = UNSET
+    attempt: int | None = None
+    priority: int | None = None
+    err: str | None = None
+    reset_claims: bool = False
+    after: Sequence[str] = ()
+    task: Task | None = field(default=None, repr=False, compare=False)
+    """The task before the change. It is not sent; it supplies the fields that the answer leaves out."""
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Modification:
+    """Several changes that happen in one atomic step.
+
+    A worker's handler can return it. The fields are the arguments of ``AsyncClient.modify``.
+    """
+
+    inserts: Sequence[Insert] = ()
+    changes: Sequence[Change] = ()
+    deletes: Sequence[Task | Target] = ()
+    depends: Sequence[Task | Target] = ()
+    doc_inserts: Sequence[DocInsert] = ()
+    doc_changes: Sequence[DocChange] = ()
+    doc_deletes: Sequence[Doc | DocTarget] = ()
+    doc_depends: Sequence[Doc | DocTarget | documents.DocDepend] = ()
+    doc_leases: Sequence[documents.DocLease] = ()
+
+
+class IndexedReply(Struct, kw_only=True):
+    """Base class of answers. ``index`` is the log index of the state that the answer shows; 0 if unknown."""
+
+    index: int = 0
+
+
+class Modified(IndexedReply, kw_only=True):
+    """The inserted and changed tasks and docs in the order of the request, and the doc sets whose leases changed."""
+
+    inserted: list[Task]
+    changed: list[Task]
+    docs_inserted: list[Doc] = msgspec.field(default_factory=list)
+    docs_changed: list[Doc] = msgspec.field(default_factory=list)
+    doc_sets: list[DocSet] = msgspec.field(default_factory=list)
+
+
+class Renewed(IndexedReply, kw_only=True):
+    """The new versions of the renewed tasks, and the tasks that are no longer held, each with the reason."""
+
+    renewed: list[Task]
+    lost: list[Lost]
+
+
+class TaskList(IndexedReply, kw_only=True):
+    """The answer of ``tasks``."""
+
+    tasks: list[Task]
+
+
+class TaskPage(TaskList, kw_only=True):
+    """One page of a queue. ``next`` is the cursor of the next page, or "" on the last page."""
+
+    next: str = ""
+
+
+class ClaimedTasks(TaskList, kw_only=True):
+    """The answer of a claim.
+
+    ``gone`` means that the request's idempotency key has claimed tasks earlier, which the caller no longer holds.
+    """
+
+    gone: bool = False
+
+
+def with_value(task: Task, source: documents.Insert | documents.Change | Task) -> Task:
+    """Return ``task`` with the value of ``source``, if that has one. Needed because replies leave values out."""
+    if isinstance(source, Task):
+        value_json, value_bytes = source.value_json, source.value_bytes
+    else:
+        value_json, value_bytes = source.value, source.value_b64
+    if value_json is UNSET and value_bytes is UNSET:
+        return task
+    return msgspec.structs.replace(task, value_json=value_json, value_bytes=value_bytes)
+
+
+def with_err(task: Task, err: str | UnsetType) -> Task:
+    """Return ``task`` with ``err`` if it has no error, because the reply to a repeated request leaves errors out."""
+    return msgspec.structs.replace(task, err=err) if err and not task.err else task
+
+
+def versions_of(tasks: Iterable[Task | Target]) -> list[documents.Target]:
+    """Return the id and version of each task, as wire documents."""
+    return [documents.Target(id=task.id, version=task.version) for task in tasks]
+
+
+def complete_reply(
+    modified: Modified, request: documents.ModifyRequest, known: Sequence[Task | None]
+) -> Modified:
+    """Fill in the values and errors that a modify reply leaves out, from the request and the old tasks ``known``."""
+    modified.inserted = [
+        with_err(with_value(task, insert), insert.err)
+        for task, insert in zip(modified.inserted, request.inserts, strict=True)
+    ]
+    changed = []
+    for answered, before, change in zip(modified.changed, known, request.changes, strict=True):
+        # The task keeps its old value and error, unless the change has new ones.
+        old = before or answered  # ``before`` is None for a change that was not made from a task
+        task = with_value(answered, old)
+        task = with_value(task, change)
+        changed.append(with_err(task, old.err if change.err is UNSET else change.err))
+    modified.changed = changed
+    modified.docs_inserted = list(map(with_doc_value, modified.docs_inserted, request.doc_inserts))
+    modified.docs_changed = list(map(with_doc_value, modified.docs_changed, request.doc_changes))
+    return modified
+
+
+def error_queue(queue: str) -> str:
+    """Return the name of a queue's error queue, ``QUEUE/err``. A long name is truncated to fit the suffix."""
+    room_bytes = QUEUE_BYTES_MAX - len(ERROR_QUEUE_SUFFIX)
+    return queue.encode()[:room_bytes].decode(errors="ignore") + ERROR_QUEUE_SUFFIX
