@@ -187,7 +187,14 @@ class Worker:
         The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value`` returns
         the value to store in a failed task. ``expired_leases`` returns how many of its leases have expired in a row.
         ``replacement`` returns what to commit for a running task that another client has changed, say to cancel it.
+
+        Raises:
+            InvalidRequest: ``queue`` is not one of the queues that were passed to the constructor.
         """
+        if queue not in self.queues:
+            raise InvalidRequest(
+                f"the worker does not serve {queue!r}; its queues are {', '.join(self.queues)}"
+            )
         overrides = {
             "attempts": attempts,
             "backoff": None if backoff is None else Backoff(duration_s(backoff), RETRY_S_MAX),

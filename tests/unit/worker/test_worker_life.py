@@ -410,6 +410,12 @@ def test_a_worker_that_makes_no_sense_is_refused(client_url, queues, options, wh
         Worker(client_url, *queues, handler=nothing, **options)
 
 
+def test_handle_rejects_a_queue_that_the_worker_does_not_serve(client_url):
+    worker = Worker(client_url, "mails", "reports", handler=nothing)
+    with pytest.raises(raftq.InvalidRequest, match=r"does not serve 'mail'.*mails, reports"):
+        worker.handle("mail", nothing)
+
+
 @pytest.fixture
 def client_url() -> str:
     return "raftq://127.0.0.1:1"
