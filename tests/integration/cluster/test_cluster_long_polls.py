@@ -1,6 +1,7 @@
 """Claims that wait at any node of a cluster: woken by what comes in through another, and one at a time."""
 
 import asyncio
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,8 @@ from tests.support.cluster_process import ClusterProcess, until
 from tests.support.logged_operations import logged_operations
 
 import raftq
+from raftq import calls
+from raftq.transport import text
 from raftq_cluster.core import operations as op
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -17,7 +20,7 @@ WAIT_MS = 120_000
 CLAIMS_MAX = 12  # a node tries once for an arrival, or twice; there are three nodes
 
 
-async def herd(cluster: ClusterProcess, waiters: int) -> list[str]:
+async def herd(cluster: ClusterProcess, waiters: int, delay_s: float) -> list[str]:
     """Wait in a crowd at all nodes, put one task in, and give what came of all waits."""
     clients = [
         raftq.AsyncClient(cluster.text_url(name), claimant=name, timeout=60.0)
@@ -36,7 +39,7 @@ async def herd(cluster: ClusterProcess, waiters: int) -> list[str]:
     # The answer shows that no earlier claim of this client is under way any more.
     for client in clients:
         assert await client.claim("/nothing") == []
-    await clients[0].put("/herd", "one")
+    await clients[0].put("/herd", "one", delay=delay_s)
     done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
     found = [task.value for wait in done for task in wait.result()]
     for wait in waits:
@@ -57,9 +60,22 @@ def waiting_at(cluster: ClusterProcess, name: str) -> int:
     return int(float(line.split()[1]))
 
 
-async def test_a_thousand_waiting_workers_do_not_herd(tmp_path: Path) -> None:
+@pytest.fixture
+def _claims_are_sent_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep clients from sending their waiting claims again, because the log cannot tell those from woken ones.
+
+    A client does that if its node misses a ping, as on a busy machine, and whenever a request's share of the wait ends.
+    """
+    monkeypatch.setattr(text, "TextChannel", partial(text.TextChannel, quiet_s=WAIT_MS / 1_000))
+    monkeypatch.setattr(calls, "REQUEST_WAIT_MS_MAX", WAIT_MS)
+
+
+# The leader hands a ready task to one waiter. A delayed task wakes waiters at every node.
+@pytest.mark.parametrize("delay_s", [0, 0.1])
+@pytest.mark.usefixtures("_claims_are_sent_once")
+async def test_a_thousand_waiting_workers_do_not_herd(tmp_path: Path, delay_s: float) -> None:
     with ClusterProcess(tmp_path, 3) as cluster:
-        found = await herd(cluster, WAITERS)
+        found = await herd(cluster, WAITERS, delay_s)
         leader = cluster.leader()
         assert cluster[leader].stop() == 0
     assert found == ["one"]
