@@ -47,7 +47,7 @@ _CLUSTER_FIELDS: Final = (
 _TIME_FIELDS: Final = frozenset(
     {
         "since", "asked_at", "ended_at", "claimed_at", "at", "created", "modified", "oldest_ready_at", "start", "end",
-        "unused_since", "first", "last",
+        "unused_since", "orphaned_since", "first", "last",
     }
 )  # fmt: skip
 # Times in which 0 means unknown or not applicable. It is printed as null.

@@ -240,6 +240,37 @@ async def test_a_schedule_that_is_paused_past_its_end_is_still_paused_when_it_ge
     assert len(hourly.runs) == 1
 
 
+async def paused_daily_schedule() -> Hourly:
+    hourly = Hourly()
+    await hourly.work(0, hourly.app("@daily"))
+    assert invoke(Opened(hourly.queue), "schedules", "pause", "/shop/report").code == 0
+    return hourly
+
+
+@pytest.mark.asyncio
+async def test_run_due_deletes_a_paused_schedule_a_week_after_its_function_is_removed() -> None:
+    hourly = await paused_daily_schedule()
+    with hourly.queue.client() as client:
+        for _ in range(9):
+            assert len(client.tasks("/shop/schedules")) == 1
+            hourly.clock.jump(24 * HOUR_MS)
+            await hourly.work(0, hourly.other_app())
+        assert client.queues() == []
+
+
+@pytest.mark.asyncio
+async def test_run_due_keeps_a_paused_schedule_while_another_worker_has_its_function() -> None:
+    hourly = await paused_daily_schedule()
+    for _ in range(12):
+        hourly.clock.jump(24 * HOUR_MS)
+        await hourly.work(0, hourly.other_app())  # this worker always gets the schedule's task
+        await hourly.work(0, hourly.app("@daily"))
+    with hourly.queue.client() as client:
+        (schedule,) = client.tasks("/shop/schedules")
+    assert schedule.value["paused"]
+    assert hourly.runs == []
+
+
 @pytest.mark.asyncio
 async def test_a_worker_without_the_function_enqueues_its_jobs_too() -> None:
     hourly = Hourly()

@@ -8,8 +8,9 @@ A schedule that comes from ``@app.job`` is written by the workers with the newes
 They leave its state, such as a pause, unchanged. If the code no longer has the schedule, it is deleted after a week:
 
 - If the function still exists, its workers set ``unused_since``, and no more jobs are enqueued.
-- If the function is gone too, the only sign is that no worker ever claims the last job. A paused schedule
-  enqueues no job that could show this, so it usually stays.
+- If the function is gone too, the sign is that no worker ever claims the last job.
+- A paused schedule enqueues no job that could show this. So a worker that lacks the function sets ``orphaned_since``,
+  and any worker that has the function clears it when it stores the schedule, once a minute.
 """
 
 import asyncio
@@ -59,6 +60,8 @@ class ScheduleTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """Whether the schedule comes from ``@app.job``, as opposed to being inserted by another program."""
     unused_since: int | None = None
     """When a worker found that the function no longer has a schedule. While this is set, no jobs are enqueued."""
+    orphaned_since: int | None = None
+    """When a worker without the function found the schedule paused, unless a worker with it has been seen since."""
     paused: bool = False
     due: int | None = None
     """The time of the next run, in ms since the epoch; None if a worker has yet to calculate it."""
@@ -161,6 +164,9 @@ class ScheduleRunner:
             raise MoveError(
                 f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
             )
+        is_orphaned = schedule.in_code and schedule.paused and schedule.queue not in self._functions
+        orphaned_since = (schedule.orphaned_since or task.modified) if is_orphaned else None
+        schedule = replace(schedule, orphaned_since=orphaned_since)
         last = await self._last_job(schedule)
         if last is None:
             return _advance(task, schedule, enqueue=True)
@@ -199,7 +205,8 @@ def _advance(
     If the schedule is active, the modification also inserts a job if ``enqueue``, and makes the job ``retry`` ready.
     """
     now_ms = task.modified  # by the cluster's clock
-    if schedule.unused_since is not None and now_ms - schedule.unused_since > UNUSED_LIFETIME_MS:
+    removed_since = schedule.unused_since or schedule.orphaned_since
+    if removed_since is not None and now_ms - removed_since > UNUSED_LIFETIME_MS:
         return Modification()  # the worker deletes ``task``
     updated = schedule.with_next_due(now_ms)
     inserts = []
