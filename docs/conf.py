@@ -1,4 +1,4 @@
-"""How Sphinx makes a site of the manual: ``scripts/site``. The pages also read well without it, as plain Markdown."""
+"""How Sphinx makes a site of the manual: ``scripts/generate site``. The pages also read well without it, as plain Markdown."""
 
 import re
 from pathlib import Path

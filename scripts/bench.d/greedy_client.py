@@ -20,7 +20,7 @@ from typing import cast
 
 import uvloop
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
 from local_cluster import LocalCluster
 from raftq.wire.tokens import digest_of, entry_text

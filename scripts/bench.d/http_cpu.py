@@ -23,7 +23,7 @@ from typing import cast
 import uvloop
 from aiohttp import web
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
 from http_client import VALUE, request
 

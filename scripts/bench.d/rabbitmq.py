@@ -35,7 +35,7 @@ from typing import Any, Final, Protocol, TypeAlias, cast
 
 import uvloop
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 
 from amqp_connection import Connection as AmqpConnection
 

@@ -1,1 +1,1 @@
-"""The program behind ``scripts/alerts``."""
+"""The program behind ``scripts/e2e alerts``."""

@@ -1,4 +1,4 @@
-"""``scripts/alerts``: Prometheus fires each rule of deploy/alerts.yml in the situation that it describes, and no other time.
+"""``scripts/e2e alerts``: Prometheus fires each rule of deploy/alerts.yml in the situation that it describes, and no other time.
 
 Two clusters report to one Prometheus, which does not wait for as long as the rules say.
 """
@@ -23,7 +23,7 @@ from raftq import Client, Insert
 from tests.support.cluster_process import ClusterProcess, until
 from tests.support.node_process import REPOSITORY
 
-PROGRAMS: Final = Path(sys.executable).parent  # scripts/program puts them there
+PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
 RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")
 RECORDED_ONLY: Final = {"RaftqNodeBehind", "RaftqNodeSlow"}  # a busy machine makes nodes slow
 SCRAPE_S: Final = 5

@@ -1,4 +1,4 @@
-"""``scripts/shards``: two shards on five machines, under clients that ask nodes of the other shard.
+"""``scripts/e2e shards``: two shards on five machines, under clients that ask nodes of the other shard.
 
     main    m1 m2 m3       keeps /shop
     mail    m3 m4 m5       keeps /mail; m3 runs two nodes

@@ -32,7 +32,7 @@ def chaos(*flags: str) -> subprocess.CompletedProcess[str]:
 
 def environment() -> dict[str, str]:
     env = child_environment()
-    env["PYTHONPATH"] += os.pathsep + str(REPOSITORY / "scripts")
+    env["PYTHONPATH"] += os.pathsep + str(REPOSITORY / "scripts/lib")
     return env
 
 

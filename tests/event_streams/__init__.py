@@ -1,1 +1,1 @@
-"""The program behind ``scripts/event-streams``."""
+"""The program behind ``scripts/e2e event-streams``."""

@@ -1,4 +1,4 @@
-"""``scripts/event-streams``: each client gets every event, once and in order, directly and through each proxy."""
+"""``scripts/e2e event-streams``: each client gets every event, once and in order, directly and through each proxy."""
 
 import subprocess
 import sys

@@ -11,7 +11,7 @@ from typing import Final
 from free_ports import free_ports
 from tests.support.cluster_process import until
 
-PROGRAMS: Final = Path(sys.executable).parent  # scripts/program puts them there
+PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
 
 _NGINX: Final = """
 daemon off;

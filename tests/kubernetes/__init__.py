@@ -1,1 +1,1 @@
-"""The program behind ``scripts/kubernetes``."""
+"""The program behind ``scripts/e2e kubernetes``."""

@@ -1,4 +1,4 @@
-"""``scripts/kubernetes``: does what docs/deploying.md says, on a real control plane, while clients work.
+"""``scripts/e2e kubernetes``: does what docs/deploying.md says, on a real control plane, while clients work.
 
 Each situation is one in which an earlier version of the file or the page stopped the cluster, or misled people.
 """

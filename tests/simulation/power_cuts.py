@@ -1,4 +1,4 @@
-"""``scripts/powercuts``: the power of a whole cluster fails, at every single file call of a scripted run.
+"""``scripts/e2e powercuts``: the power of a whole cluster fails, at every single file call of a scripted run.
 
 Three nodes work for their clients; on the way one lags and is sent a snapshot, logs are cut, the leadership moves, a node joins, one goes,
 and a leader is killed. At each call that changes any node's disk the process forks: in the child the power of **all** nodes fails
@@ -63,7 +63,7 @@ class Cut:
 
     def command(self) -> str:
         planted = f" --plant {self._plant}" if self._plant else ""
-        return f"scripts/powercuts --only {self.number} --variant {self.variant}{planted}"
+        return f"scripts/e2e powercuts --only {self.number} --variant {self.variant}{planted}"
 
 
 class PowerCuts:
@@ -253,7 +253,8 @@ class PowerCuts:
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="scripts/powercuts", description="Power cuts of whole clusters, at every file call."
+        prog="scripts/e2e powercuts",
+        description="Power cuts of whole clusters, at every file call.",
     )
     add = parser.add_argument
     add("--every", type=int, default=1, help="only each so many-th call (default 1: all)")

@@ -1,4 +1,4 @@
-"""The bounded part of ``scripts/powercuts``, for CI: a part of all calls, another one for each version of the code."""
+"""The bounded part of ``scripts/e2e powercuts``, for CI: a part of all calls, another one for each version of the code."""
 
 import re
 import subprocess
@@ -35,8 +35,8 @@ def test_nothing_acknowledged_is_lost_when_the_power_of_all_nodes_fails_at_a_fil
 
 
 def test_the_command_that_repeats_a_cut_has_its_bug() -> None:
-    assert Cut(3, "AGAIN").command() == "scripts/powercuts --only 3 --variant AGAIN"
-    command = "scripts/powercuts --only 3 --variant AGAIN --plant apply_twice"
+    assert Cut(3, "AGAIN").command() == "scripts/e2e powercuts --only 3 --variant AGAIN"
+    command = "scripts/e2e powercuts --only 3 --variant AGAIN --plant apply_twice"
     assert Cut(3, "AGAIN", "apply_twice").command() == command
 
 

@@ -1,4 +1,4 @@
-"""A pytest plugin for ``scripts/compiled``: the tests that the compiled build can pass, too.
+"""A pytest plugin for ``scripts/e2e compiled``: the tests that the compiled build can pass, too.
 
 Compiled modules have their constants built in, and nothing can be replaced in them. A class that is not compiled cannot
 inherit from one that is.

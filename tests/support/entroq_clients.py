@@ -1,4 +1,4 @@
-"""EntroQ's published Python clients, each in a virtual environment that ``scripts/entroq-clients`` makes.
+"""EntroQ's published Python clients, each in a virtual environment that ``scripts/lib/install-entroq-clients`` makes.
 
     python -m tests.support.entroq_clients 10000 0.15.0 0.14.0 cluster postgres
 
@@ -34,7 +34,7 @@ def python_of(version: str) -> Path:
     folder = REPOSITORY / ".venv-entroq" / version
     if not (folder / "ready").exists():
         made = subprocess.run(
-            [REPOSITORY / "scripts" / "entroq-clients"],
+            [REPOSITORY / "scripts/lib/install-entroq-clients"],
             env={**os.environ, "PYTHON": sys.executable},
             capture_output=True,
             text=True,

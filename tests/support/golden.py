@@ -1,4 +1,4 @@
-"""Golden data: what bytes and digests must be, for ever. ``scripts/vectors`` writes them.
+"""Golden data: what bytes and digests must be, for ever. ``scripts/generate vectors`` writes them.
 
 A JSON file cannot hold bytes; here they stand as ``{"hex": "…"}``. The golden log is
 the zlib stream of its entries, each after its length in four bytes, big-endian.

@@ -1,4 +1,4 @@
-"""The golden file of ``raftq export``: what such files must be, for ever. ``scripts/vectors`` writes it."""
+"""The golden file of ``raftq export``: what such files must be, for ever. ``scripts/generate vectors`` writes it."""
 
 from typing import Final
 

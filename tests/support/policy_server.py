@@ -1,6 +1,6 @@
 """A stand-in for Open Policy Agent with EntroQ's policies and the data of its example ``examples/authz``.
 
-``RAFTQ_TEST_OPA=URL`` names a real one with the same policies and data: see ``scripts/opa``.
+``RAFTQ_TEST_OPA=URL`` names a real one with the same policies and data: see ``scripts/e2e opa``.
 """
 
 import os

@@ -78,7 +78,7 @@ def find_binaries() -> Path:
     if initdb:
         return Path(initdb).resolve().parent
     raise AssertionError(
-        f"these tests need PostgreSQL: run scripts/postgresql, or set {DSN_VARIABLE}"
+        f"these tests need PostgreSQL: run scripts/lib/install-postgresql, or set {DSN_VARIABLE}"
     )
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from free_ports import free_address, free_ports
 
-SCRIPTS = Path(__file__).parents[2] / "scripts"
+SCRIPTS = Path(__file__).parents[2] / "scripts/lib"
 OTHER = "from free_ports import free_ports; print(*free_ports(100)); input()"
 
 

@@ -58,6 +58,7 @@ TEXT_SUFFIXES: Final = frozenset(
     {"", ".md", ".py", ".toml", ".txt", ".yml", ".yaml", ".json", ".sh", ".sql", ".js", ".html"}
 )
 MACHINE_PATHS: Final = re.compile(r"(?<![\w.$}{~-])/(?:work|root|home|Users|farm)/\w")
+SCRIPT: Final = re.compile(r"\bscripts/(?:(e2e|generate) ([a-z][\w-]+)|[\w./-]*\w)")
 LINK: Final = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
 HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
 CODE_BLOCK: Final = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
@@ -383,8 +384,17 @@ def test_unit_tests_do_not_sleep() -> None:
 
 
 def test_scripts_can_be_run() -> None:
-    scripts = [
-        path for path in files() if path.parent.name in {"scripts", ".ci"} and not path.suffix
-    ]
+    scripts = [path for path in files() if path.parts[0] in {"scripts", ".ci"} and not path.suffix]
     assert {path.name for path in scripts} >= {"run", "test", "check", "bench", "lint", "venv"}
     assert [str(path) for path in scripts if not os.access(ROOT / path, os.X_OK)] == []
+
+
+def test_scripts_that_are_named_exist() -> None:
+    named = {
+        f"scripts/{match[1]}.d/{match[2]}" if match[1] else match[0]
+        for path in files()
+        if path.suffix in TEXT_SUFFIXES and path.name != "CHANGELOG.md"
+        for match in SCRIPT.finditer((ROOT / path).read_text("utf-8", errors="replace"))
+    }
+    assert len(named) > 20
+    assert sorted(name for name in named if not (ROOT / name).exists()) == []

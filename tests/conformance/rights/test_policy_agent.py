@@ -1,4 +1,4 @@
-"""What clients may do if an agent decides: the stand-in, or a real one (``scripts/opa``)."""
+"""What clients may do if an agent decides: the stand-in, or a real one (``scripts/e2e opa``)."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -8,7 +8,7 @@ from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
-ROUNDS = 6  # each fault once; scripts/crash --nodes N runs 200
+ROUNDS = 6  # each fault once; scripts/e2e crash --nodes N runs 200
 
 
 @pytest.mark.parametrize("nodes", bounded([1, 3], [1, 3, 5]))

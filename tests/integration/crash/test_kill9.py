@@ -1,4 +1,4 @@
-"""``scripts/crash`` kills nodes, and says what came of it."""
+"""``scripts/e2e crash`` kills nodes, and says what came of it."""
 
 import subprocess
 
@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.slow]
 @pytest.mark.parametrize("nodes", bounded(["1"], ["1", "3"]))
 def test_the_command_says_what_came_of_it(nodes: str) -> None:
     done = subprocess.run(
-        ["scripts/crash", "--nodes", nodes, "--rounds", "1"],
+        ["scripts/e2e", "crash", "--nodes", nodes, "--rounds", "1"],
         cwd=REPOSITORY,
         capture_output=True,
         text=True,

@@ -11,7 +11,7 @@ from tests.support.real_nodes import OF_ONE, OF_THREE
 from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow]
-TASKS = bounded(90, 300)  # scripts/entroq does it with 10,000
+TASKS = bounded(90, 300)  # scripts/e2e entroq does it with 10,000
 
 
 def pairs(kinds: Collection[str]) -> list[tuple[str, str]]:

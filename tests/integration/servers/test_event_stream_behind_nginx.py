@@ -15,7 +15,9 @@ def test_an_event_arrives_while_the_stream_is_open(tmp_path: Path) -> None:
     with (
         NodeProcess(tmp_path / "data") as node,
         Client(node.text_url) as client,
-        proxy("nginx", tmp_path, [node.http]) as address,  # scripts/event-streams has more of them
+        proxy(
+            "nginx", tmp_path, [node.http]
+        ) as address,  # scripts/e2e event-streams has more of them
     ):
         request = Request(f"{address}/v1/events", headers={"Accept": "text/event-stream"})
         with urlopen(request, timeout=WAIT_S) as stream:

@@ -23,7 +23,7 @@ def earlier(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         pytest.skip(str(error))
 
 
-# scripts/upgrades has a longer version.
+# scripts/e2e upgrades has a longer version.
 @pytest.mark.parametrize(("nodes", "order"), [(1, "n1 n1 n1"), (3, "n1 n2 n3 n3 n2 n2 n3")])
 async def test_nodes_return_to_the_earlier_version_until_an_operator_allows_more(
     tmp_path: Path, nodes: int, order: str, earlier: dict[str, str]

@@ -1,4 +1,4 @@
-"""``scripts/crash``: many rounds, one line of result; exit code 1 if a promise was broken."""
+"""``scripts/e2e crash``: many rounds, one line of result; exit code 1 if a promise was broken."""
 
 import argparse
 import asyncio
@@ -21,7 +21,7 @@ def crash_workers(workers: int, nodes: int, seconds: float, seed: int) -> int:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/crash")
+    parser = argparse.ArgumentParser(prog="scripts/e2e crash")
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--nodes", type=int, default=1, help="1: a standalone node")
     parser.add_argument("--workers", type=int, default=0, help="worker processes to kill instead")

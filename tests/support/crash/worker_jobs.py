@@ -1,4 +1,4 @@
-"""Jobs that harm the process they run in: the load of ``scripts/crash --workers``. Each run is a line in a file."""
+"""Jobs that harm the process they run in: the load of ``scripts/e2e crash --workers``. Each run is a line in a file."""
 
 import os
 import time

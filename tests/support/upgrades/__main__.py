@@ -1,4 +1,4 @@
-"""``scripts/upgrades``: many changes of the version, one line of result; exit code 1 if a promise was broken."""
+"""``scripts/e2e upgrades``: many changes of the version, one line of result; exit code 1 if a promise was broken."""
 
 import argparse
 import asyncio
@@ -19,7 +19,7 @@ def order_of(names: list[str], changes: int, chance: random.Random) -> list[str]
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="scripts/upgrades")
+    parser = argparse.ArgumentParser(prog="scripts/e2e upgrades")
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--changes", type=int, default=50)
     parser.add_argument("--earlier", default=FIRST_FORMAT, help="commit of the earlier version")

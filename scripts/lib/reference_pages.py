@@ -1,6 +1,6 @@
 """Writes the reference pages of the manual, ``docs/reference/``, from the code that they describe.
 
-Run it as ``scripts/reference``. A test compares the pages with what this program writes.
+Run it as ``scripts/generate reference``. A test compares the pages with what this program writes.
 """
 
 import inspect
@@ -31,8 +31,8 @@ from raftq_cluster.service.limits import Limits
 
 Json = dict[str, Any]
 
-DOCS: Final = Path(__file__).resolve().parents[1] / "docs"
-GENERATED: Final = "<!-- Written by scripts/reference: do not edit. -->"
+DOCS: Final = Path(__file__).resolve().parents[2] / "docs"
+GENERATED: Final = "<!-- Written by scripts/generate reference: do not edit. -->"
 _HTTP: Final = """# Reference: HTTP requests
 
 {generated}

@@ -20,7 +20,7 @@ from bench_table.programs import Program
 from bench_table.rows import Row
 from bench_table.running import run
 
-ROOT: Final = Path(__file__).resolve().parents[2]
+ROOT: Final = Path(__file__).resolve().parents[3]
 
 
 @contextmanager
@@ -39,7 +39,7 @@ def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
             install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"]
             hooks = os.environ | {"HATCH_BUILD_HOOKS_ENABLE": "true"}
             subprocess.run([*install, *paths, str(source)], env=hooks, check=True)
-        yield {"PYTHONPATH": os.pathsep.join([*paths, str(ROOT / "scripts")])}
+        yield {"PYTHONPATH": os.pathsep.join([*paths, str(ROOT / "scripts/lib")])}
 
 
 def run_in_turns(

@@ -21,7 +21,7 @@ from bench_table.programs import FILLING, FILLING_VALUE_BYTES, Needs, Program
 from bench_table.rows import Figure, Row, Sample
 from local_cluster import LocalCluster
 
-FOLDER: Final = Path(__file__).resolve().parents[1] / "bench.d"
+FOLDER: Final = Path(__file__).resolve().parents[2] / "bench.d"
 PROGRAM_S: Final = 900.0  # the slowest fills three nodes with a million tasks
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 TICKS_A_SECOND: Final = os.sysconf("SC_CLK_TCK")
