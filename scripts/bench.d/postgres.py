@@ -19,8 +19,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from tests.support.node_process import NodeProcess
-from tests.support.postgres_server import PostgresServer
+from tests.support.postgres.server import PostgresServer
+from tests.support.processes.node import NodeProcess
 
 ROOT = Path(__file__).resolve().parents[2]
 SERVER = {"shared_buffers": "256MB", "max_wal_size": "4GB", "synchronous_commit": "on"}

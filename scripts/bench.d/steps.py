@@ -21,7 +21,7 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from tests.support.postgres_server import PostgresServer
+from tests.support.postgres.server import PostgresServer
 
 from free_ports import free_ports
 from local_cluster import LocalCluster

@@ -6,7 +6,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from tests.support.cluster_process import ClusterProcess
+from tests.support.processes.cluster import ClusterProcess
 
 
 class LocalCluster(ClusterProcess):

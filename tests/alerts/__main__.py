@@ -20,8 +20,8 @@ import yaml
 
 from free_ports import free_address
 from raftq import Client, Insert
-from tests.support.cluster_process import ClusterProcess, until
-from tests.support.node_process import REPOSITORY
+from tests.support.processes.cluster import ClusterProcess, until
+from tests.support.processes.node import REPOSITORY
 
 PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
 RULES: Final = (REPOSITORY / "deploy/alerts.yml").read_text("utf-8")

@@ -11,7 +11,7 @@ from tests.clients.http import EntroQ, V1Http
 from tests.clients.speaking import Address, Speaker, Told
 from tests.clients.text import TaskQ, V1Text
 from tests.judges.history import DONE
-from tests.support.node_process import REPOSITORY, run_raftq
+from tests.support.processes.node import REPOSITORY, run_raftq
 
 # Several elections, nodes that start again, and one whose disk was full (half a minute).
 SERVE_S: Final = 60.0

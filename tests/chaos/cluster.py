@@ -16,8 +16,8 @@ from typing import Any, Final
 from tests.chaos.disks import FREE_BYTES_MIN, Disk
 from tests.chaos.networks.api import HTTP, TEXT, Network
 from tests.chaos.raftqd import CLOCK, HANGS, NAMESPACE, PLANT, WallClock
-from tests.support.node_process import NodeFailedError, NodeProcess
-from tests.support.peer_certificates import Authority
+from tests.support.auth.peer_certificates import Authority
+from tests.support.processes.node import NodeFailedError, NodeProcess
 
 ASK_S: Final = 2.0  # a node that is stopped, or behind a cut, does not answer
 CHANGE_S: Final = 9.0  # changes of members take up to seven

@@ -22,7 +22,7 @@ import raftq
 from tests.chaos.networks.api import TEXT
 from tests.chaos.networks.namespaces import Namespaces, can_be_made
 from tests.chaos.raftqd import NAMESPACE
-from tests.support.node_process import NodeProcess
+from tests.support.processes.node import NodeProcess
 
 PROGRAM: Final = "tests.chaos.raftqd"
 SHARDS: Final = {"main": ("m1", "m2", "m3"), "mail": ("m3", "m4", "m5")}

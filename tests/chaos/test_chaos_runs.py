@@ -16,8 +16,8 @@ import pytest
 
 from tests.chaos import disks
 from tests.chaos.networks import namespaces
-from tests.support.forked_process import ForkedProcess
-from tests.support.node_process import REPOSITORY, RUN_S, child_environment, run_module
+from tests.support.processes.forked_process import ForkedProcess
+from tests.support.processes.node import REPOSITORY, RUN_S, child_environment, run_module
 from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow]

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from unittest.mock import patch
 
 import pytest
-from tests.support.backend_subjects import ANSWER_S
+from tests.support.in_process.backend_subjects import ANSWER_S
+from tests.support.in_process.node import ELSEWHERE, MEMORY, QUICK, STORES, stored_in
 from tests.support.samples import bounded
-from tests.support.stores import ELSEWHERE, MEMORY, QUICK, STORES, stored_in
 
 # Docs, and the dialects whose own clients run unchanged: over whatever a node can be.
 OVER_EACH_STORE = {

@@ -12,9 +12,9 @@ from urllib.request import Request, urlopen
 
 from raftq import Client, Insert
 from tests.event_streams.proxies import SETTINGS, proxy
-from tests.support.cluster_process import ClusterProcess, until
-from tests.support.node_process import REPOSITORY
-from tests.support.shared_address import SharedAddress
+from tests.support.processes.cluster import ClusterProcess, until
+from tests.support.processes.load_balancer import SharedAddress
+from tests.support.processes.node import REPOSITORY
 
 TOOLS: Final = REPOSITORY / ".venv-streams"
 READERS: Final = Path(__file__).parent

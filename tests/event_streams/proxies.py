@@ -9,7 +9,7 @@ from subprocess import Popen
 from typing import Final
 
 from free_ports import free_ports
-from tests.support.cluster_process import until
+from tests.support.processes.cluster import until
 
 PROGRAMS: Final = Path(sys.executable).parent  # scripts/lib/install-debian puts them there
 

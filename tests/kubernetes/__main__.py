@@ -19,9 +19,9 @@ from typing import Any, Final
 
 from tests.kubernetes.control_plane import PROGRAMS, add_machine, ask, control_plane
 from tests.kubernetes.machines import Machines
-from tests.support.cluster_process import until
-from tests.support.node_process import REPOSITORY
-from tests.support.steady_load import SteadyLoad
+from tests.support.processes.cluster import until
+from tests.support.processes.node import REPOSITORY
+from tests.support.processes.steady_load import SteadyLoad
 
 WORKERS: Final = ("worker-1", "worker-2", "worker-3")
 TAINT: Final = {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}

@@ -11,7 +11,7 @@ from typing import Any, Final
 from urllib.error import URLError
 from urllib.request import Request, urlopen
 
-from tests.support.cluster_process import until
+from tests.support.processes.cluster import until
 
 PROGRAMS: Final = Path(os.environ["KUBERNETES_PROGRAMS"])
 URL: Final = "https://127.0.0.1:6443"

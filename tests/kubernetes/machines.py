@@ -22,7 +22,7 @@ from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from tests.kubernetes.control_plane import ADDRESS, UNVERIFIED, ask
-from tests.support.node_process import REPOSITORY
+from tests.support.processes.node import REPOSITORY
 
 USER: Final = 10_001
 PAUSE_S: Final = 0.5

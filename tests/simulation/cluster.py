@@ -32,7 +32,7 @@ from tests.simulation.probes import Probes
 from tests.simulation.process import ProcessLoop
 from tests.simulation.raft_rules import Raft
 from tests.simulation.world import World
-from tests.support.later_version import LATER
+from tests.support.state_machine.later_version import LATER
 
 NODES_MAX: Final = 20  # machines, as long as there are faults
 # One that is damaged for good leaves a majority of three, and of no fewer.

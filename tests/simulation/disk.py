@@ -15,7 +15,7 @@ from typing import Any
 from raftq_cluster.backends.raft.storage.files import File
 from raftq_cluster.backends.raft.storage.runners import Done, Job
 from tests.simulation.process import ProcessLoop
-from tests.support.virtual_disk import PowerCut, VirtualDisk
+from tests.support.virtual.disk import PowerCut, VirtualDisk
 
 
 class SimDisk(VirtualDisk):

@@ -23,8 +23,8 @@ from tests.simulation.network import SimNetwork
 from tests.simulation.process import ProcessLoop
 from tests.simulation.states import states_of
 from tests.simulation.world import NS_PER_S, Event
-from tests.support.later_version import LATER
-from tests.support.virtual_disk import Loss
+from tests.support.state_machine.later_version import LATER
+from tests.support.virtual.disk import Loss
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster

@@ -50,7 +50,7 @@ from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scripts, situations
 from tests.simulation.options import Options
 from tests.simulation.scripts import Script
-from tests.support.later_version import LATER
+from tests.support.state_machine.later_version import LATER
 
 Plant = Callable[[Callable[[Any, str, Any], None]], None]
 """Takes ``(object, attribute, value)``-wise patching."""

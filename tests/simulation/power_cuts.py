@@ -25,7 +25,7 @@ from tests.simulation.node import SimNode
 from tests.simulation.options import Options
 from tests.simulation.planting import BUGS, planted
 from tests.simulation.simulation import Simulation, undisturbed
-from tests.support.virtual_disk import Loss
+from tests.support.virtual.disk import Loss
 
 BOUNDS: Final = CompactionLimits(
     bytes_between_min=12 << 10, entries_kept=10, bytes_kept=8 << 10, bytes_lagging=0

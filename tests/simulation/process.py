@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from tests.simulation.clock import ProcessClock
 from tests.simulation.world import World
-from tests.support.virtual_disk import PowerCut
+from tests.support.virtual.disk import PowerCut
 
 TURN_NS: Final = 30_000  # what a turn takes
 GENERATIONS: Final = 3  # callbacks of callbacks that belong to the same turn

@@ -1,6 +1,6 @@
 """Directed runs for bugs that chance meets too seldom: a few steps by hand, in the order that matters.
 
-Engines over a network and disks by hand (``tests.support.engine_group``). Each script gives one sentence if what must
+Engines over a network and disks by hand (``tests.support.virtual.engine_group``). Each script gives one sentence if what must
 not happen has happened, and "" if not.
 """
 
@@ -22,10 +22,10 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Modified
 from tests.simulation.options import Options
 from tests.simulation.simulation import CLIENTS_AFTER_S, Simulation, undisturbed
-from tests.support.engine_group import EngineGroup
-from tests.support.held_disk import LogEmptiedError
-from tests.support.journal_node import JournalNode
-from tests.support.raft_operations import put, take
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.held_disk import LogEmptiedError
+from tests.support.virtual.journal_node import JournalNode
+from tests.support.virtual.raft_operations import put, take
 
 Script = Callable[[], Coroutine[Any, Any, str] | str]
 

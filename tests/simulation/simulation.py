@@ -35,7 +35,7 @@ from tests.simulation.options import Options
 from tests.simulation.probes import probing
 from tests.simulation.process import ProcessLoop
 from tests.simulation.world import World
-from tests.support.later_version import LATER
+from tests.support.state_machine.later_version import LATER
 
 CLIENTS_AFTER_S: Final = 1.2
 FORMING_FAULTS_AFTER_S: Final = 0.05  # in some runs, faults begin while the cluster forms

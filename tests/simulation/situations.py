@@ -33,8 +33,8 @@ from tests.simulation.gateway import told_of
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
 from tests.simulation.simulation import Simulation, undisturbed
-from tests.support.moves import cut
-from tests.support.task_table import TaskTable, claim, modify, renew, target
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import TaskTable, claim, modify, renew, target
 
 STRIKE_S: Final = 2.0
 _WORK: Final = (0, 1, 4, 5)  # two producers and two workers

@@ -7,7 +7,7 @@ import pytest
 
 from tests.simulation.power_cuts import Cut
 from tests.simulation.series import version
-from tests.support.node_process import REPOSITORY, RUN_S, run_module
+from tests.support.processes.node import REPOSITORY, RUN_S, run_module
 from tests.support.samples import bounded
 
 EVERY = bounded(500, 70)

@@ -10,9 +10,9 @@ from raftq_cluster.backends.api import BackendError
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
 from tests.simulation.simulation import Simulation, undisturbed
-from tests.support.later_version import LATER
-from tests.support.moves import Cut, cut
 from tests.support.samples import bounded
+from tests.support.state_machine.later_version import LATER
+from tests.support.state_machine.moves import Cut, cut
 
 BACKUP_S, END_S = 3.0, 6.0
 

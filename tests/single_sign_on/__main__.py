@@ -24,8 +24,8 @@ from playwright.sync_api import Page, Route, expect, sync_playwright
 from free_ports import free_address
 from raftq import Client, Credentials
 from raftq_cluster.auth.signed_tokens import LEEWAY_S
-from tests.support.cluster_process import until
-from tests.support.node_process import REPOSITORY, NodeProcess
+from tests.support.processes.cluster import until
+from tests.support.processes.node import REPOSITORY, NodeProcess
 
 TOOLS: Final = REPOSITORY / ".venv"
 WAIT_MS: Final = 60_000

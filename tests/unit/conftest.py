@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 import pytest_asyncio
-from tests.support.working import PATIENCE_S
+from tests.support.client.workers import PATIENCE_S
 
 from raftq import App, AsyncClient
 from raftq.testing import ManualClock, MemoryQueue

@@ -9,7 +9,7 @@ from typing import Final
 
 from tests.chaos.cluster import ChaosCluster, Node
 from tests.chaos.networks.api import Link, Slow
-from tests.support.node_process import NodeFailedError
+from tests.support.processes.node import NodeFailedError
 
 HOLD_S: Final = (2.5, 6.0)  # several elections, and longer than most leases
 _STARTS: Final = 3  # a node whose disk was full may not start before it is drained

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from tests.support.backend_subjects import DURABLE, KINDS, Subject
+from tests.support.in_process.backend_subjects import DURABLE, KINDS, Subject
 
 
 @pytest_asyncio.fixture(params=KINDS)

@@ -1,9 +1,9 @@
 """Collection, bounds of leases and signed inserts over every backend."""
 
 import pytest
-from tests.support.backend_subjects import START_MS, Subject
-from tests.support.doc_table import claim_docs, doc, held, transact
-from tests.support.task_table import claim, configure, modify, target
+from tests.support.in_process.backend_subjects import START_MS, Subject
+from tests.support.state_machine.doc_table import claim_docs, doc, held, transact
+from tests.support.state_machine.task_table import claim, configure, modify, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from random import Random
 
 import pytest
-from tests.support.backend_subjects import START_MS, Subject
-from tests.support.model import Model
-from tests.support.operations import STEPS_MS, Maker
+from tests.support.in_process.backend_subjects import START_MS, Subject
 from tests.support.samples import bounded
-from tests.support.task_table import (
+from tests.support.state_machine.model import Model
+from tests.support.state_machine.operations import STEPS_MS, Maker
+from tests.support.state_machine.task_table import (
     change_settings,
     claim,
     configure,

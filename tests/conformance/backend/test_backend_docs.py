@@ -4,10 +4,10 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.backend_subjects import START_MS, Subject
-from tests.support.doc_table import NS, claim_docs, doc, held, transact
+from tests.support.in_process.backend_subjects import START_MS, Subject
 from tests.support.samples import bounded
-from tests.support.task_table import claim
+from tests.support.state_machine.doc_table import NS, claim_docs, doc, held, transact
+from tests.support.state_machine.task_table import claim
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries

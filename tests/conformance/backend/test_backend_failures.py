@@ -1,8 +1,8 @@
 """Failed tasks are counted by their error, and the counts are those of the tasks that there are."""
 
 import pytest
-from tests.support.backend_subjects import Subject
-from tests.support.task_table import claim, modify, target
+from tests.support.in_process.backend_subjects import Subject
+from tests.support.state_machine.task_table import claim, modify, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure

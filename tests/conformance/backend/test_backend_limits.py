@@ -1,8 +1,8 @@
 """Limits on how many tasks of a queue can be held, and handed out in a time, on every backend."""
 
 import pytest
-from tests.support.backend_subjects import Subject
-from tests.support.task_table import change, claim, modify, renew, target
+from tests.support.in_process.backend_subjects import Subject
+from tests.support.state_machine.task_table import change, claim, modify, renew, target
 
 from raftq_cluster.backends.api import Ready
 from raftq_cluster.core import operations as op

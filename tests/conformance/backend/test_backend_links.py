@@ -1,9 +1,9 @@
 """Tasks that wait for the end of others, on every backend. The state machine's own tests have the edges."""
 
 import pytest
-from tests.support.backend_subjects import START_MS, Subject
-from tests.support.doc_table import transact
-from tests.support.task_table import claim, modify, settle, target
+from tests.support.in_process.backend_subjects import START_MS, Subject
+from tests.support.state_machine.doc_table import transact
+from tests.support.state_machine.task_table import claim, modify, settle, target
 
 from raftq_cluster.backends.api import TaskPage
 from raftq_cluster.core import dialect_operations as dialect

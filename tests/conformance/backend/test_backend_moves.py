@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.backend_subjects import KINDS, START_MS, Subject
-from tests.support.doc_operations import NAMESPACES
-from tests.support.doc_operations import Maker as DocMaker
-from tests.support.doc_table import doc, transact
-from tests.support.model import Model
-from tests.support.moves import Cut
-from tests.support.operations import Maker
+from tests.support.in_process.backend_subjects import KINDS, START_MS, Subject
 from tests.support.samples import bounded
-from tests.support.task_table import claim, configure, modify
+from tests.support.state_machine.doc_operations import NAMESPACES
+from tests.support.state_machine.doc_operations import Maker as DocMaker
+from tests.support.state_machine.doc_table import doc, transact
+from tests.support.state_machine.model import Model
+from tests.support.state_machine.moves import Cut
+from tests.support.state_machine.operations import Maker
+from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.memory import MemoryBackend

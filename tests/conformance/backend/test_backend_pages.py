@@ -1,8 +1,8 @@
 """Pages of a queue: every task that stays is on one of them, whatever happens to it meanwhile."""
 
 import pytest
-from tests.support.backend_subjects import Subject
-from tests.support.task_table import change, claim, modify
+from tests.support.in_process.backend_subjects import Subject
+from tests.support.state_machine.task_table import change, claim, modify
 
 from raftq_cluster.backends import task_pages
 from raftq_cluster.backends.api import TaskPage

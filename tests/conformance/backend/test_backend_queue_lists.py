@@ -1,8 +1,8 @@
 """Lists of queues: those that wait for long, and the largest ones."""
 
 import pytest
-from tests.support.backend_subjects import START_MS, Subject
-from tests.support.task_table import claim, configure, modify
+from tests.support.in_process.backend_subjects import START_MS, Subject
+from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq_cluster.backends.api import FIRST_PAGE, TaskPage
 from raftq_cluster.core import operations as op

@@ -1,8 +1,8 @@
 """Claims that wait at a backend, and follow new tasks into the log."""
 
 import pytest
-from tests.support.backend_subjects import Subject
-from tests.support.task_table import change_settings, claim, modify
+from tests.support.in_process.backend_subjects import Subject
+from tests.support.state_machine.task_table import change_settings, claim, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, Outcome

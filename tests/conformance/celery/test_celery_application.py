@@ -13,10 +13,10 @@ from celery.contrib.migrate import migrate_tasks
 from celery.exceptions import TaskRevokedError
 from celery.result import AsyncResult
 from kombu import Connection
-from tests.support.celery_worker import CeleryWorker
-from tests.support.cluster_process import until
-from tests.support.node_process import REPOSITORY, NodeProcess
-from tests.support.shard_processes import PLACES, asked_process
+from tests.support.apps.celery_worker import CeleryWorker
+from tests.support.processes.cluster import until
+from tests.support.processes.node import REPOSITORY, NodeProcess
+from tests.support.processes.shards import PLACES, asked_process
 
 import raftq
 
@@ -51,7 +51,7 @@ def worker(node: NodeProcess, tmp_path_factory: pytest.TempPathFactory) -> Itera
 @pytest.fixture(scope="module")
 def shop(node: NodeProcess) -> Iterator[ModuleType]:
     os.environ["SHOP_URL"] = node.text_url
-    from tests.support import celery_shop
+    from tests.support.apps import celery_shop
 
     yield reload(celery_shop)  # one process may come back to these tests, with another node
     del os.environ["SHOP_URL"]
@@ -107,7 +107,7 @@ def test_the_two_settings_of_the_guide_are_enough(node: NodeProcess, worker: Cel
     assert list(settings) == ["broker_url", "result_backend"]
     app = Celery("guide", set_as_current=False)
     app.conf.update(settings)
-    assert app.send_task("tests.support.celery_shop.add", (1, 2)).get(timeout=SOON_S) == 3
+    assert app.send_task("tests.support.apps.celery_shop.add", (1, 2)).get(timeout=SOON_S) == 3
 
 
 def test_a_busy_worker_answers_and_a_running_task_can_be_ended(
@@ -154,7 +154,7 @@ def test_a_chord_is_right_although_a_part_comes_twice(
     client.configure("/celery/celery")
     assert result.get(timeout=SOON_S) == 10
     assert client.wait_empty("/celery/celery", timeout=SOON_S)
-    bodies = worker.log().count(f"Task tests.support.celery_shop.total[{result.id}] received")
+    bodies = worker.log().count(f"Task tests.support.apps.celery_shop.total[{result.id}] received")
     assert bodies == 1
 
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 from celery import Celery
-from tests.support.celery_worker import CeleryWorker
-from tests.support.cluster_process import ClusterProcess
+from tests.support.apps.celery_worker import CeleryWorker
+from tests.support.processes.cluster import ClusterProcess
 
 import raftq
 
@@ -23,7 +23,7 @@ def test_each_task_runs_once_while_the_leader_is_killed(tmp_path: Path) -> None:
             for number in range(TASKS):
                 if number == TASKS // 3:
                     cluster.kill(cluster.leader())
-                app.send_task("tests.support.celery_shop.note", (f"run {number}",))
+                app.send_task("tests.support.apps.celery_shop.note", (f"run {number}",))
             with raftq.Client(url) as client:
                 assert client.wait_empty("/celery/celery", timeout="1m")
                 runs = [task.value for task in client.tasks("/runs", limit=2 * TASKS)]

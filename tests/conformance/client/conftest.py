@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from tests.support.deployments import DEPLOYMENTS, Cluster
+from tests.support.in_process.deployments import DEPLOYMENTS, Cluster
 
 from raftq import AsyncClient
 

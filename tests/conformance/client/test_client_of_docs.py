@@ -1,7 +1,7 @@
 """Docs through the client, over every way to a cluster."""
 
 import pytest
-from tests.support.deployments import Cluster
+from tests.support.in_process.deployments import Cluster
 
 from raftq import AsyncClient, DependencyError, DocInsert, DocSet, Insert
 

@@ -1,4 +1,4 @@
-"""The programs of ``tests/support/hotel_jobs.py`` do what they say: over the double of a cluster, and over a node."""
+"""The programs of ``tests/support/apps/hotel_jobs.py`` do what they say: over the double of a cluster, and over a node."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from tests.support import hotel_jobs as hotel
-from tests.support.deployments import DEPLOYMENTS, Cluster
-from tests.support.hotel_jobs import Stay, app, told
-from tests.support.working import serving, until
+from tests.support.apps import hotel_jobs as hotel
+from tests.support.apps.hotel_jobs import Stay, app, told
+from tests.support.client.workers import serving, until
+from tests.support.in_process.deployments import DEPLOYMENTS, Cluster
 
 import raftq
 from raftq import Job, JobFailed

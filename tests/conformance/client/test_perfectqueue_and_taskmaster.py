@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from tests.support.deployments import DEPLOYMENTS, Cluster
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
+from tests.support.in_process.deployments import DEPLOYMENTS, Cluster
 
 from raftq import App, AsyncClient, NotKept, Reject
 

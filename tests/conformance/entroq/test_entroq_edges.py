@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 from tests.conformance.entroq.test_entroq_tasks import PROTOCOLS, put
-from tests.support.entroq_peer import Entroq, doc_id, entroq, task_id
-from tests.support.http_node import START_MS, serving
+from tests.support.in_process.http_node import START_MS, serving
+from tests.support.protocols.entroq_peer import Entroq, doc_id, entroq, task_id
 
 pytestmark = [pytest.mark.asyncio, PROTOCOLS]
 YEAR_MS = 365 * 86_400_000

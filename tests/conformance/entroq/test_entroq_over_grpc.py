@@ -18,9 +18,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 from tests.conformance.entroq import test_entroq_docs, test_entroq_edges, test_entroq_tasks
-from tests.support.grpc_peer import call, connected, grpc_entroq, message
-from tests.support.http_node import Node, serving
-from tests.support.tokens import Tokens, secret_of
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process.http_node import Node, serving
+from tests.support.protocols.grpc_peer import call, connected, grpc_entroq, message
 
 from raftq_cluster.dialects.entroq import protobuf
 from raftq_cluster.service.limits import Limits

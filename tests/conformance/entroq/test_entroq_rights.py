@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.http_node import Answer, Header, Peer, serving
-from tests.support.tokens import Tokens, all_but, secret_of
+from tests.support.auth.tokens import Tokens, all_but, secret_of
+from tests.support.in_process.http_node import Answer, Header, Peer, serving
 
 from raftq_cluster.dialects.entroq.routes import ROUTES
 

@@ -6,8 +6,8 @@ The numbers are those of the list of its cases in ``README.md`` beside this file
 import asyncio
 
 import pytest
-from tests.support.entroq_peer import Entroq, dependency, entroq, task_id
-from tests.support.http_node import START_MS, serving
+from tests.support.in_process.http_node import START_MS, serving
+from tests.support.protocols.entroq_peer import Entroq, dependency, entroq, task_id
 
 PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])
 pytestmark = [pytest.mark.asyncio, PROTOCOLS]

@@ -4,8 +4,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.entroq_peer import Entroq, entroq, task_id
-from tests.support.http_node import Peer, serving
+from tests.support.in_process.http_node import Peer, serving
+from tests.support.protocols.entroq_peer import Entroq, entroq, task_id
 
 from raftq_cluster.core.outcomes import Claimed, NotDone
 from raftq_cluster.dialects.entroq import handlers, protojson, retries

@@ -6,8 +6,8 @@ import struct
 from typing import Any
 
 import pytest
-from tests.support.entroq_peer import entroq
-from tests.support.http_node import JSON, START_MS, Answer, Peer, serving
+from tests.support.in_process.http_node import JSON, START_MS, Answer, Peer, serving
+from tests.support.protocols.entroq_peer import entroq
 
 pytestmark = pytest.mark.asyncio
 STREAM = ("Content-Type", "application/connect+json")

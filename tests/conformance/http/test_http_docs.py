@@ -2,7 +2,7 @@
 
 import pytest
 from tests.conformance.http.test_http_verbs import FORMATS
-from tests.support.http_node import START_MS, Header, serving
+from tests.support.in_process.http_node import START_MS, Header, serving
 
 pytestmark = pytest.mark.asyncio
 

@@ -4,8 +4,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.http_node import START_MS, Node, Peer, serving
-from tests.support.tokens import Tokens, secret_of
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process.http_node import START_MS, Node, Peer, serving
 
 pytestmark = pytest.mark.asyncio
 WHY = "/v1/failure?queue=/mail&error=Refused"

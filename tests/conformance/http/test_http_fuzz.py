@@ -24,7 +24,7 @@ from schemathesis.specs.openapi.checks import (
     negative_data_rejection,
     positive_data_acceptance,
 )
-from tests.support.http_node import serving
+from tests.support.in_process.http_node import serving
 from tests.support.samples import IS_LONG, bounded
 
 from raftq_cluster.core.tables.settings import SettingsRow

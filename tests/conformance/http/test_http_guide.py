@@ -5,7 +5,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from tests.support.http_node import Header, serving
+from tests.support.in_process.http_node import Header, serving
 
 from raftq.wire.formats import NESTING_MAX
 from raftq_cluster.servers.http import limits as http_limits

@@ -1,7 +1,7 @@
 """Wherever tasks are kept, a node tells what happened to them."""
 
 import pytest
-from tests.support.http_node import serving
+from tests.support.in_process.http_node import serving
 
 pytestmark = pytest.mark.asyncio
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.support.http_node import serving
+from tests.support.in_process.http_node import serving
 
 KEY = ("Idempotency-Key", "key-1")
 INSERT: dict[str, Any] = {"inserts": [{"queue": "/a", "value": 1}]}

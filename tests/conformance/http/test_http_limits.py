@@ -1,7 +1,7 @@
 """Every limit refuses with its name and number, and what lies within it is taken."""
 
 import pytest
-from tests.support.http_node import request, serving
+from tests.support.in_process.http_node import request, serving
 
 from raftq_cluster.service.limits import Limits
 

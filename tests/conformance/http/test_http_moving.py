@@ -7,10 +7,10 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from tests.support import moves
-from tests.support.http_node import Answer, Node, Peer, request, serving
-from tests.support.task_table import claim, configure, modify
-from tests.support.tokens import Tokens, all_but, secret_of
+from tests.support.auth.tokens import Tokens, all_but, secret_of
+from tests.support.in_process.http_node import Answer, Node, Peer, request, serving
+from tests.support.state_machine import moves
+from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq.wire.export_file import MEDIA_TYPE, Footer, Frame, Header, Reader, RecordCounts, Writer
 from raftq_cluster.codec.snapshots import encode_chunk

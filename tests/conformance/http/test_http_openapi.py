@@ -5,7 +5,7 @@ from typing import Any
 import msgspec
 import pytest
 from openapi_spec_validator import validate
-from tests.support.http_node import serving
+from tests.support.in_process.http_node import serving
 
 from raftq.wire.codes import CODES
 from raftq.wire.formats import decode

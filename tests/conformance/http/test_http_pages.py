@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from tests.support.http_node import Answer, Node, Peer, request, samples_of, serving
+from tests.support.in_process.http_node import Answer, Node, Peer, request, samples_of, serving
 
 from raftq_cluster.backends.api import Status
 from raftq_cluster.servers.http import operator_endpoints

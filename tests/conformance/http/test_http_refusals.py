@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from tests.support.http_node import JSON, MSGPACK, Header, request, serving
+from tests.support.in_process.http_node import JSON, MSGPACK, Header, request, serving
 
 from raftq.wire.codes import CODES
 

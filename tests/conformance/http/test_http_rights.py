@@ -6,9 +6,9 @@
 from pathlib import Path
 
 import pytest
-from tests.support import http_node, text_node
-from tests.support.stores import ELSEWHERE
-from tests.support.tokens import Tokens, secret_of
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process import http_node, text_node
+from tests.support.in_process.node import ELSEWHERE
 
 from raftq.wire.tokens import RIGHTS
 from raftq_cluster.servers import connection_limits

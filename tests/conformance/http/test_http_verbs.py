@@ -3,7 +3,15 @@
 from typing import Any
 
 import pytest
-from tests.support.http_node import JSON, MSGPACK, START_MS, Answer, Header, Peer, serving
+from tests.support.in_process.http_node import (
+    JSON,
+    MSGPACK,
+    START_MS,
+    Answer,
+    Header,
+    Peer,
+    serving,
+)
 
 FORMATS = pytest.mark.parametrize("fmt", [JSON, MSGPACK], ids=["json", "msgpack"])
 

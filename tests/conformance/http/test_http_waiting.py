@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.http_node import Peer, request, serving
+from tests.support.in_process.http_node import Peer, request, serving
 
 WAIT = {"queues": ["/a"], "wait_ms": 60_000, "claimant": "w1"}
 

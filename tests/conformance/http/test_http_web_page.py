@@ -3,8 +3,8 @@
 from pathlib import Path
 
 import pytest
-from tests.support.http_node import request, serving
-from tests.support.tokens import Tokens
+from tests.support.auth.tokens import Tokens
+from tests.support.in_process.http_node import request, serving
 
 from raftq_cluster.servers.http.routes import ROUTES
 

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 
 import pytest_asyncio
-from tests.support.postgres_server import fresh_schema, shared_server
+from tests.support.postgres.server import fresh_schema, shared_server
 
 from raftq_cluster.backends.postgres.connections import Database
 

@@ -22,9 +22,9 @@ from psycopg.rows import dict_row, scalar_row
 from psycopg2.extras import RealDictCursor
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
-from tests.support.backend_subjects import ANSWER_S, START_MS, NodeOverPostgres, Subject
-from tests.support.postgres_server import shared_server
-from tests.support.task_table import claim, modify
+from tests.support.in_process.backend_subjects import ANSWER_S, START_MS, NodeOverPostgres, Subject
+from tests.support.postgres.server import shared_server
+from tests.support.state_machine.task_table import claim, modify
 
 from raftq import App, InvalidRequest, Job, TooLarge
 from raftq.jobs import functions

@@ -1,7 +1,7 @@
 """What a person reads of a DSN that cannot be used: never its password."""
 
 import pytest
-from tests.support.postgres_server import shared_server
+from tests.support.postgres.server import shared_server
 
 from raftq_cluster.backends.postgres.connections import Database, connect
 from raftq_cluster.config import StartError

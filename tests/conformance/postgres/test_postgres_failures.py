@@ -8,11 +8,11 @@ from typing import Any
 import asyncpg
 import pytest
 import pytest_asyncio
-from tests.support.backend_subjects import ANSWER_S, Subject
-from tests.support.cutting_proxy import CuttingProxy
-from tests.support.postgres_nodes import node_over, person_at, until
-from tests.support.postgres_server import PostgresServer, shared_server
-from tests.support.task_table import claim, modify
+from tests.support.in_process.backend_subjects import ANSWER_S, Subject
+from tests.support.postgres.cutting_proxy import CuttingProxy
+from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.postgres.server import PostgresServer, shared_server
+from tests.support.state_machine.task_table import claim, modify
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.postgres import backend, notifications, snapshots

@@ -1,7 +1,7 @@
 """The marker that a new connection logs before its first batch."""
 
 import pytest
-from tests.support.postgres_nodes import person_at
+from tests.support.postgres.nodes import person_at
 
 from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database

@@ -8,11 +8,11 @@ from pathlib import Path
 import asyncpg
 import pytest
 import pytest_asyncio
-from tests.support.backend_subjects import ANSWER_S
-from tests.support.moves import cut
-from tests.support.postgres_nodes import node_over, person_at
-from tests.support.postgres_server import shared_server
-from tests.support.task_table import TaskTable, claim, modify
+from tests.support.in_process.backend_subjects import ANSWER_S
+from tests.support.postgres.nodes import node_over, person_at
+from tests.support.postgres.server import shared_server
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import TaskTable, claim, modify
 
 from raftq.postgres import insert as insert_in_own_transaction
 from raftq_cluster.backends.postgres import schema

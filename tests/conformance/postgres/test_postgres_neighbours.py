@@ -6,11 +6,11 @@ from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
-from tests.support.backend_subjects import ANSWER_S, Subject
-from tests.support.later_version import LATER
-from tests.support.moves import cut
-from tests.support.postgres_nodes import node_over, until
-from tests.support.task_table import TaskTable, claim, modify
+from tests.support.in_process.backend_subjects import ANSWER_S, Subject
+from tests.support.postgres.nodes import node_over, until
+from tests.support.state_machine.later_version import LATER
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import TaskTable, claim, modify
 
 from raftq_cluster.backends.api import BackendError, RaiseFormat, WorkerStatus
 from raftq_cluster.backends.postgres import backend, snapshots

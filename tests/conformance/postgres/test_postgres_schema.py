@@ -5,7 +5,7 @@ import os
 
 import asyncpg
 import pytest
-from tests.support.postgres_server import fresh_schema, shared_server
+from tests.support.postgres.server import fresh_schema, shared_server
 
 from raftq_cluster.backends.postgres import schema
 from raftq_cluster.backends.postgres.backend import PostgresBackend

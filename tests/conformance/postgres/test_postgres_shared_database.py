@@ -4,9 +4,9 @@ import asyncio
 
 import asyncpg
 import pytest
-from tests.support.backend_subjects import ANSWER_S, Subject
-from tests.support.postgres_nodes import node_over, person_at, until
-from tests.support.task_table import claim, modify
+from tests.support.in_process.backend_subjects import ANSWER_S, Subject
+from tests.support.postgres.nodes import node_over, person_at, until
+from tests.support.state_machine.task_table import claim, modify
 
 from raftq.postgres import insert as insert_in_own_transaction
 from raftq_cluster.backends.postgres import snapshots

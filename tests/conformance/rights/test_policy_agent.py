@@ -9,9 +9,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.support.policy_server import answering, decide, example_agent
-from tests.support.recording_client import RecordingClient
-from tests.support.tokens import Tokens, secret_of
+from tests.support.auth.opa_server import answering, decide, example_agent
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.close_names import warn_if_unknown_path, warn_if_unknown_queue
 from raftq.wire.formats import decode, encode

@@ -1,6 +1,6 @@
 """What a token may do: each verb of each protocol, with each right and without it.
 
-The expected answer follows from the rule of the verb in ``tests/support/rights_matrix.py``. Where nothing may be told, the answer has to be
+The expected answer follows from the rule of the verb in ``tests/support/auth/rights_matrix.py``. Where nothing may be told, the answer has to be
 the same as before the queue had anything in it.
 """
 
@@ -13,10 +13,11 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import pytest
-from tests.support import http_node, rights_matrix, text_node
-from tests.support.rights_matrix import ALL, Need, Rule
-from tests.support.stores import ELSEWHERE
-from tests.support.tokens import Tokens, secret_of
+from tests.support.auth import rights_matrix
+from tests.support.auth.rights_matrix import ALL, Need, Rule
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process import http_node, text_node
+from tests.support.in_process.node import ELSEWHERE
 
 from raftq.wire.formats import decode, encode
 from raftq_cluster.auth.policy_agent import PolicyAgent
@@ -148,7 +149,9 @@ FOR_STRANGERS: Final = {"ping", "help"}
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_every_verb_has_a_rule(protocol: str) -> None:
     _, _, rules, verbs = PROTOCOLS[protocol]
-    assert set(rules) == set(verbs), "give the new verb a rule in tests/support/rights_matrix.py"
+    assert set(rules) == set(verbs), (
+        "give the new verb a rule in tests/support/auth/rights_matrix.py"
+    )
 
 
 def lacking(rule: Rule, rights: frozenset[str], *, everywhere: bool) -> Need | None:

@@ -8,10 +8,10 @@ from types import ModuleType
 
 import pytest
 from taskiq.task import AsyncTaskiqTask
-from tests.support.cluster_process import until
-from tests.support.node_process import REPOSITORY
-from tests.support.shard_processes import PLACES, asked_process
-from tests.support.taskiq_command import taskiq
+from tests.support.apps.taskiq_command import taskiq
+from tests.support.processes.cluster import until
+from tests.support.processes.node import REPOSITORY
+from tests.support.processes.shards import PLACES, asked_process
 
 import raftq
 

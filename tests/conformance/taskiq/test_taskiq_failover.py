@@ -5,9 +5,9 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess
-from tests.support.taskiq_command import taskiq
-from tests.support.taskiq_shop import RUNS, note
+from tests.support.apps.taskiq_command import taskiq
+from tests.support.apps.taskiq_shop import RUNS, note
+from tests.support.processes.cluster import ClusterProcess
 
 import raftq
 from raftq.adapters.taskiq import RaftqBroker, RaftqScheduleSource
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SENT = [f"sent {number}" for number in range(90)]
 SCHEDULED = [f"scheduled {number}" for number in range(30)]
-SHOP = "tests.support.taskiq_shop"
+SHOP = "tests.support.apps.taskiq_shop"
 
 
 async def test_each_task_and_each_schedule_runs_once_while_the_leader_is_killed(

@@ -8,7 +8,7 @@ import json
 from base64 import b64decode
 
 import pytest
-from tests.support.http_node import ANSWER_S, Answer, Node, Peer, serving
+from tests.support.in_process.http_node import ANSWER_S, Answer, Node, Peer, serving
 
 from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.access.authentication import Authenticator

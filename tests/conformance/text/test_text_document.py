@@ -5,8 +5,8 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.support.text_exchanges import steps
-from tests.support.text_node import serving
+from tests.support.in_process.text_node import serving
+from tests.support.protocols.text_exchanges import steps
 
 from raftq_cluster.servers.text import batch, limits, parser
 from raftq_cluster.service.verbs import VERBS

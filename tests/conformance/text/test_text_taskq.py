@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 import uvloop
-from tests.support.text_exchanges import steps
-from tests.support.text_node import Peer, serving
+from tests.support.in_process.text_node import Peer, serving
+from tests.support.protocols.text_exchanges import steps
 
 VECTORS = (Path(__file__).parents[2] / "vectors" / "text" / "taskq.txt").read_text("utf-8")
 EXCHANGES = re.split(r"^== ", VECTORS, flags=re.MULTILINE)[1:]

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import msgspec
 import pytest
-from tests.support.text_node import Peer, serving
+from tests.support.in_process.text_node import Peer, serving
 
 from raftq.wire.documents import Problem
 from raftq.wire.formats import Format, decode, encode, sniff

@@ -9,7 +9,7 @@ from raftq.transport.urls import Address
 from raftq.wire.text import CONNECTION_RID, FramingError, Reply, ReplyParser
 from tests.fuzz.asking import ANSWERS, CALLS, ask, check_answered
 from tests.fuzz.source import Source
-from tests.support.text_transport import FakeTransport
+from tests.support.in_process.text_transport import FakeTransport
 
 HEADS: Final = (b"1 ok %d %b\n", b"1 ok %d %b\n", b"1 fail dependency %d %b\n", b"1 fail nonsense %d %b\n",
                 b"2 ok %d %b\n", b"01 ok %d %b\n", b"1 deqed q 1 %d %b\n")  # fmt: skip

@@ -8,7 +8,7 @@ from typing import Final
 from raftq_cluster.backends.raft.storage.data_dir import IDENTITY_NAME, DataDir, NodeIdentity
 from raftq_cluster.backends.raft.storage.errors import CorruptError, UnsupportedFormatError
 from tests.fuzz.source import Source, damaged
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
 
 DIRECTORY: Final = Path("/node")
 PATH: Final = DIRECTORY / IDENTITY_NAME

@@ -20,8 +20,8 @@ from raftq_cluster.backends.raft.storage.records import (
     segment_seed,
 )
 from tests.fuzz.source import Source, damaged
-from tests.support.journal_node import DIRECTORY, SEGMENT_BYTES, JournalNode
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.journal_node import DIRECTORY, SEGMENT_BYTES, JournalNode
 
 IDENTITY: Final = b"c1/n1"
 STEPS_MAX: Final = 24

@@ -17,8 +17,8 @@ from raftq_cluster.backends.raft.messages import decode, encode
 from raftq_cluster.backends.raft.transport.api import PeerError
 from raftq_cluster.codec.entries import encode_entry, encode_segment
 from tests.fuzz.source import Source
-from tests.support.engine_group import EngineGroup
-from tests.support.raft_operations import put
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.raft_operations import put
 
 NUMBERS: Final = (0, 1, 2, 3, 1, 2, 4, 5, 1_000, 2**31, 2**53, 2**63 - 1, 2**63, 2**64 - 1)
 TEXTS: Final = ("", "unavailable", "invalid", "nonsense", "a" * 500, "\u00fc\0")

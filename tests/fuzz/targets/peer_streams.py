@@ -26,7 +26,7 @@ from raftq_cluster.backends.raft.transport.inbound import InboundConnection, Sha
 from raftq_cluster.backends.raft.transport.outbound import AnswerCheck, OutboundConnection
 from raftq_cluster.backends.raft.transport.trust import Trust
 from tests.fuzz.source import Source
-from tests.support.text_transport import FakeTransport
+from tests.support.in_process.text_transport import FakeTransport
 
 SECRET: Final = b"a secret"
 ME: Final = PeerIdentity("c1", "n1", "birth-n1", (3, 4))

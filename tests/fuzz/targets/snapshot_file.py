@@ -10,7 +10,7 @@ from raftq_cluster.backends.raft.storage import snapshots
 from raftq_cluster.backends.raft.storage.errors import CorruptError, UnsupportedFormatError
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotInfo, SnapshotStore
 from tests.fuzz.source import Source, damaged
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
 
 DIRECTORY: Final = Path("/snapshots")
 INFO: Final = SnapshotInfo(50, 3)

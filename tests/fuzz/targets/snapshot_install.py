@@ -18,8 +18,8 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.state import MachineError
 from tests.fuzz.source import Source, damaged
-from tests.support.snapshot_pair import DIRECTORY, MEMBERS, TERM, Follower
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.snapshot_pair import DIRECTORY, MEMBERS, TERM, Follower
 
 INDEX: Final = 50
 VALUES: Final[tuple[Any, ...]] = (

@@ -5,7 +5,7 @@ from typing import Final
 
 from raftq_cluster.servers.text.parser import BROKEN, LINE_BYTES_MAX, Request, RequestParser
 from tests.fuzz.source import Source
-from tests.support.text_model import Reading
+from tests.support.protocols.text_model import Reading
 
 BODIES_MAX: Final = (120, 16, 1, 5_000)
 

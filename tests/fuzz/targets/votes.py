@@ -11,7 +11,7 @@ from raftq_cluster.backends.raft.storage.errors import CorruptError
 from raftq_cluster.backends.raft.storage.hard_state import HardStateFile
 from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
 from tests.fuzz.source import Source, damaged
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
 
 DIRECTORY: Final = Path("/node")
 IDENTITY: Final = b"c1/n1"

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
-from tests.support.cluster_process import ClusterProcess
+from tests.support.processes.cluster import ClusterProcess
 from tests.support.samples import bounded
 
 

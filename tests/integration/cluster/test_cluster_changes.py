@@ -5,9 +5,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess, until
+from tests.support.processes.cluster import ClusterProcess, until
+from tests.support.processes.steady_load import SteadyLoad
 from tests.support.samples import bounded
-from tests.support.steady_load import SteadyLoad
 
 import raftq
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.cluster_process import ClusterProcess
-from tests.support.real_nodes import OF_THREE
+from tests.support.processes.cluster import ClusterProcess
+from tests.support.processes.deployments import OF_THREE
 
 from raftq import App, AsyncClient, Job, JobFailed
 from raftq.jobs.job_state import done_queue

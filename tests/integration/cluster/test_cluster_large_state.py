@@ -8,8 +8,8 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess, until
-from tests.support.steady_load import SteadyLoad
+from tests.support.processes.cluster import ClusterProcess, until
+from tests.support.processes.steady_load import SteadyLoad
 
 import raftq
 

@@ -5,8 +5,8 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess, until
-from tests.support.logged_operations import logged_operations
+from tests.support.processes.cluster import ClusterProcess, until
+from tests.support.state_machine.logged_operations import logged_operations
 
 import raftq
 from raftq import calls

@@ -7,8 +7,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess
-from tests.support.node_process import NodeProcess, run_raftq
+from tests.support.processes.cluster import ClusterProcess
+from tests.support.processes.node import NodeProcess, run_raftq
 from tests.support.samples import bounded
 
 import raftq

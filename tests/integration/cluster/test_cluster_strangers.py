@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.cluster_process import ClusterProcess, until
+from tests.support.processes.cluster import ClusterProcess, until
 
 import raftq
 from raftq_cluster.auth.cluster_secret import ClusterSecret

@@ -3,10 +3,10 @@
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess
-from tests.support.node_process import child_environment
+from tests.support.processes.cluster import ClusterProcess
+from tests.support.processes.node import child_environment
+from tests.support.processes.sync_trace import Trace, read_trace, traced, unsynced
 from tests.support.samples import bounded
-from tests.support.sync_trace import Trace, read_trace, traced, unsynced
 
 import raftq
 

@@ -3,7 +3,7 @@
 import subprocess
 
 import pytest
-from tests.support.node_process import REPOSITORY
+from tests.support.processes.node import REPOSITORY
 from tests.support.samples import bounded
 
 pytestmark = [pytest.mark.slow]

@@ -10,8 +10,8 @@ from random import Random
 from typing import Any, Final
 
 import pytest
-from tests.support.cluster_process import until
-from tests.support.node_process import REPOSITORY, NodeProcess, child_environment
+from tests.support.processes.cluster import until
+from tests.support.processes.node import REPOSITORY, NodeProcess, child_environment
 
 import raftq
 from free_ports import free_address

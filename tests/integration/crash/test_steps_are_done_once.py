@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import pytest
-from tests.support import stepping_jobs
-from tests.support.cluster_process import WAIT_S, ClusterProcess, until
-from tests.support.node_process import REPOSITORY, child_environment
-from tests.support.real_nodes import OF_THREE
-from tests.support.stepping_jobs import LOG_VARIABLE, broken_promises, flow
+from tests.support.apps import stepping_jobs
+from tests.support.apps.stepping_jobs import LOG_VARIABLE, broken_promises, flow
+from tests.support.processes.cluster import WAIT_S, ClusterProcess, until
+from tests.support.processes.deployments import OF_THREE
+from tests.support.processes.node import REPOSITORY, child_environment
 
 import raftq
 
@@ -47,7 +47,7 @@ def programs(folder: Path) -> dict[str, dict[str, Any]]:
 @contextmanager
 def working(folder: Path, url: str) -> Iterator[None]:
     """Run a worker, and kill it at the end."""
-    command = [sys.executable, "-m", "raftq.cli", "work", "tests.support.stepping_jobs", *PROGRAMS, "--url", url,
+    command = [sys.executable, "-m", "raftq.cli", "work", "tests.support.apps.stepping_jobs", *PROGRAMS, "--url", url,
                "--concurrency", "4", "--lease", "1s"]  # fmt: skip
     env = child_environment({LOG_VARIABLE: str(folder / "seen")})
     with (folder / "worker.log").open("ab") as log:

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.node_process import NodeProcess
+from tests.support.processes.node import NodeProcess
 
 from demo import job
 from demo.__main__ import POISON, verify

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.node_process import REPOSITORY, NodeProcess, child_environment
+from tests.support.processes.node import REPOSITORY, NodeProcess, child_environment
 
 import raftq
 

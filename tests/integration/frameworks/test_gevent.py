@@ -4,7 +4,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.node_process import NodeProcess, child_environment
+from tests.support.processes.node import NodeProcess, child_environment
 
 PROGRAM = """
 from gevent import monkey

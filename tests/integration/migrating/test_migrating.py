@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.node_process import (
+from tests.support.processes.node import (
     REPOSITORY,
     NodeProcess,
     child_environment,

@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess, until
-from tests.support.node_process import NodeProcess, child_environment, run_raftq
-from tests.support.postgres_server import fresh_schema, shared_server
-from tests.support.secured_node import SecuredNode
-from tests.support.steady_load import SteadyLoad
+from tests.support.postgres.server import fresh_schema, shared_server
+from tests.support.processes.cluster import ClusterProcess, until
+from tests.support.processes.node import NodeProcess, child_environment, run_raftq
+from tests.support.processes.secured_node import SecuredNode
+from tests.support.processes.steady_load import SteadyLoad
 
 import raftq
 

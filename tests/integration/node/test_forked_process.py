@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.forked_process import ForkedProcess
+from tests.support.processes.forked_process import ForkedProcess
 
 TOOL = [sys.executable, "-m", "json.tool", "--compact"]
 

@@ -12,8 +12,8 @@ import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
-from tests.support.cluster_process import until
-from tests.support.node_process import NodeProcess, child_environment, run_raftq
+from tests.support.processes.cluster import until
+from tests.support.processes.node import NodeProcess, child_environment, run_raftq
 
 import raftq
 

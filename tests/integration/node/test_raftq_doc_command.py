@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.node_process import NodeProcess, run_raftq
-from tests.support.real_nodes import OF_ONE
+from tests.support.processes.deployments import OF_ONE
+from tests.support.processes.node import NodeProcess, run_raftq
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.node_process import NodeProcess, child_environment, run_raftq
+from tests.support.processes.node import NodeProcess, child_environment, run_raftq
 
 import raftq
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Self
 
 import pytest
-from tests.support.node_process import child_environment
+from tests.support.processes.node import child_environment
 
 import raftq
 

@@ -12,8 +12,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import until
-from tests.support.node_process import (
+from tests.support.processes.cluster import until
+from tests.support.processes.node import (
     NodeProcess,
     child_environment,
     run_raftq,

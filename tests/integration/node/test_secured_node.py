@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from tests.support.node_process import run_raftqd
-from tests.support.secured_node import SecuredNode, run_raftq
+from tests.support.processes.node import run_raftqd
+from tests.support.processes.secured_node import SecuredNode, run_raftq
 
 import raftq
 

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.node_process import REPOSITORY, child_environment
+from tests.support.processes.node import REPOSITORY, child_environment
 
 COMMANDS = re.search(
     r"^## Start a node with TLS and a token\n\n((?:    .*\n)+)",

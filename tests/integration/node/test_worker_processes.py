@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import pytest
-from tests.support.node_process import NodeProcess, child_environment
-from tests.support.process_end import pidfd_open
+from tests.support.processes.node import NodeProcess, child_environment
+from tests.support.processes.process_end import pidfd_open
 
 import raftq
 

@@ -11,8 +11,8 @@ import pytest
 import yaml
 from compose_spec import PyCompose
 from packaging.requirements import Requirement
-from tests.support.container_files import KUBERNETES_FILE, Compose, Dockerfile
-from tests.support.node_process import REPOSITORY, child_environment
+from tests.support.processes.container_files import KUBERNETES_FILE, Compose, Dockerfile
+from tests.support.processes.node import REPOSITORY, child_environment
 
 NODES = ("n1", "n2", "n3")
 # An exact version, and a digest where somebody pins it.

@@ -18,8 +18,8 @@ from urllib.error import HTTPError
 
 import pytest
 import yaml
-from tests.support.cluster_process import until
-from tests.support.container_files import (
+from tests.support.processes.cluster import until
+from tests.support.processes.container_files import (
     Compose,
     Container,
     Dockerfile,
@@ -27,7 +27,7 @@ from tests.support.container_files import (
     StatefulSet,
     build,
 )
-from tests.support.node_process import REPOSITORY
+from tests.support.processes.node import REPOSITORY
 
 from free_ports import free_ports
 from ready_line import facts_of, first_line

@@ -13,11 +13,11 @@ import pytest
 import structlog
 from tests.chaos.load import Load
 from tests.chaos.networks.api import HTTP
-from tests.support.backend_subjects import Subject
-from tests.support.node_process import NodeProcess
-from tests.support.postgres_nodes import node_over
-from tests.support.postgres_pair import PostgresPair
-from tests.support.task_table import claim, modify
+from tests.support.in_process.backend_subjects import Subject
+from tests.support.postgres.nodes import node_over
+from tests.support.postgres.standby import PostgresPair
+from tests.support.processes.node import NodeProcess
+from tests.support.state_machine.task_table import claim, modify
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.postgres.log_rows import SERIALS_SKIPPED

@@ -3,9 +3,9 @@
 import asyncio
 import time
 
-from tests.support.backend_subjects import NodeOverPostgres, Subject
-from tests.support.postgres_server import PostgresServer, fresh_schema
-from tests.support.task_table import modify
+from tests.support.in_process.backend_subjects import NodeOverPostgres, Subject
+from tests.support.postgres.server import PostgresServer, fresh_schema
+from tests.support.state_machine.task_table import modify
 
 from raftq_cluster.backends.postgres.backend import PostgresBackend
 from raftq_cluster.backends.postgres.connections import Database

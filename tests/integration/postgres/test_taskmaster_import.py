@@ -1,8 +1,8 @@
 """``raftq import taskmaster`` reads a real table, as Taskmaster creates it."""
 
 import psycopg
-from tests.support.backlog_import import run_import
-from tests.support.postgres_server import shared_server
+from tests.support.client.backlog_import import run_import
+from tests.support.postgres.server import shared_server
 
 from raftq.testing import MemoryQueue
 

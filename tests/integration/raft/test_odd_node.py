@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.node_process import NodeFailedError, NodeProcess
+from tests.support.processes.node import NodeFailedError, NodeProcess
 
 import raftq
 from free_ports import free_address
@@ -21,7 +21,7 @@ def nodes(tmp_path):
         node_id: NodeProcess(
             tmp_path / node_id,
             *("--node-id", node_id, "--peer", peers[node_id], "--initial-cluster", members),
-            program="tests.support.odd_raftqd" if node_id == "n3" else "raftq_cluster",
+            program="tests.support.processes.faulty_raftqd" if node_id == "n3" else "raftq_cluster",
         )
         for node_id in IDS
     }

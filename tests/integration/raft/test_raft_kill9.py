@@ -36,7 +36,13 @@ class Told:
 
 def live_and_die(directory, life, rng):
     """One life of the node; gives all that it said."""
-    command = [sys.executable, "-m", "tests.support.raft_child", directory, str(life * IDS_A_LIFE)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.support.processes.raft_child",
+        directory,
+        str(life * IDS_A_LIFE),
+    ]
     paths = (REPOSITORY / "client", REPOSITORY / "cluster", REPOSITORY)
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as child:

@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from tests.support.cluster_process import ClusterProcess, until
+from tests.support.processes.cluster import ClusterProcess, until
 
 import raftq
 

@@ -4,7 +4,7 @@ from pathlib import Path
 from urllib.request import Request, urlopen
 
 from tests.event_streams.proxies import proxy
-from tests.support.node_process import NodeProcess
+from tests.support.processes.node import NodeProcess
 
 from raftq import Client
 

@@ -31,7 +31,13 @@ def child(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Child]:
     log = tmp_path / "log"
     with log.open("wb") as stderr:
         process = subprocess.Popen(
-            [sys.executable, "-m", "tests.support.few_descriptors", request.param, str(SPARE)],
+            [
+                sys.executable,
+                "-m",
+                "tests.support.processes.few_descriptors",
+                request.param,
+                str(SPARE),
+            ],
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

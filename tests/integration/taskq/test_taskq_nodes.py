@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, Self
 
 import pytest
-from tests.support.node_process import NodeProcess
-from tests.support.real_nodes import OF_ONE, OF_THREE
+from tests.support.processes.deployments import OF_ONE, OF_THREE
+from tests.support.processes.node import NodeProcess
 
 pytestmark = [pytest.mark.slow]
 over_one = pytest.mark.parametrize("kind", OF_ONE)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import sync_playwright
-from tests.support.node_process import NodeProcess
-from tests.support.tokens import secret_of, write_tokens
-from tests.support.web_shop import HOSTILE, Shop, launch_browser
+from tests.support.apps.web_shop import HOSTILE, Shop, launch_browser
+from tests.support.auth.tokens import secret_of, write_tokens
+from tests.support.processes.node import NodeProcess
 
 from raftq import Client, Credentials, Insert
 

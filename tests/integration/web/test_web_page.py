@@ -8,8 +8,8 @@ from urllib.parse import parse_qs, quote, urlsplit
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Route, expect
-from tests.support.tokens import secret_of
-from tests.support.web_shop import HOSTILE, WAIT_MS, Shop
+from tests.support.apps.web_shop import HOSTILE, WAIT_MS, Shop
+from tests.support.auth.tokens import secret_of
 
 from raftq import Insert
 from raftq.wire import export_file

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, Route, expect, sync_playwright
-from tests.support.cluster_process import ClusterProcess, until
-from tests.support.node_process import NodeProcess
-from tests.support.shared_address import SharedAddress
-from tests.support.tokens import secret_of, write_tokens
-from tests.support.web_shop import launch_browser
+from tests.support.apps.web_shop import launch_browser
+from tests.support.auth.tokens import secret_of, write_tokens
+from tests.support.processes.cluster import ClusterProcess, until
+from tests.support.processes.load_balancer import SharedAddress
+from tests.support.processes.node import NodeProcess
 
 from raftq import Client, Credentials
 

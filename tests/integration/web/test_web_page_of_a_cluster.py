@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from playwright.sync_api import expect, sync_playwright
-from tests.support.cluster_process import ClusterProcess
-from tests.support.web_shop import Shop, launch_browser
+from tests.support.apps.web_shop import Shop, launch_browser
+from tests.support.processes.cluster import ClusterProcess
 
 from raftq import Client
 

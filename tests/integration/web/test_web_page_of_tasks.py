@@ -1,8 +1,8 @@
 """The web page of a task and of a queue answers what a person on duty asks."""
 
 from playwright.sync_api import expect
-from tests.support.tokens import secret_of
-from tests.support.web_shop import Shop
+from tests.support.apps.web_shop import Shop
+from tests.support.auth.tokens import secret_of
 
 from raftq import Insert
 

@@ -8,11 +8,11 @@ from urllib.request import urlopen
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, expect, sync_playwright
-from tests.support.cluster_process import until
-from tests.support.node_process import NodeProcess
-from tests.support.sign_on import SignOn, serving
-from tests.support.tokens import secret_of, write_tokens
-from tests.support.web_shop import WAIT_MS, launch_browser
+from tests.support.apps.web_shop import WAIT_MS, launch_browser
+from tests.support.auth.oidc_provider import SignOn, serving
+from tests.support.auth.tokens import secret_of, write_tokens
+from tests.support.processes.cluster import until
+from tests.support.processes.node import NodeProcess
 
 from raftq import Client, Credentials
 

@@ -14,8 +14,8 @@ from raftq_cluster.backends.raft.storage.data_dir import OLDER_COPY_REPORT_NAME
 from tests.simulation.faults.scene import Scene
 from tests.simulation.node import SimNode
 from tests.simulation.states import states_of
-from tests.support.virtual_disk import Loss
-from tests.support.virtual_inode import PAGE_BYTES
+from tests.support.virtual.disk import Loss
+from tests.support.virtual.inode import PAGE_BYTES
 
 _LOSSES: Final = (Loss.NOTHING, Loss.EVERYTHING, Loss.ORDERED)
 NOTICED_S: Final = (3.0, 12.0)  # until the operator sees to it

@@ -5,7 +5,7 @@ from random import Random
 from typing import Final
 
 from tests.simulation.faults.scene import Scene
-from tests.support.virtual_disk import Fault
+from tests.support.virtual.disk import Fault
 
 _USUAL_S: Final = (0.0002, 0.002)
 

@@ -4,7 +4,7 @@ from random import Random
 from typing import Final
 
 from tests.simulation.faults.scene import Scene
-from tests.support.virtual_disk import Loss
+from tests.support.virtual.disk import Loss
 
 _LOSSES: Final = tuple(Loss)
 _AIMS: Final = ("sync_data", "sync_data", "write", "rename", "sync_directory", "create", "unlink",

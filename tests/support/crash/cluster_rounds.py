@@ -10,7 +10,7 @@ from typing import Final
 
 from tests.chaos.load import LEASE_MS, Load
 from tests.chaos.networks.api import HTTP
-from tests.support.cluster_process import ClusterProcess
+from tests.support.processes.cluster import ClusterProcess
 
 _LOAD: Final = (20, 300)  # calls before something happens
 _LOAD_S: Final = (0.1, 0.8)  # before it is put right: with no majority no call is answered

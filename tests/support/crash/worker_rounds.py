@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import raftq
-from tests.support import stepping_jobs
-from tests.support.cluster_process import ClusterProcess
+from tests.support.apps import stepping_jobs
 from tests.support.crash.worker_jobs import RUNS_VARIABLE, app, work
-from tests.support.node_process import child_environment
+from tests.support.processes.cluster import ClusterProcess
+from tests.support.processes.node import child_environment
 
 LEASE_S: Final = 5.0
 SLACK_S: Final = 5.0  # for a worker to have room, on a busy machine
@@ -104,7 +104,7 @@ class WorkerRounds:
 
     def _start(self) -> "subprocess.Popen[bytes]":
         command = [
-            sys.executable, "-m", "raftq.cli", "work", "tests.support.crash.worker_jobs", "tests.support.stepping_jobs", "--url", self._cluster.text_url(),
+            sys.executable, "-m", "raftq.cli", "work", "tests.support.crash.worker_jobs", "tests.support.apps.stepping_jobs", "--url", self._cluster.text_url(),
             "--processes", str(self._workers), "--concurrency", "4", "--lease", f"{LEASE_S:.0f}s",
             "--max-jobs", "400", "--max-memory", "250MiB",
         ]  # fmt: skip

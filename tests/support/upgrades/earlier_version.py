@@ -5,7 +5,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-from tests.support.node_process import REPOSITORY
+from tests.support.processes.node import REPOSITORY
 
 # The last commit that knows log format 1 only.
 FIRST_FORMAT: Final = "0478824fbeb4c8328395ddceb159f6a636ab4e9d"

@@ -10,9 +10,9 @@ from typing import Final
 
 import raftq
 from tests.chaos.load import Load
-from tests.support.cluster_process import until
 from tests.support.crash.cluster_rounds import ClusterRounds
-from tests.support.node_process import COMMAND_S, NodeFailedError, child_environment
+from tests.support.processes.cluster import until
+from tests.support.processes.node import COMMAND_S, NodeFailedError, child_environment
 
 _EVERY_CALL: Final = Path(__file__).with_name("every_call.py")
 

@@ -19,8 +19,8 @@ from redis import Redis
 from rq import Queue, Repeat, Retry
 from rq.job import JobStatus
 from rq.rate_limit import RateLimit
-from tests.support import imported_jobs
-from tests.support.backlog_import import run_import
+from tests.support.apps import imported_jobs
+from tests.support.client.backlog_import import run_import
 
 import raftq
 from raftq.adapters.backlogs import celery_rabbitmq, celery_redis, celery_results, tables
@@ -194,15 +194,15 @@ def test_a_list_of_other_json_with_properties_is_not_taken_for_a_queue(redis_ser
 def test_rq_jobs_become_calls_of_functions(cluster, client, redis_server):
     url = f"{redis_server}/2"
     queue = Queue("rooms", connection=Redis.from_url(url))
-    queue.enqueue("tests.support.imported_jobs.clean", 7, towels=True)
-    queue.enqueue_at(LATER, "tests.support.imported_jobs.clean", 8)
-    queue.enqueue("tests.support.imported_jobs.paint", 9)
+    queue.enqueue("tests.support.apps.imported_jobs.clean", 7, towels=True)
+    queue.enqueue_at(LATER, "tests.support.apps.imported_jobs.clean", 8)
+    queue.enqueue("tests.support.apps.imported_jobs.paint", 9)
 
-    rows, error = run_import(cluster, "rq", url, "tests.support.imported_jobs")
+    rows, error = run_import(cluster, "rq", url, "tests.support.apps.imported_jobs")
     assert rows == [
         {"queue": "/hotel/clean", "found": 2, "moved": 2, "moved_earlier": 0, "refused": 0}
     ]
-    assert error == "1 not moved: no job function tests.support.imported_jobs.paint\n"
+    assert error == "1 not moved: no job function tests.support.apps.imported_jobs.paint\n"
     now, later = sorted(client.tasks("/hotel/clean"), key=lambda task: task.at)
     assert (now.value, later.value) == ({"room": 7, "towels": True}, {"room": 8})
     assert later.at == LATER.replace(microsecond=0).timestamp() * 1_000
@@ -212,7 +212,7 @@ def test_each_rq_job_that_has_not_ended_is_moved_or_named(cluster, client, redis
     url = f"{redis_server}/4"
     redis = Redis.from_url(url)
     queue = Queue("rooms", connection=redis)
-    clean = "tests.support.imported_jobs.clean"
+    clean = "tests.support.apps.imported_jobs.clean"
     for room in (1, 2):  # RQ keeps what is over a limit outside of the queue
         limited = queue.create_job(clean, (room,), rate_limit=RateLimit("floor", 1))
         limited.set_status(JobStatus.RATE_LIMITED)
@@ -229,7 +229,7 @@ def test_each_rq_job_that_has_not_ended_is_moved_or_named(cluster, client, redis
     broken = queue.enqueue(clean, 9)
     redis.hset(broken.key, "data", b"no pickle")
 
-    (row,), error = run_import(cluster, "rq", url, "tests.support.imported_jobs")
+    (row,), error = run_import(cluster, "rq", url, "tests.support.apps.imported_jobs")
     assert (row["found"], row["moved"]) == (5, 5)
     assert sorted(task.value["room"] for task in client.tasks("/hotel/clean")) == [1, 2, 4, 7, 8]
     assert sorted(error.splitlines()) == [
@@ -245,9 +245,11 @@ def test_rq_jobs_go_to_the_cluster_of_a_client_that_their_app_was_given(
     client, redis_server, monkeypatch
 ):
     url = f"{redis_server}/3"
-    Queue("rooms", connection=Redis.from_url(url)).enqueue("tests.support.imported_jobs.clean", 7)
+    Queue("rooms", connection=Redis.from_url(url)).enqueue(
+        "tests.support.apps.imported_jobs.clean", 7
+    )
     monkeypatch.setattr(imported_jobs.app, "nodes", client)
-    run_import(MemoryQueue(), "rq", url, "tests.support.imported_jobs")
+    run_import(MemoryQueue(), "rq", url, "tests.support.apps.imported_jobs")
     assert [task.value for task in client.tasks("/hotel/clean")] == [{"room": 7}]
 
 

@@ -10,7 +10,7 @@ from celery import Celery, states
 from celery.app.task import Context
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.utils.functional import regen
-from tests.support.backlog_import import run_import
+from tests.support.client.backlog_import import run_import
 
 import raftq
 from raftq.adapters.celery import chords, results

@@ -10,7 +10,7 @@ import pytest_asyncio
 from taskiq import ScheduledTask, TaskiqMiddleware
 from taskiq.api import run_receiver_task
 from taskiq.scheduler.scheduler import TaskiqScheduler
-from tests.support.working import PATIENCE_S, until
+from tests.support.client.workers import PATIENCE_S, until
 
 import raftq
 from raftq.adapters import until_known

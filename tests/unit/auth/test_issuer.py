@@ -6,7 +6,7 @@ from unittest import mock
 from urllib.request import HTTPSHandler
 
 import pytest
-from tests.support.sign_on import URL
+from tests.support.auth.oidc_provider import URL
 
 from raftq_cluster.auth.issuer import Issuer, IssuerEntry, NoAnswerError, fetch_from_provider
 

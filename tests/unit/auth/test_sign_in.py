@@ -6,8 +6,8 @@ from typing import Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 import pytest
-from tests.support.http_node import JSON, Answer, Peer, serving
-from tests.support.sign_on import LIFE_S, NOW_S, URL, SignOn
+from tests.support.auth.oidc_provider import LIFE_S, NOW_S, URL, SignOn
+from tests.support.in_process.http_node import JSON, Answer, Peer, serving
 
 from raftq_cluster.auth.signed_tokens import SignedTokens
 from raftq_cluster.auth.store import TokenStore

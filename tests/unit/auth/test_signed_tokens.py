@@ -5,9 +5,9 @@ from typing import Any
 
 import jwt
 import pytest
-from tests.support.http_node import serving
-from tests.support.sign_on import NOW_S, URL, SignOn
-from tests.support.text_node import serving as serving_text
+from tests.support.auth.oidc_provider import NOW_S, URL, SignOn
+from tests.support.in_process.http_node import serving
+from tests.support.in_process.text_node import serving as serving_text
 
 from raftq_cluster.auth.issuer import FETCH_PAUSE_S, KEYS_MAX_AGE_S, NoAnswerError
 from raftq_cluster.auth.signed_tokens import LEEWAY_S, TOKENS_MAX, SignedTokens, TokenRefusedError

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from tests.support.task_table import START_MS, claim, modify
+from tests.support.state_machine.task_table import START_MS, claim, modify
 
 from raftq_cluster.backends.memory import MemoryBackend, wall_clock_ms
 from raftq_cluster.core import operations as op

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.networks.api import HTTP, TEXT
-from tests.support.node_process import NodeFailedError
+from tests.support.processes.node import NodeFailedError
 
 
 class Network:

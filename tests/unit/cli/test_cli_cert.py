@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from cryptography import x509
-from tests.support.raftq_command import invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.certificates import Authority
 from raftq_cluster.backends.raft.transport.tls import PeerTls, TlsContexts, node_id_of

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.support.raftq_command import Opened, Ran, invoke
+from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App, current_job
 from raftq.testing import AppInMemory

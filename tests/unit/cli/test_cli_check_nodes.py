@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from tests.support.raftq_command import NOW_MS, Ran, cluster, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import NOW_MS, Ran, cluster, invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.verbs import check as check_verb
 from raftq.errors import ConnectionLost, Untrusted

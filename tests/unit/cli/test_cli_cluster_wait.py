@@ -2,8 +2,8 @@
 
 import msgspec
 import pytest
-from tests.support.raftq_command import cluster, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import cluster, invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.errors import ConnectionLost, TooBusy
 

@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.support.raftq_command import NOW_MS, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import NOW_MS, invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.model.docs import Doc
 from raftq.model.tasks import Modified

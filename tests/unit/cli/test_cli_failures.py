@@ -2,8 +2,8 @@
 
 import json
 
-from tests.support.raftq_command import NOW_MS, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import NOW_MS, invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq import NotFound
 from raftq.wire.diagnosis import Failure, FailureReply, PriorChange, SharedTrait

@@ -2,8 +2,8 @@
 
 import re
 
-from tests.support.raftq_command import NOW_MS, invoke, task
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import NOW_MS, invoke, task
+from tests.support.client.recording_client import RecordingClient
 
 from raftq import NotFound
 from raftq.cli.times import local_clock

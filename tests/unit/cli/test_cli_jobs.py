@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 from msgspec.structs import replace
-from tests.support.raftq_command import Opened, Ran, invoke
+from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App, AsyncClient, Client, DependencyError, Insert, Job
 from raftq.jobs.workflows import signals

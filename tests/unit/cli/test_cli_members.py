@@ -1,7 +1,7 @@
 """``raftq cluster ban``: no node of this name can join again."""
 
-from tests.support.raftq_command import cluster, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import cluster, invoke
+from tests.support.client.recording_client import RecordingClient
 
 
 def test_a_node_is_banned_after_a_question_and_banned_nodes_are_listed():

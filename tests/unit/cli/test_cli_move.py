@@ -1,7 +1,7 @@
 """``raftq move`` empties a queue into another one. Over the double of a cluster."""
 
 import pytest
-from tests.support.raftq_command import Opened, Ran, invoke
+from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App, Insert
 from raftq.cli.invocation import Invocation

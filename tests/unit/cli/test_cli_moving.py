@@ -5,8 +5,8 @@ import os
 from pathlib import Path
 
 import pytest
-from tests.support.raftq_command import cluster, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import cluster, invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.backup import opened_for_writing
 from raftq.client.backup import export, http_addresses

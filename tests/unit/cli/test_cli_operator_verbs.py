@@ -6,8 +6,8 @@ from typing import get_args
 from unittest.mock import Mock
 
 import pytest
-from tests.support.raftq_command import NOW_MS, cluster, invoke, queue, task
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import NOW_MS, cluster, invoke, queue, task
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.verbs import check as check_verb
 from raftq.cli.verbs import top as top_verb

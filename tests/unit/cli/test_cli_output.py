@@ -5,8 +5,8 @@ import io
 import json
 
 import pytest
-from tests.support.raftq_command import NOW_MS, cluster, invoke, queue, task
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import NOW_MS, cluster, invoke, queue, task
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli import output
 from raftq.wire.diagnosis import Worker

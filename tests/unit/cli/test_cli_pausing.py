@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.support.raftq_command import Opened, Ran, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import Opened, Ran, invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.wire.queue_settings import Settings

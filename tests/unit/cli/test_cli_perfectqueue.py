@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 from click.shell_completion import ShellComplete
-from tests.support.raftq_command import Opened, Ran, invoke
+from tests.support.client.raftq_command import Opened, Ran, invoke
 
 from raftq import App
 from raftq.cli.main import root

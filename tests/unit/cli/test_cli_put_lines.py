@@ -1,8 +1,8 @@
 """``raftq put --lines`` that ends early: which lines are stored, and how the others are inserted."""
 
 import pytest
-from tests.support.raftq_command import invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.client.bulk import BATCH_ITEMS_MAX
 from raftq.errors import OutcomeUnknown, RaftqError, TooBusy

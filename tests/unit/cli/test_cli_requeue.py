@@ -1,8 +1,8 @@
 """``raftq requeue``: what it asks of the client library."""
 
 import pytest
-from tests.support.raftq_command import invoke, queue
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import invoke, queue
+from tests.support.client.recording_client import RecordingClient
 
 
 @pytest.mark.parametrize(

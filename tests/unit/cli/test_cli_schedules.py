@@ -5,8 +5,8 @@ from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
-from tests.support.raftq_command import Opened, Ran, invoke, queue
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import Opened, Ran, invoke, queue
+from tests.support.client.recording_client import RecordingClient
 
 from raftq import App, Schedule
 from raftq.testing import AppInMemory, ManualClock, MemoryQueue

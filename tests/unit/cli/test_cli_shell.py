@@ -7,9 +7,9 @@ import sys
 import time
 
 import pytest
-from tests.support.node_process import child_environment
-from tests.support.raftq_command import invoke, task
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import invoke, task
+from tests.support.client.recording_client import RecordingClient
+from tests.support.processes.node import child_environment
 
 from raftq import errors
 from raftq.cli.commands import VERBS

@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.support.raftq_command import invoke, queue, task
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import invoke, queue, task
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.client.bulk import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
 from raftq.errors import DependencyError, InvalidRequest, TooBusy

@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from structlog.testing import capture_logs
-from tests.support.raftq_command import invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import invoke
+from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.verbs.token import _append
 from raftq_cluster.auth.store import TokenStore

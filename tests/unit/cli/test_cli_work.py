@@ -11,9 +11,9 @@ import textwrap
 
 import click
 import pytest
-from tests.support.process_end import pidfd_open
-from tests.support.raftq_command import invoke, task
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import invoke, task
+from tests.support.client.recording_client import RecordingClient
+from tests.support.processes.process_end import pidfd_open
 
 import raftq
 from raftq.cli.exec_handler import ERR_BYTES_MAX, Executor, stdin_of

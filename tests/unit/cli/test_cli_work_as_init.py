@@ -6,7 +6,7 @@ import os
 import sys
 
 import pytest
-from tests.support.raftq_command import task
+from tests.support.client.raftq_command import task
 
 from raftq.cli.exec_handler import Executor
 

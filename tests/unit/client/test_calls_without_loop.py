@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 import pytest_asyncio
-from tests.support.scripted_node import (
+from tests.support.client.scripted_node import (
     Call,
     HangUp,
     ScriptedNode,

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 import pytest
-from tests.support.scripted_node import Call, HangUp, cluster_document, scripted
+from tests.support.client.scripted_node import Call, HangUp, cluster_document, scripted
 
 import raftq
 from raftq.errors import ConnectionLost

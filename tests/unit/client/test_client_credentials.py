@@ -4,7 +4,7 @@ import ssl
 from datetime import UTC, datetime
 
 import pytest
-from tests.support.scripted_node import HangUp, reply_ok, scripted, well_behaved
+from tests.support.client.scripted_node import HangUp, reply_ok, scripted, well_behaved
 
 import raftq
 from raftq.cli.certificates import Authority

@@ -8,7 +8,7 @@ from collections.abc import Coroutine
 from types import SimpleNamespace
 
 import pytest
-from tests.support.node_process import child_environment
+from tests.support.processes.node import child_environment
 
 import raftq
 from raftq.testing import ManualClock, MemoryQueue

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 import pytest_asyncio
 import uvloop
-from tests.support.scripted_node import (
+from tests.support.client.scripted_node import (
     Call,
     HangUp,
     ScriptedNode,

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
-from tests.support.scripted_node import (
+from tests.support.client.scripted_node import (
     Call,
     HangUp,
     ScriptedNode,

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.scripted_node import Call, scripted, well_behaved
+from tests.support.client.scripted_node import Call, scripted, well_behaved
 
 import raftq
 from raftq.transport.text import TextChannel

@@ -5,7 +5,7 @@ from contextlib import suppress
 from itertools import count
 
 import pytest
-from tests.support.scripted_node import Call, reply_ok, scripted
+from tests.support.client.scripted_node import Call, reply_ok, scripted
 
 import raftq
 from raftq.transport.text import TextChannel

@@ -3,8 +3,8 @@
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.doc_table import claim_docs, doc, held, transact
 from tests.support.samples import bounded
+from tests.support.state_machine.doc_table import claim_docs, doc, held, transact
 
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment, split_entry

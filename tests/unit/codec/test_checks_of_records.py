@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from tests.support import moves
-from tests.support.moves import cut
+from tests.support.state_machine import moves
+from tests.support.state_machine.moves import cut
 from tests.unit.core.test_state_import import full
 
 from raftq_cluster.codec.checks import check_export, check_segment, check_snapshot

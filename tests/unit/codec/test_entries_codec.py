@@ -7,7 +7,7 @@ import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support import golden
+from tests.support.state_machine import golden
 
 from raftq_cluster.codec.entries import (
     VERSION,

@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from tests.support.task_table import TaskTable, configure, modify
+from tests.support.state_machine.task_table import TaskTable, configure, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import state

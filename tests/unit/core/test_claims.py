@@ -3,7 +3,15 @@
 from collections import Counter
 
 import pytest
-from tests.support.task_table import LEASE_MS, TaskTable, change, claim, modify, renew, target
+from tests.support.state_machine.task_table import (
+    LEASE_MS,
+    TaskTable,
+    change,
+    claim,
+    modify,
+    renew,
+    target,
+)
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, LostTask, Renewed

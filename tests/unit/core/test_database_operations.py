@@ -1,6 +1,6 @@
 """What a database tells that keeps the log: tasks that programs have committed there, and lost entries."""
 
-from tests.support.task_table import TaskTable
+from tests.support.state_machine.task_table import TaskTable
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -8,7 +8,8 @@ from typing import Final
 
 import msgpack
 import pytest
-from tests.support.golden import (
+from tests.support.processes.interpreters import interpreters
+from tests.support.state_machine.golden import (
     LOG,
     LOG_DIGESTS,
     LOG_ENTRIES,
@@ -16,8 +17,7 @@ from tests.support.golden import (
     read_log,
     write_log,
 )
-from tests.support.interpreters import interpreters
-from tests.support.replay_golden_log import digests
+from tests.support.state_machine.replay_golden_log import digests
 
 from raftq_cluster.codec.entries import decode_entry
 from raftq_cluster.core import operations as op
@@ -33,7 +33,7 @@ REPLAY_S: Final = 300.0  # a busy machine takes many times as long as an idle on
 PROGRAM: Final = """
 import runpy, sys, unittest.mock
 sys.modules["msgspec"] = unittest.mock.MagicMock()
-runpy.run_module("tests.support.replay_golden_log", run_name="__main__")
+runpy.run_module("tests.support.state_machine.replay_golden_log", run_name="__main__")
 """
 
 

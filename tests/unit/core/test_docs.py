@@ -1,8 +1,8 @@
 """Docs and their sets: one lock per set, one transaction space with tasks."""
 
 import pytest
-from tests.support.doc_table import NS, DocTable, claim_docs, doc, held, transact
-from tests.support.task_table import START_MS
+from tests.support.state_machine.doc_table import NS, DocTable, claim_docs, doc, held, transact
+from tests.support.state_machine.task_table import START_MS
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

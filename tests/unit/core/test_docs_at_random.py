@@ -3,9 +3,9 @@
 from random import Random
 
 import pytest
-from tests.support.doc_operations import STEPS_MS, Maker
 from tests.support.samples import bounded
-from tests.support.task_table import START_MS
+from tests.support.state_machine.doc_operations import STEPS_MS, Maker
+from tests.support.state_machine.task_table import START_MS
 
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import restore

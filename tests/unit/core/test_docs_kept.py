@@ -3,7 +3,7 @@
 import gc
 
 import pytest
-from tests.support.doc_table import NS, DocTable, claim_docs, doc, held, transact
+from tests.support.state_machine.doc_table import NS, DocTable, claim_docs, doc, held, transact
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries

@@ -5,7 +5,7 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.support.task_table import TaskTable, modify
+from tests.support.state_machine.task_table import TaskTable, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import state

@@ -1,8 +1,8 @@
 """Each entry tells what it did to tasks and settings: the material of event streams, watches and histories."""
 
 import pytest
-from tests.support.golden import LOG, read_log
-from tests.support.task_table import START_MS, TaskTable
+from tests.support.state_machine.golden import LOG, read_log
+from tests.support.state_machine.task_table import START_MS, TaskTable
 
 from raftq_cluster.codec.entries import decode_entry
 from raftq_cluster.core import dialect_operations as dialect

@@ -4,8 +4,8 @@ from collections import Counter
 from random import Random
 
 import pytest
-from tests.support.golden import LOG, read_log
-from tests.support.task_table import TaskTable
+from tests.support.state_machine.golden import LOG, read_log
+from tests.support.state_machine.task_table import TaskTable
 
 from raftq_cluster.codec.entries import decode_entry
 from raftq_cluster.core import operations as op

@@ -4,12 +4,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.support import moves
-from tests.support.doc_table import DocTable
-from tests.support.machine_pair import Pair
-from tests.support.moves import Cut, cut
 from tests.support.samples import bounded
-from tests.support.task_table import START_MS
+from tests.support.state_machine import moves
+from tests.support.state_machine.doc_table import DocTable
+from tests.support.state_machine.machine_pair import Pair
+from tests.support.state_machine.moves import Cut, cut
+from tests.support.state_machine.task_table import START_MS
 from tests.unit.core.test_state_import import full
 
 from raftq_cluster.codec.checks import check_export

@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from tests.support.doc_table import DocTable, doc, transact
-from tests.support.task_table import TaskTable, change, modify, target
+from tests.support.state_machine.doc_table import DocTable, doc, transact
+from tests.support.state_machine.task_table import TaskTable, change, modify, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import rights

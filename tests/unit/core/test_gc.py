@@ -3,8 +3,15 @@
 from random import Random
 
 import pytest
-from tests.support.doc_table import NS, DocTable, claim_docs, held
-from tests.support.task_table import START_MS, change_settings, claim, configure, modify, target
+from tests.support.state_machine.doc_table import NS, DocTable, claim_docs, held
+from tests.support.state_machine.task_table import (
+    START_MS,
+    change_settings,
+    claim,
+    configure,
+    modify,
+    target,
+)
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.state_import import discard

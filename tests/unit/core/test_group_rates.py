@@ -1,7 +1,7 @@
 """How many tasks of each group a queue hands out in a time: the setting ``rate_per_group``."""
 
 import pytest
-from tests.support.task_table import TaskTable, change, modify, renew, target
+from tests.support.state_machine.task_table import TaskTable, change, modify, renew, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine

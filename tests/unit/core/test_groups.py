@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 import pytest
-from tests.support.task_table import TaskTable, change, modify, renew, target
+from tests.support.state_machine.task_table import TaskTable, change, modify, renew, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -1,6 +1,6 @@
 """Transactions and claims of docs by somebody with few rights: what cannot be read does not exist."""
 
-from tests.support.doc_table import DocTable, claim_docs, doc, held, transact
+from tests.support.state_machine.doc_table import DocTable, claim_docs, doc, held, transact
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, rights

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.support.doc_table import DocTable, transact
+from tests.support.state_machine.doc_table import DocTable, transact
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries, rights

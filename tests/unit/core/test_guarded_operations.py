@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.support.task_table import TaskTable, modify, target
+from tests.support.state_machine.task_table import TaskTable, modify, target
 
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment

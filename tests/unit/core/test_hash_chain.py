@@ -1,8 +1,8 @@
 """The chain: equal for equal histories, and different for ever after any difference in what came of them."""
 
 import pytest
-from tests.support.planted import planted
-from tests.support.task_table import TaskTable, claim, modify, target
+from tests.support.state_machine.mutants import planted
+from tests.support.state_machine.task_table import TaskTable, claim, modify, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine

@@ -3,9 +3,9 @@
 from typing import Any
 
 import pytest
-from tests.support.doc_table import doc, transact
-from tests.support.moves import cut
-from tests.support.task_table import (
+from tests.support.state_machine.doc_table import doc, transact
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import (
     LEASE_MS,
     START_MS,
     TaskTable,

@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from tests.support.doc_table import DocTable, claim_docs, doc, held, transact
-from tests.support.task_table import TaskTable, modify, target
+from tests.support.state_machine.doc_table import DocTable, claim_docs, doc, held, transact
+from tests.support.state_machine.task_table import TaskTable, modify, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -1,8 +1,8 @@
 """A backup can be imported although workers of the lost cluster still ask the new one."""
 
 import pytest
-from tests.support import moves
-from tests.support.task_table import modify
+from tests.support.state_machine import moves
+from tests.support.state_machine.task_table import modify
 from tests.unit.core.test_state_import import cut, fresh, full, refused
 
 from raftq_cluster.core import operations as op

@@ -1,7 +1,7 @@
 """TaskQ's queues: integer ids, deq, ack, touch and nack. Cases T7-T9, T12, T15, T16 of TaskQ's."""
 
 import pytest
-from tests.support.task_table import TaskTable, settle
+from tests.support.state_machine.task_table import TaskTable, settle
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -5,8 +5,8 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.support.doc_table import DocTable, transact
-from tests.support.task_table import START_MS, claim, modify, settle, target
+from tests.support.state_machine.doc_table import DocTable, transact
+from tests.support.state_machine.task_table import START_MS, claim, modify, settle, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -6,9 +6,9 @@ Operations have the name of their token behind the key: "k shop". "*" before the
 from typing import Any
 
 import pytest
-from tests.support.doc_table import DocTable, claim_docs, held
-from tests.support.moves import cut
-from tests.support.task_table import TaskTable, configure, modify, renew
+from tests.support.state_machine.doc_table import DocTable, claim_docs, held
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import TaskTable, configure, modify, renew
 from tests.unit.core.test_state_import import moved
 
 from raftq_cluster.core import operations as op

@@ -1,8 +1,8 @@
 """Bounds of leases: settings of queues, and of namespaces, that claims and renewals are held to."""
 
 import pytest
-from tests.support.doc_table import DocTable, claim_docs, held
-from tests.support.task_table import renew, target
+from tests.support.state_machine.doc_table import DocTable, claim_docs, held
+from tests.support.state_machine.task_table import renew, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -1,7 +1,7 @@
 """While nobody can write to the log, clients cannot renew their leases: after that, the leases last a while longer."""
 
 import pytest
-from tests.support.task_table import TaskTable, renew, target
+from tests.support.state_machine.task_table import TaskTable, renew, target
 
 from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk

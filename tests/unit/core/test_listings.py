@@ -4,7 +4,7 @@ from collections.abc import Generator
 from typing import Any
 
 import pytest
-from tests.support.task_table import START_MS, TaskTable
+from tests.support.state_machine.task_table import START_MS, TaskTable
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries

@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.support.task_table import START_MS, TaskTable, claim, modify
+from tests.support.state_machine.task_table import START_MS, TaskTable, claim, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from tests.support.machine_pair import Pair, apply
 from tests.support.samples import bounded
+from tests.support.state_machine.machine_pair import Pair, apply
 
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables import timers

@@ -4,7 +4,7 @@ import tracemalloc
 from typing import Any
 
 import pytest
-from tests.support.task_table import TaskTable, modify
+from tests.support.state_machine.task_table import TaskTable, modify
 
 from raftq_cluster.core import machine
 from raftq_cluster.core import operations as op

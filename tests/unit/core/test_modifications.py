@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.support.task_table import START_MS, TaskTable, change, modify, target
+from tests.support.state_machine.task_table import START_MS, TaskTable, change, modify, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

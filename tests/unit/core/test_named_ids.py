@@ -1,8 +1,8 @@
 """An id that begins with the name of a queue can be inserted only into that queue."""
 
 import pytest
-from tests.support.doc_table import DocTable, doc, transact
-from tests.support.task_table import TaskTable, modify
+from tests.support.state_machine.doc_table import DocTable, doc, transact
+from tests.support.state_machine.task_table import TaskTable, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries

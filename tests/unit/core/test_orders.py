@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
-from tests.support.task_table import TaskTable
+from tests.support.state_machine.task_table import TaskTable
 
 from raftq_cluster.core import operations as op
 

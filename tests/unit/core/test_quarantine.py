@@ -1,7 +1,7 @@
 """Tasks whose leases expire again and again leave their queue: the setting ``claims_max``."""
 
 import pytest
-from tests.support.task_table import TaskTable, renew, target
+from tests.support.state_machine.task_table import TaskTable, renew, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import state

@@ -1,7 +1,7 @@
 """How many tasks of a queue can be held at once, by whatever way they come to be held."""
 
 import pytest
-from tests.support.task_table import TaskTable, change, claim, modify, renew, target
+from tests.support.state_machine.task_table import TaskTable, change, claim, modify, renew, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -1,7 +1,7 @@
 """How many tasks a queue hands out in a time, by whatever way they are handed out."""
 
 import pytest
-from tests.support.task_table import TaskTable, change, modify, renew, target
+from tests.support.state_machine.task_table import TaskTable, change, modify, renew, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.restore import restore

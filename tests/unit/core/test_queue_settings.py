@@ -1,7 +1,7 @@
 """Settings: which pattern decides, pausing, and when changes take effect."""
 
 import pytest
-from tests.support.task_table import TaskTable, change_settings, claim, configure
+from tests.support.state_machine.task_table import TaskTable, change_settings, claim, configure
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries

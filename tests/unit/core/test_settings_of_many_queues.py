@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from tests.support.samples import bounded
-from tests.support.task_table import TaskTable, claim, configure, modify
+from tests.support.state_machine.task_table import TaskTable, claim, configure, modify
 
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import operations as op

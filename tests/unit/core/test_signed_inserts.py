@@ -1,8 +1,8 @@
 """Inserts that show who made them, as EntroQ's do: nobody holds the task for that."""
 
 import pytest
-from tests.support.doc_table import DocTable, claim_docs, held, transact
-from tests.support.task_table import modify, renew, target
+from tests.support.state_machine.doc_table import DocTable, claim_docs, held, transact
+from tests.support.state_machine.task_table import modify, renew, target
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support import moves
-from tests.support.task_table import TaskTable, claim, configure, modify
+from tests.support.state_machine import moves
+from tests.support.state_machine.task_table import TaskTable, claim, configure, modify
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op

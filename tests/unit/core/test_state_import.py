@@ -5,11 +5,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.support import golden_export, moves
-from tests.support.doc_table import NS, DocTable, doc, transact
-from tests.support.machine_pair import ALL_QUEUES, Pair
-from tests.support.moves import Cut, cut
-from tests.support.task_table import START_MS, TaskTable, claim, configure, modify
+from tests.support.state_machine import golden_export, moves
+from tests.support.state_machine.doc_table import NS, DocTable, doc, transact
+from tests.support.state_machine.machine_pair import ALL_QUEUES, Pair
+from tests.support.state_machine.moves import Cut, cut
+from tests.support.state_machine.task_table import START_MS, TaskTable, claim, configure, modify
 
 from raftq.wire.export_file import Header, Part, Reader
 from raftq_cluster.codec.snapshots import decode_chunk

@@ -9,9 +9,9 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.support.doc_table import NS, doc, transact
-from tests.support.moves import cut
-from tests.support.task_table import TaskTable, claim, modify, settle
+from tests.support.state_machine.doc_table import NS, doc, transact
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import TaskTable, claim, modify, settle
 
 from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk

@@ -9,10 +9,10 @@ import promql_parser as promql
 import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
-from tests.support.http_node import serving
-from tests.support.node_process import REPOSITORY
-from tests.support.raftq_command import cluster, invoke
-from tests.support.recording_client import RecordingClient
+from tests.support.client.raftq_command import cluster, invoke
+from tests.support.client.recording_client import RecordingClient
+from tests.support.in_process.http_node import serving
+from tests.support.processes.node import REPOSITORY
 
 from raftq.wire.diagnosis import Need, NeedKind
 from raftq_cluster.servers.http import operator_endpoints

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.held_backend import HeldBackend
+from tests.support.in_process.held_backend import HeldBackend
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Modified

@@ -6,7 +6,7 @@ import pytest
 from prometheus_client import parser
 from prometheus_client.metrics_core import Sample
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
-from tests.support.http_node import samples_of
+from tests.support.in_process.http_node import samples_of
 
 from raftq.wire.events import OTHERS
 from raftq_cluster.backends.api import Load, MemberStatus, Status

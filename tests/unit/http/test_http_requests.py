@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.http_node import ANSWER_S, Peer, serving
+from tests.support.in_process.http_node import ANSWER_S, Peer, serving
 
 from raftq.wire.documents import TasksRequest
 from raftq_cluster.servers.http.requests import document_fields, read_query

@@ -1,7 +1,7 @@
 """Responses are framed as the version and the method of the request want it."""
 
 import pytest
-from tests.support.http_node import serving
+from tests.support.in_process.http_node import serving
 
 from raftq_cluster.servers.http.responses import COPIED_BYTES_MAX
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.http_node import ANSWER_S, Node, request, serving
-from tests.support.tokens import Tokens
+from tests.support.auth.tokens import Tokens
+from tests.support.in_process.http_node import ANSWER_S, Node, request, serving
 
 from raftq_cluster.service.limits import Limits
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
-from tests.support import http_node, text_node
+from tests.support.in_process import http_node, text_node
 
 from raftq.cli.certificates import Authority, Pair
 from raftq_cluster.config import StartError

@@ -1,7 +1,7 @@
 """A rolling deploy: old and new workers serve the same queue, and the arguments of a function have changed."""
 
 import pytest
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
 
 from raftq import App, Later, current_job
 from raftq.jobs.job_state import header_of

@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 import pytest
-from tests.support.working import PATIENCE_S, serving, until
+from tests.support.client.workers import PATIENCE_S, serving, until
 
 import raftq
 from raftq import JobFailed, NotKept

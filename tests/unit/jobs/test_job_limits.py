@@ -1,7 +1,7 @@
 """How many jobs of a function, or of one of its groups, run at once and begin in a time. Over the double of a node."""
 
 import pytest
-from tests.support.recording_client import RecordingClient
+from tests.support.client.recording_client import RecordingClient
 from tests.unit.jobs.test_jobs import clock, queue, ship, working
 
 from raftq import App, Denied, NotKept

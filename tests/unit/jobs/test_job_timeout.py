@@ -5,7 +5,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from tests.support.working import PATIENCE_S, serving, until
+from tests.support.client.workers import PATIENCE_S, serving, until
 
 import raftq
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from tests.support.working import until
+from tests.support.client.workers import until
 from tests.unit.jobs.test_jobs import clock, queue, working
 
 from raftq import App, Job, JobFailed, NotKept, Reject, Unavailable, current_job

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Iterator
 
 import pytest
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
 
 from raftq import App, CurrentJob, Reject, current_job
 from raftq.testing import AppInMemory, ManualClock, MemoryQueue

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
-from tests.support.working import serving
+from tests.support.client.workers import serving
 
 import raftq
 from raftq import AsyncClient, TooBusy

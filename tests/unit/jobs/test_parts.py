@@ -5,7 +5,7 @@ from datetime import datetime
 from zoneinfo import ZoneInfo
 
 import pytest
-from tests.support.raftq_command import Opened, invoke
+from tests.support.client.raftq_command import Opened, invoke
 
 from raftq import App, AsyncClient, Insert, JobFailed, Reject, current_job
 from raftq.jobs import job_state

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec import Raw
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
 
 from raftq import App, Later, Task, current_job
 from raftq.jobs.current import NOTE_BYTES_MAX

@@ -6,7 +6,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from tests.support.raftq_command import Opened, invoke
+from tests.support.client.raftq_command import Opened, invoke
 
 import raftq
 from raftq.jobs.scheduling.schedule import Schedule

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 import pytest
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
 
 import raftq
 from raftq import App, JobFailed, current_job

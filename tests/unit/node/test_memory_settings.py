@@ -5,7 +5,7 @@ import sys
 from typing import Final
 
 import pytest
-from tests.support.node_process import child_environment
+from tests.support.processes.node import child_environment
 
 GROWTH: Final = """
 import gc

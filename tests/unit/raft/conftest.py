@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 
 import pytest_asyncio
-from tests.support.raft_cluster import RaftCluster
+from tests.support.virtual.raft_cluster import RaftCluster
 
 
 @pytest_asyncio.fixture

@@ -1,7 +1,7 @@
 """When a follower applies entries while it syncs newer ones."""
 
 import pytest
-from tests.support.held_disk import HeldDisk
+from tests.support.virtual.held_disk import HeldDisk
 from tests.unit.raft.test_pysyncobj_core import Owner
 
 from raftq_cluster.backends.raft.pacing import (

@@ -4,7 +4,7 @@ import asyncio
 from itertools import count, product
 
 import pytest
-from tests.support.forming_nodes import FormingWorld
+from tests.support.virtual.forming_nodes import FormingWorld
 
 from raftq_cluster.backends.raft.log_entries import Member, encode_members
 from raftq_cluster.backends.raft.membership.bootstrap import Bootstrap, BootstrapResult, NewNode

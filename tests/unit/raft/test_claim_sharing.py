@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from tests.support.engine_group import EngineGroup
-from tests.support.raft_node import RaftNode
-from tests.support.raft_operations import Told, drop, put, take
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.raft_node import RaftNode
+from tests.support.virtual.raft_operations import Told, drop, put, take
 
 from raftq_cluster.backends.raft.messages import ClaimWaits
 from raftq_cluster.codec.entries import encode_segment

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from tests.support.raft_node import RaftNode, in_turn
-from tests.support.raft_operations import drop, put
-from tests.support.virtual_disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.raft_node import RaftNode, in_turn
+from tests.support.virtual.raft_operations import drop, put
 
 from raftq_cluster.backends.garbage_collection import LARGE_STATE_TASKS, gc_paused
 from raftq_cluster.backends.raft.gc_scheduler import YOUNG_TASKS_MAX, YoungCollector

@@ -1,7 +1,7 @@
 """The log as it follows member lists and formats: in force when appended, back when cut, refused when too new."""
 
 import pytest
-from tests.support.held_disk import HeldDisk
+from tests.support.virtual.held_disk import HeldDisk
 
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.log_entries import (

@@ -3,11 +3,11 @@
 import asyncio
 
 import pytest
-from tests.support.planted import plant
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_node import DIRECTORY, RaftNode
-from tests.support.raft_operations import drop, put
-from tests.support.virtual_disk import Loss, VirtualDisk
+from tests.support.state_machine.mutants import plant
+from tests.support.virtual.disk import Loss, VirtualDisk
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_node import DIRECTORY, RaftNode
+from tests.support.virtual.raft_operations import drop, put
 
 from raftq_cluster.backends.api import (
     DIFFERENT,

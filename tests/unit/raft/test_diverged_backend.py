@@ -1,10 +1,10 @@
 """Whole backends of which one is odd: it leaves a report, stops, and does not start again."""
 
 import pytest
-from tests.support.planted import plant
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_node import DIRECTORY
-from tests.support.raft_operations import put
+from tests.support.state_machine.mutants import plant
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_node import DIRECTORY
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.raft.storage.data_dir import DIVERGED_REPORT_NAME
 from raftq_cluster.config import StartError

@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 import pytest_asyncio
-from tests.support.held_disk import HeldDisk
-from tests.support.raft_operations import Told, put
+from tests.support.virtual.held_disk import HeldDisk
+from tests.support.virtual.raft_operations import Told, put
 
 from raftq_cluster.backends.raft.consensus.environment import Environment
 from raftq_cluster.backends.raft.engine import Engine

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 import pytest_asyncio
-from tests.support.engine_group import EngineGroup
-from tests.support.raft_operations import put, take
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.raft_operations import put, take
 
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, LEADER
 from raftq_cluster.backends.raft.messages import (

@@ -8,9 +8,9 @@ import os
 from random import Random
 
 import pytest
-from tests.support.engine_group import EngineGroup
-from tests.support.raft_operations import drop, put, take
 from tests.support.samples import bounded
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.raft_operations import drop, put, take
 
 from raftq_cluster.backends.raft.checks.peer_positions import LogPosition, PeerPositions
 from raftq_cluster.backends.raft.consensus import log_matching, member

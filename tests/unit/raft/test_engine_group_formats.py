@@ -1,9 +1,9 @@
 """Nodes of two versions in one group of engines: what may be written, and who stops when it is."""
 
 import pytest
-from tests.support.engine_group import EngineGroup
-from tests.support.later_version import LATER, LATER_FORMATS, is_later
-from tests.support.raft_operations import put
+from tests.support.state_machine.later_version import LATER, LATER_FORMATS, is_later
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.raft.log_entries import format_command
 from raftq_cluster.core.outcomes import Modified

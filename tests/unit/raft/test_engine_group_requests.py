@@ -2,8 +2,8 @@
 
 import pytest
 import pytest_asyncio
-from tests.support.engine_group import EngineGroup
-from tests.support.raft_operations import put
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.raft.consensus.core_api import LEADER
 from raftq_cluster.backends.raft.consensus.pysyncobj_core import RaftCore

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 import pytest_asyncio
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_node import DIRECTORY
-from tests.support.raft_operations import put
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_node import DIRECTORY
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.api import BanMember
 from raftq_cluster.backends.raft import node

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.raft_operations import put
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.raft.pacing import BACKOFF_ENTRIES_MAX, GroupCommit
 from raftq_cluster.backends.raft.proposals.proposals import (

@@ -2,9 +2,9 @@
 
 import pytest
 import pytest_asyncio
-from tests.support.engine_group import EPOCH_NS, EngineGroup
-from tests.support.planted import plant
-from tests.support.raft_operations import drop, put, take
+from tests.support.state_machine.mutants import plant
+from tests.support.virtual.engine_group import EPOCH_NS, EngineGroup
+from tests.support.virtual.raft_operations import drop, put, take
 
 from raftq_cluster.backends.raft.consensus.core_api import LEADER
 from raftq_cluster.backends.raft.messages import AppliedHash, AppliedHashRequest

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.engine_group import EngineGroup
+from tests.support.virtual.engine_group import EngineGroup
 
 from raftq_cluster.backends.raft.messages import (
     ReadIndexReply,

@@ -2,8 +2,8 @@
 
 import pytest
 import pytest_asyncio
-from tests.support.engine_group import EngineGroup
-from tests.support.raft_operations import put, take
+from tests.support.virtual.engine_group import EngineGroup
+from tests.support.virtual.raft_operations import put, take
 
 from raftq_cluster.core.operations import Tick
 

@@ -3,7 +3,7 @@
 from unittest import mock
 
 import pytest
-from tests.support.engine_group import EngineGroup
+from tests.support.virtual.engine_group import EngineGroup
 
 from raftq_cluster.backends.raft.member_status import MemberStatuses
 from raftq_cluster.backends.raft.messages import StatusUpdate

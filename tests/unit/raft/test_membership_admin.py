@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 import pytest_asyncio
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_operations import put
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_operations import put
 
 from raftq.cli.invocation import TIMEOUT_S
 from raftq_cluster.backends.api import (

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 import pytest_asyncio
-from tests.support.engine_group import EngineGroup
+from tests.support.virtual.engine_group import EngineGroup
 
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.membership import changes

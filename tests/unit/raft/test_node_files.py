@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from tests.support.raft_node import DIRECTORY, in_turn
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_node import DIRECTORY, in_turn
 
 from raftq_cluster.backends.raft import node_files
 from raftq_cluster.backends.raft.node_environment import NodeEnvironment

@@ -1,7 +1,7 @@
 """The library's core under our hooks, one node, a clock by hand, syncs by hand."""
 
 import pytest
-from tests.support.held_disk import HeldDisk
+from tests.support.virtual.held_disk import HeldDisk
 
 from raftq_cluster.backends.raft import log_entries
 from raftq_cluster.backends.raft.consensus.core_api import CANDIDATE, FOLLOWER, LEADER, Timing

@@ -5,9 +5,9 @@ import errno
 
 import pytest
 import pytest_asyncio
-from tests.support.raft_node import DIRECTORY, EPOCH_MS, Hands, RaftNode
-from tests.support.raft_operations import Told, drop, put, take
-from tests.support.virtual_disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.raft_node import DIRECTORY, EPOCH_MS, Hands, RaftNode
+from tests.support.virtual.raft_operations import Told, drop, put, take
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.raft.consensus import pysyncobj_overrides

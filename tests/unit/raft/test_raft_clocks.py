@@ -2,8 +2,8 @@
 
 import pytest
 import pytest_asyncio
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_operations import put, take
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_operations import put, take
 
 from raftq_cluster.core.outcomes import Claimed, Modified
 

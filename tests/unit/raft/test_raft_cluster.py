@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 import pytest_asyncio
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_operations import put, take
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_operations import put, take
 
 from free_ports import free_address
 from raftq.testing import ManualClock

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_operations import put
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.core.queries import Queues
 from raftq_cluster.service.queue_gc import PIECE, Collector

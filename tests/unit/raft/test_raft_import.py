@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from tests.support.moves import Cut, cut
-from tests.support.raft_cluster import RaftCluster
-from tests.support.task_table import TaskTable, claim, modify
+from tests.support.state_machine.moves import Cut, cut
+from tests.support.state_machine.task_table import TaskTable, claim, modify
+from tests.support.virtual.raft_cluster import RaftCluster
 
 from raftq_cluster.backends.api import BackendError
 from raftq_cluster.backends.memory import wall_clock_ms

@@ -3,10 +3,10 @@
 import asyncio
 
 import pytest
-from tests.support.raft_node import RaftNode
-from tests.support.raft_operations import drop, put, take
 from tests.support.samples import bounded
-from tests.support.virtual_disk import Loss, PowerCut, VirtualDisk
+from tests.support.virtual.disk import Loss, PowerCut, VirtualDisk
+from tests.support.virtual.raft_node import RaftNode
+from tests.support.virtual.raft_operations import drop, put, take
 
 from raftq_cluster.core.outcomes import Modified
 from raftq_cluster.core.queries import Tasks

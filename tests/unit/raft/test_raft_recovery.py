@@ -3,9 +3,9 @@
 from pathlib import Path
 
 import pytest
-from tests.support.raft_node import DIRECTORY, RaftNode
-from tests.support.raft_operations import put
-from tests.support.virtual_disk import Loss, VirtualDisk
+from tests.support.virtual.disk import Loss, VirtualDisk
+from tests.support.virtual.raft_node import DIRECTORY, RaftNode
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.raft import node as node_module
 from raftq_cluster.backends.raft.log_entries import (

@@ -4,8 +4,8 @@ import asyncio
 import copy
 
 import pytest
-from tests.support.raft_operations import put
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.raft.checks import rollback_detector
 from raftq_cluster.config import StartError

@@ -2,10 +2,10 @@
 
 import pytest
 import pytest_asyncio
-from tests.support.later_version import LATER, LATER_FORMATS, is_later
-from tests.support.raft_cluster import RaftCluster
-from tests.support.raft_node import DIRECTORY
-from tests.support.raft_operations import put
+from tests.support.state_machine.later_version import LATER, LATER_FORMATS, is_later
+from tests.support.virtual.raft_cluster import RaftCluster
+from tests.support.virtual.raft_node import DIRECTORY
+from tests.support.virtual.raft_operations import put
 
 from raftq_cluster.backends.api import BackendError, RaiseFormat
 from raftq_cluster.config import StartError

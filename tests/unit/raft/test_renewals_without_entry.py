@@ -1,9 +1,9 @@
 """A renewal that changes nothing needs no log entry."""
 
 import pytest
-from tests.support.raft_node import RaftNode
-from tests.support.raft_operations import put, take
-from tests.support.virtual_disk import VirtualDisk
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.raft_node import RaftNode
+from tests.support.virtual.raft_operations import put, take
 
 from raftq_cluster.core import rights
 from raftq_cluster.core.operations import RENEW, RESTRICTED, Renew, Restricted, Target

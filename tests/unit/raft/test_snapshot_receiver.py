@@ -5,8 +5,8 @@ import errno
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.snapshot_pair import MEMBERS, TERM, Follower, machine_with, snapshot_of
-from tests.support.virtual_disk import Fault, Loss, PowerCut, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, PowerCut, VirtualDisk
+from tests.support.virtual.snapshot_pair import MEMBERS, TERM, Follower, machine_with, snapshot_of
 
 from raftq_cluster.backends.raft.log_entries import encode_snapshot_meta
 from raftq_cluster.backends.raft.snapshots.receiver import PAUSE_S, SILENT_S

@@ -4,7 +4,7 @@ import errno
 from pathlib import Path
 
 import pytest
-from tests.support.virtual_disk import Fault, VirtualDisk
+from tests.support.virtual.disk import Fault, VirtualDisk
 
 from raftq_cluster.backends.raft.messages import SnapshotAck
 from raftq_cluster.backends.raft.snapshots.sender import (

@@ -9,7 +9,7 @@ import os
 import pytest
 from pysyncobj import syncobj
 from pysyncobj.journal import FileJournal, MemoryJournal, MetaStorer
-from tests.support.stock_library import Counter, hand_clock, lead
+from tests.support.virtual.stock_library import Counter, hand_clock, lead
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import copy
 
 import pytest
 from tests.support.samples import bounded
-from tests.support.storage_witness import Witness, live, open_store, survive, sync
-from tests.support.virtual_disk import Loss, PowerCut, VirtualDisk
+from tests.support.virtual.disk import Loss, PowerCut, VirtualDisk
+from tests.support.virtual.storage_witness import Witness, live, open_store, survive, sync
 
 STEPS = 60
 LOSSES = list(Loss)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.virtual_disk import Fault, Loss, PowerCut, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, PowerCut, VirtualDisk
 
 from raftq_cluster.backends.raft.storage.data_dir import (
     DIVERGED_REPORT_NAME,

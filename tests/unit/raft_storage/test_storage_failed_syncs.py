@@ -8,9 +8,9 @@ import errno
 from contextlib import suppress
 
 import pytest
-from tests.support.journal_node import JournalNode
-from tests.support.storage_witness import Life, Witness, open_store, survive, sync
-from tests.support.virtual_disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.journal_node import JournalNode
+from tests.support.virtual.storage_witness import Life, Witness, open_store, survive, sync
 
 from raftq_cluster.backends.raft.storage import journal
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError

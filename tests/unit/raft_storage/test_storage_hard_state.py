@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.support.virtual_disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, VirtualDisk
 
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,

@@ -3,8 +3,8 @@
 from collections import Counter
 
 import pytest
-from tests.support.journal_node import SEGMENT_BYTES, JournalNode, record_bytes
-from tests.support.virtual_disk import Loss
+from tests.support.virtual.disk import Loss
+from tests.support.virtual.journal_node import SEGMENT_BYTES, JournalNode, record_bytes
 
 from raftq_cluster.backends.raft.storage.records import ENTRY_BYTES_MAX
 

@@ -4,14 +4,14 @@ import errno
 from collections import Counter
 
 import pytest
-from tests.support.journal_node import (
+from tests.support.virtual.disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.journal_node import (
     DIRECTORY,
     SEGMENT_BYTES,
     JournalNode,
     filled,
     record_bytes,
 )
-from tests.support.virtual_disk import Fault, Loss, VirtualDisk
 
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError, StorageFullError
 from raftq_cluster.backends.raft.storage.records import (

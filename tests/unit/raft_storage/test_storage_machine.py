@@ -5,8 +5,8 @@ from typing import Any
 
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from tests.support.storage_witness import Witness, open_store
-from tests.support.virtual_disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, VirtualDisk
+from tests.support.virtual.storage_witness import Witness, open_store
 
 from raftq_cluster.backends.raft.storage.errors import StorageFullError
 from raftq_cluster.backends.raft.storage.store import SyncPlan

@@ -4,7 +4,7 @@ import errno
 from pathlib import Path
 
 import pytest
-from tests.support.virtual_disk import Fault, Loss, PowerCut, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, PowerCut, VirtualDisk
 
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError, StorageFullError
 from raftq_cluster.backends.raft.storage.peer_positions import FILE_NAME, PeerPositionsFile

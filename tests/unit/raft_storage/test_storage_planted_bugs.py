@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.storage_witness import Witness, live, survive
-from tests.support.virtual_disk import Loss, VirtualDisk
+from tests.support.virtual.disk import Loss, VirtualDisk
+from tests.support.virtual.storage_witness import Witness, live, survive
 
 from raftq_cluster.backends.raft.storage import journal, journal_recovery, snapshots, store
 from raftq_cluster.backends.raft.storage.errors import StorageError

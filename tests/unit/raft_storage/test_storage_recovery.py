@@ -4,7 +4,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from tests.support.virtual_disk import Loss, VirtualDisk
+from tests.support.virtual.disk import Loss, VirtualDisk
 
 from raftq_cluster.backends.raft.storage.errors import CorruptError, UnsupportedFormatError
 from raftq_cluster.backends.raft.storage.journal import Journal

@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.support.virtual_disk import Fault, Loss, PowerCut, VirtualDisk
+from tests.support.virtual.disk import Fault, Loss, PowerCut, VirtualDisk
 
 from raftq_cluster.backends.raft.storage.errors import (
     CorruptError,

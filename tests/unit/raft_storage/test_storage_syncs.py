@@ -8,9 +8,9 @@ import time
 from pathlib import Path
 
 import pytest
-from tests.support.inline_runner import InlineRunner
-from tests.support.storage_witness import open_store
-from tests.support.virtual_disk import Fault, VirtualDisk
+from tests.support.virtual.disk import Fault, VirtualDisk
+from tests.support.virtual.inline_runner import InlineRunner
+from tests.support.virtual.storage_witness import open_store
 
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError, StorageFullError
 from raftq_cluster.backends.raft.storage.runners import Job, ThreadRunner
@@ -97,7 +97,7 @@ def test_an_error_that_nobody_foresaw_is_a_failure_too(monkeypatch: pytest.Monke
     def burst(_self: object) -> None:
         raise RuntimeError("burst")
 
-    monkeypatch.setattr("tests.support.virtual_disk.VirtualFile.sync_data", burst)
+    monkeypatch.setattr("tests.support.virtual.disk.VirtualFile.sync_data", burst)
     node.sync()
     (failure,) = node.told
     assert isinstance(failure, StorageFailedError)

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.support.virtual_disk import Fault, Loss, PowerCut, VirtualDisk
-from tests.support.virtual_inode import PAGE_BYTES
+from tests.support.virtual.disk import Fault, Loss, PowerCut, VirtualDisk
+from tests.support.virtual.inode import PAGE_BYTES
 
 from raftq_cluster.backends.raft.storage.errors import (
     LockedError,

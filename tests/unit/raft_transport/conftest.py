@@ -1,7 +1,7 @@
 """Networks that are stopped after each test."""
 
 import pytest_asyncio
-from tests.support.peer_nodes import Node
+from tests.support.virtual.peer_nodes import Node
 
 
 @pytest_asyncio.fixture

@@ -8,9 +8,9 @@ import random
 import socket
 
 import pytest
-from tests.support.peer_certificates import Authority
-from tests.support.peer_nodes import Node, Owner
-from tests.support.raft_cluster import until
+from tests.support.auth.peer_certificates import Authority
+from tests.support.virtual.peer_nodes import Node, Owner
+from tests.support.virtual.raft_cluster import until
 
 from free_ports import free_ports
 from raftq_cluster.backends.raft.transport import inbound, network

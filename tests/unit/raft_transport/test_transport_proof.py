@@ -4,8 +4,8 @@ import asyncio
 import shutil
 
 import pytest
-from tests.support.peer_certificates import Authority
-from tests.support.raft_cluster import until
+from tests.support.auth.peer_certificates import Authority
+from tests.support.virtual.raft_cluster import until
 
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals

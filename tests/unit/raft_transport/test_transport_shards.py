@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from tests.support.peer_certificates import Authority
-from tests.support.peer_nodes import Node
+from tests.support.auth.peer_certificates import Authority
+from tests.support.virtual.peer_nodes import Node
 
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator
 
 import pytest_asyncio
-from tests.support.waiting_node import WaitingNode
+from tests.support.in_process.waiting_node import WaitingNode
 
 
 @pytest_asyncio.fixture

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 import pytest_asyncio
-from tests.support.tokens import Tokens, secret_of
+from tests.support.auth.tokens import Tokens, secret_of
 
 from raftq_cluster.backends.api import TransferLeadership
 from raftq_cluster.backends.memory import MemoryBackend

@@ -5,10 +5,10 @@ from random import Random
 from typing import Any
 
 import pytest
-from tests.support import doc_operations, operations
-from tests.support.doc_table import transact
-from tests.support.model import Model
-from tests.support.task_table import TaskTable, claim, configure, modify
+from tests.support.state_machine import doc_operations, operations
+from tests.support.state_machine.doc_table import transact
+from tests.support.state_machine.model import Model
+from tests.support.state_machine.task_table import TaskTable, claim, configure, modify
 from tests.unit.core.test_limits_at_random import Walk
 from tests.unit.core.test_steps_at_random import ON_BLOCKED_TASKS, OPERATIONS, QUEUES
 

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from tests.support.task_table import claim, modify
-from tests.support.waiting_node import LONG_MS, UNAVAILABLE, WaitingNode
+from tests.support.in_process.waiting_node import LONG_MS, UNAVAILABLE, WaitingNode
+from tests.support.state_machine.task_table import claim, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import NotDone, Refused

@@ -1,8 +1,8 @@
 """The numbers in the report about a failing queue are true."""
 
 import pytest
-from tests.support.held_backend import HeldBackend
-from tests.support.task_table import change, claim, modify
+from tests.support.in_process.held_backend import HeldBackend
+from tests.support.state_machine.task_table import change, claim, modify
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.diagnostics.problems import needs_of

@@ -4,8 +4,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.held_backend import START_MS, HeldBackend
-from tests.support.task_table import change, claim, configure, modify
+from tests.support.in_process.held_backend import START_MS, HeldBackend
+from tests.support.state_machine.task_table import change, claim, configure, modify
 
 from raftq.wire.diagnosis import FailureReply, FailureRequest, PriorChange
 from raftq_cluster.backends.api import MemberStatus

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.held_backend import HeldBackend
+from tests.support.in_process.held_backend import HeldBackend
 
 from raftq.wire.codes import CODES
 from raftq_cluster.core.outcomes import FailedPart, NotDone, Refused

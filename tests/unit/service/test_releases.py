@@ -1,8 +1,8 @@
 """Since which release do tasks fail? The events tell it, also to a node that has no list of workers."""
 
 import pytest
-from tests.support.held_backend import HeldBackend
-from tests.support.task_table import change, claim, modify, target
+from tests.support.in_process.held_backend import HeldBackend
+from tests.support.state_machine.task_table import change, claim, modify, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.diagnostics.problems import needs_of

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import pytest
-from tests.support.held_backend import HeldBackend
-from tests.support.task_table import claim, modify
+from tests.support.in_process.held_backend import HeldBackend
+from tests.support.state_machine.task_table import claim, modify
 
 from raftq_cluster.backends.api import Load
 from raftq_cluster.core import operations as op

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.support.task_table import START_MS, modify
+from tests.support.state_machine.task_table import START_MS, modify
 
 from raftq_cluster.backends.api import Answer, BackendError, Status
 from raftq_cluster.backends.memory import MemoryBackend

@@ -3,8 +3,8 @@
 import asyncio
 
 import pytest
-from tests.support.task_table import claim
-from tests.support.waiting_node import LONG_MS, WaitingNode
+from tests.support.in_process.waiting_node import LONG_MS, WaitingNode
+from tests.support.state_machine.task_table import claim
 
 from raftq.wire import events
 from raftq_cluster.core.outcomes import Outcome, Refused

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 import pytest_asyncio
-from tests.support.held_backend import START_MS, HeldBackend
+from tests.support.in_process.held_backend import START_MS, HeldBackend
 
 from raftq.wire import documents as wire
 from raftq.wire.formats import Format, decode, encode

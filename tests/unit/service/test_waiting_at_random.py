@@ -3,9 +3,9 @@
 from random import Random
 
 import pytest
+from tests.support.in_process.waiting_node import Waiter, WaitingNode
 from tests.support.samples import bounded
-from tests.support.task_table import claim, configure
-from tests.support.waiting_node import Waiter, WaitingNode
+from tests.support.state_machine.task_table import claim, configure
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues

@@ -4,8 +4,8 @@ import asyncio
 from dataclasses import replace
 
 import pytest
-from tests.support.task_table import claim, configure, modify
-from tests.support.waiting_node import LONG_MS, UNAVAILABLE, WaitingNode
+from tests.support.in_process.waiting_node import LONG_MS, UNAVAILABLE, WaitingNode
+from tests.support.state_machine.task_table import claim, configure, modify
 
 from raftq_cluster.backends.api import MemberStatus, WorkerStatus
 from raftq_cluster.core import operations as op

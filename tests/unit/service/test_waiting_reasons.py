@@ -3,9 +3,9 @@
 from typing import Any, Self
 
 import pytest
-from tests.support.doc_table import transact
-from tests.support.held_backend import HeldBackend
-from tests.support.task_table import change, claim, configure, modify
+from tests.support.in_process.held_backend import HeldBackend
+from tests.support.state_machine.doc_table import transact
+from tests.support.state_machine.task_table import change, claim, configure, modify
 
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX, Reason
 from raftq_cluster.core import operations as op

@@ -1,9 +1,9 @@
 """Long polls while a store is imported into: woken at its end, and by nothing before."""
 
 import pytest
-from tests.support import moves
-from tests.support.moves import Cut, cut
-from tests.support.task_table import TaskTable
+from tests.support.state_machine import moves
+from tests.support.state_machine.moves import Cut, cut
+from tests.support.state_machine.task_table import TaskTable
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.state_import import UNFINISHED

@@ -4,9 +4,17 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
-from tests.support.shard_pair import LONG_MS, claimed, client_of, do, ids_in, joined_shards, put
-from tests.support.task_table import change, claim, configure, modify, settle, target
-from tests.support.text_node import until
+from tests.support.in_process.shard_pair import (
+    LONG_MS,
+    claimed,
+    client_of,
+    do,
+    ids_in,
+    joined_shards,
+    put,
+)
+from tests.support.in_process.text_node import until
+from tests.support.state_machine.task_table import change, claim, configure, modify, settle, target
 
 from raftq import Insert
 from raftq.jobs.workflows.children import enqueue_parts

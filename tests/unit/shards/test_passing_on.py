@@ -6,9 +6,17 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
-from tests.support.shard_pair import LONG_MS, claimed, client_of, do, ids_in, joined_shards, put
-from tests.support.task_table import claim, configure, modify, renew, target
-from tests.support.text_node import until
+from tests.support.in_process.shard_pair import (
+    LONG_MS,
+    claimed,
+    client_of,
+    do,
+    ids_in,
+    joined_shards,
+    put,
+)
+from tests.support.in_process.text_node import until
+from tests.support.state_machine.task_table import claim, configure, modify, renew, target
 
 from raftq import DependencyError, Insert
 from raftq.jobs.workflows.children import enqueue_parts

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.shard_pair import client_of, joined_shards, put
+from tests.support.in_process.shard_pair import client_of, joined_shards, put
 
 from raftq import Unavailable
 from raftq.wire.diagnosis import NeedsRequest

@@ -1,7 +1,7 @@
 """The file of the shards: who owns a name, and what a node says of a file that it cannot use."""
 
 import pytest
-from tests.support.shard_pair import SECRET, file_text, shard_file
+from tests.support.in_process.shard_pair import SECRET, file_text, shard_file
 
 from raftq_cluster.config import StartError
 from raftq_cluster.shards.shard_file import FILE_BYTES_MAX

@@ -1,7 +1,7 @@
 """Requests of the text protocol that arrive together are divided by shard, so that no shard delays another."""
 
 import pytest
-from tests.support.shard_pair import joined_shards
+from tests.support.in_process.shard_pair import joined_shards
 
 from raftq_cluster.servers.text.batch import Batch
 from raftq_cluster.servers.text.parser import RequestParser

@@ -4,9 +4,9 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from tests.support.shard_pair import LONG_MS, claimed, do, joined_shards, put
-from tests.support.task_table import claim, modify, target
-from tests.support.text_node import until
+from tests.support.in_process.shard_pair import LONG_MS, claimed, do, joined_shards, put
+from tests.support.in_process.text_node import until
+from tests.support.state_machine.task_table import claim, modify, target
 
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.core import operations as op

@@ -11,7 +11,7 @@ from runpy import run_path
 from signal import Signals
 
 import pytest
-from tests.support.working import until
+from tests.support.client.workers import until
 
 from raftq import Task, Worker
 from raftq.supervisor import own_command, signals

@@ -10,8 +10,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.support.process_end import pidfd_open
-from tests.support.working import PATIENCE_S, Held, serving, until
+from tests.support.client.workers import PATIENCE_S, Held, serving, until
+from tests.support.processes.process_end import pidfd_open
 
 from raftq import Worker
 from raftq.supervisor import orphan_guard

@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import pytest
-from tests.support.http_node import ManualClock
-from tests.support.text_node import HeldBackend, until
-from tests.support.text_transport import FakeTransport
+from tests.support.in_process.http_node import ManualClock
+from tests.support.in_process.text_node import HeldBackend, until
+from tests.support.in_process.text_transport import FakeTransport
 
 from raftq.wire.documents import Problem
 from raftq.wire.formats import decode

@@ -5,9 +5,9 @@ import re
 
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.http_node import ManualClock
-from tests.support.text_node import HeldBackend
-from tests.support.text_transport import FakeTransport
+from tests.support.in_process.http_node import ManualClock
+from tests.support.in_process.text_node import HeldBackend
+from tests.support.in_process.text_transport import FakeTransport
 
 from raftq.wire.text import CONNECTION_RID, FramingError, Reply, ReplyParser
 from raftq_cluster.servers.connection_limits import ConnectionLimits

@@ -5,8 +5,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from tests.support.text_node import HeldBackend, serving, until
-from tests.support.tokens import Tokens
+from tests.support.auth.tokens import Tokens
+from tests.support.in_process.text_node import HeldBackend, serving, until
 
 from raftq_cluster.servers import connection_limits
 from raftq_cluster.servers.text import batch_pacer

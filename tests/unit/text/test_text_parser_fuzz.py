@@ -4,7 +4,7 @@ from itertools import pairwise
 
 from hypothesis import example, given
 from hypothesis import strategies as st
-from tests.support.text_model import Reading
+from tests.support.protocols.text_model import Reading
 
 from raftq_cluster.servers.text.parser import BROKEN, LINE_BYTES_MAX, Request, RequestParser
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.text_node import serving
+from tests.support.in_process.text_node import serving
 
 from raftq_cluster.servers.text.rate_limit import TokenBucket
 from raftq_cluster.service.limits import Limits

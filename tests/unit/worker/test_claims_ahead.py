@@ -5,8 +5,8 @@ import logging
 from typing import Any
 
 import pytest
-from tests.support import text_node
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
+from tests.support.in_process import text_node
 
 from raftq import App, AsyncClient, Insert, Task, Worker
 from raftq.model.tasks import Modified

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any, Self
 
 import pytest
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
 
 import raftq
 from raftq import App

@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.working import serving, until
+from tests.support.client.workers import serving, until
 
 import raftq
 from raftq import Context, Task, Worker

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.support.working import PATIENCE_S, serving, until
+from tests.support.client.workers import PATIENCE_S, serving, until
 
 from raftq import Context, Insert, Later, Modification, Task, Worker
 from raftq.testing import ManualClock

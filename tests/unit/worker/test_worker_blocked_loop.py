@@ -4,7 +4,7 @@ import asyncio
 import logging
 
 import pytest
-from tests.support.working import until
+from tests.support.client.workers import until
 
 from raftq import App, AsyncClient, Insert, Task, Worker
 from raftq.jobs.cancel_and_rerun import request_rerun

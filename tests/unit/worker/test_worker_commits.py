@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 
 import pytest
-from tests.support.working import Held, serving, until
+from tests.support.client.workers import Held, serving, until
 
 import raftq
 from raftq import (

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from tests.support.working import PATIENCE_S
+from tests.support.client.workers import PATIENCE_S
 
 from raftq import Context, Task
 from raftq.testing import ManualClock

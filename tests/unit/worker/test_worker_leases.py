@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.support.working import Held, serving, until
+from tests.support.client.workers import Held, serving, until
 
 import raftq
 from raftq import AsyncClient, Insert, Modification, Worker

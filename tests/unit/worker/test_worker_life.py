@@ -5,7 +5,7 @@ import contextlib
 import threading
 
 import pytest
-from tests.support.working import PATIENCE_S, Held, serving, until
+from tests.support.client.workers import PATIENCE_S, Held, serving, until
 
 import raftq
 from raftq import Context, FatalWorker, Insert, MisuseError, Task, Worker

@@ -6,7 +6,7 @@ import os
 import signal
 
 import pytest
-from tests.support.working import PATIENCE_S, until
+from tests.support.client.workers import PATIENCE_S, until
 
 from raftq import Insert, Task, Worker
 from raftq.testing import MemoryQueue

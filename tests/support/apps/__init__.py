@@ -1,0 +1,1 @@
+"""Sample applications, and the processes that run them."""

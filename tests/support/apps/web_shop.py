@@ -1,0 +1,68 @@
+"""A node with tokens and something in each state, and a browser for its web page."""
+
+import shutil
+from typing import Literal
+
+from playwright.sync_api import Browser, ConsoleMessage, Page, Playwright, expect
+
+from raftq import Client, Task
+from tests.support.auth.tokens import secret_of
+from tests.support.processes.node import NodeProcess
+
+HOSTILE = "<img src=x onerror=alert(1)>\"'</script>"
+TRACEBACK = f"""KeyError: {HOSTILE}
+
+Traceback (most recent call last):
+  File "/srv/shop.py", line 7, in charge
+    price = prices[order]
+KeyError: {HOSTILE}"""
+WAIT_MS = 60_000  # a machine that others keep busy
+expect.set_options(timeout=WAIT_MS)
+
+
+def launch_browser(playwright: Playwright) -> Browser:
+    """Start Chromium. Its headless shell is preferred, because that opens a page in a third of the time."""
+    program = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    return playwright.chromium.launch(
+        executable_path=program, args=["--no-sandbox", "--disable-gpu"]
+    )
+
+
+class Shop:
+    """A node with something in each state, and a browser whose pages have had no error."""
+
+    def __init__(self, node: NodeProcess, client: Client, browser: Browser) -> None:
+        self.node, self.client, self.browser = node, client, browser
+        self.errors: list[str] = []
+
+    def open(
+        self, path: str, token: str = "ada", scheme: Literal["light", "dark"] = "light"
+    ) -> Page:
+        context = self.browser.new_context(color_scheme=scheme, reduced_motion="reduce")
+        context.set_default_timeout(WAIT_MS)
+        context.add_init_script(f"sessionStorage.setItem('raftq-token', '{secret_of(token)}')")
+        # The first formatter of Intl blocks a page for longer than any of its own tasks.
+        context.add_init_script("delete globalThis.Intl")
+        page = context.new_page()
+        page.on("pageerror", lambda error: self.errors.append(f"{path}: {error}"))
+        page.on("console", lambda said: self._note(path, said))
+        page.on("dialog", lambda dialog: self.errors.append(f"{path}: {dialog.message}"))
+        page.goto(f"{self.node.http_url}/ui/{path}")
+        expect(page.locator("main h1, main h2").first).to_be_visible(timeout=WAIT_MS)
+        return page
+
+    def _note(self, path: str, said: ConsoleMessage) -> None:
+        """Note what a page has said. Chromium also tells when a task was gone before the page could ask about it."""
+        if not ("404" in said.text and said.location["url"].endswith("/reason")):
+            self.errors.append(f"{path}: {said.text}")
+
+    def errors_but_not_found(self) -> list[str]:
+        """Take the errors away, and return all but the browser's word on what is gone. A page asks again and again."""
+        errors, self.errors = self.errors, []
+        return [error for error in errors if "status of 404" not in error]
+
+    def failed_task(self, queue: str, err: str = TRACEBACK) -> Task:
+        """A new task that has failed for good."""
+        task = self.client.put(queue, {"order": 7, HOSTILE: HOSTILE})
+        change = task.change(queue=f"{queue}/err", delay=0, attempt=5, err=err)
+        return self.client.modify(changes=[change]).changed[0]

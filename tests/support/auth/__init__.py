@@ -1,0 +1,1 @@
+"""Tokens, certificates, identity providers and policy servers for tests."""

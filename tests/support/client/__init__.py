@@ -1,0 +1,1 @@
+"""Test doubles and runners for the client, the worker and the ``raftq`` command."""

@@ -1,0 +1,19 @@
+"""Run ``raftq import`` for another queue, into a cluster in memory."""
+
+import json
+from typing import Any
+
+import raftq
+from raftq.testing import MemoryQueue
+from tests.support.client.raftq_command import invoke
+
+
+def run_import(cluster: MemoryQueue[Any], *arguments: str) -> tuple[list[dict[str, Any]], str]:
+    """Give what the command reports: rows on stdout, and what it says on stderr."""
+
+    class Opening:
+        def connect(self, _url: str, **_options: object) -> raftq.Client:
+            return cluster.client()
+
+    ran = invoke(Opening(), "import", *arguments)
+    return [json.loads(line) for line in ran.out.splitlines()], ran.err

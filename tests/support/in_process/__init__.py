@@ -1,0 +1,1 @@
+"""Nodes in the test's own event loop, over any backend. ``node`` builds them."""

@@ -1,0 +1,211 @@
+"""Shards in one process, whose nodes pass requests on as bytes through sockets, as between machines.
+
+    async with joined_shards(mail="mail, sms") as shards:
+        await shards["main"].run(operations)  # on queues of any shard
+
+Each shard has one node and keeps its tasks in memory.
+"""
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final, NamedTuple
+
+from raftq import AsyncClient
+from raftq.errors import error_of
+from raftq.transport.api import CallResult
+from raftq.wire.formats import decode, encode
+from raftq_cluster.backends.api import Backend
+from raftq_cluster.backends.memory import MemoryBackend
+from raftq_cluster.backends.raft.transport.api import PeerRequestError
+from raftq_cluster.core.operations import Insert, Operation
+from raftq_cluster.core.outcomes import Claimed, TaskRow
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
+from raftq_cluster.service.verbs import VERBS, call
+from raftq_cluster.shards.router import Router
+from raftq_cluster.shards.server import ShardServer
+from raftq_cluster.shards.shard_file import ShardFile
+from raftq_cluster.shards.sharded_service import ShardedService
+from tests.support.state_machine.task_table import claim, modify
+
+LONG_MS: Final = 60_000
+SECRET: Final = "of all shards, for tests"
+
+
+def file_text(words: dict[str, str]) -> str:
+    """Write the file of shards with these words; "" is the shard that owns all others."""
+    text = f'secret = "{SECRET}"\n'
+    for name, owned in words.items():
+        text += f'[{name}]\nnodes = ["{name}:1"]\n'
+        text += f"words = {owned.split(', ')}\n" if owned else ""
+    return text
+
+
+def shard_file(folder: str | Path, own: str, text: str) -> ShardFile:
+    """Read a file of shards as a node does."""
+    path = Path(folder) / f"{own}.toml"
+    path.write_text(text)
+    path.chmod(0o600)
+    return ShardFile(path, own)
+
+
+class Node(NamedTuple):
+    """The only node of a shard: what clients ask, and what other shards ask."""
+
+    service: ShardedService
+    own: Service
+    server: ShardServer
+    router: Router
+
+
+class JoinedShards:
+    """Nodes by the name of their shard. ``away`` are those that cannot be reached."""
+
+    def __init__(self, folder: str) -> None:
+        self._folder = Path(folder)
+        self.nodes: dict[str, Node] = {}
+        self.away: set[str] = set()
+
+    def __getitem__(self, name: str) -> ShardedService:
+        return self.nodes[name].service
+
+    def own(self, name: str) -> Service:
+        """Give a service that knows no other shards."""
+        return self.nodes[name].own
+
+    def tell(self, name: str, was: str = "", **words: str) -> None:
+        """Give the node of a shard another file. ``was`` says where words of the last shard were before."""
+        text = file_text({"main": "", **words}) + (f"was = {{ {was} }}\n" if was else "")
+        (self._folder / f"{name}.toml").write_text(text)
+        self.nodes[name].router.file.refresh(always=True)
+
+    def lose(self, name: str) -> None:
+        """Break all connections to a shard, and let nobody connect again."""
+        self.away.add(name)
+        self.nodes[name].server.stop()
+
+    async def connect(self, address: str, protocol: asyncio.Protocol) -> None:
+        """Connect as a network does."""
+        name = address.partition(":")[0]
+        if name in self.away or name not in self.nodes:
+            raise PeerRequestError(f"{address} is away")
+        here, there = socket.socketpair()
+        loop = asyncio.get_running_loop()
+        try:
+            await loop.connect_accepted_socket(self.nodes[name].server.connection, there)
+            await loop.create_connection(lambda: protocol, sock=here)
+        except asyncio.CancelledError:
+            here.close()
+            there.close()
+            raise
+
+    async def until_joined(self) -> None:
+        """Wait until each shard can reach all others."""
+        async with asyncio.timeout(60):
+            while any(node.router.warnings() for node in self.nodes.values()):
+                await asyncio.sleep(0)
+
+
+@asynccontextmanager
+async def joined_shards(
+    clock: Callable[[], int] | None = None, **words: str
+) -> AsyncIterator[JoinedShards]:
+    """Run ``main`` and shards that own these words."""
+    backends: dict[str, Backend] = {
+        name: MemoryBackend(clock=clock, node_id=name) if clock else MemoryBackend(node_id=name)
+        for name in ("main", *words)
+    }
+    owns = {name: Service(backend) for name, backend in backends.items()}
+    for own in owns.values():
+        await own.start()
+    async with _joined(owns, {"main": "", **words}) as shards:
+        yield shards
+    for own in owns.values():
+        await own.stop()
+
+
+@asynccontextmanager
+async def asked_elsewhere(
+    service: Service, clock: Callable[[], int]
+) -> AsyncIterator[ShardedService]:
+    """Give a node to which clients can say everything that they would say to ``service``, which then does it."""
+    own = Service(MemoryBackend(clock=clock, node_id="n1"), service.limits, service.new_id)
+    await own.start()
+    await own.can_commit()  # its log is another one, and not empty
+    async with _joined({"main": service, "asked": own}, {"main": "", "asked": "asked"}) as shards:
+        yield shards["asked"]
+    await own.stop()
+
+
+@asynccontextmanager
+async def _joined(
+    services: dict[str, Service], words: dict[str, str]
+) -> AsyncIterator[JoinedShards]:
+    with TemporaryDirectory() as folder:
+        shards = JoinedShards(folder)
+        for name, own in services.items():
+            router = Router(own, shard_file(folder, name, file_text(words)), shards.connect)
+            server = ShardServer(own, router.file)
+            shards.nodes[name] = Node(ShardedService(own, router, server), own, server, router)
+        try:
+            await shards.until_joined()
+            yield shards
+        finally:
+            shards.away |= shards.nodes.keys()  # nobody connects again to who stops later
+            for node in shards.nodes.values():
+                await node.router.stop()
+            for node in shards.nodes.values():
+                node.server.stop()
+            await asyncio.sleep(0)  # then the sockets are closed
+
+
+class _Direct(NamedTuple):
+    """A client's transport that calls a service."""
+
+    service: Service
+
+    async def call(self, verb: str, document: Any, reply_type: Any, **_: Any) -> CallResult[Any]:
+        try:
+            checked = decode(encode(document, "json"), type(document), "json")
+            index, reply = await call(self.service, VERBS[verb], checked, "json")
+        except Refusal as refusal:
+            raise error_of(refusal.problem()) from None
+        return CallResult(index, decode(encode(reply, "json"), reply_type, "json"), True)
+
+    async def close(self) -> None:
+        pass
+
+
+def client_of(service: Service) -> AsyncClient:
+    """Make a client that asks the node with this service."""
+    return AsyncClient(transport=_Direct(service))
+
+
+async def do(service: Service, operation: Operation) -> Any:
+    """Have an operation done, and give its outcome."""
+    _, (outcome,) = await service.run([operation])
+    return outcome
+
+
+async def put(service: Service, *tasks: tuple[str, str]) -> Any:
+    """Insert tasks, each given as its queue and id."""
+    return await do(service, modify(inserts=[Insert(*task) for task in tasks]))
+
+
+async def ids_in(service: Service, queue: str) -> list[str]:
+    """Give the ids of the tasks of a queue."""
+    answer = await service.read(Tasks(queue, "", (), 100, omit_values=True))
+    return [row.id for row in answer.value]
+
+
+async def claimed(service: Service, *queues: str, **more: Any) -> TaskRow:
+    """Claim one task, and wait for it."""
+    _, outcome = await service.wait_claim(claim(*queues, **more), LONG_MS)
+    assert isinstance(outcome, Claimed), outcome
+    (row,) = outcome.tasks
+    return row

@@ -1,0 +1,106 @@
+"""One node with both servers and two tokens: one takes whatever it can get, the other one works as always.
+
+async with shared_node(tmp_path, limits) as node:
+    while await node.text("greedy", "claim", queues=["/a"], wait_ms=60_000): ...
+    await node.work("honest")
+"""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+
+from raftq_cluster.observability.metrics import Metrics
+from raftq_cluster.servers.http.server import HttpServer
+from raftq_cluster.servers.text.server import TextServer
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.service import Service
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process import http_node, text_node
+from tests.support.in_process.http_node import Answer, ManualClock
+from tests.support.in_process.node import opened_store
+
+GREEDY: Final = "greedy"
+HONEST: Final = "honest"
+
+
+def text_call(verb: str, **fields: Any) -> bytes:
+    """Give the bytes of a ``call``."""
+    body = json.dumps(fields).encode()
+    return b"7 call %b %d %b\n" % (verb.encode(), len(body), body)
+
+
+def bearer(token: str) -> tuple[str, str]:
+    """Give the header of a token."""
+    return "Authorization", f"Bearer {secret_of(token)}"
+
+
+class SharedNode:
+    """The node, and the connections that a test has opened. They stay open until the end."""
+
+    def __init__(self, service: Service, http: HttpServer, text: TextServer) -> None:
+        self.service = service
+        self.opened = AsyncExitStack()
+        self._http = http
+        self._text = text
+
+    async def text_peer(self, token: str) -> tuple[text_node.Peer, bytes]:
+        """Connect to the text port, and give what the node says to the token."""
+        peer = await self.opened.enter_async_context(text_node.Peer(*self._text.address))
+        return peer, await peer.ask_line(f"1 auth {secret_of(token)}\n".encode())
+
+    async def http_peer(self) -> http_node.Peer:
+        """Connect to the HTTP port."""
+        return await self.opened.enter_async_context(http_node.Peer(*self._http.address))
+
+    async def work(self, token: str) -> list[Answer]:
+        """Do what an ordinary program does, over both protocols. Give the answers over HTTP."""
+        http, (text, said) = await self.http_peer(), await self.text_peer(token)
+        assert said == b"1 authed\n"
+
+        async def ask(method: str, path: str, document: Any = None) -> Answer:
+            return await http.ask(method, path, bearer(token), document=document)
+
+        insert = {"inserts": [{"queue": "/work", "id": "w", "value": "x" * 20_000}]}
+        answers = [
+            await ask("POST", "/v1/modify", {**insert, "dry_run": True}),
+            await ask("POST", "/v1/modify", {**insert, "idempotency_key": "insert"}),
+            await ask("GET", "/v1/tasks?queue=/work"),
+            await ask("GET", "/v1/tasks/w?newer_than=0&wait_ms=1"),
+            await ask("GET", "/v1/events?after=0&prefix=/work&wait_ms=1"),
+            await ask("GET", "/v1/tasks/w/history"),
+            await ask("POST", "/v1/claim", {"queues": ["/work"], "wait_ms": 60_000}),
+            await ask("POST", "/v1/renew", {"tasks": [{"id": "w", "version": 1}]}),
+            await ask("POST", "/v1/docs/claim", {"sets": [{"namespace": "/work", "key": "k"}]}),
+            await ask("POST", "/v1/claim", {"queues": ["/none"], "wait_ms": 1}),
+        ]
+        deleted = text_call("modify", deletes=[{"id": "w", "version": 2}], idempotency_key="end")
+        said = await text.ask_line(deleted)
+        assert said.startswith(b"7 ok "), said
+        return answers
+
+
+@asynccontextmanager
+async def shared_node(folder: Path, limits: Limits) -> AsyncIterator[SharedNode]:
+    """Start a node and stop it in the end."""
+    # Not "all", because a token with all rights has no limit on its keys.
+    rights = ["read,insert,claim,change,delete:*"]
+    tokens = Tokens(folder, **{GREEDY: rights, HONEST: rights})
+    async with opened_store(ManualClock()) as backend:
+        service = Service(backend, limits)
+        await service.start()
+        authenticator = Authenticator(service, tokens.store)
+        http = HttpServer(authenticator, "127.0.0.1", 0, metrics=Metrics("0"))
+        text = TextServer(authenticator, "127.0.0.1", 0)
+        await http.start()
+        await text.start()
+        node = SharedNode(service, http, text)
+        try:
+            yield node
+        finally:
+            await node.opened.aclose()
+            await asyncio.gather(http.stop(drain_s=0), text.stop(drain_s=0))
+            await service.stop()

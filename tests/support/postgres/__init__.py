@@ -1,0 +1,1 @@
+"""PostgreSQL servers for tests, and nodes that use them."""

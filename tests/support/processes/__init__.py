@@ -1,0 +1,1 @@
+"""Real ``raftqd`` processes: one in ``node``, several in ``cluster``."""

@@ -1,0 +1,142 @@
+"""Child processes that begin with the modules of raftq imported: what takes a node a second takes these a tenth.
+
+    with ForkedProcess([sys.executable, "-m", "raftq_cluster", *flags], env=env, cwd=folder) as child: ...
+
+One Python for each test process imports them and forks for each child. The child is the test's own, like that of
+any ``Popen``. It has the hash seed of its siblings. Variables that Python reads when it starts, ``PYTHONPATH`` say, come
+too late: who needs them starts a process as usual.
+"""
+
+import atexit
+import ctypes
+import gc
+import json
+import os
+import runpy
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from functools import cache
+from importlib import import_module
+from typing import Any, Final
+
+MODULES: Final = (
+    "cryptography.x509",
+    "raftq.cli.main",
+    "raftq.client.sync_client",
+    "raftq.transport.http",
+    "raftq.transport.text",
+    "raftq_cluster.node",
+    "raftq_cluster.backends.postgres.backend",
+    "raftq_cluster.backends.raft.backend",
+    "raftq_cluster.process.cli",
+    "raftq_cluster.process.main",
+    "raftq_cluster.observability.logs",
+    "raftq_cluster.servers.http.server",
+    "raftq_cluster.servers.text.server",
+    "uvloop",
+)
+_BYTES_MAX: Final = 1 << 17  # of a command with its environment
+_PID_BYTES: Final = 4
+_PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+class ForkedProcess(subprocess.Popen[Any]):
+    """A ``Popen`` of ``[python, "-m", module, *arguments]``."""
+
+    def _execute_child(self, args: Sequence[str], *rest: Any) -> None:
+        """Do what ``Popen`` leaves to this method: have a child, and close its ends of the pipes."""
+        folder, environment = rest[4:6]
+        # The pipes for stdin, stdout and stderr, each with the end to read from and the end to write to.
+        pipes = rest[9:15]
+        ends = (pipes[0], pipes[3], pipes[5])
+        standard = [end if end >= 0 else number for number, end in enumerate(ends)]
+        command = json.dumps([*args[2:], str(folder), dict(environment)]).encode()
+        try:
+            self.pid = _parent().fork(command, standard)
+            self._child_created = True
+        finally:
+            self._close_pipe_fds(*pipes)  # type: ignore[attr-defined]
+
+
+class _Parent:
+    """The Python that forks."""
+
+    def __init__(self) -> None:
+        # Children whose parent ends are this process' own from then on, so that it can wait for them.
+        ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1)
+        self._lock = threading.Lock()
+        self._requests, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            number = theirs.fileno()
+            self._process = subprocess.Popen(
+                [sys.executable, "-m", "tests.support.processes.forked_process", str(number)], pass_fds=[number],
+                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+            )  # fmt: skip
+        atexit.register(self.close)
+
+    def fork(self, command: bytes, standard: list[int]) -> int:
+        """Start a child with these standard files; give its process id."""
+        with self._lock:
+            socket.send_fds(self._requests, [command], standard)
+            answer = self._requests.recv(_PID_BYTES)
+        assert answer, "the Python that forks has ended"
+        return int.from_bytes(answer, "little")
+
+    def close(self) -> None:
+        self._requests.close()
+        self._process.wait()
+
+
+@cache
+def _parent() -> _Parent:
+    return _Parent()
+
+
+def _serve(requests: socket.socket) -> list[Any]:
+    """Fork for each request; returns in children alone, with what they are to be."""
+    while True:
+        data, standard, _, _ = socket.recv_fds(requests, _BYTES_MAX, 3)
+        if not data:
+            sys.exit()
+        read_end, write_end = os.pipe()
+        between = os.fork()
+        if not between:
+            between = os.getpid()
+            pid = os.fork()
+            if pid:
+                os.write(write_end, pid.to_bytes(_PID_BYTES, "little"))
+                os._exit(0)
+            while os.getppid() == between:  # until it has the parent that it will keep
+                os.sched_yield()
+            for number, file in enumerate(standard):
+                os.dup2(file, number)
+            _close(*standard, read_end, write_end)
+            requests.close()
+            return list(json.loads(data))
+        os.waitpid(between, 0)
+        requests.send(os.read(read_end, _PID_BYTES))
+        _close(*standard, read_end, write_end)
+
+
+def _close(*files: int) -> None:
+    for file in files:
+        os.close(file)
+
+
+def _main() -> None:
+    for name in MODULES:
+        import_module(name)
+    gc.freeze()  # children need not look at what is there
+    program, *arguments, folder, environment = _serve(socket.socket(fileno=int(sys.argv[1])))
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.argv[1:] = arguments
+    runpy.run_module(program, run_name="__main__", alter_sys=True)
+
+
+if __name__ == "__main__":
+    _main()

@@ -1,0 +1,83 @@
+"""A child process that runs a RaftBackend on a real disk and says on stdout what it was told.
+
+    python -m tests.support.processes.raft_child DIRECTORY FIRST
+
+Lines: ``ready``; ``put ID`` and ``drop ID`` once acknowledged; ``dropping ID`` before a deletion is asked
+for. Each line is written whole. The parent kills it.
+"""
+
+import asyncio
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from raftq_cluster.backends.raft.backend import RaftBackend
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
+from raftq_cluster.core.outcomes import Modified, Outcome
+from tests.support.virtual.raft_operations import drop, put
+
+IN_FLIGHT: Final = 20
+VALUE: Final = bytes(200)
+# Small, so that snapshots are always being taken and the log is always being cut.
+BOUNDS: Final = CompactionLimits(bytes_between_min=100_000, entries_kept=10)
+
+
+def say(line: str) -> None:
+    os.write(1, f"{line}\n".encode())
+
+
+def modified(told: Sequence[Outcome]) -> Modified:
+    """Give the one outcome. Any other ends the process: nobody would hear of an exception."""
+    (outcome,) = told
+    if not isinstance(outcome, Modified):
+        sys.stderr.write(f"{outcome}\n")
+        os._exit(1)
+    return outcome
+
+
+class Work:
+    """Keeps some chains going: insert a task, and delete every second one."""
+
+    def __init__(self, backend: RaftBackend, first: int) -> None:
+        self._backend = backend
+        self._next = first
+
+    def insert(self) -> None:
+        id_ = f"t{self._next}"
+        self._next += 1
+        self._backend.submit([put(id_, value=VALUE)], lambda _i, told: self._inserted(id_, told))
+
+    def _inserted(self, id_: str, told: Sequence[Outcome]) -> None:
+        outcome = modified(told)
+        say(f"put {id_}")
+        if int(id_[1:]) % 2:
+            self.insert()
+            return
+        say(f"dropping {id_}")
+        version = outcome.inserted[0].version
+        self._backend.submit([drop(id_, version)], lambda _i, told: self._dropped(id_, told))
+
+    def _dropped(self, id_: str, told: Sequence[Outcome]) -> None:
+        modified(told)
+        say(f"drop {id_}")
+        self.insert()
+
+
+async def main() -> None:
+    directory, first = Path(sys.argv[1]), int(sys.argv[2])
+    backend = RaftBackend(
+        directory, on_fatal=sys.exit, environment=NodeEnvironment(compaction_limits=BOUNDS)
+    )
+    await backend.start()
+    say("ready")
+    work = Work(backend, first)
+    for _ in range(IN_FLIGHT):
+        work.insert()
+    await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

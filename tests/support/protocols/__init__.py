@@ -1,0 +1,1 @@
+"""Peers and reference models for the text protocol and EntroQ's protocols."""

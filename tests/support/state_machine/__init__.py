@@ -1,0 +1,1 @@
+"""Drivers, a reference model, generators and golden data for the state machine."""

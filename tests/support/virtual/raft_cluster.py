@@ -1,0 +1,203 @@
+"""Several RaftBackends in one loop, over real loopback connections and disks in memory.
+
+cluster = RaftCluster()
+await cluster.form(3)
+told = await cluster.do("n2", put("a"))
+await cluster.end("n1"); await cluster.start("n1")
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any
+
+from free_ports import free_address
+from raftq_cluster.backends.raft.backend import RaftBackend
+from raftq_cluster.backends.raft.log_clock import LogClock
+from raftq_cluster.backends.raft.membership.plans import (
+    InitialCluster,
+    JoinCluster,
+    Plan,
+    Standalone,
+)
+from raftq_cluster.backends.raft.node_environment import NodeEnvironment
+from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
+from raftq_cluster.backends.raft.storage.runners import Job
+from raftq_cluster.backends.raft.transport.network import PeerNetwork
+from raftq_cluster.backends.raft.transport.tls import PeerTls
+from raftq_cluster.backends.sinks import submitted
+from raftq_cluster.codec.formats import FORMATS, Formats
+from raftq_cluster.core.operations import Operation
+from raftq_cluster.core.outcomes import Outcome
+from raftq_cluster.core.queries import Digest
+from tests.support.virtual.disk import VirtualDisk
+from tests.support.virtual.inline_runner import InlineRunner
+from tests.support.virtual.raft_node import DIRECTORY, NS_PER_MS, in_turn
+from tests.support.virtual.steady_clock import steady_loop
+
+SECRET = b"the secret of this cluster"
+WAIT_S = 90.0  # what only a fault needs: a busy machine takes several times as long as an idle one
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    """Wait until something is so that no event tells of: sockets are real here."""
+    async with asyncio.timeout(WAIT_S):
+        while not condition():
+            await asyncio.sleep(0.005)
+
+
+class RaftCluster:
+    """Nodes by id. Small bounds, so that snapshots and compaction come soon.
+
+    ``clock`` gives the log's time in ms in the place of this machine's clocks; elections go by a ``SteadyClock``.
+    """
+
+    def __init__(
+        self,
+        *,
+        snapshot_bytes: int = 1 << 20,
+        entries_kept: int = 1_000,
+        bytes_lagging: int = 5_000,
+        clock: Callable[[], int] | None = None,
+    ) -> None:
+        self.addresses: dict[str, str] = {}
+        self.disks: dict[str, VirtualDisk] = {}
+        self.backends: dict[str, RaftBackend] = {}
+        self.fatal: dict[str, list[str]] = {}
+        self.plans: dict[str, Plan] = {}
+        self.tls: dict[str, PeerTls] = {}
+        self.secrets: dict[str, bytes] = {}  # of nodes that do not have that of the others
+        self.formats: dict[str, Formats] = {}  # of nodes of another version
+        self.hanging: dict[str, list[Job]] = {}  # syncs of nodes whose disks hang
+        self.wall_offset_ms: dict[str, int] = {}  # of nodes whose wall clock is wrong
+        self._clock = clock
+        self._steady = steady_loop()
+        self._bounds = CompactionLimits(
+            bytes_between_min=snapshot_bytes, entries_kept=entries_kept, bytes_lagging=bytes_lagging
+        )
+
+    async def form(self, count: int) -> None:
+        """Start so many new nodes with the same list."""
+        ids = [f"n{number + 1}" for number in range(count)]
+        self.addresses = {id_: free_address() for id_ in ids}
+        plan = InitialCluster(dict(self.addresses))
+        await asyncio.gather(*(self.start(id_, plan) for id_ in ids))
+
+    def make(self, node_id: str, plan: Plan | None = None) -> RaftBackend:
+        loop = asyncio.get_running_loop()
+        self.addresses.setdefault(node_id, free_address())
+        self.plans[node_id] = plan or self.plans.get(node_id, Standalone())
+        host, _, port = self.addresses[node_id].rpartition(":")
+        random = Random(f"{node_id}{len(self.fatal.get(node_id, []))}{loop.time()}")
+        fatal = self.fatal.setdefault(node_id, [])
+
+        def soon(job: Job) -> None:
+            if node_id in self.hanging:
+                self.hanging[node_id].append(job)
+            else:
+                loop.call_soon(job)
+
+        backend = RaftBackend(
+            DIRECTORY,
+            node_id=node_id,
+            on_fatal=fatal.append,
+            environment=NodeEnvironment(
+                files=self.disks.setdefault(node_id, VirtualDisk()),
+                runner=lambda: InlineRunner(soon),
+                random=random,
+                in_thread=in_turn,
+                clock=self._log_clock(node_id),
+                monotonic=self._steady.monotonic,
+                network=PeerNetwork(
+                    (host, int(port)),
+                    tls=self.tls.get(node_id),
+                    secret=lambda: self.secrets.get(node_id, SECRET),
+                    random=random.random,
+                ),
+                plan=self.plans[node_id],
+                compaction_limits=self._bounds,
+                segment_bytes=64 << 10,
+                formats=self.formats.get(node_id, FORMATS),
+            ),
+        )
+        self.backends[node_id] = backend
+        return backend
+
+    def mend_disk(self, node_id: str) -> None:
+        """Let the syncs of a disk that hangs go on."""
+        for job in self.hanging.pop(node_id):
+            asyncio.get_running_loop().call_soon(job)
+
+    def _log_clock(self, node_id: str) -> LogClock:
+        clock = self._clock
+        if clock is None:
+            return LogClock(
+                lambda: self._steady.wall_ns() + self.wall_offset_ms.get(node_id, 0) * NS_PER_MS,
+                self._steady.monotonic_ns,
+            )
+        return LogClock(lambda: clock() * NS_PER_MS, lambda: clock() * NS_PER_MS)
+
+    async def form_around(self, node_id: str, count: int) -> RaftBackend:
+        """Form a new cluster, and end this node of it; give its backend, which joins the others when it is started."""
+        await self.form(count)
+        if self.leader() == node_id:  # its end would cost an election
+            other = next(other for other in self.backends if other != node_id)
+            await self.running(node_id).membership.request_change("transfer", other)
+        await self.end(node_id)
+        return self.make(node_id)
+
+    async def start(self, node_id: str, plan: Plan | None = None) -> RaftBackend:
+        backend = self.make(node_id, plan)
+        async with asyncio.timeout(WAIT_S):
+            await backend.start()
+        return backend
+
+    async def join(self, node_id: str, through: str) -> RaftBackend:
+        return await self.start(node_id, JoinCluster((self.addresses[through],)))
+
+    async def stop(self, node_id: str) -> None:
+        """End a node as SIGTERM does; ``start`` brings it back."""
+        await self.backends.pop(node_id).stop()
+
+    async def end(self, node_id: str) -> None:
+        """End a node at once: its connections close, nobody is told."""
+        running = self.backends.pop(node_id)._node
+        assert running is not None
+        running.engine.stop("the process is gone")
+        await running.close(0.0)
+
+    async def close(self) -> None:
+        for node_id in list(self.backends):
+            await self.end(node_id)
+
+    async def do(self, node_id: str, *operations: Operation) -> Sequence[Outcome]:
+        async with asyncio.timeout(WAIT_S):
+            return (await submitted(self.backends[node_id].submit, operations))[1]
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        await until(condition)
+
+    async def some_leader(self) -> str:
+        """Wait for a leader and name it. It may be none any more: on a busy machine, elections come at any time."""
+        found = ""
+
+        def is_found() -> bool:
+            nonlocal found
+            found = self.leader()
+            return bool(found)
+
+        await until(is_found)
+        return found
+
+    async def digests(self) -> set[str]:
+        answers = [await backend.read(Digest()) for backend in self.backends.values()]
+        return {answer.value for answer in answers}
+
+    def leader(self) -> str:
+        return next((b.status().leader for b in self.backends.values() if b.status().leader), "")
+
+    def follower(self) -> str:
+        return next(node_id for node_id in sorted(self.backends) if node_id != self.leader())
+
+    def running(self, node_id: str) -> Any:
+        return self.backends[node_id]._node
