@@ -21,7 +21,6 @@ from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
 from raftq.model.values import VALUE_BYTES_MAX, encode_value
-from raftq.old_names import renamed
 from raftq.wire.durations import Duration, duration_ms
 
 # The SQL types of the parameters of the SQL functions, other than ``value``, whose type is json or bytea.
@@ -38,7 +37,6 @@ _PARAMETER_TYPES: Final = {
 _SCHEMA: Final = "raftq"
 
 
-@renamed(delay_ms="delay")
 def insert(  # noqa: PLR0913 - the fields of a task
     conn: Any,
     queue: str,

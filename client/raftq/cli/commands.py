@@ -7,7 +7,7 @@ The module of a subcommand is imported only when it is used, so that ``--help`` 
 ``tests/unit/cli/test_cli_shell.py`` checks which modules are imported.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from difflib import get_close_matches
 from importlib import import_module
 from typing import Any, Final, NamedTuple
@@ -139,30 +139,14 @@ def write_examples(formatter: click.HelpFormatter, examples: Sequence[str]) -> N
 class Verb(click.Command):
     """A subcommand whose help begins with examples."""
 
-    def __init__(
-        self,
-        *args: Any,
-        examples: Sequence[str] = (),
-        renamed: Mapping[str, str] | None = None,
-        **kwargs: Any,
-    ) -> None:
-        """``renamed`` maps old option names, which still work, to the new names."""
+    def __init__(self, *args: Any, examples: Sequence[str] = (), **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.examples = examples
-        self.renamed = renamed or {}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Translate renamed options, and parse the arguments."""
-        args = [self._translate_renamed(arg) for arg in args]
+        """Remember the raw arguments, and parse them."""
         _remember_raw_args(ctx, args)
         return super().parse_args(ctx, args)
-
-    def _translate_renamed(self, arg: str) -> str:
-        name, equals, value = arg.partition("=")
-        if name not in self.renamed:
-            return arg
-        click.echo(f"{name} is now {self.renamed[name]}", err=True)
-        return self.renamed[name] + equals + value
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write examples, then what the verb does, then its options."""

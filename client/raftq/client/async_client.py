@@ -39,7 +39,6 @@ from raftq.model.tasks import (
     with_value,
 )
 from raftq.model.values import VALUE_BYTES_MAX
-from raftq.old_names import renamed
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
@@ -154,7 +153,6 @@ class AsyncClient:
     repeat a call that raised :class:`~raftq.errors.OutcomeUnknown`, with the same arguments.
     """
 
-    @renamed(timeout_s="timeout")
     def __init__(
         self,
         urls: str | Sequence[str] | None = None,
@@ -190,7 +188,6 @@ class AsyncClient:
 
     # --- claim, modify, renew -----------------------------------------------------------------
 
-    @renamed(lease_ms="lease", wait_ms="wait")
     async def claim(
         self,
         *queues: str,
@@ -262,7 +259,6 @@ class AsyncClient:
         known = [change.task for change in changes]
         return await self.send_modification(request, idempotency_key, known)
 
-    @renamed(lease_ms="lease")
     async def renew(
         self,
         tasks: Iterable[Task | Target],
@@ -388,7 +384,6 @@ class AsyncClient:
         request = SettingsRequest(consistency=consistency(stale))
         return (await self._calls.reply("settings", request, SettingsReply)).settings
 
-    @renamed(lease_ms="lease", lease_ms_min="lease_min", lease_ms_max="lease_max")
     async def configure(
         self, pattern: str, *, idempotency_key: str = "", **settings: Unpack[Changes]
     ) -> None:
@@ -407,7 +402,6 @@ class AsyncClient:
 
     # --- docs -----------------------------------------------------------------------------------
 
-    @renamed(lease_ms="lease")
     async def claim_docs(
         self,
         *sets: tuple[str, str] | DocSet,
@@ -487,7 +481,6 @@ class AsyncClient:
 
     # --- events and diagnostics -----------------------------------------------------------------
 
-    @renamed(wait_ms="wait")
     async def task(
         self,
         id: str,  # noqa: A002 - the field's name
@@ -517,7 +510,6 @@ class AsyncClient:
             lambda task: task.version > newer_than and task.queue != while_in,
         )
 
-    @renamed(wait_ms="wait")
     async def events(
         self,
         *,
@@ -684,7 +676,6 @@ class AsyncClient:
 
     # --- shorthands and helpers ---------------------------------------------------------------
 
-    @renamed(delay_ms="delay")
     async def put(  # noqa: PLR0913 - the fields of a task
         self,
         queue: str,
@@ -745,7 +736,6 @@ class AsyncClient:
             return []
         return (await self.modify(changes=[task.change(delay=0) for task in tasks])).changed
 
-    @renamed(delay_ms="delay")
     async def retry(self, task: Task, *, delay: Duration = 0, err: str = "") -> Task:
         """Count a failure, store ``err`` in the task, and make it ready again after ``delay``."""
         change = task.change(delay=delay, attempt=task.attempt + 1, err=err)
@@ -797,7 +787,6 @@ class AsyncClient:
         """Return some tasks of a queue, in no particular order, without claiming them."""
         return await self.tasks(queue, limit=limit)
 
-    @renamed(timeout_ms="timeout")
     async def wait_empty(self, *queues: str, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - uses self.clock
         """Wait until these queues, or without names all queues, are empty. Return False after ``timeout``."""
         await enter_loop()  # the pauses below need an event loop

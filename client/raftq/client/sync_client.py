@@ -19,7 +19,6 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 from raftq.client.async_client import TIMEOUT_S, AsyncClient
 from raftq.errors import MisuseError
 from raftq.model.values import VALUE_BYTES_MAX
-from raftq.old_names import renamed
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
@@ -57,7 +56,6 @@ class Client:
     gets a name of its own.
     """
 
-    @renamed(timeout_s="timeout")
     def __init__(
         self,
         urls: str | Sequence[str] | None = None,

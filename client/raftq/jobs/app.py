@@ -39,7 +39,6 @@ from raftq.jobs.scheduling.scheduler import schedules_queue
 from raftq.jobs.serialization.arguments import decode_custom, encode_custom
 from raftq.jobs.worker_setup import worker_of
 from raftq.model.tasks import Insert
-from raftq.old_names import renamed
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration, duration_ms, duration_s
 from raftq.worker.handlers import is_async_function
@@ -210,7 +209,6 @@ class App(HintsForeignNames):
         decorator = _Decorator(lambda decorated: self._add(decorated, **options))
         return decorator if function is None else decorator(function)
 
-    @renamed(running="running_max", running_per_group="running_max_per_group")
     @reject_unknown_options("@app.job", JOB_OPTION_EQUIVALENTS)
     def _add(  # noqa: PLR0913 - the options of ``job``
         self,

@@ -344,12 +344,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         """Read the job's task. Raise ``NotKept`` if there is none, or if the id is that of an unrelated task."""
         try:
             task = await client.task(self.id, **wait_options)
-        except (NotFound, InvalidRequest, TooLarge) as error:  # the id is untrusted input
-            # Old nodes do not know ``while_in``. It is given only for a job that was found before, so the id is valid.
-            if isinstance(error, InvalidRequest) and wait_options.get("while_in"):
-                raise InvalidRequest(
-                    f"the node is too old to wait for {self}, which has steps; upgrade the nodes"
-                ) from error
+        except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
             raise self._missing_error() from None
         if task.queue not in queues_for_state(self.function.queue, None):
             raise self._missing_error()

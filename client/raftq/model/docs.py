@@ -12,7 +12,6 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 
 from raftq.model.values import cached_value, decode_json, encode_value
-from raftq.old_names import renamed
 from raftq.wire import documents
 from raftq.wire.durations import Duration, duration_ms
 
@@ -35,7 +34,6 @@ class DocSet(Struct, frozen=True, kw_only=True):
     at: int = 0
     docs: int = 0  # how many docs the set has
 
-    @renamed(lease_ms="lease")
     def lease(self, *, lease: Duration) -> documents.DocLease:
         """Return a part for ``modify(doc_leases=[…])`` that locks the set for ``lease`` from now.
 
@@ -83,7 +81,6 @@ class Doc(Struct, frozen=True, kw_only=True, dict=True):  # ``cached_value`` nee
         """Return a condition for ``modify(doc_depends=[…])``: the doc's set must still have this version."""
         return DocTarget(self.namespace, self.id, self.version)
 
-    @renamed(lease_ms="lease")
     def change(self, *, value: object = UNSET, lease: Duration = 0) -> "DocChange":
         """Return a change of this doc, for ``modify(doc_changes=[…])``.
 
@@ -103,10 +100,6 @@ class DocInsert:
     secondary_key: str = ""
     id: str | None = None
     lease: Duration = 0
-
-
-# The dataclass generates ``__init__``, so it cannot be decorated in place.
-DocInsert.__init__ = renamed(lease_ms="lease")(DocInsert.__init__)  # type: ignore[method-assign]
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,6 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 from raftq.errors import InvalidRequest
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, with_doc_value
 from raftq.model.values import cached_value, decode_json
-from raftq.old_names import renamed
 from raftq.wire import documents
 from raftq.wire.documents import Lost
 from raftq.wire.durations import Duration, duration_ms
@@ -119,7 +118,6 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
         """Return a condition for ``modify(depends=[…])``: this task must still have this version."""
         return Target(self.id, self.version)
 
-    @renamed(delay_ms="delay", lease_ms="lease")
     def change(  # noqa: PLR0913 - the fields of a task
         self,
         *,
@@ -212,10 +210,6 @@ class Insert:
     def keep_ms(self) -> int | None:
         """``keep`` in milliseconds."""
         return None if self.keep is None else duration_ms(self.keep)
-
-
-# The dataclass generates ``__init__``, so it cannot be decorated in place.
-Insert.__init__ = renamed(delay_ms="delay")(Insert.__init__)  # type: ignore[method-assign]
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

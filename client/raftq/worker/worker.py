@@ -22,7 +22,6 @@ from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import ConnectionLost, InvalidRequest, MisuseError, RaftqError, Unavailable
 from raftq.model.tasks import Task
-from raftq.old_names import renamed
 from raftq.transport.backoff import Backoff
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.event_loop import running_loop
@@ -55,7 +54,6 @@ RETRY_S_MAX: Final = 3_600
 CONCURRENCY_MAX: Final = 1_000  # the most tasks that one claim or one renewal can have
 RECONNECT: Final = Backoff(0.1, 5.0)  # the pauses between failed claims
 
-OLD_NAMES: Final = {"max_attempts": "attempts", "retry_ms": "backoff", "work_timeout_s": "timeout"}
 
 State = Literal["new", "running", "retrying", "draining", "stopped"]
 
@@ -111,7 +109,6 @@ class Worker:
     background: Callable[[AsyncClient, Clock], Coroutine[Any, Any, None]] | None = None
     """An optional background coroutine, which starts with the worker and is cancelled when it stops."""
 
-    @renamed(**OLD_NAMES, lease_ms="lease", drain_s="drain", max_expired_leases="claims_max")
     def __init__(  # noqa: PLR0913 - options with defaults; callers name what they need
         self,
         client: str | AsyncClient | Client | None,
@@ -165,7 +162,6 @@ class Worker:
         self._handler = wrap_handler(function)
         return function
 
-    @renamed(**OLD_NAMES)
     def handle(  # noqa: PLR0913 - the rules of a queue, each with a default
         self,
         queue: str,
@@ -544,7 +540,7 @@ async def show_presence(
         try:
             await client.claim(*queues, wait=PRESENCE_WAIT_S, limit=0)
         except RaftqError:
-            # Older nodes refuse the limit 0. Other errors also hit the real claims, which report them.
+            # The same error also hits the real claims, which report it.
             await clock.sleep(PRESENCE_WAIT_S)
 
 

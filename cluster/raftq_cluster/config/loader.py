@@ -76,17 +76,13 @@ def load(
         StartError: a setting is not valid. The exit code is ``EXIT_USAGE``.
     """
     values: dict[str, Any] = {}
-    warnings: list[str] = []
     origins = dict.fromkeys(OPTIONS, "default")
     for option, raw, origin, is_typed in _raw_values(flags, environ, config, directory):
         values[option.name] = _parse_value(option, raw, origin, strict=is_typed)
         origins[option.name] = origin
-        if option.is_deprecated:
-            successor = OPTIONS[option.name]  # a deprecated option has the name of its successor
-            warnings.append(f"{origin} is now {successor.key}, a duration such as 10s")
     settings = Settings(**values)
     _check_combinations(settings, origins)
-    return Loaded(settings, origins, (*warnings, *_typo_warnings(environ)))
+    return Loaded(settings, origins, tuple(_typo_warnings(environ)))
 
 
 def load_one(
@@ -124,7 +120,7 @@ def _raw_values(
     path = Path(file) if file else directory / DEFAULT_FILE
     if file or path.is_file():
         yield from _from_file(path, origin)
-    for option in OPTIONS_BY_PUBLIC_NAME.values():
+    for option in OPTIONS.values():
         if raw := environ.get(option.variable):
             yield _RawValue(option, raw, option.variable)
     for name, value in flags.items():
@@ -147,7 +143,7 @@ def _from_file(path: Path, origin: str) -> Iterator[_RawValue]:
         raise _usage_error(f"{origin}: {path} cannot be read: {error.strerror}") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise _usage_error(f"{path} is not TOML: {error}") from None
-    by_key = {option.key: option for option in OPTIONS_BY_PUBLIC_NAME.values()}
+    by_key = {option.key: option for option in OPTIONS.values()}
     for key, value in document.items():
         if key not in by_key:
             raise _usage_error(f"{path} has the unknown key {key}{_suggestion(key, by_key)}")
@@ -279,7 +275,7 @@ def _origin_or_flag(name: str, origins: Mapping[str, str]) -> str:
 
 
 def _typo_warnings(environ: Mapping[str, str]) -> Iterator[str]:
-    known = {option.variable for option in OPTIONS_BY_PUBLIC_NAME.values()} | _NON_SETTING_VARIABLES
+    known = {option.variable for option in OPTIONS.values()} | _NON_SETTING_VARIABLES
     for name in sorted(environ):
         is_unknown = name.startswith("RAFTQ_") and name not in known
         if is_unknown and (suggestion := _suggestion(name, known)):

@@ -331,7 +331,7 @@ class Option(NamedTuple):
     type: Any  # the field's ``Annotated`` type, with its constraints
     default: Any
     help: str
-    metavar: str  # such as "FILE"; "" for choices and switches; "MS" only for deprecated names
+    metavar: str  # such as "FILE"; "" for choices and switches
 
     @property
     def key(self) -> str:
@@ -347,11 +347,6 @@ class Option(NamedTuple):
     def variable(self) -> str:
         """Its environment variable."""
         return "RAFTQ_" + self.public_name.upper()
-
-    @property
-    def is_deprecated(self) -> bool:
-        """Whether this is the deprecated name of a duration, such as ``--drain-ms``, which takes a number of ms."""
-        return self.metavar == "MS"
 
     def format_value(self, value: Any) -> Any:
         """Return a value as users write it: a duration such as "10s" or "500ms", anything else unchanged."""
@@ -388,13 +383,4 @@ def _option(field: FieldInfo) -> Option:
 
 
 OPTIONS: Final[dict[str, Option]] = {field.name: _option(field) for field in fields(Settings)}
-# A duration is also accepted under its field's name, as a plain number: ``--drain-ms 500`` for ``--drain 500ms``.
-_DEPRECATED: Final = [
-    option._replace(public_name=name, metavar="MS")
-    for name, option in OPTIONS.items()
-    if option.public_name != name
-]
-OPTIONS_BY_PUBLIC_NAME: Final = {
-    option.public_name: option for option in (*_DEPRECATED, *OPTIONS.values())
-}
-"""All options by ``Option.public_name``, including the deprecated names."""
+OPTIONS_BY_PUBLIC_NAME: Final = {option.public_name: option for option in OPTIONS.values()}

@@ -76,7 +76,6 @@ def settings_flags(function: Function) -> Function:
             option.flag,
             option.public_name,
             default=None,
-            hidden=option.is_deprecated,
             help=help_text,
             **attributes,
         )

@@ -21,7 +21,6 @@ SCREENS: dict[str, str | re.Pattern[str]] = {
     "failed.html": "failed, in",
     "schedules.html": "report runs next",
     "workers.html": "1 worker, 1 task is in hand",
-    "limits.html": "queues",  # an address of an earlier version
     "cluster.html": "n1 works alone",
     "events.html?queue=/shop/mail": "What happens now",
     "token.html": "ada may do everything",

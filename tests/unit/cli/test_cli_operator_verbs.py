@@ -91,15 +91,8 @@ def test_clear_removes_all_settings_of_the_pattern():
 def test_0_removes_a_single_limit():
     settings = Settings(pattern="a", order="fifo", running_max=1, rate="2/s", tasks_max=9)
     client = RecordingClient(settings=[settings])
-    invoke(client, "queues", "set", "a", "--running", "0", "--rate", "0")
+    invoke(client, "queues", "set", "a", "--running-max", "0", "--rate", "0")
     assert configured(client) == {"pattern": "a", "running_max": None, "rate": None}
-
-
-def test_an_option_still_has_its_old_name():
-    client = RecordingClient()
-    ran = invoke(client, "queues", "set", "a", "--running=2")
-    assert configured(client) == {"pattern": "a", "running_max": 2}
-    assert "--running is now --running-max" in ran.err
 
 
 @pytest.mark.parametrize("arguments", [(), ("--clear", "--order", "fifo")])

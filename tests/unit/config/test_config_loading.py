@@ -141,15 +141,6 @@ def test_a_bad_value_is_refused_with_the_flag_and_what_it_should_be(tmp_path, na
     assert expected in sentence
 
 
-def test_a_duration_has_its_old_name_too_which_says_that_it_is_in_ms(tmp_path):
-    for told in (
-        loaded(tmp_path, drain_ms="1500"),
-        loaded(tmp_path, env={"RAFTQ_DRAIN_MS": "1500"}),
-    ):
-        assert told.settings.drain_ms == 1_500
-        assert told.warnings[0].endswith("is now drain, a duration such as 10s")
-
-
 def test_a_bad_variable_is_refused_by_its_name(tmp_path):
     assert refusal(tmp_path, env={"RAFTQ_TEXT": "x"}).startswith("RAFTQ_TEXT: 'x' is not HOST:PORT")
 

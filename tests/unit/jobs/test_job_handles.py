@@ -12,7 +12,6 @@ from raftq import (
     AsyncClient,
     Client,
     ConnectionLost,
-    InvalidRequest,
     JobFailed,
     NotFound,
     NotKept,
@@ -101,26 +100,6 @@ def test_what_became_of_a_job_is_told_by_an_error_like_all_others(
     assert isinstance(error, RaftqError)
     told = (error.detail, str(error), error.code, error.retryable)
     assert told == ("ValueError: 7", "ValueError: 7", code, False)
-
-
-def test_a_node_that_does_not_know_how_to_wait_for_steps_is_not_said_to_have_lost_the_job(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    find = AsyncClient.task
-
-    async def task(client: AsyncClient, id_: str, while_in: str = "", **options: Any) -> Any:
-        if while_in:
-            raise InvalidRequest("the words depend on the protocol")
-        return await find(client, id_, **options)
-
-    app = App("/shop")
-    with AppInMemory(app):
-        job = app.job(keep="1h")(print).options(delay="1h").enqueue()
-        header_of = job_state.header_of
-        monkeypatch.setattr(job_state, "header_of", lambda t: {**header_of(t), job_state.STEPS: []})
-        monkeypatch.setattr(AsyncClient, "task", task)
-        with pytest.raises(InvalidRequest, match="upgrade the nodes"):
-            job.result()
 
 
 def test_a_job_that_is_gone_when_the_wait_ends_is_not_called_unfinished(

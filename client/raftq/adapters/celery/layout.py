@@ -7,14 +7,13 @@ queues and namespaces. With ``raftq://n1:7979/shop``, Celery's queue ``mail`` is
 import hashlib
 import re
 from functools import cache
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from kombu.utils.compat import detect_environment
 
 from raftq.client.sync_client import Client
 from raftq.errors import MisuseError
-from raftq.old_names import translate_keywords
 from raftq.transport.urls import split_secret
 from raftq.wire.durations import Duration
 
@@ -78,11 +77,6 @@ def parse_location(url: str) -> Location:
         path = path or match["path"]
     has_nodes = any(not node.endswith("://") for node in nodes)  # "raftq://" names no host
     return Location(",".join(nodes) if has_nodes else None, f"/{path or DEFAULT_PATH}")
-
-
-def translate_options(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the transport options, with old option names translated to the current ones."""
-    return translate_keywords(options, {"lease_ms": "lease", "timeout_s": "timeout"})
 
 
 @cache

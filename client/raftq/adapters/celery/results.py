@@ -19,7 +19,6 @@ from raftq.adapters.celery.layout import (
     doc_id,
     parse_location,
     shared_client,
-    translate_options,
     without_secret,
 )
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
@@ -50,7 +49,7 @@ class ResultBackend(KeyValueStoreBackend):
     def __init__(self, app: Any, url: str | None = None, **kwargs: Any) -> None:
         super().__init__(app, url=url, **kwargs)
         location = parse_location(url or "raftq://")
-        options = translate_options(self.app.conf.result_backend_transport_options)
+        options = self.app.conf.result_backend_transport_options
         timeout = options.get("timeout", TIMEOUT_S)
         self._client = shared_client(location.nodes, CLAIMANT, timeout=timeout)
         self._docs = ExpiringDocs(location.results, _lifetime_ms("result_expires", self.expires))

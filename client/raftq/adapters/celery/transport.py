@@ -22,7 +22,6 @@ from raftq.adapters.celery.layout import (
     TIMEOUT_S,
     parse_location,
     shared_client,
-    translate_options,
     without_secret,
 )
 from raftq.adapters.celery.revocations import load_revocations
@@ -71,7 +70,6 @@ class Transport(virtual.Transport):
         _enable_mingle()
         # If the URL has several parts with ";" between them, kombu has split it into ``alt``.
         self.location = parse_location(";".join(client.alt) or client.hostname)
-        client.transport_options = translate_options(client.transport_options)
         timeout = client.transport_options.get("timeout", TIMEOUT_S)
         self.raftq_client = shared_client(self.location.nodes, timeout=timeout)
         self.bindings = Bindings(self.location)

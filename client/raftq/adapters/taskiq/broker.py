@@ -25,7 +25,6 @@ from raftq.adapters.taskiq.run_ends import RunEnds
 from raftq.adapters.taskiq.ticks import TICK_LABEL, SentTicks, Tick
 from raftq.adapters.until_known import until_known
 from raftq.model.tasks import Insert, Task
-from raftq.old_names import renamed
 from raftq.wire.durations import Duration, duration_s
 
 WAIT_S: Final = 20  # how long one claim waits for a task
@@ -45,7 +44,6 @@ class RaftqBroker(Connected, AsyncBroker):
         lease: if a worker dies, another one gets its tasks after this time.
     """
 
-    @renamed(lease_ms="lease")
     def __init__(
         self, url: str | None = None, queue: str = "/taskiq", *, lease: Duration = "30s"
     ) -> None:

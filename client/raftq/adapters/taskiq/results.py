@@ -9,7 +9,6 @@ from taskiq.exceptions import ResultGetError
 from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.until_known import until_known
-from raftq.old_names import renamed
 from raftq.wire.durations import Duration, duration_ms
 
 R = TypeVar("R")
@@ -24,7 +23,6 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
         keep: how long a result is kept, 7 days at most; 0 means forever.
     """
 
-    @renamed(expires_s="keep")
     def __init__(
         self, url: str | None = None, path: str = "/taskiq/results", *, keep: Duration = "1d"
     ) -> None:

@@ -88,12 +88,6 @@ def show(invocation: Invocation) -> None:
         "raftq queues set /shop/sync --running-max 5 --rate 100/s",
         "raftq queues set jobs --clear",
     ),
-    renamed={
-        "--running": "--running-max",
-        "--running-per-group": "--running-max-per-group",
-        "--tasks": "--tasks-max",
-        "--claims": "--claims-max",
-    },
 )
 @click.argument("pattern")
 @_setting_options

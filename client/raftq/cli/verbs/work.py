@@ -73,7 +73,6 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
         "raftq work emails sms --exec 'jq -r .to | xargs ./send.sh' --concurrency 8",
         "raftq work emails --handler app:send",
     ),
-    renamed={"--max-attempts": "--attempts"},
 )
 @click.argument("names", nargs=-1, required=True, metavar="MODULE... | QUEUE...")
 @click.option("-A", "--app", hidden=True, expose_value=False, is_eager=True, callback=_refuse_app)

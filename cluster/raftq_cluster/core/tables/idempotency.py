@@ -175,10 +175,8 @@ class IdempotencyTable:
         block.records[key] = block.records[key]._replace(outcome_kind=REPEATED_CLAIM)
 
     def forget(self, key: str) -> None:
-        """Delete the record under a key, if there is one."""
-        block = self._block_of.pop(key, None)
-        if block is None:
-            return
+        """Delete the record under a key, which must be in use."""
+        block = self._block_of.pop(key)
         save_before_change(self.copies, block)
         record = block.records.pop(key)
         self.size_bytes -= record.size_bytes

@@ -22,7 +22,6 @@ from raftq_cluster.service.refusals import Refusal
 PREFIX: Final = "/ui/"
 INDEX: Final = "index.html"
 _JSON: Final = "application/json"
-_MOVED: Final = {"limits.html": "queues.html"}  # redirects for URLs of earlier versions
 _TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "css": "text/css; charset=utf-8",
@@ -85,8 +84,6 @@ def handlers(context: Context) -> list[tuple[str, str, Handler]]:
 
     async def send_file(request: web.BaseRequest) -> web.StreamResponse:
         name = request.path.removeprefix(PREFIX) or INDEX
-        if name in _MOVED:
-            return responses.empty(302, {"Location": PREFIX + _MOVED[name]})
         # A screen such as ``queues.html`` has no file of its own: the index loads its script from ``screens/``.
         is_screen = f"screens/{name.removesuffix('.html')}.js" in by_path
         page_file = by_path.get(name) or (by_path[INDEX] if is_screen else None)

@@ -6,7 +6,7 @@ rights into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks
 therefore cannot be used to evade the check.
 
 An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request. In the log, ``key`` has
-the form "KEY NAME" since log format 2, which is how the state machine learns the name of the token (see
+the form "KEY NAME", which is how the state machine learns the name of the token (see
 ``core.operations``). Without an idempotency key it stays "", except in a claim of docs, where it becomes " NAME".
 """
 

@@ -5,14 +5,9 @@ need only the document. ``fmt`` says whether its values are JSON or MessagePack.
 and key; they are claimed together.
 
 A request with an idempotency key gets a *mark*: a fingerprint of its contents. The state machine compares marks to tell
-a repeated request from a different request that reuses the key. A client can repeat a request at any node, also at one
-that runs an older raftq, and each must compute the same mark. So the mark leaves out three things:
-
-* the ids that a node generates for new tasks and docs;
-* the field ``by``, which names a client that acts on the claimant's behalf, because older nodes mark without it;
-* the *rare fields* of inserts, such as ``expires_ms``, for the same reason.
-
-Two requests with one key that differ only in these count as the same request.
+a repeated request from a different request that reuses the key. A client can repeat a request at any node, and each must
+compute the same mark. So the mark leaves out the ids that a node generates for new tasks and docs, and the field ``by``,
+which only names the sender for events. Two requests with one key that differ only in these count as the same request.
 """
 
 import re
