@@ -189,8 +189,6 @@ class Node:
             self._certificates.warnings,
             partial(self._reload_warnings, node_id),
         )
-        if self._network is not None:
-            service.warning_sources.append(self._network.missing_proofs)
         if self._tokens is not None:
             service.warning_sources.append(self._tokens.signed.warnings)
         trimmer = MemoryTrimmer(lambda: service.load().value_bytes)

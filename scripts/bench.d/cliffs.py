@@ -59,7 +59,7 @@ async def many_claims(address: str) -> AsyncIterator[None]:
     """Have workers wait for tasks, each in a queue of its own."""
     clients = [AsyncClient(f"raftq://{address}") for _ in range(MANY_CLAIMS // CLAIMS_A_CONNECTION)]
     waiting = [
-        asyncio.create_task(client.claim(f"/bench/idle/{number}", wait_ms=3_600_000))  # type: ignore[call-arg] # see bench_table.earlier
+        asyncio.create_task(client.claim(f"/bench/idle/{number}", wait="1h"))
         for client in clients
         for number in range(CLAIMS_A_CONNECTION)
     ]

@@ -32,7 +32,7 @@ async def measure(addresses: list[str], times: int) -> list[float]:
     took_s = []
     for number in range(times):
         inserter, worker = pairs[number % len(pairs)]
-        waiting = asyncio.create_task(worker.claim(QUEUE, wait_ms=WAIT_MS))  # type: ignore[call-arg] # see bench_table.earlier
+        waiting = asyncio.create_task(worker.claim(QUEUE, wait=WAIT_MS / 1_000))
         await asyncio.sleep(IDLE_S)  # it waits by then, and the cluster is at rest
         began_s = time.perf_counter()
         put = asyncio.create_task(inserter.put(QUEUE, number))

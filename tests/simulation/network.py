@@ -8,7 +8,7 @@ not need the order that a connection gives.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -367,9 +367,6 @@ class SimNetwork:
         route.link.queue.append(frame)
         self._taken[route] = None
         return True
-
-    def missing_proofs(self) -> Iterable[str]:
-        return ()
 
     def flush(self) -> None:
         for route in self._taken:

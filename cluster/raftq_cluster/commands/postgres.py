@@ -1,4 +1,4 @@
-"""``raftqd pg``: create, upgrade and inspect the tables of the PostgreSQL backend, or move from an earlier version.
+"""``raftqd pg``: create, upgrade and inspect the tables of the PostgreSQL backend.
 
 Each action returns the text to print; :func:`script` returns the SQL for those who apply it themselves. Connections
 have the type ``Any``, because only ``backends.postgres`` may import the database driver.
@@ -63,19 +63,6 @@ async def _upgrade(connection: Any, database: Database) -> str:
     return _describe_migration(database, before, after)
 
 
-async def _move(connection: Any, database: Database) -> str:
-    """Begin the migration from an earlier version of raftq, which had its tasks in tables and no log.
-
-    The SQL function ``insert`` then keeps new tasks for the nodes of this version. The operator exports and imports
-    the existing tasks, as "Move from an earlier version" in ``docs/postgres.md`` describes.
-    """
-    await schema.move(connection, database.schema)
-    return (
-        f"Tasks that applications insert into schema {database.schema} are now kept for the new nodes.\n"
-        "Next, stop your workers and run raftq export on an old node; see docs/postgres.md."
-    )
-
-
 def _describe_migration(database: Database, before: int, after: int) -> str:
     if before == after:
         return f"schema {database.schema} has version {after} already"
@@ -94,12 +81,11 @@ async def _status(connection: Any, database: Database) -> str:
         f"server: PostgreSQL {server}, synchronous_commit = {commit}",
         f"schema {database.schema}: version {version or 'none'}, this raftq needs {latest}",
     ]
-    # A schema of version 1 has no log before `raftqd pg move`.
-    if await connection.fetchval("SELECT to_regclass($1) IS NOT NULL", f"{database.schema}.log"):
+    if version:
         for name, sql in _STATUS_QUERIES.items():
             value = await connection.fetchval(sql.format(schema=database.schema))
             lines.append(f"{name}: {value or 0}")
     return "\n".join(lines)
 
 
-_ACTIONS: Final = {"init": _init, "upgrade": _upgrade, "move": _move, "status": _status}
+_ACTIONS: Final = {"init": _init, "upgrade": _upgrade, "status": _status}

@@ -253,9 +253,6 @@ _add_pg_command(
     "Upgrade the schema to this version of raftq. Make a backup first: you cannot go back.",
 )
 _add_pg_command(
-    "move", "Begin the move from a schema of version 1. Then export its tasks, and import them."
-)
-_add_pg_command(
     "status", "Show versions, the size of log and snapshot, the nodes and the oldest transaction."
 )
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
 from raftq.wire.export_file import (
+    FORMAT,
     ExportFileError,
     Footer,
     Frame,
@@ -32,7 +33,6 @@ from raftq_cluster.service import names
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.version import VERSION as RAFTQ_VERSION
 
-_FILE_FORMAT: Final = 1  # the version of the file's frames; the records in them have their own
 _ID_BYTES: Final = 16
 _EXPORT_ID: Final = re.compile(r"[0-9a-f]{32}")
 _SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f-\x9f]")
@@ -74,7 +74,7 @@ def _header(backend: Backend, head: Record) -> Header:
     _kind, records_version, index, now_ms, seq, _chain = head
     status = backend.status()
     return Header(
-        format=_FILE_FORMAT,
+        format=FORMAT,
         records=records_version,
         id=secrets.token_hex(_ID_BYTES),
         made_at=now_ms,

@@ -72,7 +72,7 @@ def file_of(
 ) -> bytes:
     """A file that somebody made up, with good checksums."""
     writer = Writer()
-    header = Header(format=1, records=records, id=id_, version="0.0", seq=seq)
+    header = Header(format=2, records=records, id=id_, version="0.0", seq=seq)
     pieces = [writer.header(header)]
     pieces += [writer.part(encode_chunk(part)) for part in parts]
     return b"".join([*pieces, writer.footer(RecordCounts(), digest)])

@@ -39,10 +39,34 @@ async def test_a_node_says_in_one_sentence_what_its_schema_lacks() -> None:
     latest = schema.migrations(NAME)[-1].version
     assert await schema.migrate(connection, NAME, init=True) == (0, latest)
     assert await schema.migrate(connection, NAME, init=True) == (latest, latest)
-    await connection.execute(f"INSERT INTO {NAME}.migration VALUES (99)")
+    await connection.execute(f"INSERT INTO {NAME}.schema_version VALUES (99)")
     assert "install a newer raftq" in await refusal(database)
     with pytest.raises(StartError, match="install a newer raftq"):
         await schema.migrate(connection, NAME, init=False)
+    await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
+    await connection.close()
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_check_and_migrate_refuse_a_schema_of_a_development_build(version: int) -> None:
+    connection = await emptied()
+    await connection.execute(schema.script(NAME))
+    await connection.execute(f"UPDATE {NAME}.schema_version SET version = {version}")
+    await connection.execute(f"ALTER TABLE {NAME}.schema_version RENAME TO migration")
+    assert "development build" in await refusal(Database(shared_server().dsn, NAME))
+    for init in (True, False):
+        with pytest.raises(StartError, match=r"development build.*drop the schema"):
+            await schema.migrate(connection, NAME, init=init)
+    await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
+    await connection.close()
+
+
+async def test_migrate_ignores_the_migration_table_of_an_application() -> None:
+    connection = await emptied()
+    await connection.execute(
+        f"CREATE SCHEMA {NAME}; CREATE TABLE {NAME}.migration (version integer)"
+    )
+    assert await schema.migrate(connection, NAME, init=True) == (0, schema.latest_version())
     await connection.execute(f"DROP SCHEMA {NAME} CASCADE")
     await connection.close()
 
@@ -64,7 +88,7 @@ async def test_an_upgrade_keeps_what_is_in_the_schema(next_version: int) -> None
     await connection.execute(f"CREATE SCHEMA {NAME}")
     for version, _, sql in schema.migrations(NAME)[:-1]:
         await connection.execute(sql)
-        await connection.execute(f"INSERT INTO {NAME}.migration VALUES ({version})")
+        await connection.execute(f"INSERT INTO {NAME}.schema_version VALUES ({version})")
     await connection.execute(f"SELECT {NAME}.insert('/q', '1', id => 't')")
     assert "run raftqd pg upgrade" in await refusal(Database(shared_server().dsn, NAME))
     done = await schema.migrate(connection, NAME, init=False)

@@ -18,7 +18,7 @@ from raftq.wire.export_file import (
 )
 from tests.fuzz.source import Source, damaged
 
-HEADER: Final = Header(format=1, records=3, id="0" * 32, made_at=5, version="1", backend="raft")
+HEADER: Final = Header(format=2, records=3, id="0" * 32, made_at=5, version="1", backend="raft")
 
 
 def written(parts: list[bytes]) -> bytes:

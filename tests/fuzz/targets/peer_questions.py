@@ -56,11 +56,11 @@ def seeds() -> Iterator[bytes]:
     ):
         yield b"\1" + join_messages.encode(answer)
     said = Hello(
-        protocol_min=1, protocol_max=1, purpose="peer", cluster_id="c1", node_id="n2", data_dir_id="b2", end=(1, 2)
+        protocol_min=2, protocol_max=2, purpose="peer", cluster_id="c1", node_id="n2", data_dir_id="b2", end=(1, 2)
     )  # fmt: skip
     yield b"\2" + handshake.pack(said)
     yield b"\3" + handshake.pack(
-        HelloAccepted(protocol=1, cluster_id="c1", node_id="n2", data_dir_id="b2")
+        HelloAccepted(protocol=2, cluster_id="c1", node_id="n2", data_dir_id="b2")
     )
     yield b"\3" + handshake.pack(HelloRefused(why="no", is_final=True))
     for reader in range(len(READERS)):

@@ -27,6 +27,7 @@ from raftq_cluster.backends.raft.transport.outbound import AnswerCheck, Outbound
 from raftq_cluster.backends.raft.transport.trust import Trust
 from tests.fuzz.source import Source
 from tests.support.in_process.text_transport import FakeTransport
+from tests.support.virtual.peer_nodes import TrustAll
 
 SECRET: Final = b"a secret"
 ME: Final = PeerIdentity("c1", "n1", "birth-n1", (3, 4))
@@ -39,12 +40,8 @@ class Host:
     address = "127.0.0.1:7678"
 
     def __init__(self) -> None:
-        self.trust = Trust(
-            lambda: SECRET,
-            uses_tls=False,
-            requires_proof=lambda: False,
-            check_admission=self.check_admission,
-        )
+        # Random bytes never pass authentication, and would not reach the code behind it.
+        self.trust: Trust = TrustAll(lambda: SECRET, uses_tls=False)
         self.callbacks: Any = self
         self.frames: list[bytes] = []
         self.complaints: list[str] = []
@@ -150,8 +147,8 @@ def _stream(source: Source) -> list[bytes]:
     said = b""
     if source.below(4):
         hello = Hello(
-            protocol_min=source.pick((1, 1, 1, 0, 2, -(2**63))),
-            protocol_max=source.pick((1, 1, 1, 0, 2**64 - 1)),
+            protocol_min=source.pick((2, 2, 1, 0, 3, -(2**63))),
+            protocol_max=source.pick((2, 2, 1, 0, 2**64 - 1)),
             purpose=source.pick(("peer", "peer", "ask", "", "x")),
             cluster_id=source.pick(("c1", "c1", "", "c2")),
             node_id=source.pick(("n2", "n2", "", "n" * 100)),
@@ -171,8 +168,8 @@ def _stream(source: Source) -> list[bytes]:
 async def _dialled(source: Source) -> None:
     told: list[HelloAccepted] = []
     hello = Hello(
-        protocol_min=1,
-        protocol_max=1,
+        protocol_min=2,
+        protocol_max=2,
         purpose="ask",
         cluster_id="c1",
         node_id="n1",
@@ -180,9 +177,8 @@ async def _dialled(source: Source) -> None:
     )
 
     class AnyPeer(AnswerCheck):
-        def check_acceptance(self, accepted: HelloAccepted, *_: Any, **__: Any) -> str:
+        def check_acceptance(self, accepted: HelloAccepted, *_: Any, **__: Any) -> None:
             told.append(accepted)
-            return ""
 
     check = AnyPeer(Host.address, hello, Host().trust, lambda _: "")
     connection = OutboundConnection(hello, check, source.pick((b"", SECRET)))
@@ -213,7 +209,7 @@ def seeds() -> Iterator[bytes]:
     yield bytes((0, 0)) + b"GET / HTTP/1.1\r\n\r\n"
     yield bytes((0, 0)) + frame_header(b"\x80") + b"\x80"
     for said in (
-        HelloAccepted(protocol=1, cluster_id="c1", node_id="n2", data_dir_id="b2"),
+        HelloAccepted(protocol=2, cluster_id="c1", node_id="n2", data_dir_id="b2"),
         HelloRefused(why="no", is_final=True),
         HelloRefused(why="no", is_final=True, has_lost_past=True),
     ):

@@ -96,7 +96,7 @@ def cluster_id(cluster: ClusterProcess) -> str:
 
 def hello(of_cluster: str, **changed: Any) -> bytes:
     known = {
-        "protocol_min": 1, "protocol_max": 1, "purpose": PEER, "node_id": "n2", "data_dir_id": "f" * 16,
+        "protocol_min": 2, "protocol_max": 2, "purpose": PEER, "node_id": "n2", "data_dir_id": "f" * 16,
         "cluster_id": of_cluster, "to": "n1",
     }  # fmt: skip
     return pack(Hello(**{**known, **changed}))

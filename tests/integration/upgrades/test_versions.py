@@ -1,11 +1,11 @@
-"""Nodes go from the earlier version to this one, back and forth, under load: nothing is lost or done twice."""
+"""Nodes go from this version to a simulated later one, back and forth, under load: nothing is lost or done twice."""
 
-import os
 from pathlib import Path
 
 import pytest
-from tests.support.upgrades.earlier_version import FIRST_FORMAT, NoHistoryError, environment_of
-from tests.support.upgrades.rounds import UpgradeRounds
+from tests.support.state_machine.later_version import LATER
+from tests.support.upgrades.rounds import UpgradeRounds, Versions
+from tests.support.upgrades.versions import later_environment
 
 from raftq_cluster.core.rules import NEWEST
 
@@ -13,26 +13,21 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture(scope="module")
-def earlier(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The environment of the earlier version. It is shared, so that Python compiles its modules once."""
-    try:
-        return environment_of(FIRST_FORMAT, tmp_path_factory.mktemp("versions") / "earlier")
-    except NoHistoryError as error:
-        if "CI" in os.environ:
-            raise
-        pytest.skip(str(error))
+def versions(tmp_path_factory: pytest.TempPathFactory) -> Versions:
+    """Shared, so that Python compiles the later version's modules once."""
+    return Versions(None, later_environment(tmp_path_factory.mktemp("later")), LATER)
 
 
-# scripts/e2e upgrades has a longer version.
+# scripts/e2e upgrades runs longer, and starts from the latest release.
 @pytest.mark.parametrize(("nodes", "order"), [(1, "n1 n1 n1"), (3, "n1 n2 n3 n3 n2 n2 n3")])
 async def test_nodes_return_to_the_earlier_version_until_an_operator_allows_more(
-    tmp_path: Path, nodes: int, order: str, earlier: dict[str, str]
+    tmp_path: Path, nodes: int, order: str, versions: Versions
 ) -> None:
-    rounds = UpgradeRounds(tmp_path, nodes, nodes, earlier, "--snapshot-bytes", "65536")
+    rounds = UpgradeRounds(tmp_path, nodes, nodes, versions, "--snapshot-bytes", "65536")
     load = await rounds.change_versions(order.split())
     assert load.broken == []
     refusal = rounds.refusal_of_the_earlier_version()
     assert (
-        f"the log goes on in format {NEWEST}, and this version of raftq reads formats up to 1"
+        f"the log goes on in format {LATER}, and this version of raftq reads formats up to {NEWEST}"
         in refusal
     )

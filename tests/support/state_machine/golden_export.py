@@ -8,14 +8,14 @@ from tests.support.state_machine.golden import EXPORT_ID, VECTORS, snapshot_reco
 from tests.support.state_machine.machine_pair import START_MS
 from tests.support.state_machine.moves import Cut
 
-EXPORT: Final = VECTORS / "export_v1.raftq"
+EXPORT: Final = VECTORS / "export.raftq"
 
 
 def export_file() -> bytes:
     """Give a whole file of ``raftq export``."""
     state, writer = Cut([snapshot_records()]), Writer()
     header = Header(
-        format=1, records=3, id=EXPORT_ID, made_at=START_MS, version="0.1.0", backend="raft",
+        format=2, records=3, id=EXPORT_ID, made_at=START_MS, version="0.1.0", backend="raft",
         cluster_id="c1", index=21, seq=state.seq,
     )  # fmt: skip
     pieces = [writer.header(header), *[writer.part(encode_chunk(part)) for part in state.cut]]

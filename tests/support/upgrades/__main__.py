@@ -8,8 +8,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.support.upgrades.earlier_version import FIRST_FORMAT, environment_of
-from tests.support.upgrades.rounds import UpgradeRounds
+from raftq_cluster.core.rules import NEWEST
+from tests.support.state_machine.later_version import LATER
+from tests.support.upgrades.rounds import UpgradeRounds, Versions
+from tests.support.upgrades.versions import environment_of, later_environment, latest_release
 
 
 def order_of(names: list[str], changes: int, chance: random.Random) -> list[str]:
@@ -18,21 +20,35 @@ def order_of(names: list[str], changes: int, chance: random.Random) -> list[str]
     return order + [name for name in names if order.count(name) % 2 == 0]
 
 
+def versions_of(earlier: str, folder: Path) -> Versions:
+    """Prepare the two versions in ``folder``, and print which they are."""
+    if earlier:
+        sys.stdout.write(f"from {earlier} to this checkout\n")
+        return Versions(environment_of(earlier, folder), None, NEWEST)
+    sys.stdout.write(
+        "There is no release tag in this checkout, so NO UPGRADE FROM A RELEASE IS TESTED.\n"
+        "from this checkout to a copy of it that has one more log format\n"
+    )
+    return Versions(None, later_environment(folder), LATER)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/e2e upgrades")
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--changes", type=int, default=50)
-    parser.add_argument("--earlier", default=FIRST_FORMAT, help="commit of the earlier version")
+    parser.add_argument(
+        "--earlier", default=latest_release(), help="tag or commit; default: the latest release"
+    )
     parser.add_argument("--seed", type=int, default=time.time_ns() % 2**32)
     options = parser.parse_args()
     names = [f"n{number + 1}" for number in range(options.nodes)]
     order = order_of(names, options.changes, random.Random(options.seed))
     sys.stdout.write(f"{len(order)} changes, seed {options.seed}\n")
-    sys.stdout.flush()
     with tempfile.TemporaryDirectory(prefix="raftq-upgrades-") as directory:
         folder = Path(directory)
-        earlier = environment_of(options.earlier, folder / "earlier")
-        rounds = UpgradeRounds(folder, options.nodes, options.seed, earlier)
+        versions = versions_of(options.earlier, folder / "version")
+        sys.stdout.flush()
+        rounds = UpgradeRounds(folder, options.nodes, options.seed, versions)
         load = asyncio.run(rounds.change_versions(order))
     sys.stdout.write("".join(f"{sentence}\n" for sentence in load.broken[:50]))
     sys.stdout.write(f"{load.summary()}\n")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import raftq
 from tests.chaos.load import Load
@@ -17,8 +17,16 @@ from tests.support.processes.node import COMMAND_S, NodeFailedError, child_envir
 _EVERY_CALL: Final = Path(__file__).with_name("every_call.py")
 
 
+class Versions(NamedTuple):
+    """The environments that select two versions of raftq; None selects this checkout."""
+
+    earlier: Mapping[str, str] | None
+    later: Mapping[str, str] | None
+    later_format: int  # the newest log format of ``later``
+
+
 class UpgradeRounds(ClusterRounds):
-    """A cluster of an earlier version, whose ``environment`` is given.
+    """A cluster that begins with the earlier of two versions.
 
     Nodes change their version one after the other, by a clean stop or by a kill. Between that a program uses all calls,
     with the client of one version or the other.
@@ -27,21 +35,22 @@ class UpgradeRounds(ClusterRounds):
     every = 4
 
     def __init__(
-        self, folder: Path, nodes: int, seed: int, environment: Mapping[str, str], *flags: str
+        self, folder: Path, nodes: int, seed: int, versions: Versions, *flags: str
     ) -> None:
         super().__init__(folder, nodes, seed, *flags)
-        self._environment = environment
+        self._versions = versions
+        self._first_format = 0
         self._is_earlier = dict.fromkeys(self._cluster.nodes, True)
         for node in self._cluster.nodes.values():
-            node.run_with(environment)
+            node.run_with(versions.earlier)
         self._next_end: Iterator[Callable[[str], None]] = cycle([self._stop, self._cluster.kill])
-        self._next_client = cycle([environment, None])
+        self._next_client = cycle([versions.earlier, versions.later])
         self._order: list[str] = []
 
     async def change_versions(self, order: Sequence[str]) -> Load:
         """Let these nodes change their version, one after the other, allow the newest log format, and kill a node once more.
 
-        An odd number of times each, because all must have this version then.
+        An odd number of times each, because all must have the later version then.
         """
         self._order = list(order)
         return await self.run(len(order) + 2)
@@ -49,7 +58,7 @@ class UpgradeRounds(ClusterRounds):
     def refusal_of_the_earlier_version(self) -> str:
         """Start the first node with the earlier version once more, and return what it says."""
         node = self._cluster["n1"]
-        node.run_with(self._environment)
+        node.run_with(self._versions.earlier)
         try:
             node.start()
         except NodeFailedError as error:
@@ -66,10 +75,14 @@ class UpgradeRounds(ClusterRounds):
         if len(self._order) % 2 == 0:
             self._use_every_call()
         until(self._is_settled, "all nodes hear each other")
-        assert self._cluster.answer_of(name)["log_format"] == 1
+        log_format = self._cluster.answer_of(name)["log_format"]
+        self._first_format = self._first_format or log_format
+        assert log_format == self._first_format
         next(self._next_end)(name)
         self._is_earlier[name] = not self._is_earlier[name]
-        self._cluster[name].run_with(self._environment if self._is_earlier[name] else None)
+        self._cluster[name].run_with(
+            self._versions.earlier if self._is_earlier[name] else self._versions.later
+        )
         return [name]
 
     def _stop(self, name: str) -> None:
@@ -99,7 +112,7 @@ class UpgradeRounds(ClusterRounds):
         def is_allowed() -> bool:
             # It is refused while the last report of a node is a few seconds old.
             with raftq.Client(self._cluster.text_url()) as client, suppress(raftq.ChangeRefused):
-                assert client.upgrade_cluster().log_format > 1
+                assert client.upgrade_cluster().log_format == self._versions.later_format
                 return True
             return False
 

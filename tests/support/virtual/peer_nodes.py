@@ -10,19 +10,23 @@ from typing import Any, Self
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity
 from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.backends.raft.transport.tls import PeerTls
-from raftq_cluster.backends.raft.transport.trust import Secret
+from raftq_cluster.backends.raft.transport.trust import Secret, Trust
 
 SECRET = b"the secret of these nodes"
+
+
+class TrustAll(Trust):
+    """Accepts every peer without authentication."""
+
+    def authenticate(self, *_: Any, **__: Any) -> None:
+        pass
 
 
 class Owner:
     """A node behind a network. Tests set what it answers."""
 
-    def __init__(
-        self, node_id: str, cluster_id: str = "c1", *, requires_proof: bool = True
-    ) -> None:
+    def __init__(self, node_id: str, cluster_id: str = "c1") -> None:
         self.me = PeerIdentity(cluster_id, node_id, f"data_dir_id-{node_id}")
-        self.is_strict = requires_proof
         self.frames: list[tuple[str, bytes]] = []
         self.up: list[str] = []
         self.down: list[str] = []
@@ -34,9 +38,6 @@ class Owner:
 
     def identity(self) -> PeerIdentity:
         return self.me
-
-    def requires_proof(self) -> bool:
-        return self.is_strict
 
     def check_admission(self, peer: PeerIdentity) -> str:
         return self.why_not or ("" if peer.cluster_id == self.me.cluster_id else "another cluster")

@@ -19,7 +19,7 @@ from raftq.wire.export_file import Header, RecordCounts, Writer
 
 def written(*parts: bytes) -> bytes:
     writer = Writer()
-    header = Header(format=1, id="ab" * 16)
+    header = Header(format=2, id="ab" * 16)
     counts = RecordCounts(tasks=3, docs=1, keys=2)
     return b"".join(
         [writer.header(header), *map(writer.part, parts), writer.footer(counts, "d" * 32)]

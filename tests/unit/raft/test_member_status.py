@@ -11,14 +11,11 @@ from raftq_cluster.backends.raft.messages import StatusUpdate
 pytestmark = pytest.mark.asyncio
 
 
-@pytest.mark.parametrize("name", ["workers", "ended_workers"])
 @pytest.mark.parametrize("value", [None, 7, "text", (7,)])
-async def test_a_report_with_workers_of_an_unknown_shape_counts_without_them(
-    name: str, value: object
-) -> None:
+async def test_a_report_with_workers_of_an_unknown_shape_counts_without_them(value: object) -> None:
     async with EngineGroup(2) as group:
         clocks = mock.Mock(on_status=lambda _peer, _told: False)
-        statuses = MemberStatuses(group["n1"].engine, clocks, mock.Mock(), "n1", lambda: 0.0, list)
-        group.inject("n2", "n1", StatusUpdate({"applied": 5, name: value}))
+        statuses = MemberStatuses(group["n1"].engine, clocks, mock.Mock(), "n1", lambda: 0.0)
+        group.inject("n2", "n1", StatusUpdate({"applied": 5, "workers": value}))
         other = statuses.members()[1]
         assert (other.applied, other.workers) == (5, ())

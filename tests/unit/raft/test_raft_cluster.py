@@ -18,7 +18,6 @@ from raftq_cluster.backends.raft.messages import SnapshotChunk
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError
 from raftq_cluster.config import StartError
-from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.rules import NEWEST
@@ -473,10 +472,6 @@ async def test_a_full_leader_does_not_stop_appending_for_an_heir_that_is_far_beh
     assert not three.running(leader).engine.transfer.transferee
     await three.do(leader, put("a"))
     assert three.leader() == leader
-
-
-async def test_a_member_tells_nodes_of_the_first_log_format_that_it_knows_their_operations(three):
-    assert three.running("n1").statuses._status_update().fields["newest_kind"] == op.CHANGE_SETTINGS
 
 
 async def test_who_has_room_again_may_lead_again(three):

@@ -163,9 +163,20 @@ def test_a_path_that_is_a_file_is_refused(tmp_path: Path) -> None:
 def test_a_newer_format_is_refused_and_named() -> None:
     disk = established()
     data = disk.content(DATA / IDENTITY_NAME)
-    disk.replace(DATA / IDENTITY_NAME, data.replace(b"format = 1", b"format = 2"))
-    with pytest.raises(UnsupportedFormatError, match="has format 2, this node uses format 1"):
+    disk.replace(DATA / IDENTITY_NAME, data.replace(b"format = 2", b"format = 3"))
+    with pytest.raises(UnsupportedFormatError, match="has format 3, this node uses format 2"):
         DataDir.open(disk, DATA)
+
+
+def test_data_dir_open_refuses_a_directory_of_a_development_build() -> None:
+    disk = established()
+    old = disk.content(DATA / IDENTITY_NAME).replace(b"format = 2", b"format = 1")
+    disk.replace(DATA / IDENTITY_NAME, old)
+    with pytest.raises(
+        UnsupportedFormatError, match=r"development build.*delete the data directory"
+    ):
+        DataDir.open(disk, DATA)
+    assert disk.content(DATA / IDENTITY_NAME) == old
 
 
 @pytest.mark.parametrize("loss", list(Loss))
@@ -227,7 +238,7 @@ def test_no_byte_of_the_identity_can_change_unnoticed() -> None:
 
 @pytest.mark.parametrize(
     "data",
-    [b"", b"\xff", b"format = 1", b"format = 1\ncluster_id = 3\nnode_id = 'n1'", b"x" * 10_000,
+    [b"", b"\xff", b"format = 2", b"format = 2\ncluster_id = 3\nnode_id = 'n1'", b"x" * 10_000,
      b"format = " + b"[" * 30_000, b"a." * 30_000 + b"b = 1", b"format = " + b"9" * 5_000],
 )  # fmt: skip
 def test_an_identity_that_makes_no_sense_is_corruption(data: bytes) -> None:

@@ -9,12 +9,13 @@ import socket
 
 import pytest
 from tests.support.auth.peer_certificates import Authority
-from tests.support.virtual.peer_nodes import Node, Owner
+from tests.support.virtual.peer_nodes import SECRET, Node, Owner
 from tests.support.virtual.raft_cluster import until
 
 from free_ports import free_ports
 from raftq_cluster.backends.raft.transport import inbound, network
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
+from raftq_cluster.backends.raft.transport.authentication import Seals
 from raftq_cluster.backends.raft.transport.framing import frame_header
 from raftq_cluster.backends.raft.transport.handshake import PEER, Hello, pack
 from raftq_cluster.backends.raft.transport.inbound import InboundConnection
@@ -153,15 +154,20 @@ async def test_what_an_accepted_connection_took_is_free_again_when_it_is_over_wi
 
 
 async def test_a_newer_connection_of_a_member_takes_the_place_of_the_older(nodes):
-    one = await nodes("n1", requires_proof=False)
-    hello = pack(Hello(protocol_min=1, protocol_max=1, purpose=PEER, cluster_id="c1", node_id="n2",
-                       data_dir_id="b", to="n1"))  # fmt: skip
-    first_reader, first = await one.connect()
-    first.write(frame_header(hello) + hello)
-    await first_reader.readexactly(4)
-    reader, second = await one.connect()
-    second.write(frame_header(hello) + hello)
-    await reader.readexactly(4)
+    one = await nodes("n1")
+    hello = pack(Hello(protocol_min=2, protocol_max=2, purpose=PEER, cluster_id="c1", node_id="n2",
+                       data_dir_id="b", to="n1", nonce=b"1"))  # fmt: skip
+
+    async def connect():
+        reader, writer = await one.connect()
+        writer.write(frame_header(hello) + hello)
+        challenge = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+        sealed = Seals(SECRET, hello, challenge, accepts=False).seal(b"")
+        writer.write(frame_header(sealed) + sealed)
+        await reader.readexactly(4)
+        return writer
+
+    first, second = await connect(), await connect()
     first.write(frame_header(b"late") + b"late")
     second.write(frame_header(b"new") + b"new")
     await until(lambda: one.owner.frames)
@@ -240,7 +246,7 @@ async def test_a_member_that_returns_to_its_configured_address_is_dialled_there(
     one, other = await pair(nodes)
     connection = one.network._accepted["n2"]
     for address in ("127.0.0.1:1", other.network.address):  # no connection closes in between
-        hello = Hello(protocol_min=1, protocol_max=1, purpose=PEER, cluster_id="c1", node_id="n2",
+        hello = Hello(protocol_min=2, protocol_max=2, purpose=PEER, cluster_id="c1", node_id="n2",
                       data_dir_id="b", address=address)  # fmt: skip
         one.network.on_identified(connection, hello)
         assert one.network._routes["n2"].address == address

@@ -1,12 +1,14 @@
-"""Who gets in: the secret of a cluster, names in certificates, authorities that were replaced, clusters without secrets."""
+"""Who gets in: the secret of a cluster, names in certificates, authorities that were replaced."""
 
 import asyncio
 import shutil
 
 import pytest
 from tests.support.auth.peer_certificates import Authority
+from tests.support.virtual.peer_nodes import TrustAll
 from tests.support.virtual.raft_cluster import until
 
+from raftq_cluster.backends.raft.transport import outbound
 from raftq_cluster.backends.raft.transport.api import PeerRequestError
 from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
@@ -14,11 +16,10 @@ from raftq_cluster.backends.raft.transport.handshake import ASK, PEER, Hello, pa
 
 WAIT_S = 30.0
 OTHER_SECRET = b"the secret of other nodes"
-OLD = {"secret": None, "requires_proof": False}  # a node of the first version, as others see it
 
 
 def hello(purpose=PEER, **more):
-    frame = pack(Hello(protocol_min=1, protocol_max=1, purpose=purpose, cluster_id="c1", node_id="n2",
+    frame = pack(Hello(protocol_min=2, protocol_max=2, purpose=purpose, cluster_id="c1", node_id="n2",
                        data_dir_id="data_dir_id-n2", to="n1", **more))  # fmt: skip
     return frame_header(frame) + frame
 
@@ -135,49 +136,29 @@ def test_a_seal_counts_for_one_side_one_frame_and_one_connection():
 @pytest.mark.slow
 async def test_nobody_ends_a_node_who_does_not_know_the_secret(nodes):
     one = await nodes("n1")
-    stranger = await nodes("n2", secret=lambda: OTHER_SECRET, requires_proof=False)
+    stranger = await nodes("n2", secret=lambda: OTHER_SECRET)
     stranger.owner.lost = "lost"  # "never start again"
     one.know(stranger)
     await until(lambda: stranger.network.refused > 1)
-    stranger.network.trust = stranger.network.trust._replace(secret=None)
+    stranger.network.trust = TrustAll(None, uses_tls=False)
     asked = stranger.owner.asked
     await until(lambda: stranger.owner.asked > asked + 1)
     assert one.owner.unfit == []
 
 
-# --- clusters of the first version --------------------------------------------------------------
+@pytest.mark.asyncio
+async def test_peer_network_refuses_a_member_without_a_secret_in_both_directions(nodes):
+    one, other = await nodes("n1"), await nodes("n2", secret=None)
+    assert "n2 does not prove that it knows" in await is_refused(other, one)
+    assert "does not prove that it knows" in await is_refused(one, other)
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("old", [OLD, {"secret": lambda: OTHER_SECRET, "requires_proof": False}])
-async def test_an_old_cluster_goes_on_without_proofs_until_it_is_upgraded(nodes, old):
-    one, other = await nodes("n1", requires_proof=False), await nodes("n2", **old)
-    one.know(other), other.know(one)
-    await until(lambda: one.network.is_up("n2") and other.network.is_up("n1"))
-    assert await other.network.ask(one.network.address, b"q", timeout_s=WAIT_S) == b"n2 asked q"
-    (missing_proof,) = one.network.missing_proofs()
-    assert "n2 does not prove that it knows the cluster secret" in missing_proof
-    one.owner.is_strict = True
-    one.network.refresh()
-    await until(lambda: not one.network.is_up("n2") and "n2" in one.owner.down)
-    assert one.network.missing_proofs() == set()
-
-
-@pytest.mark.asyncio
-async def test_also_in_an_old_cluster_only_members_go_without_a_proof(nodes):
-    one = await nodes("n1", requires_proof=False)
-    one.owner.why_not = "not a member"
-    stranger = await nodes("x", **OLD)
-    assert "x does not prove that it knows" in await is_refused(stranger, one)
-    assert "x does not prove that it knows" in await is_refused(one, stranger)
-
-
-@pytest.mark.asyncio
-async def test_nodes_with_one_secret_lack_nothing(nodes):
-    one, other = await nodes("n1", requires_proof=False), await nodes("n2")
-    one.know(other), other.know(one)
-    await until(lambda: one.network.is_up("n2") and other.network.is_up("n1"))
-    assert one.network.missing_proofs() == other.network.missing_proofs() == set()
+async def test_peer_network_refuses_a_development_build(nodes, monkeypatch):
+    one, old = await nodes("n1"), await nodes("n2")
+    monkeypatch.setattr(outbound, "PROTOCOL_MIN", 1)
+    monkeypatch.setattr(outbound, "PROTOCOL_MAX", 1)
+    assert "n2 runs a development build from before raftq 0.1" in await is_refused(old, one)
 
 
 # --- certificates -------------------------------------------------------------------------------
@@ -195,19 +176,6 @@ async def test_the_common_name_of_a_certificate_makes_no_node(nodes, authority):
     ada = await nodes("ada", tls=authority.certify("ada", names=False), secret=None)
     assert "lacks the name URI:raftq:node:ada" in await is_refused(ada, one)
     assert "lacks the name URI:raftq:node:ada" in await is_refused(one, ada)
-
-
-@pytest.mark.asyncio
-@pytest.mark.slow
-async def test_in_an_old_cluster_common_names_count_and_are_told(nodes, authority):
-    lax = {"secret": None, "requires_proof": False}
-    one = await nodes("n1", tls=authority.certify("n1"), **lax)
-    other = await nodes("n2", tls=authority.certify("n2", names=False), **lax)
-    one.know(other), other.know(one)
-    await until(lambda: one.network.is_up("n2") and other.network.is_up("n1"))
-    assert one.network.missing_proofs() == {
-        "the certificate of node n2 lacks the name URI:raftq:node:n2"
-    }
 
 
 @pytest.mark.asyncio

@@ -20,7 +20,7 @@ from raftq.wire.export_file import (
     Writer,
 )
 
-HEADER = Header(format=1, records=3, id="ab" * 16, made_at=1_700_000_000_000, version="1.2", seq=7)
+HEADER = Header(format=2, records=3, id="ab" * 16, made_at=1_700_000_000_000, version="1.2", seq=7)
 COUNTS = RecordCounts(tasks=3, queues=1)
 DIGEST = "0123456789abcdef" * 2
 
@@ -94,8 +94,9 @@ def test_a_part_that_was_cut_out_or_comes_from_another_file_is_noticed() -> None
         (b"PK\x03\x04" * 10, "not a raftq export file"),
         (export_file.MAGIC[:3], "not a raftq export file"),
         (export_file.MAGIC, "is truncated"),
-        (written([], Header(format=2, version="9.9")), "format 2 .written by raftq 9.9."),
-        (written([], Header(format=2)), "written by raftq unknown"),
+        (written([], Header(format=9, version="9.9")), "format 9 .written by raftq 9.9."),
+        (written([], Header(format=9)), "written by raftq unknown"),
+        (written([], Header(format=1, version="0.1.0")), "development build from before raftq 0.1"),
     ],
 )
 def test_what_is_no_file_that_can_be_read_is_said(data: bytes, says: str) -> None:
@@ -128,7 +129,7 @@ def test_a_length_that_no_frame_has_is_refused_before_it_is_waited_for() -> None
 
 
 def test_fields_of_a_later_version_are_passed_over() -> None:
-    fields = {"format": 1, "id": "x", "color": "blue"}
+    fields = {"format": 2, "id": "x", "color": "blue"}
     framed = export_file._encode_frame(1, msgspec.msgpack.encode(fields))
     (header,) = Reader().feed(export_file.MAGIC + framed)
     assert isinstance(header, Header)

@@ -61,7 +61,7 @@ from raftq_cluster.backends.postgres.log_rows import decode_row
 from raftq_cluster.backends.postgres.notifications import Neighbours
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
-from raftq_cluster.core.operations import IMPORT, TICK, Operation, Tick
+from raftq_cluster.core.operations import IMPORT, Operation, Tick
 from raftq_cluster.core.rules import NEWEST
 
 REQUEST_TIMEOUT_S: Final = 5.0  # how long callers wait for a database that does not answer
@@ -69,9 +69,6 @@ YIELD_AFTER_S: Final = 0.01  # yield to the event loop after applying entries fo
 _RETRY_DELAY_S: Final = 0.05  # delay before a failed round trip is retried
 _TIMEOUT_CHECK_S: Final = 0.25  # interval of the check for callers that have timed out
 _NOT_RUNNING: Final = "the node is not running"
-_NOT_IMPORTED: Final = (
-    "every change is refused until you import the tasks of the earlier version: raftq import FILE"
-)
 
 _log = structlog.get_logger(__name__)
 
@@ -184,8 +181,6 @@ class PostgresBackend(LogBackend):
             proposal.fail(index, UNAVAILABLE, NO_ANSWER)
         elif not operations:
             proposal.report(index, ())
-        elif self._awaits_import() and proposal.first_kind not in {IMPORT, TICK}:
-            proposal.fail(index, UNAVAILABLE, _NOT_IMPORTED)
         else:
             self._waiting.append(proposal)
             self._has_work.set()
@@ -211,14 +206,9 @@ class PostgresBackend(LogBackend):
                 return await future
         return False
 
-    def _awaits_import(self) -> bool:
-        """Return whether this schema has tasks of an earlier version that have not been imported yet."""
-        has_begun = self._machine.imported or self._machine.import_progress is not None
-        return self._store.has_old_tables and not has_begun
-
     def _holds_inbox(self) -> bool:
         """Return whether tasks must stay in the inbox because an import is unfinished."""
-        return self._machine.import_progress is not None or self._awaits_import()
+        return self._machine.import_progress is not None
 
     async def _enforce_timeouts(self) -> None:
         """Periodically fail the operations that have waited longer than ``REQUEST_TIMEOUT_S``."""
@@ -469,7 +459,6 @@ class PostgresBackend(LogBackend):
             ready=is_ready,
             members=self._neighbours.members(),
             log_format=self._machine.rules,
-            warnings=(_NOT_IMPORTED,) if self._awaits_import() else (),
         )
 
     async def change_members(self, change: MemberChange) -> None:

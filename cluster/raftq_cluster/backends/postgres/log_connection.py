@@ -81,7 +81,6 @@ class StoreInfo(NamedTuple):
 
     cluster_id: str = ""
     durability: str = ""  # for ``Status``
-    has_old_tables: bool = False  # the tables of an earlier version exist
 
 
 async def read_store_info(database: Database) -> StoreInfo:
@@ -89,12 +88,10 @@ async def read_store_info(database: Database) -> StoreInfo:
     sql = f"SELECT cluster_id, current_setting('synchronous_commit') FROM {database.schema}.store"  # noqa: S608 - validated name
     connection = await connect(database)
     try:
-        async with connection.transaction():
-            has_old_tables = await schema.has_old_tables(connection, database.schema)
-            cluster_id, commit = await connection.fetchrow(sql)
+        cluster_id, commit = await connection.fetchrow(sql)
     finally:
         connection.terminate()
-    return StoreInfo(cluster_id, f"postgres (synchronous_commit = {commit})", has_old_tables)
+    return StoreInfo(cluster_id, f"postgres (synchronous_commit = {commit})")
 
 
 def is_full_reply(rows: Sequence[Row]) -> bool:

@@ -43,7 +43,7 @@ def decode_tasks(data: bytes) -> op.InsertCommitted:
         value_start = head_start + head_bytes
         offset = value_start + value_bytes
         head, value = json.loads(data[head_start:value_start]), data[value_start:offset]
-        # The order is that of ``insert_bytes`` in ``sql/0002_log.sql``.
+        # The order is that of ``insert_bytes`` in ``sql/0001_log.sql``.
         queue, id_, at_ms, kind, attempt, priority, is_new_id, group = head
         insert = op.Insert(
             queue,

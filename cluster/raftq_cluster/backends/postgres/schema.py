@@ -1,12 +1,9 @@
 """Create and upgrade the database schema with the numbered migrations in ``sql/``, all in one transaction.
 
-Version 1 kept the tasks in tables. Later versions store a log of operations instead, and no migration converts the
-tables: after ``raftqd pg move``, the operator exports and imports the tasks.
-
 Only the ``raftqd pg`` commands change the schema; a node never does. Several of these commands can run at once: the
 first takes a lock, and the others find the work done.
 
-The name of the schema is put into SQL without quotes. ``move``, ``check`` and ``migrate`` validate it with
+The name of the schema is put into SQL without quotes. ``check`` and ``migrate`` validate it with
 ``check_name``. Before you pass a name to another function of this module, call ``check_name`` yourself.
 """
 
@@ -24,7 +21,6 @@ from raftq_cluster.config import StartError
 SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _LOCK_KEY: Final = (7677, 1)  # the advisory lock that serializes schema changes
 _OLDEST_SERVER: Final = 130_000  # PostgreSQL 13, as ``server_version_num``
-_OLD_TABLES_VERSION: Final = 1  # the version that kept the tasks in tables
 _DEFAULT_SCHEMA_PREFIX: Final = re.compile(r"\braftq\.")
 
 
@@ -66,42 +62,30 @@ def script(schema: str) -> str:
 
 
 async def version_of(connection: asyncpg.Connection, schema: str) -> int:
-    """Return the version of the schema, or 0 if it does not exist."""
-    sql = "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL"
-    has_migrations, has_log = await connection.fetchrow(sql, f"{schema}.migration", f"{schema}.log")
-    if not has_migrations:
-        return 0
-    version: int = await connection.fetchval(f"SELECT max(version) FROM {schema}.migration")  # noqa: S608 - validated name
-    # During a move from version 1, the table ``migration`` still says 1 so that the old nodes keep running. The table
-    # ``log`` shows that the schema is at least version 2. The move ends when the operator calls the SQL function
-    # ``drop_old_tables``, which records version 2.
-    return max(version, _OLD_TABLES_VERSION + 1) if has_log else version
-
-
-async def move(connection: asyncpg.Connection, schema: str) -> None:
-    """Begin the move from the tables of version 1: see ``sql/move.sql``.
+    """Return the version of the schema, or 0 if it does not exist.
 
     Raises:
-        StartError: the name is not valid, or the schema does not have version 1.
+        StartError: a development build has created the schema.
     """
-    check_name(schema)
-    async with connection.transaction():
-        await connection.execute("SELECT pg_advisory_xact_lock($1, $2)", *_LOCK_KEY)
-        if await version_of(connection, schema) != _OLD_TABLES_VERSION:
-            raise StartError(
-                f"the schema {schema} has no tables of an earlier version to move from"
-            )
-        # Limit the wait for locks, because applications that insert tasks are blocked behind this transaction.
-        await connection.execute("SET LOCAL lock_timeout = '10s'")
-        for name in ("move.sql", "0002_log.sql"):  # not recorded as a migration: see ``version_of``
-            sql = files(__package__).joinpath("sql", name).read_text("utf-8")
-            await connection.execute(in_schema(sql, schema))
-
-
-async def has_old_tables(connection: asyncpg.Connection, schema: str) -> bool:
-    """Return whether the task tables of version 1 exist."""
-    exists: bool = await connection.fetchval("SELECT to_regclass($1) IS NOT NULL", f"{schema}.task")
-    return exists
+    # Builds before 0.1 numbered their versions differently, in the table ``migration``. An application can have a table
+    # of that name too, so raftq's function ``insert_bytes`` must exist as well.
+    has_versions, is_development = await connection.fetchrow(
+        "SELECT to_regclass($1) IS NOT NULL, to_regclass($2) IS NOT NULL AND to_regproc($3) IS NOT NULL",
+        f"{schema}.schema_version",
+        f"{schema}.migration",
+        f"{schema}.insert_bytes",
+    )
+    if has_versions:
+        sql = f"SELECT max(version) FROM {schema}.schema_version"  # noqa: S608 - validated name
+        version: int = await connection.fetchval(sql)
+        return version
+    if is_development:
+        raise StartError(
+            f"the schema {schema} was created by a development build from before raftq 0.1, and this version cannot"
+            " use it: let that build finish the tasks that you need, then drop the schema or choose another one with"
+            " --postgres-schema, and run raftqd pg init"
+        )
+    return 0
 
 
 async def check(connection: asyncpg.Connection, database: Database) -> None:
@@ -116,8 +100,6 @@ async def check(connection: asyncpg.Connection, database: Database) -> None:
         raise StartError(
             f"the database has no schema {database.schema}: create it with raftqd pg init"
         )
-    if version == _OLD_TABLES_VERSION:
-        raise _old_tables_error(database.schema)
     if version < wanted:
         raise StartError(
             f"the schema {database.schema} has version {version} and this node needs {wanted}:"
@@ -148,8 +130,6 @@ async def migrate(connection: asyncpg.Connection, schema: str, *, init: bool) ->
         wanted = latest_version()
         if before > wanted:
             raise _too_new_error(schema, before, wanted)
-        if before == _OLD_TABLES_VERSION:
-            raise _old_tables_error(schema)
         if not before:
             await connection.execute(f"CREATE SCHEMA IF NOT EXISTS {schema}")
         after = before
@@ -159,13 +139,6 @@ async def migrate(connection: asyncpg.Connection, schema: str, *, init: bool) ->
                 await connection.execute(_record_migration_sql(schema, migration.version))
                 after = migration.version
     return before, after
-
-
-def _old_tables_error(schema: str) -> StartError:
-    return StartError(
-        f"the schema {schema} has its tasks in the tables of an earlier version; nothing was changed:"
-        " run raftqd pg move to start moving them; see docs/postgres.md"
-    )
 
 
 def _too_new_error(schema: str, version: int, wanted: int) -> StartError:
@@ -198,4 +171,4 @@ async def _check_server(connection: asyncpg.Connection) -> None:
 
 
 def _record_migration_sql(schema: str, version: int) -> str:
-    return f"INSERT INTO {schema}.migration (version) VALUES ({version})"  # noqa: S608 - validated name
+    return f"INSERT INTO {schema}.schema_version (version) VALUES ({version})"  # noqa: S608 - validated name

@@ -28,8 +28,8 @@ class FormatUpgrade:
         """Return the newest format that any member reads, after checking that the cluster may switch to it.
 
         Raises:
-            RpcError: ``change_refused``: an upgrade is needed, but a member is unreachable, cannot read the newest
-                format, or has not proved that it belongs to the cluster.
+            RpcError: ``change_refused``: an upgrade is needed, but a member is unreachable or cannot read the newest
+                format.
         """
         max_formats = self._statuses.max_formats()
         newest = max(max_formats.values())
@@ -44,10 +44,6 @@ class FormatUpgrade:
                 raise RpcError("change_refused", detail)
             if max_format < newest:
                 raise RpcError("change_refused", too_old(id_, newest))
-        # From format 2 on, nodes refuse a peer that has not proved its membership (``transport/trust``).
-        missing_proof = next(self._statuses.missing_proofs(), None)
-        if missing_proof is not None:
-            raise RpcError("change_refused", missing_proof)
         return newest
 
     def propose(self, log_format: int) -> None:

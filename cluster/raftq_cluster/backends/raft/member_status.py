@@ -5,7 +5,7 @@ is shown as *lost*. A report also carries fields for two checks, ``ClockMonitor`
 A *missing proof* names a peer that has connected without proving that it belongs to the cluster (``transport/trust``).
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from msgspec import ValidationError, convert
@@ -17,7 +17,6 @@ from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetecto
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.messages import StatusUpdate
-from raftq_cluster.core.operations import CHANGE_SETTINGS
 from raftq_cluster.core.rules import FIRST
 from raftq_cluster.version import VERSION
 
@@ -41,7 +40,6 @@ class PeerStatus(NamedTuple):
     at_s: float  # when the report arrived, on this node's monotonic clock
     workers: Sequence[WorkerStatus] = ()
     up_ms: int | None = None
-    missing_proof: str = ""  # describes a peer of the member that has not proved its membership
     commit_index: int = 0  # this node's commit index when the report arrived
 
 
@@ -72,14 +70,12 @@ class MemberStatuses:
         rollback_detector: RollbackDetector,
         me: str,
         monotonic: Callable[[], float],
-        missing_proofs: Callable[[], Iterable[str]],
     ) -> None:
         self._engine = engine
         self._clocks = clocks
         self._rollback_detector = rollback_detector
         self._me = me
         self._monotonic = monotonic
-        self._missing_proofs = missing_proofs
         # What this node reports. ``advertise`` sets addresses and workers, and ``DiskWatch`` the state of the disk.
         self._started_s = monotonic()
         self._http = self._text = ""
@@ -107,7 +103,6 @@ class MemberStatuses:
 
     def _status_update(self) -> StatusUpdate:
         """Return this node's report, which ``_on_status`` reads. Other versions read it too, so never rename a key."""
-        workers = self._workers()
         return StatusUpdate(
             {
                 "applied": self._engine.core.last_applied,
@@ -119,15 +114,8 @@ class MemberStatuses:
                 "reads": self._engine.max_log_format,  # read as ``max_format``
                 "full": self.is_full,
                 "disk_hangs": self.disk_hangs,
-                # Nodes that know only log format 1 expect four fields for each worker, and take all "workers" for
-                # running ones. So workers that have ended have their own key, with all fields.
-                "workers": [worker[:4] for worker in workers if not worker.ended_at],
-                "ended_workers": [worker for worker in workers if worker.ended_at],
+                "workers": self._workers(),
                 "up_ms": self._up_ms(),
-                "gap": next(iter(self._missing_proofs()), ""),  # read as ``missing_proof``
-                # Only nodes that know no log format above 1 read this. They refuse to change settings unless all
-                # members report that they know this kind of operation. Log formats now do that job for newer kinds.
-                "newest_kind": CHANGE_SETTINGS,
             }
         )
 
@@ -148,7 +136,6 @@ class MemberStatuses:
             at_s=self._monotonic(),
             workers=_workers_of(fields),
             up_ms=up_ms if isinstance(up_ms, int) else None,
-            missing_proof=_text_of(fields, "gap"),
             commit_index=self._engine.core.commit_index,
         )
         self._rollback_detector.on_status(peer, fields.get("held"))
@@ -171,16 +158,6 @@ class MemberStatuses:
         }
         max_formats[self._me] = self._engine.max_log_format
         return {member.id: max_formats.get(member.id, 0) for member in self._engine.members}
-
-    def missing_proofs(self) -> Iterator[str]:
-        """Yield a sentence for each missing proof of membership that this node sees or another member reports."""
-        yield from self._missing_proofs()
-        others = self._engine.consensus.peers()
-        yield from (
-            report.missing_proof
-            for id_, report in self._reports.items()
-            if id_ in others and report.missing_proof
-        )
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of each member, in the order of the member list, and note changes of their disks."""
@@ -259,9 +236,8 @@ class MemberStatuses:
 
 def _workers_of(fields: dict[str, Any]) -> Sequence[WorkerStatus]:
     try:
-        rows = (*fields.get("workers", ()), *fields.get("ended_workers", ()))
-        return convert(rows, tuple[WorkerStatus, ...])
-    except (TypeError, ValidationError):  # a later version may send another shape
+        return convert(fields.get("workers", ()), tuple[WorkerStatus, ...])
+    except ValidationError:  # a later version may send another shape
         return ()
 
 

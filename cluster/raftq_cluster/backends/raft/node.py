@@ -177,7 +177,6 @@ class RaftNode:
             self._rollback_detector,
             self.identity.node_id,
             env.monotonic,
-            env.network.missing_proofs,
         )
         self._disk_watch = DiskWatch(self._disk, self.engine, self.statuses, self._is_fit_to_lead)
         me, engine, applier = self.identity.node_id, self.engine, self.applier

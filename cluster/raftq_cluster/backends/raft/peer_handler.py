@@ -5,13 +5,10 @@ nothing about sockets or the content of frames.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Final
 
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.transport.api import PeerError, PeerIdentity
 
-# The first log format in which every node must prove that it belongs to the cluster (see ``transport``).
-PROOFS_FROM_FORMAT: Final = 1
 RequestHandler = Callable[[PeerIdentity, bytes], Awaitable[bytes]]
 
 
@@ -25,9 +22,6 @@ class PeerHandler:
 
     def __init__(self, max_format: int) -> None:
         self.max_format = max_format  # the highest log format that this node can read
-        # Whether the node was already a member at its start. Only then can its cluster predate the proofs. Set by
-        # ``IdentitySetup.settle``.
-        self.was_member = False
         self.me = PeerIdentity(cluster_id="", node_id="", data_dir_id="")
         self.answer: RequestHandler = _refuse_request  # see ``membership/join_messages``
         self.engine: Engine | None = None
@@ -42,11 +36,6 @@ class PeerHandler:
         engine = self.engine
         end = None if engine is None else engine.consensus.last_position()
         return self.me._replace(log_end=end, max_log_format=self.max_format)
-
-    def requires_proof(self) -> bool:
-        """Return True, unless this node was a member at its start and its log format predates the proofs."""
-        engine = self.engine
-        return engine is None or not self.was_member or engine.log_format >= PROOFS_FROM_FORMAT
 
     def on_rejected(self, reason: str, *, is_rolled_back: bool) -> None:
         """Stop the node, because a member has rejected it. If its directory is an old copy, mark that as unusable."""

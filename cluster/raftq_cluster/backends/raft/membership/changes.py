@@ -178,7 +178,6 @@ class MembershipChanges:
 
     async def raise_format(self) -> None:
         """Upgrade the log to the newest format, and wait until this node has applied that. Raises ``RpcError``."""
-        # Check on this node too, for a clear error: a leader of an older version does not know this request.
         target = self._upgrade.checked_target()
         await self._send_to_leader(ChangeRequest(what="upgrade"))
         await self._wait_for_format(target, self._monotonic() + _APPLY_FORMAT_S)

@@ -48,7 +48,6 @@ class IdentitySetup:
         """Load or create the identity, and return it once it is on disk. Waits for other nodes without a timeout.
 
         While a new node looks for its cluster, this method makes ``peer_handler`` answer other nodes on its behalf.
-        For a node that has a cluster already, it sets ``peer_handler.was_member``.
 
         Raises:
             StartError: the node was refused, or its flags conflict with those of the other nodes.
@@ -56,7 +55,6 @@ class IdentitySetup:
         """
         identity = await self._load_or_create()
         if identity.is_formed:
-            self._peer_handler.was_member = True
             return identity
         new_node = NewNode(
             identity.node_id,

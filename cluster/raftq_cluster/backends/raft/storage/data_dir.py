@@ -21,7 +21,10 @@ from raftq_cluster.backends.raft.storage.errors import (
 )
 from raftq_cluster.backends.raft.storage.files import Files, Lock, write_atomically
 
-FORMAT: Final = 1
+_DEVELOPMENT_FORMAT: Final = (
+    1  # of builds before 0.1, whose log formats have the same numbers but other rules
+)
+FORMAT: Final = 2
 """Format of the directory. Increment it when an older version could not read, or would misread, the new files."""
 IDENTITY_NAME: Final = "node.toml"
 LOCK_NAME: Final = "lock"
@@ -200,6 +203,12 @@ def _render(identity: NodeIdentity) -> bytes:
 def _check_format(data: bytes, path: Path) -> None:
     """Raise if the file has another format, or contains text that could take the TOML parser very long."""
     match = _FORMAT_LINE.search(data)
+    if match is not None and int(match[1]) == _DEVELOPMENT_FORMAT:
+        raise UnsupportedFormatError(
+            path,
+            "was written by a development build from before raftq 0.1, and this version cannot read it: let that build"
+            " finish the tasks that you need, then delete the data directory of every node and start again",
+        )
     if match is not None and int(match[1]) != FORMAT:
         raise UnsupportedFormatError(
             path, f"has format {int(match[1])}, this node uses format {FORMAT}"

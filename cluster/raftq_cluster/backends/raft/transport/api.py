@@ -5,9 +5,9 @@ to every other member, and sends only on its own connections. ``network`` implem
 in-memory network.
 
 A member's connection begins with a *handshake*, in which both nodes send a ``PeerIdentity``. The accepting node then
-checks the other one in four steps, for which it asks its ``PeerCallbacks``:
+checks the other one in four steps. For the last three it asks its ``PeerCallbacks``:
 
-1. ``requires_proof``: must the peer *prove* that it belongs here, with its certificate or the cluster secret?
+1. ``Trust.authenticate``: does the peer have a valid certificate or the cluster secret?
 2. ``check_admission``: is the peer a member of this cluster?
 3. ``check_version``: can the peer read this cluster's log format?
 4. ``check_rollback``: was the peer *rolled back*, that is, started on an older copy of its data directory?
@@ -15,7 +15,7 @@ checks the other one in four steps, for which it asks its ``PeerCallbacks``:
 A peer that fails step 1 or 2 may try again. A peer that fails step 3 or 4 is *rejected*, and must shut down.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final, NamedTuple, Protocol
 
 # Size limit of a frame. It fits a log entry with one operation of the largest size, plus the message around it.
@@ -54,10 +54,6 @@ class PeerCallbacks(Protocol):
 
     def identity(self) -> PeerIdentity:
         """Return this node's current identity."""
-        ...
-
-    def requires_proof(self) -> bool:
-        """Return whether peers need a proof. False only until a cluster from raftq's first version is upgraded."""
         ...
 
     def check_admission(self, peer: PeerIdentity) -> str:
@@ -137,14 +133,6 @@ class Network(Protocol):
 
     def is_up(self, peer: str) -> bool:
         """Return whether the connection to this member is ready for ``send``."""
-        ...
-
-    def missing_proofs(self) -> Iterable[str]:
-        """Return a warning for each member that was accepted without a proof (see ``trust``).
-
-        While there is a warning, the cluster does not switch to a newer log format. That format requires proofs, so
-        the member would be locked out.
-        """
         ...
 
     def send(self, peer: str, frame: bytes) -> bool:

@@ -5,7 +5,7 @@
 
 The frames are MessagePack maps. Unknown fields are ignored, so that a later version can add some. If the hello has a
 nonce, the accepting node first sends a ``HelloChallenge``, and both prove that they know the cluster secret (see
-``authentication``). The first version of raftq has no secret and ignores the nonce.
+``authentication``).
 """
 
 from typing import Final, TypeAlias
@@ -19,8 +19,11 @@ from raftq_cluster.backends.raft.transport.api import (
     RolledBackError,
 )
 
-PROTOCOL_MIN: Final = 1
-PROTOCOL_MAX: Final = 1
+_DEVELOPMENT_PROTOCOL: Final = (
+    1  # of builds before 0.1, whose log formats have the same numbers but other rules
+)
+PROTOCOL_MIN: Final = 2
+PROTOCOL_MAX: Final = 2
 PEER: Final = "peer"  # purpose: a member sends its Raft frames
 ASK: Final = "ask"  # purpose: one request and one response, see ``Network.ask``
 SHARD: Final = "shard"  # purpose: a node of another shard forwards client requests
@@ -138,6 +141,11 @@ def common_protocol(hello: Hello) -> int:
     Raises:
         PeerError: they have no version in common.
     """
+    if hello.protocol_max == _DEVELOPMENT_PROTOCOL:
+        raise PeerError(
+            f"node {hello.node_id} runs a development build from before raftq 0.1, which cannot be in a cluster with"
+            " this version: install this version on it, and start it with an empty data directory"
+        )
     highest = min(hello.protocol_max, PROTOCOL_MAX)
     if highest < max(hello.protocol_min, PROTOCOL_MIN):
         raise PeerError(

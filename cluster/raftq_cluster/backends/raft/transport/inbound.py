@@ -98,7 +98,6 @@ class InboundConnection(asyncio.Protocol):
         self._hello: Hello | None = None
         self._seals: Seals | None = None
         self.peer = ""  # the member's id, once the handshake is complete
-        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.authenticate``
         self.is_replaced = False  # the member has a newer connection, so frames here are dropped
         self._loop = asyncio.get_running_loop()
         self.last_received_s = 0.0  # event loop time at which data last arrived
@@ -166,11 +165,11 @@ class InboundConnection(asyncio.Protocol):
         """Accept or refuse the hello. The peer learns nothing about the cluster before its proof is checked."""
         identity = self._network.callbacks.identity()
         try:
-            self.missing_proof = self._trust.authenticate(
-                hello.identity, self._certificate(), knows_secret=self._seals is not None
+            self._trust.authenticate(
+                hello.node_id, self._certificate(), knows_secret=self._seals is not None
             )
-            self._check_hello(hello, identity)
             protocol = common_protocol(hello)
+            self._check_hello(hello, identity)
         except PeerError as error:
             self._refuse(error)
             raise

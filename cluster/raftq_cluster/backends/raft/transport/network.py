@@ -20,7 +20,6 @@ from raftq_cluster.backends.raft.transport.handshake import Hello, HelloRefused,
 from raftq_cluster.backends.raft.transport.inbound import InboundConnection, ShardAcceptor
 from raftq_cluster.backends.raft.transport.outbound import (
     Connector,
-    OutboundConnection,
     PersistentConnection,
 )
 from raftq_cluster.backends.raft.transport.tls import PeerTls, TlsContexts
@@ -95,7 +94,7 @@ class PeerNetwork:
         self._tls_files = tls
         self._contexts: TlsContexts | None = None  # loaded from those files by ``start``
         self._insecure = insecure
-        self.trust = Trust(secret, tls is not None, self._requires_proof, self._check_admission)
+        self.trust = Trust(secret, tls is not None)
         self.shards: ShardAcceptor | None = None  # set by ``open_to_shards``
 
         # Receiving. An accepted connection is pending until it turns out to be a member's.
@@ -120,13 +119,7 @@ class PeerNetwork:
             self._identity, lambda: self.address, self._client_context, reason_to_refuse, trust
         )
 
-    # The next three methods forward to ``callbacks``. ``__init__`` needs them before ``start`` has set that attribute.
-
-    def _requires_proof(self) -> bool:
-        return self.callbacks.requires_proof()
-
-    def _check_admission(self, peer: PeerIdentity) -> str:
-        return self.callbacks.check_admission(peer)
+    # ``__init__`` needs this method before ``start`` has set ``callbacks``.
 
     def _identity(self) -> PeerIdentity:
         return self.callbacks.identity()
@@ -247,38 +240,17 @@ class PeerNetwork:
             raise PeerRequestError(f"{address} is another machine, and peers are not authenticated")
         return await self._connector.ask(address, question, timeout_s)
 
-    # --- certificates and proofs ---------------------------------------------------------------
+    # --- certificates --------------------------------------------------------------------------
 
     def refresh(self, *, always: bool = False) -> None:
-        """Reload the certificates for new connections if the files have changed, or unconditionally with ``always``.
-
-        Also close the connections that lack a proof, if this node has begun to require one.
-        """
+        """Reload the certificates for new connections if the files have changed, or unconditionally with ``always``."""
         if self._contexts is not None:
             self._contexts.refresh(always=always)
-        if self.callbacks.requires_proof():
-            for connection in self._connections():
-                if connection.missing_proof:
-                    connection.abort()
 
     @property
     def failure(self) -> str:
         """Why the current certificate files cannot be used; "" if they can."""
         return "" if self._contexts is None else self._contexts.failure
-
-    def missing_proofs(self) -> set[str]:
-        return {
-            connection.missing_proof
-            for connection in self._connections()
-            if connection.missing_proof
-        }
-
-    def _connections(self) -> list[InboundConnection | OutboundConnection]:
-        """Return all connections from and to members."""
-        outbound = [
-            route.connection for route in self._routes.values() if route.connection is not None
-        ]
-        return [*self._accepted.values(), *outbound]
 
     def _tls_options(self) -> TlsOptions | None:
         """Return the listener's TLS options, with a refusal in plain text for nodes that connect without TLS."""
@@ -302,10 +274,7 @@ class PeerNetwork:
 
     def open_to_shards(self, secret: Secret, serve: Callable[[], asyncio.Protocol]) -> None:
         """Accept connections from nodes of other shards that know ``secret``. It does not let them join the cluster."""
-        trust = Trust(
-            secret, self.trust.uses_tls, requires_proof=lambda: True, check_admission=lambda _: ""
-        )
-        self.shards = ShardAcceptor(trust, serve)
+        self.shards = ShardAcceptor(Trust(secret, self.trust.uses_tls), serve)
 
     async def connect_to_shard(self, address: str, protocol: asyncio.Protocol) -> None:
         """Connect to a node of another shard and hand the connection to ``protocol``. Raises ``PeerRequestError``."""

@@ -2,7 +2,7 @@
 
 # ruff: noqa: ARG002  # the unused arguments are required by the interface
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from raftq_cluster.backends.raft.transport.api import PeerCallbacks, PeerRequestError
 
@@ -23,9 +23,6 @@ class NullNetwork:
 
     def is_up(self, peer: str) -> bool:
         return False
-
-    def missing_proofs(self) -> Iterable[str]:
-        return ()
 
     def send(self, peer: str, frame: bytes) -> bool:
         return False

@@ -94,27 +94,24 @@ class AnswerCheck:
 
     def check_acceptance(
         self, accepted: HelloAccepted, certificate: dict[str, Any], *, knows_secret: bool
-    ) -> str:
-        """Raise ``PeerError`` if the peer must not be used. Otherwise return the proof that it lacks, or ""."""
+    ) -> None:
+        """Raise ``PeerError`` if the peer must not be used."""
         address, hello = self._address, self._hello
-        missing_proof = self._trust.authenticate(
-            accepted.identity, certificate, knows_secret=knows_secret
-        )
+        self._trust.authenticate(accepted.node_id, certificate, knows_secret=knows_secret)
         if _is_relayed(address, accepted.address):
             raise PeerError(f"another program passes connections on to {accepted.address}")
         if not hello.to:  # any node will do
-            return missing_proof
+            return
         if (accepted.node_id, accepted.cluster_id) != (hello.to, hello.cluster_id):
             raise PeerError(f"{address} is node {accepted.node_id}, not {hello.to} of our cluster")
         reason = self._reason_to_refuse(accepted.identity)
         if reason:
             raise PeerError(reason)
-        return missing_proof
 
     def authenticate_rejection(self, certificate: dict[str, Any], *, knows_secret: bool) -> None:
-        """Raise ``PeerError`` if the peer that demands that this node stop lacks a required proof."""
+        """Raise ``PeerError`` if the peer that demands that this node stop is not authenticated."""
         # A rejection carries no identity, so check for the node that was dialed.
-        self._trust.authenticate_member(self._hello.to, certificate, knows_secret=knows_secret)
+        self._trust.authenticate(self._hello.to, certificate, knows_secret=knows_secret)
 
 
 class OutboundConnection(asyncio.Protocol):
@@ -138,7 +135,6 @@ class OutboundConnection(asyncio.Protocol):
         self._secret = secret
         self._expects_challenge = bool(secret)
         self._seals: Seals | None = None  # set if the peer has sent a challenge
-        self.missing_proof = ""  # a tolerated lack of proof, see ``Trust.authenticate``
         self.is_ready = False
         # What the owner can await: the end of the handshake, the response to ``ask``, and the end of the connection.
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -194,9 +190,7 @@ class OutboundConnection(asyncio.Protocol):
             # This error stops the node. If its sender is not trusted, a plain ``PeerError`` replaces it.
             self._check.authenticate_rejection(certificate, knows_secret=knows_secret)
             raise
-        self.missing_proof = self._check.check_acceptance(
-            accepted, certificate, knows_secret=knows_secret
-        )
+        self._check.check_acceptance(accepted, certificate, knows_secret=knows_secret)
         self._reader.limit = QUESTION_BYTES_MAX  # only the response to ``ask`` can follow
         self.is_ready = True
         if not self.ready.done():
@@ -286,20 +280,7 @@ class Connector:
 
         Raises one of ``_FAILURES`` if that fails or takes longer than ``CONNECT_S``.
         """
-        secret = self._trust.secret
-        try:
-            return await self._connect(address, purpose, to, b"" if secret is None else secret())
-        except NotSealedError:
-            if self._trust.requires_proof():
-                raise
-        # Retry without a secret. In a cluster from the first version of raftq, nodes on different machines have
-        # different secrets until the operator distributes one.
-        return await self._connect(address, purpose, to, b"")
-
-    async def _connect(
-        self, address: str, purpose: str, to: str, secret: bytes
-    ) -> OutboundConnection:
-        """Make one attempt to connect. With an empty ``secret``, the hello has no nonce and nothing is sealed."""
+        secret = b"" if self._trust.secret is None else self._trust.secret()
         identity = self._identity()
         context = self._context()
         hello = Hello(

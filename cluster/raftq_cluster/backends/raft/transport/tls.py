@@ -1,9 +1,8 @@
 """Mutual TLS between members, and the node id in a certificate.
 
 A certificate names its node in a subject alternative name ``URI:raftq:node:NAME``. The common name is not enough,
-because a company's CA also signs certificates for other services and for people, with arbitrary common names. Only
-clusters from the first version of raftq accept a common name, until they are upgraded (see ``trust``). Host names are
-not checked, because a node can move to another host.
+because a company's CA also signs certificates for other services and for people, with arbitrary common names. Host
+names are not checked, because a node can move to another host.
 """
 
 import ssl
@@ -14,7 +13,6 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.config import StartError
 from raftq_cluster.config.files import WatchedFiles
 
-_URI_SCHEME: Final = "raftq:"
 _URI_PREFIX: Final = "raftq:node:"
 
 
@@ -66,29 +64,5 @@ class TlsContexts(WatchedFiles):
 
 def node_id_of(certificate: Mapping[str, Any]) -> str:
     """Return the node id in a verified certificate (a result of ``getpeercert``), or "" if it has none."""
-    uris = _raftq_uris_of(certificate)
+    uris = [str(value) for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
     return next((uri.removeprefix(_URI_PREFIX) for uri in uris if uri.startswith(_URI_PREFIX)), "")
-
-
-def common_name_of(certificate: Mapping[str, Any]) -> str:
-    """Return the common name, which the first version of raftq used as the node id.
-
-    Return "" if the certificate has no common name, or if it has a ``raftq:`` URI, which takes precedence.
-    """
-    if _raftq_uris_of(certificate):
-        return ""
-    names = [
-        str(value)
-        for part in certificate.get("subject", ())
-        for name, value in part
-        if name == "commonName"
-    ]
-    return names[0] if names else ""
-
-
-def _raftq_uris_of(certificate: Mapping[str, Any]) -> list[str]:
-    return [
-        str(value)
-        for kind, value in certificate.get("subjectAltName", ())
-        if kind == "URI" and value.startswith(_URI_SCHEME)
-    ]

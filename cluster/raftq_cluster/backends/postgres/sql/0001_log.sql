@@ -1,7 +1,7 @@
--- Version 2: the database keeps the log, and each node applies it to its own state machine. Version 1 kept the tasks in
--- tables. "raftq." stands for the name of the schema, which can be another one.
+-- The database keeps the log, and each node applies it to its own state machine.
+-- "raftq." stands for the name of the schema, which can be another one.
 
-CREATE TABLE IF NOT EXISTS raftq.migration (  -- it is there if the schema had version 1
+CREATE TABLE raftq.schema_version (  -- one row for each migration that was applied
     version integer PRIMARY KEY,
     applied_at timestamptz NOT NULL DEFAULT now()
 );
@@ -260,11 +260,11 @@ $$;
 -- The task exists exactly if that transaction commits, and if there is no task with its id by then. Nodes look for such tasks
 -- once a second. With wake => true they are told at the commit; but PostgreSQL lets only one transaction with a notification
 -- commit at a time, so leave that to programs that insert seldom. The caller needs the right to use the schema, and no right on
--- its tables. "unless_exists" does nothing; clients of version 1 pass it.
-CREATE OR REPLACE FUNCTION raftq.insert_bytes(
+-- its tables.
+CREATE FUNCTION raftq.insert_bytes(
     queue text, value bytea, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
     priority integer DEFAULT 0, attempt integer DEFAULT 0, kind integer DEFAULT 1, wake boolean DEFAULT false,
-    task_group text DEFAULT '', unless_exists boolean DEFAULT false
+    task_group text DEFAULT ''
 ) RETURNS text LANGUAGE plpgsql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 AS $$
 DECLARE
@@ -318,10 +318,9 @@ BEGIN
 END $$;
 
 -- The same with a JSON value.
-CREATE OR REPLACE FUNCTION raftq.insert(
+CREATE FUNCTION raftq.insert(
     queue text, value json, id text DEFAULT NULL, at bigint DEFAULT NULL, delay_ms bigint DEFAULT 0,
-    priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT '',
-    unless_exists boolean DEFAULT false
+    priority integer DEFAULT 0, attempt integer DEFAULT 0, wake boolean DEFAULT false, task_group text DEFAULT ''
 ) RETURNS text LANGUAGE sql VOLATILE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 AS $$
     SELECT raftq.insert_bytes(queue, convert_to(value::text, 'UTF8'), id, at, delay_ms, priority, attempt, 0, wake, task_group)
