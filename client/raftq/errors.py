@@ -20,7 +20,7 @@ class RaftqError(Exception):
     code: str = "internal"
     retryable: bool = False
     # Whether this error proves that no earlier attempt of the call was done either (see ``transport/verdicts.py``).
-    # It does if the node has checked the idempotency key, or would have refused every attempt alike. ``Denied`` does
+    # It does if the node has checked the idempotency key, or would have refused every attempt alike. ``PermissionDenied`` does
     # not, because the token may have been valid for an earlier attempt.
     decisive: ClassVar[bool] = False
 
@@ -75,7 +75,7 @@ class ImportRefused(RaftqError):  # noqa: N818 - public name
     decisive = True
 
 
-class EventsGone(RaftqError):  # noqa: N818 - public name
+class CursorExpired(RaftqError):  # noqa: N818 - public name
     """The node no longer has events that are this old: read the tasks, and follow the events from now on."""
 
     code = "events_gone"
@@ -110,13 +110,13 @@ class TooLarge(RaftqError, ValueError):  # noqa: N818 - public name
     decisive = True
 
 
-class Denied(RaftqError):  # noqa: N818 - public name
+class PermissionDenied(RaftqError):  # noqa: N818 - public name
     """The token is missing or unknown, or does not allow this."""
 
     code = "forbidden"
 
 
-class Untrusted(RaftqError):  # noqa: N818 - public name
+class UntrustedCertificate(RaftqError):  # noqa: N818 - public name
     """The node and the client do not trust each other's certificates."""
 
     code = "untrusted"
@@ -137,10 +137,10 @@ class JobFailed(RaftqError):  # noqa: N818 - public name
     code = "job_failed"
 
 
-class NotKept(RaftqError):  # noqa: N818 - public name
-    """The job has no result: its function has no ``keep``, or that time has passed."""
+class JobNotFound(RaftqError):  # noqa: N818 - public name
+    """The job or its result is not stored: it was never enqueued, its function has no ``keep``, or that time has passed."""
 
-    code = "not_kept"
+    code = "job_not_found"
     ended_at: int | None = None
     """From ``job.status()`` and ``app.find()``: when a worker ended the job, in log time, if the node remembers that."""
 
@@ -155,7 +155,7 @@ class Unavailable(RaftqError):  # noqa: N818 - public name
     retryable = True
 
 
-class TooBusy(RaftqError):  # noqa: N818 - public name
+class Overloaded(RaftqError):  # noqa: N818 - public name
     """The node has reached a limit, which ``limit_name`` names. Nothing was done."""
 
     code = "too_busy"
@@ -197,7 +197,7 @@ class OutcomeUnknown(RaftqError):  # noqa: N818 - public name
 # --- node errors ---------------------------------------------------------------------------------
 
 
-class ServerFailure(RaftqError):  # noqa: N818 - public name
+class InternalError(RaftqError):
     """The node has an internal error. The call may or may not have been done."""
 
 
@@ -218,8 +218,8 @@ _BY_CODE: Final[dict[str, type[RaftqError]]] = {
     "bad_request": InvalidRequest,
     "invalid": InvalidRequest,
     "idempotency_key_reused": InvalidRequest,
-    "unauthenticated": Denied,
-    "forbidden": Denied,
+    "unauthenticated": PermissionDenied,
+    "forbidden": PermissionDenied,
     "not_found": ProtocolError,
     "task_not_found": NotFound,
     "member_not_found": NotFound,
@@ -228,21 +228,21 @@ _BY_CODE: Final[dict[str, type[RaftqError]]] = {
     "unsupported_media_type": ProtocolError,
     "change_refused": ChangeRefused,
     "import_refused": ImportRefused,
-    "events_gone": EventsGone,
+    "events_gone": CursorExpired,
     "dependency": DependencyError,
     "too_large": TooLarge,
     "request_timeout": Unavailable,
     "unavailable": Unavailable,
-    "store_full": TooBusy,
-    "too_busy": TooBusy,
+    "store_full": Overloaded,
+    "too_busy": Overloaded,
     "outcome_unknown": OutcomeUnknown,
-    "internal": ServerFailure,
+    "internal": InternalError,
 }
 
 
 def error_of(problem: "Problem") -> RaftqError:
-    """Return the exception for a node's problem document. An unknown code becomes :class:`ServerFailure`."""
-    error_class = _BY_CODE.get(problem.code, ServerFailure)
+    """Return the exception for a node's problem document. An unknown code becomes :class:`InternalError`."""
+    error_class = _BY_CODE.get(problem.code, InternalError)
     error = error_class(problem.detail or problem.title, code=problem.code)
     error.retryable = problem.retryable
     if isinstance(error, DependencyError):

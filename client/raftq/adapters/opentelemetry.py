@@ -26,7 +26,7 @@ from raftq.jobs.current import CurrentJob
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.tasks import Insert
-from raftq.worker.exceptions import Later
+from raftq.worker.exceptions import Snooze
 
 _W3C: Final = TraceContextTextMapPropagator()
 
@@ -92,7 +92,7 @@ def _span(
     ) as span:
         try:
             yield span
-        except Later:  # not an error: the job asks to run again later
+        except Snooze:  # not an error: the job asks to run again later
             raise
         except Exception as error:
             span.record_exception(error)

@@ -5,7 +5,7 @@ import logging
 from msgspec import UNSET
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import Denied
+from raftq.errors import PermissionDenied
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -17,7 +17,7 @@ async def configure_priority_order(client: AsyncClient, pattern: str) -> None:
         return
     try:
         await client.configure(pattern, order="priority")
-    except Denied as error:
+    except PermissionDenied as error:
         _log.warning(
             "tasks are claimed in random order, because %s is not configured: %s", pattern, error
         )

@@ -527,7 +527,7 @@ class AsyncClient:
         pass the ``cursor`` of the answer as ``after``.
 
         Raises:
-            EventsGone: the node no longer has the events after this cursor.
+            CursorExpired: the node no longer has the events after this cursor.
         """
         request = EventsRequest(
             after=after,

@@ -25,7 +25,7 @@ from django.utils.module_loading import import_string
 
 import raftq.model.tasks
 from raftq.client.async_client import AsyncClient
-from raftq.errors import NotFound, NotKept
+from raftq.errors import JobNotFound, NotFound
 from raftq.jobs import App, Job, JobFunction, Reject, current_job
 from raftq.jobs.job_state import RESULT, header_of, state_of
 from raftq.jobs.serialization.arguments import decode_custom
@@ -50,7 +50,7 @@ __all__ = ["RaftqBackend", "task_backends"]  # task_backends is that of django.t
 
 # The field of the job's header (:mod:`raftq.jobs.job_state`) that lists the start time and the worker of each run.
 RUNS: Final = "runs"
-# Only this many runs are recorded, because a task that keeps raising Later can run any number of times.
+# Only this many runs are recorded, because a task that keeps raising Snooze can run any number of times.
 RUNS_MAX: Final = 100
 # Only the end of a worker's name is recorded, which identifies the process. Each run adds one name to the job, and a full
 # node lets a value grow by only 400 bytes in one write.
@@ -219,7 +219,7 @@ class RaftqBackend(BaseTaskBackend):
         try:
             function = self.app.find(result_id).function
             stored_job, now_ms = self.app.ask(fetch)
-        except (NotKept, NotFound) as error:
+        except (JobNotFound, NotFound) as error:
             raise TaskResultDoesNotExist(result_id) from error
         state = state_of(stored_job, function.queue, now_ms)
         status = _STATUSES.get(state, TaskResultStatus.READY)

@@ -4,7 +4,7 @@ See ``docs/jobs.md``.
 """
 
 from raftq.jobs.app import App
-from raftq.jobs.batch import PartlyEnqueued
+from raftq.jobs.batch import PartialEnqueueError
 from raftq.jobs.current import CurrentJob, Reject, current_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
@@ -16,7 +16,7 @@ __all__ = [
     "CurrentJob",
     "Job",
     "JobFunction",
-    "PartlyEnqueued",
+    "PartialEnqueueError",
     "Reject",
     "Schedule",
     "Status",

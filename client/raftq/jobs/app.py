@@ -22,7 +22,7 @@ from raftq.jobs.batch import Batch, current_batch
 from raftq.jobs.current import check_may_wait, defer_if_same_key
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
 from raftq.jobs.handler import Middleware, is_async_middleware
-from raftq.jobs.handles import Job, not_kept_error
+from raftq.jobs.handles import Job, job_not_found
 from raftq.jobs.inline import InlineRunner, inlined
 from raftq.jobs.job_state import QUEUE_OF_JOBS_BYTES_MAX, State
 from raftq.jobs.listing import page_of_jobs, queues_for_state
@@ -311,7 +311,7 @@ class App(HintsForeignNames):
         Each request has up to 1,000 jobs, and inserts all of them or none. If the block raises an
         exception, no job is enqueued.
 
-        At its end, the block raises :class:`~raftq.PartlyEnqueued` if only some of the jobs could be enqueued.
+        At its end, the block raises :class:`~raftq.PartialEnqueueError` if only some of the jobs could be enqueued.
         """
         return Batch(self)
 
@@ -351,7 +351,7 @@ class App(HintsForeignNames):
         """Return the job with this id, whatever its function is.
 
         Raises:
-            NotKept: the app has no such job, or the job was deleted after it had finished.
+            JobNotFound: the app has no such job, or the job was deleted after it had finished.
         """
         return self.ask(partial(self._find, id_))
 
@@ -367,7 +367,7 @@ class App(HintsForeignNames):
                 if queue == task_queue:
                     return Job(function, id_)
         message = f"{self.path} has no job {id_!r}: it is over and not kept, or was never enqueued"
-        raise await not_kept_error(client, id_, self.functions, message)
+        raise await job_not_found(client, id_, self.functions, message)
 
     def _job_queues(self, state: State | None) -> list[tuple[JobFunction[..., Any], str]]:
         """Return each queue that can hold jobs in ``state``, together with its function."""

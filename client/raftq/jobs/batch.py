@@ -2,7 +2,7 @@
 
 ``Batch`` collects the jobs of a ``with`` block, and ``_Unsent`` sends them at its end. Each request is atomic, but the
 batch is not. If a request fails when some jobs may be enqueued already, repeating the block would run those twice. So
-the caller gets ``PartlyEnqueued``, which holds the ``_Unsent`` and continues where it has stopped.
+the caller gets ``PartialEnqueueError``, which holds the ``_Unsent`` and continues where it has stopped.
 
 The id of a job is made from its ``key=``. A job *conflicts* if a task with its id exists already. The node then refuses
 the whole request, so that job is sent alone by :func:`raftq.jobs.enqueue.send`, which keeps or replaces the existing one.
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
-from raftq.errors import DependencyError, OutcomeUnknown, RaftqError, TooBusy, TooLarge
+from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
@@ -101,14 +101,14 @@ current_batch: Final = ContextVar[Batch | None]("raftq_batch", default=None)
 """The batch of the innermost open ``with`` block."""
 
 
-class PartlyEnqueued(RaftqError):  # noqa: N818 - the name describes a state
+class PartialEnqueueError(RaftqError):
     """Some jobs of a batch are enqueued, or may be, and the others are not. Do not repeat the batch: call ``enqueue_rest``.
 
     ``rest`` lists the jobs that are not enqueued. It includes those of the failed request, even if its outcome is
     unknown.
     """
 
-    code = "partly_enqueued"
+    code = "partial_enqueue"
 
     def __init__(self, unsent: "_Unsent", error: RaftqError) -> None:
         sent = unsent.total - len(unsent.jobs)
@@ -134,7 +134,7 @@ class PartlyEnqueued(RaftqError):  # noqa: N818 - the name describes a state
         jobs that were enqueued and have finished meanwhile would run again.
 
         Raises:
-            PartlyEnqueued: a request has failed again.
+            PartialEnqueueError: a request has failed again.
         """
         self._unsent.send()
 
@@ -151,7 +151,9 @@ class _Unsent:
         self._client = client
         self._requests = _split_into_requests(prepared)
         self._idempotency_key = ""  # for the next request; set after an unknown outcome
-        self._was_partly_enqueued = False  # whether an earlier ``send`` has raised PartlyEnqueued
+        self._was_partly_enqueued = (
+            False  # whether an earlier ``send`` has raised PartialEnqueueError
+        )
         self._conflicting: list[PreparedJob] = []  # sent one by one, before the next request
 
     @property
@@ -163,7 +165,7 @@ class _Unsent:
         """Enqueue the remaining jobs.
 
         Raises:
-            PartlyEnqueued: a request has failed, and some jobs of the batch are enqueued or may be.
+            PartialEnqueueError: a request has failed, and some jobs of the batch are enqueued or may be.
             RaftqError: no job is enqueued. After ``OutcomeUnknown``, either all jobs are enqueued or none.
         """
         self._client().run(self._send)
@@ -184,7 +186,7 @@ class _Unsent:
             if not self._is_partly_enqueued(error):
                 raise
             self._was_partly_enqueued = True
-            raise PartlyEnqueued(self, error) from error
+            raise PartialEnqueueError(self, error) from error
 
     def _is_partly_enqueued(self, error: RaftqError) -> bool:
         """Return whether ``error`` may have left some jobs of the batch enqueued and others not."""
@@ -218,7 +220,7 @@ class _Unsent:
                 raise
             half = len(prepared) // 2
             replacements = [prepared[:half], prepared[half:]]
-        except TooBusy as error:
+        except Overloaded as error:
             _check_fits_in_queue(prepared, error)
             raise
         self._idempotency_key = ""
@@ -242,7 +244,7 @@ def _split_into_requests(prepared: Sequence[PreparedJob]) -> list[list[PreparedJ
     ]
 
 
-def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: TooBusy) -> None:
+def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: Overloaded) -> None:
     """Check that a request that a full queue has refused would fit if the queue were empty.
 
     Raises:

@@ -30,7 +30,7 @@ from raftq.transport.failover import BODY_BYTES_MAX
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.durations import Duration
-from raftq.worker.exceptions import FatalWorker, Later, MoveError, StopWorker, only_error
+from raftq.worker.exceptions import FatalWorkerError, MoveError, Snooze, StopWorker, only_error
 from raftq.worker.handlers import Context, HandlerFunction
 from raftq.worker.settlements import with_lists
 
@@ -196,14 +196,14 @@ class CurrentJob(HintsForeignNames):
     def is_worker_stopping(self) -> bool:
         """Whether the worker is stopping, as in a deploy. The job then has ``--drain`` to finish (default 20 s).
 
-        A long job can save its progress and raise ``Later("0s")``, so that another worker continues it.
+        A long job can save its progress and raise ``Snooze("0s")``, so that another worker continues it.
         """
         return self._context.is_worker_stopping
 
     def is_final(self, error: BaseException, *others: "JobRules") -> bool:
         """Whether the job moves to the error queue after this error, and does not run again. For middlewares."""
         reason = only_error(error)
-        if isinstance(reason, Later | StopWorker | FatalWorker):
+        if isinstance(reason, Snooze | StopWorker | FatalWorkerError):
             return False
         # A step that calls a job function passes that function's rules as ``others``.
         all_rules = (self._function.rules, *others)

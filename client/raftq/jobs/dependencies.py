@@ -4,14 +4,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, get_args, get_origin
 
-from raftq.errors import NotKept
+from raftq.errors import JobNotFound
 from raftq.jobs import job_state
 from raftq.jobs.current import Reject
 from raftq.jobs.handles import KEEP_HINT, Job
 from raftq.jobs.serialization.arguments import read_result
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
-from raftq.worker.exceptions import Later
+from raftq.worker.exceptions import Snooze
 
 if TYPE_CHECKING:
     from raftq.jobs.app import App
@@ -48,11 +48,11 @@ def reference(job: Job[Any]) -> dict[str, str]:
     """Encode a job as an argument of another job.
 
     Raises:
-        NotKept: the job's result is not kept.
+        JobNotFound: the job's result is not kept.
     """
     # An ``EndedJob`` was found in the done queue, so it is kept, whatever its function says.
     if job.function.keep_ms() is None and not isinstance(job, EndedJob):
-        raise NotKept(f"{job} is an argument, and its result is not kept; {KEEP_HINT}")
+        raise JobNotFound(f"{job} is an argument, and its result is not kept; {KEEP_HINT}")
     return {JOB: job.id, QUEUE: job.function.queue}
 
 
@@ -87,7 +87,7 @@ def ended_jobs(app: "App", ids: Sequence[str]) -> Headers:
 
     Raises:
         Reject: one of them was cancelled, or is gone.
-        Later: one of them has not ended, or is in its error queue and may yet be requeued.
+        Snooze: one of them has not ended, or is in its error queue and may yet be requeued.
     """
     return _headers_of(ids, app.ask(lambda client: client.tasks(id=ids, limit=len(ids))))
 
@@ -108,7 +108,7 @@ def _header_of(id_: str, task: Task | None) -> Mapping[str, Any]:
             f"the job {id_}, whose result this one needs, is gone: it was removed, or its keep= is over"
         )
     if not task.queue.endswith(job_state.DONE_SUFFIX):
-        raise Later(RECHECK_DELAY)
+        raise Snooze(RECHECK_DELAY)
     header = job_state.header_of(task)
     if header.get(job_state.CANCELLED):
         raise Reject(f"the job {id_}, whose result this one needs, was cancelled")

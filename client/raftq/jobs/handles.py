@@ -30,8 +30,8 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import (
     InvalidRequest,
     JobFailed,
+    JobNotFound,
     NotFound,
-    NotKept,
     RaftqError,
     TooLarge,
 )
@@ -122,18 +122,18 @@ def _awaitable(
     return call
 
 
-async def not_kept_error(
+async def job_not_found(
     client: AsyncClient, id_: str, queues: Container[str], default: str
-) -> NotKept:
+) -> JobNotFound:
     """Return the error for a job that is gone: with the time of its end if the events show it, else with ``default``."""
     with suppress(RaftqError):  # the events are only a courtesy
         events = (await client.history(id_)).events
         if events and (last := events[-1]).kind == "done" and last.queue in queues:
             ago = format_duration(max(0, await client.time() - last.at))
-            error = NotKept(f"a worker ended the job {id_!r} {ago} ago; {KEEP_HINT}")
+            error = JobNotFound(f"a worker ended the job {id_!r} {ago} ago; {KEEP_HINT}")
             error.ended_at = last.at
             return error
-    return NotKept(default)
+    return JobNotFound(default)
 
 
 class Job(HintsForeignNames, Generic[R_co]):
@@ -169,7 +169,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             JobFailed: the job has failed and does not run again, or it was cancelled.
             TimeoutError: the job has not finished in this time. It is not cancelled.
             Reject: you call this inside another job, which must not wait. Pass this job to it as an argument instead.
-            NotKept: the result was not stored: the function needs ``keep=``.
+            JobNotFound: the result was not stored: the function needs ``keep=``.
         """
         app = self.function.app
         if app.inline_runner is None:
@@ -186,12 +186,12 @@ class Job(HintsForeignNames, Generic[R_co]):
         """Return the state of the job.
 
         Raises:
-            NotKept: the job was deleted after it had finished, or never existed.
+            JobNotFound: the job was deleted after it had finished, or never existed.
         """
         try:
             task = await self._fetch_task(client)
-        except NotKept as error:
-            raise await not_kept_error(
+        except JobNotFound as error:
+            raise await job_not_found(
                 client, self.id, [self.function.queue], error.detail
             ) from None
         now_ms = await client.time()
@@ -231,7 +231,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         To repeat steps, pass the number of the first one as ``step``; ``raftq get ID`` shows the numbers.
 
         Raises:
-            NotKept: the job was deleted after it had finished.
+            JobNotFound: the job was deleted after it had finished.
         """
         now_ms, queue = await client.time(), self.function.queue
         before = await change_held(
@@ -248,7 +248,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         Raises:
             TypeError: the answer cannot be expressed in JSON.
             ValueError: the answer is larger than 16 KiB.
-            NotKept: there is no such job.
+            JobNotFound: there is no such job.
         """
         return await signals.send(
             client, partial(self._fetch_task, client), self.function.queue, name, value
@@ -287,14 +287,14 @@ class Job(HintsForeignNames, Generic[R_co]):
 
         Raises:
             JobFailed: the job is in the error queue.
-            NotKept: the job's result is not kept.
+            JobNotFound: the job's result is not kept.
             Reject: the caller is a job that may not wait for this one.
         """
         if task.queue == self.function.error_queue:
             raise JobFailed(task.err)
         header = job_state.header_of(task)
         if header.get(job_state.KEEP_MS, self.function.rules.keep_ms) is None:
-            raise NotKept(f"the result of {self} is not kept; {KEEP_HINT}")
+            raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
         is_over = job_state.is_over(task, self.function.queue)
         self.function.app.check_may_wait(self, is_over=is_over)
         return not is_over
@@ -334,14 +334,14 @@ class Job(HintsForeignNames, Generic[R_co]):
                 why = status.why or "it runs"
                 if error_line := status.error.partition("\n")[0]:
                     why += f"; last error: {error_line}"
-            except NotKept:  # the job has ended meanwhile
+            except JobNotFound:  # the job has ended meanwhile
                 raise
             except RaftqError as error:
                 why = str(error)
         return TimeoutError(f"{self} is not over yet: {why}")
 
     async def _fetch_task(self, client: AsyncClient, **wait_options: Any) -> Task:
-        """Read the job's task. Raise ``NotKept`` if there is none, or if the id is that of an unrelated task."""
+        """Read the job's task. Raise ``JobNotFound`` if there is none, or if the id is that of an unrelated task."""
         try:
             task = await client.task(self.id, **wait_options)
         except (NotFound, InvalidRequest, TooLarge):  # the id is untrusted input
@@ -350,7 +350,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             raise self._missing_error()
         return task
 
-    def _missing_error(self) -> NotKept:
+    def _missing_error(self) -> JobNotFound:
         """Return the error for a job that has no task, with the likely reason."""
         if self.is_in_batch:
             why = "the jobs of a batch are enqueued at the end of its block, unless that raises an exception"
@@ -360,7 +360,7 @@ class Job(HintsForeignNames, Generic[R_co]):
             why = "no such job is waiting, running or kept"
         if _KEY_LIKE_AN_ID.search(self.id):
             why += f". To find a job by its id, write {self.function.name}.job(id=…)"
-        return NotKept(f"there is no {self}: {why}")
+        return JobNotFound(f"there is no {self}: {why}")
 
     async def _end(self, client: AsyncClient, header: dict[str, object]) -> bool:
         """Cancel or finish the job: keep it with these header fields, or delete it. Return False if it was over."""
@@ -383,7 +383,7 @@ class Job(HintsForeignNames, Generic[R_co]):
 
         try:
             ended = await change_held(client, partial(self._fetch_task, client), decide)
-        except NotKept:
+        except JobNotFound:
             return False
         if is_cancelling and ended is not None:
             await cancel_parts(client, ended)

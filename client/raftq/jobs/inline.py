@@ -27,7 +27,7 @@ from raftq.jobs.handles import Job
 from raftq.model.tasks import Change, Insert, Modification, Task
 from raftq.worker.contexts import with_own_sentry_scopes
 from raftq.worker.error_text import format_error
-from raftq.worker.exceptions import Later, Waits, only_error
+from raftq.worker.exceptions import Snooze, Waits, only_error
 from raftq.worker.execution import WorkTimeoutError
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import InterruptibleCall
@@ -247,7 +247,7 @@ class _Execution:
                     self._runner.run_coroutine, self._await_with_timeout(commit)
                 )
         except BaseException as error:
-            if not isinstance(reason := only_error(error), Later):
+            if not isinstance(reason := only_error(error), Snooze):
                 self._store_failure(error)
                 raise
             self._store_wait(reason)
@@ -264,7 +264,7 @@ class _Execution:
                     self._await_with_timeout(commit), context=self._contextvars
                 )
         except BaseException as error:
-            if not isinstance(reason := only_error(error), Later):
+            if not isinstance(reason := only_error(error), Snooze):
                 self._store_failure(error)
                 raise
             self._store_wait(reason)
@@ -318,7 +318,7 @@ class _Execution:
             task.change(queue=queue, delay=0, attempt=task.attempt + 1, err=err, value=value)
         )
 
-    def _store_wait(self, later: Later) -> None:
+    def _store_wait(self, later: Snooze) -> None:
         """Delay the job. If it waits for the parts of a ``map`` or for a question, also block it until they end."""
         value = self._handler_context.latest_value if later.value is UNSET else later.value
         is_replaced = self._replacement() is not None

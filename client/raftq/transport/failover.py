@@ -14,9 +14,9 @@ from typing import Final, TypeVar
 from raftq.errors import (
     MisuseError,
     OutcomeUnknown,
+    Overloaded,
     ProtocolError,
     RaftqError,
-    TooBusy,
     TooLarge,
 )
 from raftq.transport.api import WAITS_FOR_ROOM, CallResult, Channel
@@ -188,7 +188,7 @@ class Failover:
         full_rounds, tries_in_round = divmod(failures.tries, len(self._channels))
         if tries_in_round == 0:
             pause_s = self._timeouts.backoff.pause_s(full_rounds - 1)
-            if isinstance(error, TooBusy):
+            if isinstance(error, Overloaded):
                 pause_s = max(pause_s, (error.retry_after_ms or 0) / 1_000)
         if failures.was_never_sent and full_rounds:  # no node can be reached
             deadline = min(deadline, failures.began_at + self._timeouts.unreachable_s)

@@ -21,7 +21,7 @@ from raftq.errors import (
     MisuseError,
     ProtocolError,
     RaftqError,
-    Untrusted,
+    UntrustedCertificate,
     error_of,
 )
 from raftq.transport.connect_errors import connect_error_text
@@ -271,7 +271,7 @@ class HttpChannel:
         if tls_error := explain_tls_error(error, self._base):
             return tls_error
         if isinstance(error, aiohttp.ClientConnectorCertificateError):  # one without a known cause
-            return Untrusted(f"{self._base}: {error}")
+            return UntrustedCertificate(f"{self._base}: {error}")
         if isinstance(error, aiohttp.ClientConnectorError):
             return ConnectionLost(f"{self._base}: {connect_error_text(error)}")
         if isinstance(error, aiohttp.ConnectionTimeoutError):

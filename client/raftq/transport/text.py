@@ -215,8 +215,8 @@ class TextChannel:
         """Send the token before any other request, and return it. Return "" if there is none.
 
         Raises:
-            Denied: the node does not know the token.
-            TooBusy: the token has too many connections.
+            PermissionDenied: the node does not know the token.
+            Overloaded: the token has too many connections.
             Unavailable: an identity provider signed the token with a new key, which the node does not have yet.
         """
         try:

@@ -2,7 +2,15 @@
 
 from typing import Final
 
-from raftq.errors import Denied, ProtocolError, RaftqError, TooBusy, TooLarge, Unavailable, error_of
+from raftq.errors import (
+    Overloaded,
+    PermissionDenied,
+    ProtocolError,
+    RaftqError,
+    TooLarge,
+    Unavailable,
+    error_of,
+)
 from raftq.wire.codes import CODES
 from raftq.wire.documents import Problem
 from raftq.wire.formats import MalformedError, decode, sniff
@@ -15,8 +23,8 @@ def auth_error(reply: Reply, address: str) -> RaftqError:
     """Return the exception for a refused ``auth`` request."""
     code, _, detail = reply.text.partition(": ")
     if code == UNAUTHENTICATED:
-        return Denied(f"{address}: {detail}", code=code)
-    for error_class in (TooBusy, Unavailable):
+        return PermissionDenied(f"{address}: {detail}", code=code)
+    for error_class in (Overloaded, Unavailable):
         if code == error_class.code:
             return error_class(f"{address}: {detail}")
     return ProtocolError(f"{address}: the node says: {reply.text}")

@@ -4,7 +4,7 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from raftq.errors import InvalidRequest, ProtocolError, RaftqError, Untrusted
+from raftq.errors import InvalidRequest, ProtocolError, RaftqError, UntrustedCertificate
 from raftq.transport.credentials import Credentials
 
 # The reasons that OpenSSL reports if the peer does not speak TLS; which one depends on the peer's first bytes.
@@ -59,7 +59,7 @@ def explain_tls_error(error: BaseException, address: str) -> RaftqError | None:
     for cause in _causes(error):
         # aiohttp's wrapper has this class too, but no ``verify_code``. The original error follows among the causes.
         if isinstance(cause, ssl.SSLCertVerificationError) and hasattr(cause, "verify_code"):
-            return Untrusted(f"{address}: {_describe_verify_error(cause)}")
+            return UntrustedCertificate(f"{address}: {_describe_verify_error(cause)}")
         reason = getattr(cause, "reason", None)
         if not isinstance(cause, ssl.SSLError) or not isinstance(reason, str):
             continue
@@ -68,7 +68,7 @@ def explain_tls_error(error: BaseException, address: str) -> RaftqError | None:
             plain = _SCHEMES_WITHOUT_TLS.get(scheme, scheme)
             return ProtocolError(f"{address}: the server does not speak TLS (try {plain}://)")
         if "CERTIFICATE" in reason or "UNKNOWN_CA" in reason:
-            return Untrusted(
+            return UntrustedCertificate(
                 f"{address}: the node wants a certificate that it trusts from this client, with its"
                 f" key ({reason.lower().replace('_', ' ')})"
             )

@@ -19,7 +19,7 @@ from raftq.errors import (
     ProtocolError,
     RaftqError,
     Unavailable,
-    Untrusted,
+    UntrustedCertificate,
 )
 from raftq.transport.cluster_ids import Node, OtherCluster
 from raftq.wire.documents import Document
@@ -129,4 +129,6 @@ def _proves_not_done(error: RaftqError) -> bool:
 
 def is_node_specific(error: RaftqError) -> bool:
     """Return whether the error may concern only one node: a wrong port, its certificate, or its tokens file."""
-    return isinstance(error, ProtocolError | Untrusted) or error.code == "unauthenticated"
+    return (
+        isinstance(error, ProtocolError | UntrustedCertificate) or error.code == "unauthenticated"
+    )

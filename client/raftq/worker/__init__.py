@@ -1,16 +1,16 @@
 """Workers: claim tasks, renew their leases, run a handler on each, and commit the result in one step."""
 
-from raftq.worker.exceptions import FatalWorker, Later, MoveError, RetryError, StopWorker
+from raftq.worker.exceptions import FatalWorkerError, MoveError, RetryError, Snooze, StopWorker
 from raftq.worker.handlers import Context
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import Worker
 
 __all__ = [
     "Context",
-    "FatalWorker",
-    "Later",
+    "FatalWorkerError",
     "MoveError",
     "RetryError",
+    "Snooze",
     "StopWorker",
     "Worker",
     "WorkerStats",

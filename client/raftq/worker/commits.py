@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Any, Final
 
 from raftq.client.async_client import PARTS_MAX, AsyncClient
-from raftq.errors import OutcomeUnknown, RaftqError, TooBusy
+from raftq.errors import OutcomeUnknown, Overloaded, RaftqError
 from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_ROOM
 from raftq.transport.backoff import Backoff
@@ -140,7 +140,7 @@ class Committer:
                 _report(commits, None)
                 return
             error = failure
-            is_full = isinstance(error, TooBusy) and error.code == "store_full"
+            is_full = isinstance(error, Overloaded) and error.code == "store_full"
             if is_full and not key and self._clock.monotonic() >= room_deadline_s:
                 break
         if is_merged:

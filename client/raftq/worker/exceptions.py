@@ -40,18 +40,18 @@ class MoveError(Exception):
         self.then_stop = then_stop
 
 
-class Later(Exception):  # noqa: N818 - not an error: nothing has failed
+class Snooze(Exception):  # noqa: N818 - not an error: nothing has failed
     """Raise this to run the task or job again after ``delay``, without counting a failure."""
 
     value: object = UNSET
     """A new value for the task, which ``raftq.jobs`` assigns before it raises. UNSET keeps the task's latest value."""
 
     def __init__(self, delay: Duration) -> None:
-        super().__init__(f"later: {delay}")
+        super().__init__(f"snooze: {delay}")
         self.delay_ms = duration_ms(delay)
 
 
-class Waits(Later):
+class Waits(Snooze):
     """The job waits for other tasks. The worker releases the job, and inserts the tasks ``inserts`` in the same commit.
 
     ``after`` has the ids of the tasks to wait for. Once they have ended, the job runs again with the delay ``delay_ms``.
@@ -60,11 +60,11 @@ class Waits(Later):
     def __init__(
         self, *, after: Sequence[str] = (), inserts: Sequence[Insert] = (), delay_ms: int = 0
     ) -> None:
-        Exception.__init__(self, f"later: after {', '.join(after)}")  # not the message of Later
+        Exception.__init__(self, f"snooze: after {', '.join(after)}")  # not the message of Snooze
         self.after, self.inserts, self.delay_ms = after, inserts, delay_ms
 
 
-class OtherCodeNeeded(Later):
+class OtherCodeNeeded(Snooze):
     """This worker's version of the code cannot run the task, but that of another worker may. No failure is counted.
 
     ``value`` is stored as the task's value, and ``err`` as its error. ``err`` must end with ``OTHER_CODE_SUFFIX`` from
@@ -72,7 +72,7 @@ class OtherCodeNeeded(Later):
     """
 
     def __init__(self, err: str, delay_ms: int, value: object) -> None:
-        Exception.__init__(self, err)  # not the message of Later
+        Exception.__init__(self, err)  # not the message of Snooze
         self.delay_ms = delay_ms
         self.value = value
 
@@ -81,7 +81,7 @@ class StopWorker(Exception):  # noqa: N818 - an order, not an error
     """Raise this to stop the worker. The task is ready again at once, without a failure counted."""
 
 
-class FatalWorker(Exception):  # noqa: N818 - an order, not an error
+class FatalWorkerError(Exception):
     """Raise this to stop the worker with an error. The task is ready again when its lease expires."""
 
 

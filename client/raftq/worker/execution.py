@@ -19,7 +19,7 @@ They decide what is committed; the first line that applies wins:
     the end of the drain        up to CANCEL_S        a complete result, or else a release
 
 A result is *complete* if the handler has returned it without noticing the interruption. For example, a ``def`` handler
-that returns just as its time is over has done all its work, so its task is done. ``StopWorker`` and ``FatalWorker``
+that returns just as its time is over has done all its work, so its task is done. ``StopWorker`` and ``FatalWorkerError``
 are orders to the worker, so they keep their effect after a timeout.
 
 Another client can cancel a running job, or give it new arguments. The run gets either request as a ``Replacement``,
@@ -36,12 +36,12 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import DependencyError, TooBusy
+from raftq.errors import DependencyError, Overloaded
 from raftq.model.tasks import Task
 from raftq.transport.clock import Clock
 from raftq.worker.commits import Committer
 from raftq.worker.contexts import TaskContexts
-from raftq.worker.exceptions import FatalWorker, Later, StopWorker, only_error
+from raftq.worker.exceptions import FatalWorkerError, Snooze, StopWorker, only_error
 from raftq.worker.handlers import HandlerFunction
 from raftq.worker.interrupts import FunctionStopped, InterruptibleCall
 from raftq.worker.leases import LeaseRenewer
@@ -94,7 +94,7 @@ class WorkerServices:
     notify: Callable[[], None]
     """Tells the worker that a run is committing, is settled, or has got stuck."""
     on_stop: Callable[[Exception | None], None]
-    """Stops the worker: as a handler has asked, or with an error, which is a FatalWorker or a bug in raftq."""
+    """Stops the worker: as a handler has asked, or with an error, which is a FatalWorkerError or a bug in raftq."""
     on_ended: Callable[["TaskRun"], None]
     """Frees the slot of a run that is settled, and whose handler has ended or is given up. Idempotent."""
 
@@ -162,8 +162,8 @@ class TaskRun:
             return
         try:
             step(*arguments)
-        except Exception as error:  # noqa: BLE001 - FatalWorker or a bug; the worker raises it
-            if isinstance(error, FatalWorker):
+        except Exception as error:  # noqa: BLE001 - FatalWorkerError or a bug; the worker raises it
+            if isinstance(error, FatalWorkerError):
                 self._services.counts.abandoned += 1
             self._services.on_stop(error)
             self._settle()
@@ -353,7 +353,7 @@ class TaskRun:
         return self._handler.is_async or self.lease.context.lost.was_seen
 
     def _settlement_of_result(self, work: asyncio.Future[Any]) -> Settlement:
-        """Return what to commit for the handler's result or exception. Raises a FatalWorker from the handler."""
+        """Return what to commit for the handler's result or exception. Raises a FatalWorkerError from the handler."""
         task = self.lease.newest_task()
         if work.cancelled():  # the handler has raised CancelledError
             return self._rules.policy.retry_or_move(task, self._interruption_error())
@@ -361,15 +361,15 @@ class TaskRun:
         if error is not None:
             error = only_error(error)
         may_have_skipped_work = self._interrupted_by and self._has_noticed_interruption()
-        if may_have_skipped_work and (error is None or isinstance(error, Later)):
+        if may_have_skipped_work and (error is None or isinstance(error, Snooze)):
             error = self._interruption_error()
         if error is None:
             return self._rules.policy.after_result(task, work.result())
-        if isinstance(error, FatalWorker):
+        if isinstance(error, FatalWorkerError):
             raise error
         if isinstance(error, StopWorker):
             return release(task, then_stop=True)
-        if isinstance(error, Later):
+        if isinstance(error, Snooze):
             return postpone(task, error)
         if self._interrupted_by:  # retry even if the error is not in retry_on
             return self._rules.policy.retry_or_move(task, error)
@@ -448,7 +448,7 @@ class TaskRun:
             self._on_own_task_conflict(settlement, error)
         elif isinstance(error, DependencyError):
             self._call_on_dependency(error)
-        elif isinstance(error, TooBusy):  # ``store_full``; the committer retries the other kind
+        elif isinstance(error, Overloaded):  # ``store_full``; the committer retries the other kind
             self._log(logging.WARNING, "task %s has to run again: %s", self.lease.task.id, error)
             self._commit(release(self.lease.task, delay_ms=FULL_QUEUE_DELAY_MS))
         else:  # a refusal, or an error such as TypeError from encoding the handler's result

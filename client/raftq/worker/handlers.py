@@ -80,7 +80,7 @@ class Context:
     thread of a ``def`` handler. So check ``lost`` where these do not reach, such as in a thread that you have started.
 
     ``is_worker_stopping`` becomes true earlier, when the worker begins to stop. The handler can still run for the
-    worker's ``drain`` time (default 20 s). To leave the task to another worker, it can raise ``raftq.Later(0)``.
+    worker's ``drain`` time (default 20 s). To leave the task to another worker, it can raise ``raftq.Snooze(0)``.
     """
 
     __slots__ = (

@@ -35,7 +35,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import Denied, DependencyError, OutcomeUnknown, RaftqError
+from raftq.errors import DependencyError, OutcomeUnknown, PermissionDenied, RaftqError
 from raftq.model.tasks import Change, Renewed, Task
 from raftq.model.values import encode_value
 from raftq.transport.api import WAITS_FOR_ROOM
@@ -309,7 +309,7 @@ class LeaseRenewer:
 
         try:
             await self._send(batch, renew, is_renewal=True)
-        except Denied:
+        except PermissionDenied:
             if len(batch) == 1:
                 self._mark_lost(batch[0], "forbidden")
             else:  # one such task makes the node refuse the whole batch, so try each half alone
@@ -407,7 +407,7 @@ class LeaseRenewer:
 
         try:
             tasks, _ = await self._retry(read, len(ids))
-        except Denied:
+        except PermissionDenied:
             tasks = []  # without its version, a task can be neither renewed nor committed
         held = {task.id: task for task in tasks}
         for lease in changed:
@@ -425,7 +425,7 @@ class LeaseRenewer:
     async def _retry(self, request: Callable[[str], Awaitable[T]], count: int) -> tuple[T, float]:
         """Retry a request until it succeeds. Return the response and the earliest time at which it may have been done.
 
-        Only a missing right ends the retries: it raises Denied. An unknown token does not, because a rotated token will
+        Only a missing right ends the retries: it raises PermissionDenied. An unknown token does not, because a rotated token will
         soon be in its file. Meanwhile the handlers keep running, and ``freeze`` waits. If another worker has claimed a
         task by then, the response says so.
         """

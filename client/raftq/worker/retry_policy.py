@@ -72,7 +72,7 @@ class RetryPolicy:
         return self.give_up(task, invalid)
 
     def after_raise(self, task: Task, error: BaseException) -> Settlement:
-        """Return what to commit after the handler has raised any error but Later, StopWorker or FatalWorker."""
+        """Return what to commit after the handler has raised any error but Snooze, StopWorker or FatalWorkerError."""
         if isinstance(error, (RetryError, MoveError, *self.retry_on)):
             return self.retry_or_move(task, error)
         return self.give_up(task, error)

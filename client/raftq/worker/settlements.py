@@ -18,7 +18,7 @@ from msgspec import UNSET
 from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.error_text import truncate
-from raftq.worker.exceptions import Later, OtherCodeNeeded, Waits
+from raftq.worker.exceptions import OtherCodeNeeded, Snooze, Waits
 
 Kind = Literal["done", "retried", "moved", "released", "lost"]
 """Which counter of ``WorkerStats`` a commit raises. A cancelled task counts as "lost", like one whose lease is lost."""
@@ -111,14 +111,14 @@ def _update_own_change(change: Change, version: int, value: object) -> Change:
     )
 
 
-def postpone(task: Task, later: Later) -> Settlement:
-    """Release a task as the handler has requested with ``Later``, without counting a failure."""
-    change = replace(_release_change(task, later.delay_ms), value=later.value)
+def postpone(task: Task, snooze: Snooze) -> Settlement:
+    """Release a task as the handler has requested with ``Snooze``, without counting a failure."""
+    change = replace(_release_change(task, snooze.delay_ms), value=snooze.value)
     inserts: Sequence[Insert] = []
-    if isinstance(later, OtherCodeNeeded):
-        change = replace(change, err=truncate(str(later)))
-    if isinstance(later, Waits):
-        change, inserts = replace(change, after=later.after), later.inserts
+    if isinstance(snooze, OtherCodeNeeded):
+        change = replace(change, err=truncate(str(snooze)))
+    if isinstance(snooze, Waits):
+        change, inserts = replace(change, after=snooze.after), snooze.inserts
     return Settlement(kind="released", modification=Modification(changes=[change], inserts=inserts))
 
 

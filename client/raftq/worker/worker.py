@@ -213,7 +213,7 @@ class Worker:
         stderr if the program has set up no logging.
 
         Raises:
-            FatalWorker: a handler raised it.
+            FatalWorkerError: a handler raised it.
             RaftqError: the node refuses the claims, for example because of an invalid queue name or a missing
                 permission.
             MisuseError: an event loop is already running, as in a notebook.

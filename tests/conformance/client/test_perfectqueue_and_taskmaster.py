@@ -10,7 +10,7 @@ import pytest_asyncio
 from tests.support.client.workers import serving, until
 from tests.support.in_process.deployments import DEPLOYMENTS, Cluster
 
-from raftq import App, AsyncClient, NotKept, Reject
+from raftq import App, AsyncClient, JobNotFound, Reject
 
 pytestmark = pytest.mark.asyncio
 
@@ -104,7 +104,7 @@ async def test_a_job_is_finished_from_outside_and_its_worker_hears_of_it(
     assert [await job.acancel(), await job.afinish()] == [False, False]
     assert [lost.id for lost in (await client.renew([held])).lost] == [job.id]
     assert not await count.job("unknown").afinish()
-    with pytest.raises(NotKept):
+    with pytest.raises(JobNotFound):
         await count.job("unknown").astatus()
 
 

@@ -12,7 +12,7 @@ from raftq import (
     AsyncClient,
     DependencyError,
     DocInsert,
-    FatalWorker,
+    FatalWorkerError,
     Insert,
     Modification,
     MoveError,
@@ -117,10 +117,10 @@ async def test_a_move_finds_the_error_queue_also_after_a_renewal(client, cluster
 @pytest.mark.asyncio
 async def test_a_fatal_error_stops_the_worker_and_leaves_the_task(client, cluster, other):
     async def work(_: Task) -> None:
-        raise FatalWorker("no configuration")
+        raise FatalWorkerError("no configuration")
 
     await other.put("q")
-    with pytest.raises(FatalWorker, match="no configuration"):
+    with pytest.raises(FatalWorkerError, match="no configuration"):
         await worker_of(client, cluster, work).serve()
     (task,) = await other.tasks("q")
     assert (task.version, task.claimant, task.attempt) == (1, "me", 0)

@@ -84,7 +84,7 @@ def run_python(code: str, node: NodeProcess) -> Any:
         app = raftq.App("/shop", client)
         jobs = {job.__name__: app.job(keep="1h")(job) for job in (send_mail, thumbnail, publish)}
         names = {"raftq": raftq, "client": client, "task": task, "app": app, "datetime": datetime}
-        with suppress(raftq.NotKept):  # there is no job ID
+        with suppress(raftq.JobNotFound):  # there is no job ID
             return eval(code, names | jobs)
 
 

@@ -293,9 +293,11 @@ def wait_for_log(node: NodeProcess, words: str) -> None:
 def refuses_a_task(node: NodeProcess) -> bool:
     """The client retries until its timeout, so that is short. A slow node may give no answer in that time."""
     with raftq.Client(node.text_url, timeout=0.5) as client:
-        with pytest.raises((raftq.TooBusy, raftq.ConnectionLost, raftq.OutcomeUnknown)) as failed:
+        with pytest.raises(
+            (raftq.Overloaded, raftq.ConnectionLost, raftq.OutcomeUnknown)
+        ) as failed:
             client.put("q", "would be lost")
-        return isinstance(failed.value, raftq.TooBusy)
+        return isinstance(failed.value, raftq.Overloaded)
 
 
 def test_a_node_whose_directory_was_deleted_takes_no_new_tasks_and_can_be_exported(tmp_path):

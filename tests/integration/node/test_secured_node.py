@@ -65,7 +65,7 @@ def _is_known(node, url, name):
     try:
         with client_of(node, url, name) as client:
             client.time()
-    except raftq.Denied:
+    except raftq.PermissionDenied:
         return False
     return True
 
@@ -78,10 +78,10 @@ def test_a_token_may_do_what_it_was_granted_and_nothing_else(node, url):
         ops.put("a/1", 1)
         ops.put("b", 2)
         assert [queue.name for queue in reader.queues()] == ["a/1"]
-        with pytest.raises(raftq.Denied, match="the right insert on queue a/1") as denied:
+        with pytest.raises(raftq.PermissionDenied, match="the right insert on queue a/1") as denied:
             reader.put("a/1", 3)
         assert denied.value.code == "forbidden"
-        with pytest.raises(raftq.Denied, match="the right admin on queue \\*"):
+        with pytest.raises(raftq.PermissionDenied, match="the right admin on queue \\*"):
             reader.transfer()
 
 
@@ -89,7 +89,7 @@ def test_a_token_may_do_what_it_was_granted_and_nothing_else(node, url):
 def test_without_a_known_token_nothing_is_told(node, url, token):
     credentials = raftq.Credentials(token=token, ca=str(node.certs / "ca.pem"))
     with raftq.Client(url, credentials=credentials, timeout=WAIT_S) as client:
-        with pytest.raises(raftq.Denied) as denied:
+        with pytest.raises(raftq.PermissionDenied) as denied:
             client.put("q", 1)
         assert denied.value.code == "unauthenticated"
         assert "rq_wrong" not in str(denied.value)
@@ -112,7 +112,7 @@ def test_a_removed_token_ends_waits_and_open_connections(tmp_path, protocol):
         node.revoke_all()
         thread.join(WAIT_S)
         assert failures == ["unauthenticated"]
-        with pytest.raises(raftq.Denied):
+        with pytest.raises(raftq.PermissionDenied):
             client.put("q", 1)
 
 
@@ -150,7 +150,7 @@ def test_an_authority_that_the_client_does_not_know_is_not_trusted(node, url, tm
     other = raftq.Credentials(token=node.secrets["ops"], ca=str(tmp_path / "other" / "ca.pem"))
     with (
         raftq.Client(url, credentials=other, timeout=WAIT_S) as client,
-        pytest.raises(raftq.Untrusted, match="is not trusted"),
+        pytest.raises(raftq.UntrustedCertificate, match="is not trusted"),
     ):
         client.time()
 

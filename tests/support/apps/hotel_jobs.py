@@ -117,7 +117,7 @@ def pay(stay: Stay) -> bool:
 def meet(train: str) -> None:
     """Wait for something outside, while no worker is busy with it."""
     if train not in told:
-        raise raftq.Later("5m")
+        raise raftq.Snooze("5m")
     told.append(f"met {train}")
 
 

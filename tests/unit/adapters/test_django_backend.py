@@ -213,7 +213,7 @@ def test_a_text_that_django_translates_later_is_translated_now() -> None:
 
 @task
 def put_off() -> None:
-    raise raftq.Later("1m")
+    raise raftq.Snooze("1m")
 
 
 def test_the_first_start_is_kept_however_often_a_task_runs(

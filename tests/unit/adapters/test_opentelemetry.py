@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
-from raftq import App, Later, Reject, current_job
+from raftq import App, Reject, Snooze, current_job
 from raftq.adapters.opentelemetry import trace_jobs
 from raftq.testing import ManualClock, MemoryQueue
 
@@ -28,7 +28,7 @@ trace_jobs(app, provider)
 @app.job
 def charge(how: str) -> None:
     if how == "later" and len(spans()) < 2:
-        raise Later("1m")
+        raise Snooze("1m")
     if how == "never":
         raise Reject("card declined")
     current_job().then(ship)

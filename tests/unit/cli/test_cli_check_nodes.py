@@ -7,7 +7,7 @@ from tests.support.client.raftq_command import NOW_MS, Ran, cluster, invoke
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.verbs import check as check_verb
-from raftq.errors import ConnectionLost, Untrusted
+from raftq.errors import ConnectionLost, UntrustedCertificate
 
 
 class Nodes(RecordingClient):
@@ -42,7 +42,7 @@ def test_addresses_of_different_clusters_are_critical() -> None:
 
 
 def test_a_node_that_clients_do_not_trust_is_a_warning() -> None:
-    ran = check(n1=cluster(), n2=Untrusted("n2: certificate has expired"))
+    ran = check(n1=cluster(), n2=UntrustedCertificate("n2: certificate has expired"))
     assert (ran.code, ran.out) == (1, "WARNING: n2: certificate has expired\n")
 
 

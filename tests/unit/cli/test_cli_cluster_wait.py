@@ -5,7 +5,7 @@ import pytest
 from tests.support.client.raftq_command import cluster, invoke
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.errors import ConnectionLost, TooBusy
+from raftq.errors import ConnectionLost, Overloaded
 
 
 def in_turn(*members_applied):
@@ -77,6 +77,6 @@ def test_a_learner_that_is_behind_does_not_keep_a_voter_from_stopping():
 
 
 def test_a_node_that_answers_with_an_error_has_not_stopped():
-    client = RecordingClient(cluster=TooBusy("too many connections"))
+    client = RecordingClient(cluster=Overloaded("too many connections"))
     ran = invoke(client, "cluster", "wait", "--for", "0s", "--without", "n1")
     assert (ran.code, ran.err) == (5, "too many connections\n")

@@ -13,7 +13,7 @@ from raftq.cli.verbs import check as check_verb
 from raftq.cli.verbs import top as top_verb
 from raftq.cli.verbs import verify
 from raftq.cli.verbs.tail import KINDS
-from raftq.errors import ConnectionLost, EventsGone
+from raftq.errors import ConnectionLost, CursorExpired
 from raftq.wire.diagnosis import Need, Worker
 from raftq.wire.events import Event, EventsReply, HistoryReply, Kind, Percentiles, QueueDurations
 from raftq.wire.queue_settings import Settings
@@ -400,7 +400,7 @@ EVENTS = [
 def test_tail_follows_events_and_says_what_it_has_missed():
     answers = [
         EventsReply(events=EVENTS[:1], cursor="7-1"),
-        EventsGone("too old"),
+        CursorExpired("too old"),
         EventsReply(events=EVENTS[1:], cursor="8-1"),
     ]
 
@@ -472,7 +472,7 @@ def iter_of(*values):
 def test_tail_goes_on_after_a_gap_that_comes_before_the_first_matching_event():
     def events(after, **_query):
         if after == "7-1":
-            raise EventsGone("too old")
+            raise CursorExpired("too old")
         return EventsReply(events=EVENTS[:1] if after == "0" else [], cursor="7-1")
 
     ran = invoke(RecordingClient(events=events), "tail", "--since", "3-1", "--count", "1")

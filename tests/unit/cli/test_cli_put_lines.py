@@ -5,7 +5,7 @@ from tests.support.client.raftq_command import invoke
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.client.bulk import BATCH_ITEMS_MAX
-from raftq.errors import OutcomeUnknown, RaftqError, TooBusy
+from raftq.errors import OutcomeUnknown, Overloaded, RaftqError
 from raftq.model.tasks import Modified
 
 BATCHES = b"1\n" * (2 * BATCH_ITEMS_MAX)
@@ -44,8 +44,8 @@ def test_after_a_bad_line_you_are_told_which_lines_are_stored():
 @pytest.mark.parametrize(
     ("error", "options", "again"),
     [
-        (TooBusy("the queue is full", code="store_full"), (), ""),
-        (TooBusy("busy"), ("--idempotency-key", "k"), " --idempotency-key k.1"),
+        (Overloaded("the queue is full", code="store_full"), (), ""),
+        (Overloaded("busy"), ("--idempotency-key", "k"), " --idempotency-key k.1"),
         (OutcomeUnknown(idempotency_key="made"), (), " --idempotency-key made"),
     ],
     ids=["full", "own key", "unknown"],
@@ -59,7 +59,7 @@ def test_after_a_refused_batch_the_command_for_the_rest_stores_no_line_twice(err
 def test_the_command_for_the_rest_has_the_options_that_you_have_given(tmp_path):
     path = tmp_path / "lines"
     path.write_bytes(BATCHES)
-    client = failing_after(1, TooBusy("busy"))
+    client = failing_after(1, Overloaded("busy"))
     before = ("--url", "raftq://h:1")
     after = ("--delay", "1h", "--priority=-3", "--group", "a b", "--bytes", f"--file={path}")
     ran = invoke(client, *before, "put", "q", "--lines", *after)
@@ -71,12 +71,12 @@ def test_the_command_for_the_rest_has_the_options_that_you_have_given(tmp_path):
 
 @pytest.mark.parametrize(("batches", "options"), [(0, ()), (1, ("--dry-run",))])
 def test_if_nothing_is_stored_the_whole_input_can_be_repeated(batches, options):
-    client = failing_after(batches, TooBusy("busy"))
+    client = failing_after(batches, Overloaded("busy"))
     assert "tail" not in invoke(client, "put", "q", "--lines", *options, stdin=BATCHES).err
 
 
 def test_the_command_for_the_rest_does_not_show_the_token():
-    client = failing_after(1, TooBusy("busy"))
+    client = failing_after(1, Overloaded("busy"))
     ran = invoke(client, "put", "q", "--lines", "--url", "raftqs://rq_secret@h:1", stdin=BATCHES)
     assert "--url 'raftqs://***@h:1'" in ran.err
     assert "rq_secret" not in ran.err

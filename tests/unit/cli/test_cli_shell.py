@@ -144,8 +144,8 @@ def test_a_usage_error_is_one_line_with_where_to_look(arguments):
 @pytest.mark.parametrize(
     ("error", "code"),
     [
-        (errors.ServerFailure("broken"), 1),
-        (errors.TooBusy("busy"), 1),
+        (errors.InternalError("broken"), 1),
+        (errors.Overloaded("busy"), 1),
         (errors.ProtocolError("what is this"), 1),
         (errors.InvalidRequest("no such order"), 2),
         (errors.TooLarge("too much"), 2),
@@ -154,7 +154,7 @@ def test_a_usage_error_is_one_line_with_where_to_look(arguments):
         (errors.NotFound("no such task"), 4),
         (errors.Unavailable("no leader"), 5),
         (errors.ConnectionLost("refused"), 5),
-        (errors.Denied("no"), 6),
+        (errors.PermissionDenied("no"), 6),
         (errors.OutcomeUnknown("who knows"), 7),
     ],
     ids=lambda value: getattr(value, "code", value),

@@ -7,7 +7,7 @@ from tests.support.client.raftq_command import invoke, queue, task
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.client.bulk import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
-from raftq.errors import DependencyError, InvalidRequest, TooBusy
+from raftq.errors import DependencyError, InvalidRequest, Overloaded
 from raftq.model.tasks import Insert, Modified, Renewed, Target
 from raftq.wire.documents import FailedPart, Lost
 from raftq.wire.formats import encode
@@ -44,7 +44,7 @@ def test_a_refusal_names_the_field_that_is_wrong():
 )
 def test_a_refusal_by_a_limit_says_how_to_raise_it(limit_name, advice):
     def refuse(**_rest):
-        error = TooBusy(f"the limit {limit_name} is 3", code="store_full")
+        error = Overloaded(f"the limit {limit_name} is 3", code="store_full")
         error.limit_name = limit_name
         raise error
 

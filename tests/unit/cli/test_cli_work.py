@@ -387,7 +387,7 @@ def handlers(tmp_path, monkeypatch):
                 raise raftq.StopWorker
 
         def fatal(task):
-            raise raftq.FatalWorker("all is lost")
+            raise raftq.FatalWorkerError("all is lost")
     """
     (tmp_path / "work_handlers.py").write_text(textwrap.dedent(code))
     monkeypatch.chdir(tmp_path)

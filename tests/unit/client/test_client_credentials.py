@@ -117,20 +117,24 @@ def tls_error(kind, reason, **attributes):
         (tls_error(ssl.SSLError, "WRONG_VERSION_NUMBER"), raftq.ProtocolError, "try raftq://"),
         (
             tls_error(ssl.SSLError, "TLSV13_ALERT_CERTIFICATE_REQUIRED"),
-            raftq.Untrusted,
+            raftq.UntrustedCertificate,
             "wants a certificate",
         ),
-        (tls_error(ssl.SSLError, "TLSV1_ALERT_UNKNOWN_CA"), raftq.Untrusted, "wants a certificate"),
+        (
+            tls_error(ssl.SSLError, "TLSV1_ALERT_UNKNOWN_CA"),
+            raftq.UntrustedCertificate,
+            "wants a certificate",
+        ),
         (
             tls_error(
                 ssl.SSLCertVerificationError, "C", verify_code=20, verify_message="no issuer"
             ),
-            raftq.Untrusted,
+            raftq.UntrustedCertificate,
             "is not trusted: no issuer",
         ),
         (
             tls_error(ssl.SSLCertVerificationError, "C", verify_code=62, verify_message="names"),
-            raftq.Untrusted,
+            raftq.UntrustedCertificate,
             "for another name: names",
         ),
     ],
@@ -180,7 +184,7 @@ async def test_a_refused_token_is_said_at_once_by_one_node_and_tried_at_the_next
     credentials = raftq.Credentials(token="rq_x")
     async with scripted(refuse) as bad, scripted(accept) as good:
         async with raftq.AsyncClient(bad.url, credentials=credentials) as client:
-            with pytest.raises(raftq.Denied, match="this token is not known") as denied:
+            with pytest.raises(raftq.PermissionDenied, match="this token is not known") as denied:
                 await client.time()
             assert denied.value.code == "unauthenticated"
         async with raftq.AsyncClient([bad.url, good.url], credentials=credentials) as client:

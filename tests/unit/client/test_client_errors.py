@@ -44,12 +44,12 @@ def test_every_error_can_be_caught_by_a_name_of_raftq(code):
         ("task_not_found", raftq.NotFound),
         ("dependency", raftq.DependencyError),
         ("too_large", raftq.TooLarge),
-        ("unauthenticated", raftq.Denied),
-        ("forbidden", raftq.Denied),
+        ("unauthenticated", raftq.PermissionDenied),
+        ("forbidden", raftq.PermissionDenied),
         ("unavailable", raftq.Unavailable),
-        ("store_full", raftq.TooBusy),
+        ("store_full", raftq.Overloaded),
         ("outcome_unknown", raftq.OutcomeUnknown),
-        ("internal", raftq.ServerFailure),
+        ("internal", raftq.InternalError),
         ("method_not_allowed", raftq.ProtocolError),
     ],
 )
@@ -89,7 +89,7 @@ def test_a_code_from_the_future_is_the_nodes_failure():
         type="", title="Full moon", status=503, detail="", code="full_moon", retryable=True
     )
     error = error_of(unknown)
-    assert isinstance(error, raftq.ServerFailure)
+    assert isinstance(error, raftq.InternalError)
     assert (error.code, error.retryable, str(error)) == ("full_moon", True, "Full moon")
 
 

@@ -70,7 +70,7 @@ async def test_a_good_answer_tells_index_reply_and_that_it_is_the_first():
         NOT_SENT,
         LOST,
         raftq.Unavailable("no leader"),
-        raftq.TooBusy("waiters", code="too_busy"),
+        raftq.Overloaded("waiters", code="too_busy"),
         raftq.OutcomeUnknown("leader lost"),
         raftq.ProtocolError("what is this"),
     ],
@@ -90,8 +90,8 @@ async def test_what_is_retryable_goes_to_the_next_node_with_the_same_bytes(error
         raftq.InvalidRequest("no"),
         raftq.DependencyError("no"),
         raftq.TooLarge("no"),
-        raftq.Denied("no"),
-        raftq.ServerFailure("no"),
+        raftq.PermissionDenied("no"),
+        raftq.InternalError("no"),
         raftq.NotFound("no"),
     ],
 )
@@ -106,10 +106,10 @@ async def test_what_is_not_retryable_is_raised_at_once(error):
 
 @pytest.mark.asyncio
 async def test_a_full_queue_is_waited_for_unless_the_caller_has_other_things_to_do():
-    full = raftq.TooBusy("tasks_max", code="store_full")
+    full = raftq.Overloaded("tasks_max", code="store_full")
     assert not (await modify(FakeChannel(full), FakeChannel(DONE))).is_first_try
     waits = WAITS_FOR_ROOM.set(False)
-    with pytest.raises(raftq.TooBusy):
+    with pytest.raises(raftq.Overloaded):
         await modify(FakeChannel(full), FakeChannel(DONE))
     WAITS_FOR_ROOM.reset(waits)
 
@@ -175,7 +175,12 @@ async def test_a_call_that_may_have_been_done_ends_unknown_with_its_key(error):
 
 @pytest.mark.parametrize(
     "error",
-    [NOT_SENT, failure("unavailable"), raftq.Denied("token withdrawn"), raftq.ServerFailure("odd")],
+    [
+        NOT_SENT,
+        failure("unavailable"),
+        raftq.PermissionDenied("token withdrawn"),
+        raftq.InternalError("odd"),
+    ],
 )
 @pytest.mark.asyncio
 async def test_a_later_failure_does_not_undo_an_earlier_doubt(error):
@@ -278,9 +283,9 @@ async def test_a_wait_is_given_on_top():
 
 @pytest.mark.asyncio
 async def test_a_busy_node_is_left_alone_as_long_as_it_asks():
-    busy = raftq.TooBusy("waiters")
+    busy = raftq.Overloaded("waiters")
     busy.retry_after_ms = 60_000
-    with pytest.raises(raftq.TooBusy):  # it would be longer than there is time
+    with pytest.raises(raftq.Overloaded):  # it would be longer than there is time
         await modify(FakeChannel(busy, DONE), timeout_s=5.0)
 
 
@@ -360,9 +365,9 @@ def test_time_that_is_over_does_not_hide_what_a_node_has_said(
 
 # --- errors that concern one node ----------------------------------------------------------------
 
-UNTRUSTED = raftq.Untrusted("certificate has expired")
+UNTRUSTED = raftq.UntrustedCertificate("certificate has expired")
 NO_LEADER = failure("unavailable")
-UNKNOWN_TOKEN = raftq.Denied("unknown token", code="unauthenticated")
+UNKNOWN_TOKEN = raftq.PermissionDenied("unknown token", code="unauthenticated")
 
 
 @pytest.mark.parametrize("refusal", [UNTRUSTED, UNKNOWN_TOKEN, raftq.ProtocolError("HTTP?")])

@@ -156,10 +156,10 @@ async def test_a_refusal_comes_as_its_error(channel, node):
 @pytest.mark.asyncio
 async def test_a_refusal_without_a_readable_document_keeps_its_code(channel, node):
     node.script = lambda call: b"%d fail too_busy 2 {]\n" % call.rid
-    with pytest.raises(raftq.TooBusy):
+    with pytest.raises(raftq.Overloaded):
         await channel.send("time", b"{}", TIMEOUT_S)
     node.script = lambda call: b"%d fail full_moon 0 \n" % call.rid
-    with pytest.raises(raftq.ServerFailure):
+    with pytest.raises(raftq.InternalError):
         await channel.send("time", b"{}", TIMEOUT_S)
 
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftq import App, JobFailed, NotKept, current_job
+from raftq import App, JobFailed, JobNotFound, current_job
 from raftq.jobs.workflows import signals
 from raftq.testing import AppInMemory
 
@@ -170,7 +170,7 @@ def test_what_is_no_answer_is_refused(jobs):
         job.send("approval", "x" * 20_000)
     with pytest.raises(ValueError, match="not a valid question name"):
         job.send("a/b")
-    with pytest.raises(NotKept):
+    with pytest.raises(JobNotFound):
         order.job(id="unknown").send("approval")
 
 

@@ -220,7 +220,7 @@ def test_a_result_is_kept_for_as_long_as_the_job_says(raftq_jobs):
     tested.advance("59m")
     assert job.result()
     tested.advance("2m")
-    with pytest.raises(raftq.NotKept):
+    with pytest.raises(raftq.JobNotFound):
         job.result()
 
 

@@ -14,11 +14,11 @@ from raftq import (
     AsyncClient,
     Client,
     Job,
+    JobNotFound,
     Modified,
-    NotKept,
     OutcomeUnknown,
-    PartlyEnqueued,
-    TooBusy,
+    Overloaded,
+    PartialEnqueueError,
     TooLarge,
     Unavailable,
 )
@@ -61,7 +61,7 @@ async def test_a_task_that_outlives_the_block_enqueues_its_job_itself(jobs: AppI
 def test_a_job_whose_batch_is_not_enqueued_yet_says_so(jobs: AppInMemory) -> None:
     with app.batch():
         job = note.enqueue("soon")
-        with pytest.raises(NotKept, match="are enqueued at the end of its block"):
+        with pytest.raises(JobNotFound, match="are enqueued at the end of its block"):
             job.status()
     assert job.status().state == "waiting"
 
@@ -152,10 +152,10 @@ def test_a_batch_that_is_enqueued_in_part_says_so_and_can_enqueue_the_rest(
     jobs: AppInMemory,
 ) -> None:
     app.client.configure(note.queue, tasks_max=11)
-    with pytest.raises(PartlyEnqueued, match=r"^10 of 12 jobs .* tasks_max is 11") as partly:
+    with pytest.raises(PartialEnqueueError, match=r"^10 of 12 jobs .* tasks_max is 11") as partly:
         enqueue(12)
     assert len(partly.value.rest) == 2
-    with pytest.raises(PartlyEnqueued, match=r"^10 of 12 jobs"):
+    with pytest.raises(PartialEnqueueError, match=r"^10 of 12 jobs"):
         partly.value.enqueue_rest()
     jobs.advance()
     partly.value.enqueue_rest()
@@ -172,7 +172,7 @@ async def test_the_rest_of_a_batch_can_be_awaited(jobs: AppInMemory) -> None:
             for _ in range(11):
                 await note.aenqueue("")
 
-    with pytest.raises(PartlyEnqueued) as partly:
+    with pytest.raises(PartialEnqueueError) as partly:
         await aenqueue()
     app.client.configure(note.queue)
     await partly.value.aenqueue_rest()
@@ -206,7 +206,7 @@ def test_jobs_that_may_be_enqueued_are_not_enqueued_again(
 
     with monkeypatch.context() as patched:
         patched.setattr(AsyncClient, "modify", lose_answer)
-        with pytest.raises(PartlyEnqueued, match=says) as partly:
+        with pytest.raises(PartialEnqueueError, match=says) as partly:
             enqueue(12)
     jobs.advance()  # the jobs are gone, and only the key can tell that they were there
     partly.value.enqueue_rest()
@@ -218,10 +218,10 @@ def test_after_an_unknown_outcome_no_later_error_says_that_nothing_is_enqueued(
     jobs: AppInMemory,
 ) -> None:
     jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))
-    with pytest.raises(PartlyEnqueued) as partly:
+    with pytest.raises(PartialEnqueueError) as partly:
         enqueue(12)
     jobs.queue.fail_next("modify", Unavailable())
-    with pytest.raises(PartlyEnqueued):
+    with pytest.raises(PartialEnqueueError):
         partly.value.enqueue_rest()
 
 
@@ -232,7 +232,7 @@ def test_the_unknown_outcome_of_a_single_request_is_raised_itself(jobs: AppInMem
 
 
 def test_a_batch_for_which_the_queue_never_has_room_says_so(jobs: AppInMemory) -> None:
-    full = TooBusy(f"the limit tasks_max is 5 for the queue {note.queue}", code="store_full")
+    full = Overloaded(f"the limit tasks_max is 5 for the queue {note.queue}", code="store_full")
     full.limit, full.limit_name = 5, "tasks_max"
     jobs.queue.fail_next("modify", full)
     with pytest.raises(TooLarge, match=r"can have 5 tasks .* 6 jobs"):

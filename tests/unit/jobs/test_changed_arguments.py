@@ -3,7 +3,7 @@
 import pytest
 from tests.support.client.workers import serving, until
 
-from raftq import App, Later, current_job
+from raftq import App, Snooze, current_job
 from raftq.jobs.job_state import header_of
 from raftq.testing import MemoryQueue
 
@@ -32,7 +32,7 @@ class New:
         def mail(to: str, subject: str) -> None:
             self.sent.append(f"{to}: {subject}")
             if subject == "later" and len(self.sent) == 1:
-                raise Later("2h")
+                raise Snooze("2h")
             current_job().note = "sent"
 
         self.mail = mail

@@ -7,7 +7,7 @@ import pytest
 from tests.support.client.workers import PATIENCE_S, serving, until
 
 import raftq
-from raftq import JobFailed, NotKept
+from raftq import JobFailed, JobNotFound
 from raftq.jobs.job_state import unique_id
 
 pytestmark = pytest.mark.usefixtures("waiting_threads")
@@ -64,7 +64,7 @@ async def test_a_cancelled_job_keeps_its_place_until_its_function_has_ended(
         index.gates[1].set()
         await until(lambda: first.counts.done + second.counts.done == 1)
         if keep is None:
-            with pytest.raises(NotKept):
+            with pytest.raises(JobNotFound):
                 await job.astatus()
         else:
             with pytest.raises(JobFailed, match="was cancelled"):

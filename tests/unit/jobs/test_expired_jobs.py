@@ -3,7 +3,7 @@
 import pytest
 
 from raftq import App, AsyncClient
-from raftq.errors import NotKept
+from raftq.errors import JobNotFound
 from raftq.testing import ManualClock
 
 
@@ -18,7 +18,7 @@ async def test_a_cluster_without_workers_cancels_expired_jobs(
     kept = await code.options(key="k", keep="1h").aenqueue("ada")
     follower = await code.options(after=[gone, kept]).aenqueue("bob")
     clock.jump(600_000)
-    with pytest.raises(NotKept):
+    with pytest.raises(JobNotFound):
         await gone.astatus()
     assert (await kept.astatus()).state == "cancelled"
     assert (await follower.astatus()).state == "waiting"

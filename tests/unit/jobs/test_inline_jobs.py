@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import raftq
-from raftq import App, Job, JobFailed, NotKept, current_job
+from raftq import App, Job, JobFailed, JobNotFound, current_job
 from raftq.jobs import JobFunction
 from raftq.transport.clock import SystemClock
 from raftq.worker.execution import WorkTimeoutError
@@ -37,7 +37,7 @@ def forget(number: int) -> None:
 @app.job(keep="1h")
 def put_off() -> int:
     ran.append("put off")
-    raise raftq.Later("10m")
+    raise raftq.Snooze("10m")
 
 
 @app.job(keep="1h")
@@ -84,7 +84,7 @@ def test_a_finished_job_runs_again_when_it_is_requeued() -> None:
 
 def test_a_job_that_is_not_kept_is_gone() -> None:
     job = forget.enqueue(1)
-    with pytest.raises(NotKept, match="keep="):
+    with pytest.raises(JobNotFound, match="keep="):
         job.status()
     assert not job.cancel()
 

@@ -13,8 +13,8 @@ from raftq import (
     Client,
     ConnectionLost,
     JobFailed,
+    JobNotFound,
     NotFound,
-    NotKept,
     RaftqError,
 )
 from raftq.jobs import job_state
@@ -92,7 +92,9 @@ def test_a_program_in_another_language_finishes_a_job_by_moving_its_task() -> No
             failed.result()
 
 
-@pytest.mark.parametrize(("kind", "code"), [(JobFailed, "job_failed"), (NotKept, "not_kept")])
+@pytest.mark.parametrize(
+    ("kind", "code"), [(JobFailed, "job_failed"), (JobNotFound, "job_not_found")]
+)
 def test_what_became_of_a_job_is_told_by_an_error_like_all_others(
     kind: type[Exception], code: str
 ) -> None:
@@ -117,7 +119,7 @@ def test_a_job_that_is_gone_when_the_wait_ends_is_not_called_unfinished(
     with AppInMemory(app):
         job = app.job(keep="1h")(print).options(delay="1h").enqueue()
         monkeypatch.setattr(AsyncClient, "task", task)
-        with pytest.raises(NotKept):
+        with pytest.raises(JobNotFound):
             job.result()
 
 

@@ -4,7 +4,7 @@ import pytest
 from tests.support.client.recording_client import RecordingClient
 from tests.unit.jobs.test_jobs import clock, queue, ship, working
 
-from raftq import App, Denied, NotKept
+from raftq import App, JobNotFound, PermissionDenied
 from raftq.jobs.scheduling.deploy_sync import write_limits
 from raftq.wire.queue_settings import Settings
 
@@ -29,7 +29,7 @@ async def test_no_more_jobs_of_a_function_run_at_once_than_it_allows() -> None:
                 await clock.advance(0)
                 assert running == [number, number + 1][: 5 - number]
                 await clock.advance(1_000)
-        with pytest.raises(NotKept):
+        with pytest.raises(JobNotFound):
             await jobs[-1].astatus()
         (row,) = [row for row in await client.settings() if row.pattern == sync.queue]
         assert (row.order, row.running_max, row.tasks_max) == ("fifo", 2, 9)
@@ -37,9 +37,11 @@ async def test_no_more_jobs_of_a_function_run_at_once_than_it_allows() -> None:
 
 
 def test_a_worker_that_may_not_set_limits_says_how_to_set_them() -> None:
-    client = RecordingClient(configure=Denied("no"))
+    client = RecordingClient(configure=PermissionDenied("no"))
     limited = App("/limited").job(running_max=2, rate="20/m")(ship.function)
-    with pytest.raises(Denied, match="queues set /limited/ship --running-max 2 --rate 20/m"):
+    with pytest.raises(
+        PermissionDenied, match="queues set /limited/ship --running-max 2 --rate 20/m"
+    ):
         client.run(lambda client: write_limits(client, [limited]))
 
 
@@ -57,7 +59,7 @@ def test_a_limit_that_only_the_queue_has_stays_and_the_log_says_how_to_remove_it
 
 
 def test_a_worker_without_limits_needs_no_right_to_read_settings() -> None:
-    client = RecordingClient(settings=Denied("no"))
+    client = RecordingClient(settings=PermissionDenied("no"))
     client.run(lambda client: write_limits(client, [ship]))
 
 

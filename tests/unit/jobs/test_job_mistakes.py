@@ -68,7 +68,7 @@ def takes_more(first: int, second: int) -> None:
 @app.job
 async def orders_from_a_group(order: str) -> None:
     async def give() -> None:
-        raise raftq.Reject("no such address") if order == "Reject" else raftq.Later("1h")
+        raise raftq.Reject("no such address") if order == "Reject" else raftq.Snooze("1h")
 
     async with asyncio.TaskGroup() as group:
         group.create_task(give())
@@ -151,7 +151,7 @@ def test_a_function_can_be_written_anew_at_a_prompt(monkeypatch: pytest.MonkeyPa
     assert prompted.functions["/prompt/print"] is anew
 
 
-@pytest.mark.parametrize("order", [raftq.Reject("no such address"), raftq.Later("1h")])
+@pytest.mark.parametrize("order", [raftq.Reject("no such address"), raftq.Snooze("1h")])
 def test_a_job_can_say_what_happens_to_it_from_a_task_group(
     jobs: AppInMemory, order: Exception
 ) -> None:
@@ -169,12 +169,12 @@ def test_an_async_job_that_runs_inline_can_put_itself_off() -> None:
 
     @other.job
     async def wait() -> None:
-        raise raftq.Later("1h")
+        raise raftq.Snooze("1h")
 
     with other.inline(), app.inline():  # neither raises anything
         wait.enqueue()
         asyncio.run(wait.aenqueue())  # type: ignore[arg-type]
-        orders_from_a_group.enqueue("Later")
+        orders_from_a_group.enqueue("Snooze")
 
 
 def test_a_state_that_does_not_exist_selects_no_jobs() -> None:
@@ -292,7 +292,7 @@ def test_a_middleware_hears_of_a_result_that_cannot_be_kept() -> None:
         ValueError("odd"),
         raftq.RetryError("busy"),
         raftq.Reject("no such address"),
-        raftq.Later("1h"),
+        raftq.Snooze("1h"),
         ExceptionGroup("tasks", [raftq.Reject("no such address")]),
     ],
 )
@@ -340,16 +340,16 @@ def test_a_job_that_is_over_and_not_kept_differs_from_one_that_never_was(jobs):
     jobs.advance()
     jobs.advance("3s")
     for look in (job.status, lambda: app.find(job.id)):
-        with pytest.raises(raftq.NotKept, match=r"a worker ended the job .* 3s ago") as raised:
+        with pytest.raises(raftq.JobNotFound, match=r"a worker ended the job .* 3s ago") as raised:
             look()
         assert raised.value.ended_at == app.client.time() - 3_000
-    with pytest.raises(raftq.NotKept, match="never enqueued") as raised:
+    with pytest.raises(raftq.JobNotFound, match="never enqueued") as raised:
         app.find("nonsense")
     assert raised.value.ended_at is None
 
 
 def test_an_inline_job_that_is_over_says_so():
-    with app.inline(), pytest.raises(raftq.NotKept, match="a worker ended"):
+    with app.inline(), pytest.raises(raftq.JobNotFound, match="a worker ended"):
         forgotten.enqueue().status()
 
 

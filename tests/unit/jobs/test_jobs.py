@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 import raftq
-from raftq import App, AsyncClient, Job, JobFailed, Later, NotKept, Reject, current_job
+from raftq import App, AsyncClient, Job, JobFailed, JobNotFound, Reject, Snooze, current_job
 from raftq.errors import DependencyError, NotFound
 from raftq.jobs.worker_setup import worker_of
 from raftq.testing import ManualClock, MemoryQueue
@@ -52,7 +52,7 @@ def fail(how: str) -> None:
     if how == "reject":
         raise Reject("no such address")
     if how == "later" and len(runs) == 1:
-        raise Later("10m")
+        raise Snooze("10m")
     if how == "crash":
         raise ValueError(how)
 
@@ -108,7 +108,7 @@ async def test_a_job_runs_with_its_arguments_and_is_gone() -> None:
     job = await send_mail.aenqueue("ada@example.org", subject="Hi")
     await clock.advance(0)
     assert runs == [("ada@example.org", "Hi")]
-    with pytest.raises(NotKept):
+    with pytest.raises(JobNotFound):
         await job.aresult()
 
 
@@ -255,9 +255,9 @@ def test_a_job_is_found_by_its_id_but_not_as_one_of_another_function() -> None:
     job = send_mail.enqueue("ada@example.org")
     assert send_mail.job(id=job.id).status().state == "waiting"
     for function, id_ in ((total, job.id), (send_mail, "no id"), (send_mail, "long" * 99)):
-        with pytest.raises(NotKept):
+        with pytest.raises(JobNotFound):
             function.job(id=id_).status()  # type: ignore[attr-defined]
-    with pytest.raises(NotKept, match=r"send_mail\.job\(id=…\)"):
+    with pytest.raises(JobNotFound, match=r"send_mail\.job\(id=…\)"):
         send_mail.job(job.id).status()
     with pytest.raises(TypeError, match="either a key or an id"):
         send_mail.job("key", id=job.id)
@@ -272,7 +272,7 @@ async def test_a_job_is_found_by_its_id_whatever_its_function_is() -> None:
         kept = add.options(keep="1h").enqueue(1)
         assert app.find(kept.id).function is add
         for id_ in (job.id, "no id", "long" * 99):
-            with pytest.raises(NotKept, match="/shop has no job"):
+            with pytest.raises(JobNotFound, match="/shop has no job"):
                 app.find(id_)
 
 
@@ -332,7 +332,7 @@ async def test_a_job_that_no_worker_began_in_time_is_not_begun() -> None:
         await clock.advance(0)
         assert runs == [("bob@example.org", "Hello")]
         assert (await late.astatus()).state == "cancelled"
-        with pytest.raises(NotKept):
+        with pytest.raises(JobNotFound):
             await mail.astatus()
         await late.arequeue()
         await clock.advance(0)
@@ -372,7 +372,7 @@ def test_jobs_run_at_once_in_tests() -> None:
         job = total.enqueue(Order(1, []), datetime.now(UTC), Path("/"))
         charge.enqueue(5)
         assert job.result() == Path("/0.pdf")
-        with pytest.raises(NotKept):
+        with pytest.raises(JobNotFound):
             send_mail.enqueue("x").result()
         with pytest.raises(ValueError, match="crash"):
             fail.enqueue("crash")

@@ -11,7 +11,7 @@ import pytest_asyncio
 from tests.support.client.workers import until
 from tests.unit.jobs.test_jobs import clock, queue, working
 
-from raftq import App, Job, JobFailed, NotKept, Reject, Unavailable, current_job
+from raftq import App, Job, JobFailed, JobNotFound, Reject, Unavailable, current_job
 
 app = App("/pictures", queue.client())
 published: list[object] = []
@@ -70,7 +70,7 @@ async def test_a_job_gets_the_results_of_those_among_its_arguments() -> None:
     assert published == [("Holiday", [Path("a.small.png"), Path("b.small.png")]), 2]
     with queue.client() as client:
         await until(lambda: not client.tasks(clean_up.queue))
-    with pytest.raises(NotKept):
+    with pytest.raises(JobNotFound):
         await cleaning.astatus()
 
 
@@ -167,7 +167,7 @@ async def test_jobs_without_results_can_stand_in_an_order() -> None:
 
 
 def test_what_cannot_be_waited_for_is_refused_at_once() -> None:
-    with pytest.raises(NotKept, match="to keep finished jobs"):
+    with pytest.raises(JobNotFound, match="to keep finished jobs"):
         publish.enqueue([clean_up.enqueue()])  # type: ignore[list-item]
     with pytest.raises(TypeError, match="title"):
         publish.enqueue([], title=thumbnail.enqueue(Path("a.png")))  # type: ignore[arg-type]
@@ -242,7 +242,7 @@ async def test_who_asks_for_a_job_that_is_not_there_hears_of_keep_only_if_the_fu
     None
 ):
     for function, hint in ((thumbnail, "waiting, running or kept$"), (clean_up, "keep=")):
-        with pytest.raises(NotKept, match=hint):
+        with pytest.raises(JobNotFound, match=hint):
             await function.job("unknown").astatus()
 
 
@@ -251,7 +251,7 @@ async def test_who_waits_in_vain_hears_why() -> None:
     job = await thumbnail.options(delay="1h").aenqueue(Path("a.png"))
     with pytest.raises(TimeoutError, match="is not over yet"):
         await job.aresult(timeout="1ms")
-    with pytest.raises(NotKept, match="to keep finished jobs"):
+    with pytest.raises(JobNotFound, match="to keep finished jobs"):
         await (await clean_up.options(delay="1h").aenqueue()).aresult()
 
 

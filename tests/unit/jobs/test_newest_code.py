@@ -7,7 +7,7 @@ import pytest_asyncio
 from tests.support.client.workers import serving
 
 import raftq
-from raftq import AsyncClient, TooBusy
+from raftq import AsyncClient, Overloaded
 from raftq.jobs.scheduling.deploy_sync import SeenCode
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.testing.clock import settle
@@ -108,7 +108,7 @@ async def test_a_schedule_is_written_again_if_a_worker_that_asks_nobody_has_repl
 async def test_a_full_node_keeps_no_worker_from_starting():
     queue = MemoryQueue(clock=clock)
     async with queue.async_client() as client:
-        queue.fail_next("modify", TooBusy("no room", code="store_full"))
+        queue.fail_next("modify", Overloaded("no room", code="store_full"))
         async with serving(worker(client, *NEW)) as running:
             await pass_minutes(0)
             assert await stored(client) == ()

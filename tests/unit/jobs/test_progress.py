@@ -10,7 +10,7 @@ import pytest
 from msgspec import Raw
 from tests.support.client.workers import serving, until
 
-from raftq import App, Later, Task, current_job
+from raftq import App, Snooze, Task, current_job
 from raftq.jobs.current import NOTE_BYTES_MAX
 from raftq.jobs.job_state import NOTE, base_value
 from raftq.testing import ManualClock, MemoryQueue
@@ -80,7 +80,7 @@ async def test_a_job_hears_that_its_worker_stops_and_leaves_the_rest_to_another(
             job.note = scenes
             while not job.is_worker_stopping:
                 time.sleep(0)
-            raise Later("0s")
+            raise Snooze("0s")
 
     async with queue.async_client() as client:
         await cut.aenqueue(3)

@@ -13,9 +13,9 @@ import pytest
 from raftq import (
     App,
     JobFailed,
-    Later,
     OutcomeUnknown,
     Reject,
+    Snooze,
     StepFailed,
     Unavailable,
     current_job,
@@ -167,7 +167,7 @@ def test_the_options_of_a_job_hold_when_it_is_a_step(jobs):
 
 
 def test_a_step_can_ask_to_run_later(jobs):
-    broken[:] = [Later("1h")]
+    broken[:] = [Snooze("1h")]
     job = order.enqueue(7)
     jobs.advance("30m")
     assert (done, job.status().attempt) == (["charge"], 0)
@@ -263,7 +263,7 @@ def test_middlewares_see_that_a_job_only_pauses(jobs):
     ended.clear()
     order.enqueue(7)
     jobs.advance("4d")
-    assert ended == [Later, "order"]
+    assert ended == [Snooze, "order"]
 
 
 @app.job(keep="1d", attempts=3)

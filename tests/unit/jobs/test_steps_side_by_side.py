@@ -7,7 +7,7 @@ from threading import Event
 
 import pytest
 
-from raftq import App, Later, current_job
+from raftq import App, Snooze, current_job
 from raftq.testing import AppInMemory
 
 app = App("/agents")
@@ -102,7 +102,7 @@ async def polls_beside_a_pause() -> None:
     def poll() -> None:
         ran.append("poll")
         if len(ran) < 3:
-            raise Later("10m")
+            raise Snooze("10m")
 
     async with asyncio.TaskGroup() as group:
         group.create_task(pause())

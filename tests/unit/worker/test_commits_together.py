@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftq import DependencyError, OutcomeUnknown, TooBusy
+from raftq import DependencyError, OutcomeUnknown, Overloaded
 from raftq.model.tasks import Insert, Modification, Target
 from raftq.testing import ManualClock
 from raftq.wire.documents import DocInsert
@@ -87,7 +87,7 @@ async def test_one_that_is_refused_spoils_nothing(cluster: Cluster, clock: Manua
 
 
 async def test_one_that_has_to_wait_holds_up_nobody(cluster: Cluster, clock: ManualClock) -> None:
-    cluster.refused["t0"] = [TooBusy("the store is full"), TooBusy("the store is full")]
+    cluster.refused["t0"] = [Overloaded("the store is full"), Overloaded("the store is full")]
     done = commit_all(cluster, clock, 2)
     for _ in range(3):
         cluster.gate.release()

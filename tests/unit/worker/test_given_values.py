@@ -187,7 +187,7 @@ async def test_a_value_waits_for_room_while_its_lease_is_renewed(client, clock, 
     handler = Storing()
     task = await client.put("q", "a")
     for _ in range(20):
-        queue.fail_next("modify", raftq.TooBusy("full", code="store_full"))
+        queue.fail_next("modify", raftq.Overloaded("full", code="store_full"))
     async with serving(Worker(client, "q", handler=handler, lease=LEASE_MS / 1_000)):
         await clock.advance(15_000)
         assert handler.answers == {"a": []}

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tests.support.client.workers import PATIENCE_S, serving, until
 
-from raftq import Context, Insert, Later, Modification, Task, Worker
+from raftq import Context, Insert, Modification, Snooze, Task, Worker
 from raftq.testing import ManualClock
 from raftq.worker import execution
 from raftq.worker.execution import STUCK_S
@@ -111,7 +111,7 @@ def returns_early(context: Context) -> None:
 
 def puts_itself_off(context: Context) -> None:
     assert context.lost.wait()
-    raise Later("1h")
+    raise Snooze("1h")
 
 
 @pytest.mark.parametrize("then", [returns_early, puts_itself_off])

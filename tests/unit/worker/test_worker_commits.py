@@ -10,9 +10,9 @@ import raftq
 from raftq import (
     AsyncClient,
     Insert,
-    Later,
     Modification,
     RetryError,
+    Snooze,
     StopWorker,
     Task,
     Worker,
@@ -72,7 +72,7 @@ async def test_a_commit_that_no_node_can_do_now_waits(client, other, clock, queu
     async with serving(worker):
         await until(lambda: handler.started)
         for _ in range(5):
-            queue.fail_next("modify", raftq.TooBusy("full"))
+            queue.fail_next("modify", raftq.Overloaded("full"))
         handler.go_on.set()
         await clock.advance(60_000)
         assert (worker.counts.repeated_commits, worker.counts.done) == (5, 1)
@@ -147,7 +147,7 @@ async def test_work_whose_result_cannot_be_sent_is_not_done_again(client, other)
 @pytest.mark.asyncio
 async def test_a_task_whose_end_cannot_be_committed_is_left_to_its_lease(client, other):
     async def refused(**_parts):
-        raise raftq.Denied("no")
+        raise raftq.PermissionDenied("no")
 
     client.modify = refused
     await other.put("q", id="t")
@@ -457,7 +457,7 @@ async def test_stop_worker_hands_the_task_back_and_ends_cleanly(client, other):
 async def test_a_handler_can_put_its_task_off_without_having_failed(client, other, clock):
     async def work(task: Task) -> None:
         if task.claims == 1:
-            raise Later("5m")
+            raise Snooze("5m")
 
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=work)

@@ -8,7 +8,7 @@ import pytest
 from tests.support.client.workers import PATIENCE_S, Held, serving, until
 
 import raftq
-from raftq import Context, FatalWorker, Insert, MisuseError, Task, Worker
+from raftq import Context, FatalWorkerError, Insert, MisuseError, Task, Worker
 from raftq.testing import MemoryQueue
 from raftq.worker import execution
 
@@ -92,7 +92,8 @@ async def test_a_worker_that_cannot_claim_says_so_and_goes_on_for_ever(client, o
 
 
 @pytest.mark.parametrize(
-    "error", [raftq.InvalidRequest("bad name"), raftq.Denied("no"), raftq.MisuseError("closed")]
+    "error",
+    [raftq.InvalidRequest("bad name"), raftq.PermissionDenied("no"), raftq.MisuseError("closed")],
 )
 @pytest.mark.asyncio
 async def test_a_worker_that_can_never_claim_ends_with_the_reason(client, queue, error):
@@ -354,7 +355,8 @@ async def test_a_worker_whose_token_is_replaced_goes_on_with_the_new_one(
         await other.put("q")
         await until(lambda: worked)
         queue.fail_next(
-            "claim", raftq.Denied("this token is not known any more", code="unauthenticated")
+            "claim",
+            raftq.PermissionDenied("this token is not known any more", code="unauthenticated"),
         )
         await clock.advance(120_000)
         await other.put("q")
@@ -370,7 +372,7 @@ async def test_a_worker_that_has_waited_since_its_start_goes_on_with_the_new_tok
     async def refuse_once(*_queues, **_options):
         monkeypatch.setattr(client, "claim", claim)
         await replaced.wait()
-        raise raftq.Denied("this token is not known any more", code="unauthenticated")
+        raise raftq.PermissionDenied("this token is not known any more", code="unauthenticated")
 
     monkeypatch.setattr(client, "claim", refuse_once)
     worked: list[Task] = []
@@ -388,9 +390,9 @@ def test_a_fatal_error_comes_out_of_run():
         client.put("q")
 
         def work(_: Task) -> None:
-            raise FatalWorker("no configuration")
+            raise FatalWorkerError("no configuration")
 
-        with pytest.raises(FatalWorker, match="no configuration"):
+        with pytest.raises(FatalWorkerError, match="no configuration"):
             Worker(client, "q", handler=work).run()
 
 

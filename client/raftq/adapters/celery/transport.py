@@ -25,7 +25,7 @@ from raftq.adapters.celery.layout import (
     without_secret,
 )
 from raftq.adapters.celery.revocations import load_revocations
-from raftq.errors import ConnectionLost, TooBusy, Unavailable
+from raftq.errors import ConnectionLost, Overloaded, Unavailable
 
 SCHEME: Final = "raftq"
 # Use poll where the system has it, because select fails for a file descriptor above 1,023.
@@ -62,7 +62,7 @@ class Transport(virtual.Transport):
     # kombu resends a message after these errors, which is safe because they mean that nothing was done. OutcomeUnknown
     # must not be listed, otherwise a message could be published twice.
     connection_errors = (
-        *virtual.Transport.connection_errors, ConnectionLost, Unavailable, TooBusy,
+        *virtual.Transport.connection_errors, ConnectionLost, Unavailable, Overloaded,
     )  # fmt: skip
 
     def __init__(self, client: Any, **kwargs: Any) -> None:

@@ -19,7 +19,7 @@ import click
 from raftq.cli.commands import Verb
 from raftq.cli.invocation import Invocation, connection_options
 from raftq.cli.option_types import DURATION
-from raftq.errors import RaftqError, Untrusted
+from raftq.errors import RaftqError, UntrustedCertificate
 from raftq.wire.durations import format_duration
 
 if TYPE_CHECKING:
@@ -269,7 +269,7 @@ def _check_url(invocation: Invocation) -> Iterator[Finding]:
             clusters[address] = answer.cluster_id
             yield from [Finding(WARNING, sentence) for sentence in answer.warnings]
         # A node with an untrusted certificate may keep its connections to its peers, so no peer reports it.
-        elif isinstance(answer, Untrusted):
+        elif isinstance(answer, UntrustedCertificate):
             yield Finding(WARNING, str(answer))
     if len(set(clusters.values())) > 1:
         descriptions = [f"{address} ({cluster})" for address, cluster in clusters.items()]

@@ -54,7 +54,7 @@ def command(
     If a node fails, the command continues at another one. If that node no longer has all events since
     the failure, stderr says that some were missed.
     """
-    from raftq.errors import EventsGone
+    from raftq.errors import CursorExpired
 
     cursor, printed = since, 0
     with suppress(KeyboardInterrupt), invocation.client(long_running=True) as client:
@@ -64,7 +64,7 @@ def command(
                 reply = client.events(
                     after=cursor, prefix=prefix, id=ids, kind=kinds, wait=_WAIT_S, limit=limit
                 )
-            except EventsGone as gone:
+            except CursorExpired as gone:
                 if since and cursor == since:  # the cursor in --since is too old
                     raise
                 invocation.say(f"raftq: events were missed: {gone.detail}")

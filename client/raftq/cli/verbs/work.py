@@ -261,12 +261,12 @@ def _run(
     loop_factory: "Callable[[], AbstractEventLoop] | None",
 ) -> int:
     """Run the worker, print its counts, and return the exit code."""
-    from raftq import FatalWorker
+    from raftq import FatalWorkerError
 
     try:
         with _stderr_logging(invocation, with_process=runner.has_supervisor):
             runner.run(worker, loop_factory)
-    except FatalWorker as error:
+    except FatalWorkerError as error:
         click.echo(f"raftq work: the handler stopped the worker: {error}", err=True)
         return ERROR
     counts = worker.counts

@@ -22,7 +22,7 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from raftq.client.async_client import AsyncClient
-from raftq.errors import Denied, DependencyError, RaftqError, TooBusy
+from raftq.errors import DependencyError, Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code, schedules_queue
 from raftq.model.docs import Doc, DocInsert
@@ -66,7 +66,7 @@ class SchedulesAndLimits:
         token = WAITS_FOR_ROOM.set(False)
         try:
             await self._write(client)
-        except TooBusy as error:
+        except Overloaded as error:
             _log.warning("schedules and limits will be stored later: %s", error)
         finally:
             WAITS_FOR_ROOM.reset(token)
@@ -147,7 +147,7 @@ async def update_current_versions(
                 await client.modify(doc_inserts=change.doc_inserts, doc_changes=change.doc_changes)
         except DependencyError:  # another worker was faster
             await asyncio.sleep(RETRY_PAUSE_S)
-        except Denied:
+        except PermissionDenied:
             # Without rights on the schedules, the worker cannot find out which code is the newest. It acts as current,
             # because otherwise its limits might never be stored.
             return functions
@@ -213,12 +213,12 @@ async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[...
     A limit that only the queue has is kept, because an operator may have set it. The log says how to remove it.
 
     Raises:
-        Denied: there is something to store, and the token may not read or change the settings.
+        PermissionDenied: there is something to store, and the token may not read or change the settings.
     """
     wanted = {function.queue: limits_of(function) for function in functions}
     try:
         rows = {row.pattern: row for row in await client.settings()}
-    except Denied:
+    except PermissionDenied:
         if any(wanted.values()):
             raise
         return  # nothing is to be stored, so only the warning about extra limits is lost
@@ -230,8 +230,8 @@ async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[...
         if any(current.get(name) != value for name, value in limits.items()):
             try:
                 await client.configure(queue, **limits)
-            except Denied as error:
-                raise Denied(_permission_hint(queue, limits), code=error.code) from error
+            except PermissionDenied as error:
+                raise PermissionDenied(_permission_hint(queue, limits), code=error.code) from error
 
 
 def _warn_about_extra_limits(queue: str, current: dict[str, Any], in_code: dict[str, Any]) -> None:

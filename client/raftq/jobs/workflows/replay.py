@@ -16,7 +16,7 @@ from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.workflows.steps import ReplayContext
 from raftq.model.tasks import Task
 from raftq.worker.error_text import headline
-from raftq.worker.exceptions import Later, OtherCodeNeeded
+from raftq.worker.exceptions import OtherCodeNeeded, Snooze
 
 if TYPE_CHECKING:
     from raftq.jobs.functions import JobFunction
@@ -31,7 +31,7 @@ def why_cannot_continue(function: "JobFunction[..., Any]", task: Task) -> str:
             function.arguments.decode(task.value, _decode_hook)
     except OtherCodeNeeded as error:
         return str(error)
-    except Later:  # the job has reached a new step or a wait; OtherCodeNeeded is a Later, too
+    except Snooze:  # the job has reached a new step or a wait; OtherCodeNeeded is a Snooze, too
         return ""
     except Exception as error:  # noqa: BLE001 - the user's function may raise anything
         return headline(error)

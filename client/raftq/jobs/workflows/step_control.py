@@ -18,7 +18,7 @@ from threading import get_ident
 from typing import Any, Final, NoReturn, TypeGuard
 
 from raftq.jobs.workflows import children
-from raftq.worker.exceptions import Later, OtherCodeNeeded, Waits
+from raftq.worker.exceptions import OtherCodeNeeded, Snooze, Waits
 from raftq.worker.interrupts import FunctionStopped
 
 # How many iterations of the event loop an asyncio task gets to reach its next step. This is an estimate: each level of
@@ -68,7 +68,7 @@ class RunControl:
         In a ``def`` job this never suspends, so ``Steps.run_sync`` can run it without an event loop.
         """
         self.end_reasons.append(reason)
-        if not isinstance(reason, Later):  # neither a wait nor ``OtherCodeNeeded``
+        if not isinstance(reason, Snooze):  # neither a wait nor ``OtherCodeNeeded``
             self.may_start_steps = False
         if self._is_async:
             # Let the other asyncio tasks finish their steps, because a ``TaskGroup`` cancels them when this one raises.
@@ -90,12 +90,12 @@ class RunControl:
             iterations_left -= 1
 
 
-def is_wait(reason: Exception) -> TypeGuard[Later]:
-    """Return whether a reason is a wait: for some time (``Later``), or for other tasks (its subclass ``Waits``).
+def is_wait(reason: Exception) -> TypeGuard[Snooze]:
+    """Return whether a reason is a wait: for some time (``Snooze``), or for other tasks (its subclass ``Waits``).
 
     The subclass ``OtherCodeNeeded`` says that this worker's code does not fit the job. It must win over any wait.
     """
-    return isinstance(reason, Later) and not isinstance(reason, OtherCodeNeeded)
+    return isinstance(reason, Snooze) and not isinstance(reason, OtherCodeNeeded)
 
 
 def combine_reasons(reasons: list[Exception]) -> Exception:
@@ -112,4 +112,4 @@ def combine_reasons(reasons: list[Exception]) -> Exception:
         return Waits(after=after[: children.IDS_PER_REQUEST_MAX], inserts=inserts)
     # The run after the delay checks the tasks again. Questions are inserted now, so that people can answer meanwhile.
     delay_ms = min(delays_ms)
-    return Waits(inserts=inserts, delay_ms=delay_ms) if inserts else Later(delay_ms / 1_000)
+    return Waits(inserts=inserts, delay_ms=delay_ms) if inserts else Snooze(delay_ms / 1_000)

@@ -22,7 +22,7 @@ from raftq.jobs.functions import JobFunction
 from raftq.jobs.workflows import children, signals
 from raftq.jobs.workflows.history import Step
 from raftq.model.tasks import Insert, Task
-from raftq.worker.exceptions import Later, Waits
+from raftq.worker.exceptions import Snooze, Waits
 from raftq.worker.handlers import HandlerFunction
 
 if TYPE_CHECKING:
@@ -109,4 +109,4 @@ async def _finish(steps: "Steps", step: Step, sources: Iterable[Task]) -> Step |
 
 async def _retry_soon(_task: Task, _error: DependencyError) -> None:
     """Run the job again, so that it reads the answer."""
-    raise Later(1)
+    raise Snooze(1)

@@ -50,7 +50,7 @@ from raftq.jobs.workflows.step_waits import collect_answer, collect_results
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_ms
 from raftq.worker.error_text import format_error
-from raftq.worker.exceptions import Later, only_error
+from raftq.worker.exceptions import Snooze, only_error
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped
 
@@ -220,7 +220,7 @@ class Steps:
             step.until = 0
         if step.until > self.now_ms and self.function.app.inline_runner is None:
             self._sleep_row = step
-            await self._control.end(Later((step.until - self.now_ms) / 1_000))
+            await self._control.end(Snooze((step.until - self.now_ms) / 1_000))
 
     async def map(self, function: object, items: list[Any]) -> list[Any]:
         """Enqueue a part for each item, suspend this job until all have ended, and return their results."""
@@ -329,7 +329,7 @@ class Steps:
     async def _run_step(self, action: Callable[[], Coroutine[Any, Any, Step | Exception]]) -> Step:
         """Run the action of a step, and return its row. If it returns an exception instead, end the run for that reason."""
         if self.context.is_worker_stopping:  # leave the rest to another worker, or end a trial run
-            await self._control.end(Later(0))
+            await self._control.end(Snooze(0))
         if self.context.lost.is_set():  # the run was told to stop; start nothing new
             raise FunctionStopped("this run of the job is over")
         running = self._control.begin_step()
@@ -339,7 +339,7 @@ class Steps:
             # A ``request`` of the action has failed. A conflict means that an answer has arrived just as its question
             # timed out. The next run reads that answer.
             is_race = isinstance(error, DependencyError)
-            outcome = Later(1) if is_race or error.retryable else error
+            outcome = Snooze(1) if is_race or error.retryable else error
         finally:
             self._control.finish_step(running)
         if isinstance(outcome, Exception):
