@@ -65,7 +65,7 @@ if LIBRARY.startswith("raftq"):
             jobs -= 1_000
 
     def left() -> int:
-        queues = app.client.run(lambda client: client.queues(exact="/bench/nothing"))
+        queues = app.client.queues(exact="/bench/nothing")
         return queues[0].tasks if queues else 0
 
 else:

@@ -91,7 +91,7 @@ _METHODS: Final = {
     "App": "job batch find jobs middleware resource worker inline",
     "Job": "result status cancel requeue send finish",
     "CurrentJob": "note then also step sleep map wait_for unique_id created is_cancelled is_final is_worker_stopping",
-    "AsyncClient": "put put_many claim renew modify done delete release retry quarantine requeue move peek task tasks"
+    "AsyncClient": "put put_many claim renew modify delete release retry quarantine requeue move peek task tasks"
     " page queues wait_empty configure settings events history series durations docs claim_docs namespaces time close",
     "Worker": "handler run serve stop stop_now stop_when_done",
     "Task": "change delete depend value_as",

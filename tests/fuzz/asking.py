@@ -43,7 +43,7 @@ CALLS: Final = (
         lambda client: client.modify(inserts=[Insert("q"), Insert("q", b"x")], deletes=[Target("a", 1)]),
         lambda modified: _ids(modified.inserted), _said_ids("inserted"),
     ),
-    Call("modify", True, lambda client: client.done(Target("a", 1)), lambda none: none, lambda _document: None),
+    Call("modify", True, lambda client: client.delete(Target("a", 1)), lambda none: none, lambda _document: None),
     Call("claim", True, lambda client: client.claim("q", limit=3), _ids, _said_ids("tasks")),
     Call("renew", True, lambda client: client.renew([Target("a", 1)]), lambda done: _ids(done.renewed),
          _said_ids("renewed")),

@@ -52,6 +52,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "work": Entry("work", "Run jobs, or a command for each task of a queue"),
         "cancel": Entry("cancel", "Delete tasks, even while a worker runs them"),
         "rm": Entry("rm", "Delete tasks by id, or all tasks of a queue"),
+        "perfectqueue": Entry("perfectqueue", "Run the commands of PerfectQueue"),
     },
     "Operate": {
         "cluster": Entry("cluster", "Show and change the nodes"),
@@ -155,24 +156,19 @@ class Verb(click.Command):
 
 
 class BranchingVerb(Verb):
-    """A verb that also has subcommands, such as ``jobs [PATH]`` and ``jobs list``. The first argument says which."""
+    """A verb that also has subcommands, such as ``import FILE`` and ``import celery``. The first argument says which."""
 
     def __init__(
         self,
         *args: Any,
         title: str,
         entries: dict[str, Entry],
-        leading_options: Sequence[str] = (),
         **kwargs: Any,
     ) -> None:
-        """The help lists the subcommands, ``entries``, under the heading ``title``.
-
-        ``leading_options`` are options with a value that may come before the name of a subcommand.
-        """
+        """The help lists the subcommands, ``entries``, under the heading ``title``."""
         super().__init__(*args, **kwargs)
         self.title = title
         self.entries = entries
-        self.leading_options = leading_options
         for param in self.params:  # let the shell offer the subcommands where an argument can stand
             if isinstance(param, click.Argument):
                 param._custom_shell_complete = self._complete  # noqa: SLF001 - as click's own constructor does
@@ -185,16 +181,11 @@ class BranchingVerb(Verb):
         **extra: Any,
     ) -> click.Context:
         """Parse the arguments for the subcommand that they name, or for this verb if they name none."""
-        index = 0
-        while index < len(args) and args[index].partition("=")[0] in self.leading_options:
-            index += 1 if "=" in args[index] else 2  # the option and its value
-        # `raftq jobs` accepts the commands of PerfectQueue, another queue, which spells them like force_finish.
-        name = args[index].replace("_", "-") if index < len(args) else ""
+        name = args[0] if args else ""
         if name not in self.entries:
             return super().make_context(info_name, args, parent, **extra)
-        other_args = [*args[:index], *args[index + 1 :]]
         return load(self.entries[name]).make_context(
-            f"{info_name} {name}", other_args, parent, **extra
+            f"{info_name} {name}", args[1:], parent, **extra
         )
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

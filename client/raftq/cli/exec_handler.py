@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 
 from raftq.model.tasks import Task
 from raftq.supervisor import orphan_guard
-from raftq.worker import MoveError, RetryError
+from raftq.worker import Reject, RetryError
 
 TRY_AGAIN: Final = 75  # EX_TEMPFAIL of sysexits.h
 ERR_BYTES_MAX: Final = 8 * 1024  # how much of the end of stderr is stored as the task's error
@@ -42,7 +42,7 @@ class Executor:
 
         Raises:
             RetryError: the command exited with 75.
-            MoveError: the command exited with another non-zero code, or was killed by a signal.
+            Reject: the command exited with another non-zero code, or was killed by a signal.
         """
         with _StderrPipe() as stderr:
             process = await self._start(task, stderr)
@@ -55,7 +55,7 @@ class Executor:
         if code == TRY_AGAIN:
             raise RetryError(_error_text(code, tail))
         if code:
-            raise MoveError(_error_text(code, tail))
+            raise Reject(_error_text(code, tail))
 
     async def _start(self, task: Task, stderr: "_StderrPipe") -> asyncio.subprocess.Process:
         """Start the command. If the caller is cancelled meanwhile, terminate the command so that it does not leak."""

@@ -129,6 +129,7 @@ def pages_of(
 ) -> Iterator[Sequence["Task"]]:
     """Yield pages of the jobs in the queue ``queue`` that are in ``state``, or in any state if it is None."""
     from raftq.client.async_client import FIRST
+    from raftq.client.sync_client import run_on
     from raftq.jobs.listing import page_of_jobs
 
     cursor = FIRST
@@ -136,5 +137,5 @@ def pages_of(
         fetch_page = partial(
             page_of_jobs, queue=queue, state=state, cursor=cursor, omit_values=omit_values
         )
-        tasks, cursor = client.run(fetch_page)
+        tasks, cursor = run_on(client, fetch_page)
         yield tasks

@@ -3,18 +3,18 @@
 from typing import Any
 
 from raftq.model.tasks import Task
-from raftq.worker import MoveError
+from raftq.worker import Reject
 
 
 def send(task: Task) -> None:
     """Accept a task whose value has an e-mail address under ``to``.
 
     Raises:
-        MoveError: there is no address. The worker then moves the task to the error queue, with this error.
+        Reject: there is no address. The worker then moves the task to the error queue, with this error.
     """
     value: Any = task.value
     to = value.get("to") if isinstance(value, dict) else None
     if not isinstance(to, str) or "@" not in to:
         print(f"sample worker: {to!r} has no @, so the task goes to {task.queue}/err", flush=True)
-        raise MoveError(f"{to!r} is no address")
+        raise Reject(f"{to!r} is no address")
     print(f"sample worker: sent to {to!r}", flush=True)

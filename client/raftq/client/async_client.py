@@ -718,15 +718,12 @@ class AsyncClient:
             inserted += (await self.send_modification(request)).inserted
         return inserted
 
-    async def done(self, *tasks: Task | Target) -> None:
-        """Delete claimed tasks after their work is done: all or none.
-
-        Raises DependencyError if you no longer hold one of the tasks.
-        """
-        await self.delete(*tasks)
-
     async def delete(self, *tasks: Task | Target) -> None:
-        """Delete tasks, all or none. Raises DependencyError if another client has claimed one."""
+        """Delete tasks, all or none: for example claimed tasks whose work is done.
+
+        Raises:
+            DependencyError: a task has changed, or another client has claimed it.
+        """
         if tasks:
             await self.modify(deletes=tasks)
 

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftq.client.async_client import FIRST, ErrorFilter, modify_skipping_conflicts
-from raftq.client.sync_client import Client
+from raftq.client.sync_client import Client, run_on
 from raftq.model.tasks import Task
 
 _ANY_ERROR: Final = ErrorFilter()
@@ -48,7 +48,7 @@ def delete_unclaimed(
     deleted = 0
     for tasks in unclaimed(client, queue, errors):
         deletes = [task.delete() for task in tasks[: limit - deleted]]
-        deleted += client.run(partial(modify_skipping_conflicts, deletes=deletes))
+        deleted += run_on(client, partial(modify_skipping_conflicts, deletes=deletes))
         if deleted >= limit:
             break
     return deleted
@@ -61,7 +61,7 @@ def move_unclaimed(client: Client, queue: str, to: str) -> int:
         # Skip tasks that were inserted after the start, or a busy producer could keep this loop running forever. Clear
         # the error, because a move with an error counts as a failure.
         changes = [task.change(queue=to, err="") for task in tasks if task.created <= began_at]
-        moved += client.run(partial(modify_skipping_conflicts, changes=changes))
+        moved += run_on(client, partial(modify_skipping_conflicts, changes=changes))
     return moved
 
 

@@ -44,7 +44,7 @@ def _blocking(
 
     @wraps(method)
     def call(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return self.call(lambda client: method(client, *args, **kwargs))
+        return self._call(lambda client: method(client, *args, **kwargs))
 
     return call
 
@@ -118,7 +118,7 @@ class Client:
         """Close the connections and end the thread. Idempotent.
 
         Calls that wait for the cluster fail. A call whose request was already sent may still get its answer. With
-        gevent, a coroutine of :meth:`run` that waits for something else is not cancelled.
+        gevent, a coroutine in the background thread that waits for something else is not cancelled.
         """
         with self._lock:
             self._is_closed = True
@@ -126,16 +126,16 @@ class Client:
         if loop_thread is not None:
             loop_thread.stop()
 
-    def run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+    def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
         """Run ``start(async_client)`` in the client's background thread, and return its result.
 
-        The coroutine can make several calls concurrently: ``client.run(insert_all)``. If the waiting thread is
+        The coroutine can make several calls concurrently. If the waiting thread is
         interrupted, the coroutine is cancelled.
         """
         return self._run_in_loop(start(self._client))
 
-    def call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`run`, but start in the caller's thread. Only for a coroutine that makes one call at a time.
+    def _call(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`_run`, but start in the caller's thread. Only for a coroutine that makes one call at a time.
 
         When the coroutine needs the event loop, for example to retry a call, it moves to the background thread.
         """
@@ -160,8 +160,8 @@ class Client:
             future.cancel()
             raise
 
-    async def arun(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        """Like :meth:`run`, but await the result, so that your own event loop is not blocked."""
+    async def _arun(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+        """Like :meth:`_run`, but await the result, so that your own event loop is not blocked."""
         return await asyncio.wrap_future(self._submit(start(self._client)))
 
     def _submit(self, coroutine: Coroutine[Any, Any, R]) -> "Future[R]":
@@ -180,7 +180,7 @@ class Client:
                 weakref.finalize(self, self._loop_thread.stop).atexit = False
             return asyncio.run_coroutine_threadsafe(coroutine, self._loop_thread.loop)
 
-    def after_fork_in_child(self) -> None:
+    def _after_fork_in_child(self) -> None:
         """Start over with a new async client, without touching the parent's thread and connections."""
         _inherited.append((self._client, self._loop_thread, self._lock))
         self._lock = threading.Lock()
@@ -221,7 +221,6 @@ class Client:
     configure = _blocking(AsyncClient.configure)
     put = _blocking(AsyncClient.put)
     put_many = _blocking(AsyncClient.put_many)
-    done = _blocking(AsyncClient.done)
     delete = _blocking(AsyncClient.delete)
     release = _blocking(AsyncClient.release)
     retry = _blocking(AsyncClient.retry)
@@ -230,6 +229,22 @@ class Client:
     move = _blocking(AsyncClient.move)
     peek = _blocking(AsyncClient.peek)
     wait_empty = _blocking(AsyncClient.wait_empty)
+
+
+# For raftq's other modules; not part of the public API.
+
+
+def run_on(client: Client, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+    """Run ``start(async_client)`` in the client's background thread, and return its result."""
+    return client._run(start)
+
+
+async def arun_on(client: Client, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
+    """Like :func:`run_on`, without blocking the caller's event loop."""
+    return await client._arun(start)
+
+
+call_on: Final = Client._call
 
 
 class _LoopThread:
@@ -303,7 +318,7 @@ def _are_threads_greenlets() -> bool:
 
 def _after_fork_in_child() -> None:
     for client in list(_clients):
-        client.after_fork_in_child()
+        client._after_fork_in_child()
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

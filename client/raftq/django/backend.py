@@ -26,10 +26,11 @@ from django.utils.module_loading import import_string
 import raftq.model.tasks
 from raftq.client.async_client import AsyncClient
 from raftq.errors import JobNotFound, NotFound
-from raftq.jobs import App, Job, JobFunction, Reject, current_job
+from raftq.jobs import App, Job, JobFunction, current_job
 from raftq.jobs.job_state import RESULT, header_of, state_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.worker.error_text import format_error
+from raftq.worker.exceptions import Reject
 
 try:
     from django.tasks import task_backends

@@ -5,7 +5,7 @@ See ``docs/jobs.md``.
 
 from raftq.jobs.app import App
 from raftq.jobs.batch import PartialEnqueueError
-from raftq.jobs.current import CurrentJob, Reject, current_job
+from raftq.jobs.current import CurrentJob, current_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.handles import Job, Status
 from raftq.jobs.scheduling.schedule import Schedule
@@ -17,7 +17,6 @@ __all__ = [
     "Job",
     "JobFunction",
     "PartialEnqueueError",
-    "Reject",
     "Schedule",
     "Status",
     "StepFailed",

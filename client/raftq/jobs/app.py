@@ -16,7 +16,7 @@ from math import inf
 from typing import Any, ClassVar, Final, ParamSpec, TypeAlias, TypeVar, overload
 
 from raftq.client.async_client import FIRST, AsyncClient
-from raftq.client.sync_client import Client
+from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import InvalidRequest, NotFound, TooLarge
 from raftq.jobs.batch import Batch, current_batch
 from raftq.jobs.current import check_may_wait, defer_if_same_key
@@ -404,12 +404,14 @@ class App(HintsForeignNames):
     def ask(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """Run ``operation(client)`` and return its result. Within :meth:`inline`, it uses the in-memory cluster."""
         runner = self.inline_runner
-        return self.client.run(operation) if runner is None else runner.request(operation)
+        return run_on(self.client, operation) if runner is None else runner.request(operation)
 
     async def aask(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """The same as :meth:`ask`, for ``async`` programs."""
         runner = self.inline_runner
-        return await self.client.arun(operation) if runner is None else runner.request(operation)
+        return (
+            await arun_on(self.client, operation) if runner is None else runner.request(operation)
+        )
 
 
 def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:

@@ -15,7 +15,7 @@ from contextvars import ContextVar, Token
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
+from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
 from raftq.jobs.handles import Job
@@ -168,11 +168,11 @@ class _Unsent:
             PartialEnqueueError: a request has failed, and some jobs of the batch are enqueued or may be.
             RaftqError: no job is enqueued. After ``OutcomeUnknown``, either all jobs are enqueued or none.
         """
-        self._client().run(self._send)
+        run_on(self._client(), self._send)
 
     async def asend(self) -> None:
         """The same as :meth:`send`, for ``async`` programs."""
-        await self._client().arun(self._send)
+        await arun_on(self._client(), self._send)
 
     async def _send(self, client: AsyncClient) -> None:
         try:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftq.jobs import job_state
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
-from raftq.worker.exceptions import MoveError, OtherCodeNeeded
+from raftq.worker.exceptions import OtherCodeNeeded, Reject
 
 if TYPE_CHECKING:
     from raftq.jobs.current import CurrentJob
@@ -25,10 +25,10 @@ def unfit_error(
     """Return the exception that releases an unfit job or moves it to the error queue. ``error`` is the mismatch."""
     # No version of the code accepts a value that is not a dict, so waiting would not help.
     if not isinstance(job.task.value, dict):
-        return MoveError(str(error))
+        return Reject(str(error))
     unfit_ms = job_state.unfit_ms(job.task)
     if unfit_ms >= UNFIT_MS_MAX and function.rules.attempts != 0:
-        return MoveError(f"{error}; for an hour, no worker's code has matched the job")
+        return Reject(f"{error}; for an hour, no worker's code has matched the job")
     pause_ms = min(max(unfit_ms, UNFIT_PAUSE_MS), UNFIT_PAUSE_MS_MAX)
     value = job_state.unfit_value(job.task, job.new_fields)
     # Nodes and clients do not count an error as a failure if its text ends with OTHER_CODE_SUFFIX.

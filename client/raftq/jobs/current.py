@@ -18,6 +18,7 @@ import msgspec
 
 from raftq.client.async_client import PARTS_MAX
 from raftq.client.calls import change_document, insert_document
+from raftq.client.sync_client import arun_on
 from raftq.errors import DependencyError, MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.enqueue import reuse_for_new_job, send_follow_up
@@ -30,7 +31,7 @@ from raftq.transport.failover import BODY_BYTES_MAX
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
 from raftq.wire.durations import Duration
-from raftq.worker.exceptions import FatalWorkerError, MoveError, Snooze, StopWorker, only_error
+from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
 from raftq.worker.handlers import Context, HandlerFunction
 from raftq.worker.settlements import with_lists
 
@@ -94,12 +95,6 @@ def _size_of(parts: Modification) -> int:
         parts.doc_leases,
     )
     return len(formats.encode(request, "json"))
-
-
-class Reject(MoveError):  # noqa: N818 - an order, not an error
-    """Raise this to move the job to the error queue at once."""
-
-    is_failure: ClassVar[bool] = True
 
 
 class CurrentJob(HintsForeignNames):
@@ -367,7 +362,9 @@ class CurrentJob(HintsForeignNames):
         conflicting_ids = {failed.id for failed in error.failed} & follow_up_ids
         for job, insert in self._follow_ups:
             if job.id in conflicting_ids:
-                await job.function.app.client.arun(partial(send_follow_up, job=job, insert=insert))
+                await arun_on(
+                    job.function.app.client, partial(send_follow_up, job=job, insert=insert)
+                )
         return replace(
             commit,
             inserts=[insert for insert in commit.inserts if insert.id not in conflicting_ids],

@@ -6,12 +6,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, get_args, get_
 
 from raftq.errors import JobNotFound
 from raftq.jobs import job_state
-from raftq.jobs.current import Reject
 from raftq.jobs.handles import KEEP_HINT, Job
 from raftq.jobs.serialization.arguments import read_result
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
-from raftq.worker.exceptions import Snooze
+from raftq.worker.exceptions import Reject, Snooze
 
 if TYPE_CHECKING:
     from raftq.jobs.app import App

@@ -23,6 +23,7 @@ from typing import (
     TypeVar,
 )
 
+from raftq.client.sync_client import arun_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
 from raftq.jobs.dependencies import JOB, is_job, reference
@@ -215,9 +216,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
             return (runner.aenqueue if is_async else runner.enqueue)([(job, insert)])
         if in_transaction:
             return self._insert_in_transaction(insert)
-        return (app.client.arun if is_async else app.client.call)(
-            partial(send, job=job, insert=insert)
-        )
+        return (arun_on if is_async else call_on)(app.client, partial(send, job=job, insert=insert))
 
     def _insert_in_transaction(self, insert: Insert) -> Any:
         if insert.after:

@@ -27,6 +27,7 @@ from typing import (
 )
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import (
     InvalidRequest,
     JobFailed,
@@ -92,12 +93,10 @@ def _blocking(
     @wraps(method)
     def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         app = self.function.app
-        run = (
-            app.client.run
-            if app.inline_runner is None
-            else partial(app.inline_runner.call_method, self)
-        )
-        return run(lambda client: method(self, client, *args, **kwargs))
+        operation = lambda client: method(self, client, *args, **kwargs)  # noqa: E731
+        if app.inline_runner is None:
+            return run_on(app.client, operation)
+        return app.inline_runner.call_method(self, operation)
 
     _hide_client(call)
     return call
@@ -111,12 +110,10 @@ def _awaitable(
     @wraps(method)
     async def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         app = self.function.app
-        run = (
-            app.client.arun
-            if app.inline_runner is None
-            else partial(app.inline_runner.acall_method, self)
-        )
-        return await run(lambda client: method(self, client, *args, **kwargs))
+        operation = lambda client: method(self, client, *args, **kwargs)  # noqa: E731
+        if app.inline_runner is None:
+            return await arun_on(app.client, operation)
+        return await app.inline_runner.acall_method(self, operation)
 
     _hide_client(call)
     return call

@@ -17,6 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from raftq.client.async_client import FIRST, AsyncClient
+from raftq.client.sync_client import run_on
 from raftq.errors import DependencyError
 from raftq.jobs.cancel_and_rerun import replacement
 from raftq.jobs.current import CurrentJob, check_may_wait, current_job_or_none
@@ -117,7 +118,7 @@ class InlineRunner:
             return await coroutine
 
         if not _is_in_client_loop.get():
-            return self.apps[0].client.run(marked)
+            return run_on(self.apps[0].client, marked)
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(copy_context().run, asyncio.run, coroutine).result()
 

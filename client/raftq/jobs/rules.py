@@ -10,7 +10,7 @@ from raftq.jobs.scheduling.schedule import Schedule
 from raftq.wire.documents import Order
 from raftq.wire.durations import Duration
 from raftq.wire.queue_settings import INVALID_RATE_MESSAGE, RATE_PATTERN
-from raftq.worker.exceptions import MoveError, RetryError
+from raftq.worker.exceptions import Reject, RetryError
 from raftq.worker.execution import WorkTimeoutError
 
 
@@ -40,7 +40,7 @@ class JobRules:
     def is_final(self, error: BaseException | None, attempt: int) -> bool:
         """Return whether a job is not retried after this error. ``attempt`` is the number of earlier failures."""
         retryable = (RetryError, WorkTimeoutError, *self.retry_on)
-        if isinstance(error, MoveError) or not isinstance(error, retryable):
+        if isinstance(error, Reject) or not isinstance(error, retryable):
             return True
         return 0 < self.attempts <= attempt + 1
 

@@ -20,13 +20,14 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import InvalidRequest, RaftqError, TooLarge
 from raftq.jobs import job_state
 from raftq.jobs.changed_code import unfit_error
-from raftq.jobs.current import CurrentJob, Reject
+from raftq.jobs.current import CurrentJob
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.workflows.steps import Steps, current_caller
 from raftq.model.tasks import Change, Modification, Task
 from raftq.model.values import encode_value
+from raftq.worker.exceptions import Reject
 from raftq.worker.handlers import Context
 
 _log = logging.getLogger("raftq.worker")

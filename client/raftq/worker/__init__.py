@@ -1,6 +1,6 @@
 """Workers: claim tasks, renew their leases, run a handler on each, and commit the result in one step."""
 
-from raftq.worker.exceptions import FatalWorkerError, MoveError, RetryError, Snooze, StopWorker
+from raftq.worker.exceptions import FatalWorkerError, Reject, RetryError, Snooze, StopWorker
 from raftq.worker.handlers import Context
 from raftq.worker.stats import WorkerStats
 from raftq.worker.worker import Worker
@@ -8,7 +8,7 @@ from raftq.worker.worker import Worker
 __all__ = [
     "Context",
     "FatalWorkerError",
-    "MoveError",
+    "Reject",
     "RetryError",
     "Snooze",
     "StopWorker",

@@ -4,14 +4,14 @@ import traceback
 from types import TracebackType
 from typing import Final
 
-from raftq.worker.exceptions import MoveError, RetryError
+from raftq.worker.exceptions import Reject, RetryError
 
 # The size at which an error text is truncated. A node accepts 64 KiB, but both ends of a traceback are enough.
 ERR_BYTES_MAX: Final = 16 * 1024
 
 
 def format_error(error: BaseException) -> str:
-    """Format an error for the task's ``err``. Only a RetryError or MoveError with a message has no traceback."""
+    """Format an error for the task's ``err``. Only a RetryError or Reject with a message has no traceback."""
     head = headline(error)
     if own_message(error):
         return head
@@ -20,7 +20,7 @@ def format_error(error: BaseException) -> str:
 
 
 def headline(error: BaseException) -> str:
-    """Format an error without its traceback. For a RetryError or MoveError, the type is left out, too."""
+    """Format an error without its traceback. For a RetryError or Reject, the type is left out, too."""
     return truncate(own_message(error) or "".join(traceback.format_exception_only(error)).strip())
 
 
@@ -33,9 +33,9 @@ def frames_of(error: BaseException) -> TracebackType | None:
 
 
 def own_message(error: BaseException) -> str:
-    """Return the message that a handler has given its RetryError or MoveError. Return "" for any other error."""
+    """Return the message that a handler has given its RetryError or Reject. Return "" for any other error."""
     try:
-        return str(error) if isinstance(error, RetryError | MoveError) else ""
+        return str(error) if isinstance(error, RetryError | Reject) else ""
     except Exception:  # noqa: BLE001 - the user's class may raise anything
         return ""
 

@@ -5,7 +5,6 @@ exceptions inside an exception group.
 """
 
 from collections.abc import Sequence
-from typing import ClassVar
 
 from msgspec import UNSET
 
@@ -28,11 +27,11 @@ class RetryError(Exception):
         self.then_stop = then_stop
 
 
-class MoveError(Exception):
-    """Raise this to move the task to the error queue, or to ``queue``, with the message as its error."""
+class Reject(Exception):  # noqa: N818 - an order, not an error
+    """Raise this to move the task or job to the dead-letter queue at once, or to ``queue``.
 
-    is_failure: ClassVar[bool] = False
-    """Whether the move increments ``attempt``. Not by default, as in EntroQ, because a move can be a normal step."""
+    It counts as a failure, and the message is stored as the task's error. ``then_stop`` also stops the worker.
+    """
 
     def __init__(self, err: str = "", *, queue: str | None = None, then_stop: bool = False) -> None:
         super().__init__(err)

@@ -18,7 +18,7 @@ from raftq.model.tasks import Modification, Task
 from raftq.model.tasks import error_queue as default_error_queue
 from raftq.transport.backoff import Backoff
 from raftq.worker.error_text import format_error, truncate
-from raftq.worker.exceptions import MoveError, RetryError
+from raftq.worker.exceptions import Reject, RetryError
 from raftq.worker.settlements import DONE, Settlement, with_lists
 
 _log = logging.getLogger("raftq.worker")
@@ -73,7 +73,7 @@ class RetryPolicy:
 
     def after_raise(self, task: Task, error: BaseException) -> Settlement:
         """Return what to commit after the handler has raised any error but Snooze, StopWorker or FatalWorkerError."""
-        if isinstance(error, (RetryError, MoveError, *self.retry_on)):
+        if isinstance(error, (RetryError, Reject, *self.retry_on)):
             return self.retry_or_move(task, error)
         return self.give_up(task, error)
 
@@ -86,11 +86,10 @@ class RetryPolicy:
         """Return what to commit after a failed run or commit: a retry, or a move to another queue."""
         err = format_error(error)
         attempt = task.attempt + 1
-        if isinstance(error, MoveError):
+        if isinstance(error, Reject):
             queue = error.queue or self._error_queue_for(task)
-            new_attempt = attempt if error.is_failure else None
             return self.move(
-                task, queue, err, then_stop=error.then_stop, attempt=new_attempt, error=error
+                task, queue, err, then_stop=error.then_stop, attempt=attempt, error=error
             )
         delay_ms = error.delay_ms if isinstance(error, RetryError) else None
         then_stop = isinstance(error, RetryError) and error.then_stop

@@ -68,7 +68,7 @@ def wait_for_runs(client: raftq.Client, count: int = 1) -> set[str]:
     names: set[str] = set()
     while len(names) < count:
         for task in client.claim("/runs", wait=SOON_S):
-            client.done(task)
+            client.delete(task)
             names.add(task.value)
     return names
 
@@ -249,7 +249,7 @@ def test_no_message_stops_a_worker(
     """Each field of a real message gets values of wrong types. What Celery cannot run is in the error queue then."""
     shop.add.apply_async((1, 2), queue="model")
     (model,) = client.claim("/celery/model")
-    client.done(model)
+    client.delete(model)
     odd = [
         model.value | {field: model.value[field] | {name: wrong}}
         for field in ("headers", "properties")

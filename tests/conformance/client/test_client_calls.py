@@ -463,7 +463,7 @@ async def test_claimants_share_a_queue_without_a_task_worked_twice(cluster):
 
     async def work(client: AsyncClient) -> None:
         while tasks := await client.claim("q", limit=3):
-            await client.done(*tasks)
+            await client.delete(*tasks)
             worked.extend(task.value for task in tasks)
 
     await asyncio.gather(*(work(client) for client in clients for _ in range(4)))
@@ -479,8 +479,8 @@ async def test_the_synchronous_face_does_the_same(cluster):
             put = client.put("q", {"n": 1})
             claimed = client.claim("q")
             with pytest.raises(DependencyError):
-                client.done(put)
-            client.done(*claimed)
+                client.delete(put)
+            client.delete(*claimed)
             assert client.wait_empty("q")
             return put, claimed
 

@@ -12,17 +12,17 @@ async def test_a_late_completion_harms_no_newer_task_of_the_same_id(client, clus
     await client.put("/a", "old", id="user-42")
     (stale,) = await client.claim("/a", lease=1)
     await cluster.pass_time(1_000)
-    await client.done(*await client.claim("/a"))
+    await client.delete(*await client.claim("/a"))
     again = await client.put("/a", "new", id="user-42")
     assert again.version > stale.version
     with pytest.raises(DependencyError):
-        await client.done(stale)
+        await client.delete(stale)
     assert [task.value for task in await client.tasks("/a")] == ["new"]
 
 
 @pytest.mark.asyncio
 async def test_nothing_to_finish_or_give_back_is_no_error(client):
-    await client.done(*await client.claim("/none"))
+    await client.delete(*await client.claim("/none"))
     await client.delete()
     assert await client.release() == []
 

@@ -47,7 +47,7 @@ async def test_an_empty_claim_leaves_its_key_free(client):
 @pytest.mark.asyncio
 async def test_a_wait_under_a_key_whose_tasks_are_gone_ends_at_once(client):
     await client.put("q", 1)
-    await client.done(*await client.claim("q", idempotency_key="k1"))
+    await client.delete(*await client.claim("q", idempotency_key="k1"))
     await client.put("q", 2)
     async with asyncio.timeout(30):
         assert await client.claim("q", wait="1m", idempotency_key="k1") == []
@@ -207,7 +207,7 @@ async def test_time_and_cluster_are_told(client, cluster):
 @pytest.mark.asyncio
 async def test_done_deletes_claimed_tasks(client):
     await client.put_many(Insert("q") for _ in range(2))
-    await client.done(*await client.claim("q", limit=2))
+    await client.delete(*await client.claim("q", limit=2))
     assert await client.queues() == []
 
 
@@ -259,7 +259,7 @@ async def test_wait_empty_waits_for_the_last_task(client, cluster):
     waiting = asyncio.create_task(client.wait_empty("q", "r"))
     await client.time()
     assert not waiting.done()
-    await client.done(*await client.claim("q"))
+    await client.delete(*await client.claim("q"))
     async with asyncio.timeout(30):
         while not waiting.done():
             await cluster.pass_time(1_000)
@@ -280,7 +280,7 @@ async def test_who_waits_for_a_task_hears_of_its_next_version_and_of_its_end(cli
         assert await waiting == claimed
         waiting = asyncio.ensure_future(client.task(task.id, newer_than=claimed.version, wait="1m"))
         await asyncio.sleep(0)
-        await client.done(claimed)
+        await client.delete(claimed)
         with pytest.raises(NotFound):
             await waiting
 
@@ -301,7 +301,7 @@ async def test_who_waits_until_a_task_leaves_its_queue_hears_of_no_change_before
 async def test_events_tell_the_history_of_a_task(client):
     task = await client.put("q/a", 1)
     await client.put("other", 1)
-    await client.done(*await client.claim("q/a"))
+    await client.delete(*await client.claim("q/a"))
     events, cursor = [], "0"
     async with asyncio.timeout(60):  # PostgreSQL's come a second later
         while len(events) < 3:

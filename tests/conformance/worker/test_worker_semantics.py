@@ -15,7 +15,7 @@ from raftq import (
     FatalWorkerError,
     Insert,
     Modification,
-    MoveError,
+    Reject,
     RetryError,
     Task,
     Worker,
@@ -100,7 +100,7 @@ async def test_the_last_attempt_moves_to_the_error_queue(client, cluster, other)
 @pytest.mark.asyncio
 async def test_a_move_finds_the_error_queue_also_after_a_renewal(client, cluster, other, renewals):
     handler = Held()
-    handler.error = MoveError("poison")
+    handler.error = Reject("poison")
     await other.put("q", 1)
     worker = worker_of(client, cluster, handler, lease=6)
     async with serving(worker):
@@ -111,7 +111,7 @@ async def test_a_move_finds_the_error_queue_also_after_a_renewal(client, cluster
         handler.go_on.set()
         await until(lambda: worker.counts.moved)
     (task,) = await other.claim("q/err")
-    assert (task.err, task.attempt, task.version) == ("poison", 0, 3 + renewals)
+    assert (task.err, task.attempt, task.version) == ("poison", 1, 3 + renewals)
 
 
 @pytest.mark.asyncio

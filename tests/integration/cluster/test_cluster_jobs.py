@@ -11,6 +11,7 @@ from tests.support.processes.cluster import ClusterProcess
 from tests.support.processes.deployments import OF_THREE
 
 from raftq import App, AsyncClient, Job, JobFailed
+from raftq.client.sync_client import arun_on
 from raftq.jobs.job_state import done_queue
 
 JOBS = 60
@@ -100,7 +101,7 @@ async def check_ticks(cluster: ClusterProcess) -> None:
                 await asyncio.sleep(0.05)
             await restart_leader(cluster)
     client = app.client
-    jobs = await client.arun(lambda client: client.tasks(tick.queue, limit=10_000))
+    jobs = await arun_on(client, lambda client: client.tasks(tick.queue, limit=10_000))
     due = [job.value["#"]["begin_by"] for job in jobs]
     assert len(due) == len(set(due)) >= 15
     assert {ms % 100 for ms in due} == {0}
@@ -152,16 +153,16 @@ async def test_failed_jobs_are_requeued_once_although_the_leader_is_killed(
     async with shop.app.batch():
         jobs = [await shop.send.aenqueue(number) for number in range(FAILED)]
     client = shop.app.client
-    await client.arun(lambda client: fail(client, shop.send.queue))
+    await arun_on(client, lambda client: fail(client, shop.send.queue))
     async with workers_of(shop.app):
         requeued, _ = await asyncio.gather(
-            client.arun(lambda client: client.requeue(f"{shop.send.queue}/err")),
+            arun_on(client, lambda client: client.requeue(f"{shop.send.queue}/err")),
             restart_leader(cluster, lambda: bool(shop.done)),
         )
         assert requeued == FAILED
         counts: dict[str, int] = {}
         while counts.keys() != {done_queue(shop.send.queue)}:
-            found = await client.arun(lambda client: client.queues(shop.send.queue))
+            found = await arun_on(client, lambda client: client.queues(shop.send.queue))
             counts = {queue.name: queue.tasks for queue in found}
     assert counts == {done_queue(shop.send.queue): FAILED}
     assert set(shop.done) == set(range(FAILED))

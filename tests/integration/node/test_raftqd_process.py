@@ -321,7 +321,7 @@ def test_tasks_survive_kill_9_and_restart(tmp_path):
             for number in range(50):
                 client.put("q", number)
             done = client.claim("q", limit=10)
-            client.done(*done)
+            client.delete(*done)
             held = client.claim("q", limit=5, lease="10m")
             client.configure("q", order="fifo")
         node.kill()

@@ -34,7 +34,7 @@ class RecordingClient:
     def close(self) -> None:
         self.closed += 1
 
-    def run(self, start: Any) -> Any:
+    def _run(self, start: Any) -> Any:
         """Run a coroutine over a client whose methods are awaited."""
         return asyncio.run(start(_Awaited(self)))
 

@@ -23,7 +23,7 @@ def use_tasks(client: raftq.Client, operator: raftq.Client, name: str) -> None:
     task = client.retry(task, err="once more")
     (task,) = client.claim(queue)
     assert (task.value, task.err) == ({"n": 1}, "once more")
-    client.done(task)
+    client.delete(task)
     (task,) = client.claim(other, wait_ms=60_000)  # type: ignore[call-arg] # its name in both
     assert task.value == b"\xff"
     operator.modify(deletes=[task], claimant=task.claimant)

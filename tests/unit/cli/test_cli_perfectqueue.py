@@ -1,4 +1,4 @@
-"""``raftq jobs list`` and its like do with jobs of raftq what ``perfectqueue`` does. Over the double of a cluster."""
+"""``raftq perfectqueue list`` and its like do with jobs of raftq what ``perfectqueue`` does. Over the double of a cluster."""
 
 from pathlib import Path
 
@@ -32,7 +32,7 @@ def queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> MemoryQueue[Manual
 
 
 def run(queue: MemoryQueue[ManualClock], *words: str) -> Ran:
-    return invoke(Opened(queue), "jobs", *words)
+    return invoke(Opened(queue), "perfectqueue", *words)
 
 
 def test_jobs_are_submitted_listed_and_ended(queue):
@@ -100,7 +100,9 @@ def test_the_settings_of_workers_are_options_of_raftq_work():
         (["list", "-e", "production"], "KeyError: 'production'"),
         (["list", "-c", "none.yml"], "none.yml: FileNotFoundError"),
         (["--config=none.yml", "list"], "none.yml: FileNotFoundError"),
-        (["submit", "k1"], "raftq jobs submit: Missing argument 'TYPE'"),
+        (["submit", "k1"], "raftq perfectqueue submit: Missing argument 'TYPE'"),
+        (["sumbit"], "Did you mean submit?"),
+        ([], "Missing command"),
         (["submit", "k1", "mail", "7"], "DATA is a JSON object"),
     ],
 )
@@ -109,11 +111,13 @@ def test_what_is_missing_is_told(queue, words, told):
     assert (ran.code, told in ran.err) == (2, True)
 
 
-def test_help_and_completion_know_the_commands_beside_the_path(queue):
+def test_perfectqueue_lists_its_commands_in_help_and_completion(queue):
     assert "force-finish" in run(queue, "--help").out
     complete = ShellComplete(root, {}, "raftq", "_RAFTQ_COMPLETE")
-    assert [item.value for item in complete.get_completions(["jobs"], "s")] == ["submit"]
-    assert "--user" in [item.value for item in complete.get_completions(["jobs", "submit"], "--u")]
+    assert [item.value for item in complete.get_completions(["perfectqueue"], "s")] == ["submit"]
+    assert "--user" in [
+        item.value for item in complete.get_completions(["perfectqueue", "submit"], "--u")
+    ]
 
 
 def test_a_finished_job_or_an_unknown_schedule_is_no_reason_to_upgrade(queue):

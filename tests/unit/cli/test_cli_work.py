@@ -23,7 +23,7 @@ from raftq.cli.user_code import load_apps, load_function
 from raftq.cli.verbs.work import _collect_garbage_less_often
 from raftq.supervisor import orphan_guard
 from raftq.testing import MemoryQueue
-from raftq.worker import MoveError, RetryError
+from raftq.worker import Reject, RetryError
 
 PATH = {"PATH": "/usr/bin:/bin"}
 
@@ -48,12 +48,12 @@ def test_exit_code_75_is_tried_again_with_the_end_of_stderr():
 
 @pytest.mark.parametrize("code", [1, 74, 76, 127])
 def test_any_other_exit_code_moves_the_task(code):
-    with pytest.raises(MoveError, match=f"^exit code {code}$"):
+    with pytest.raises(Reject, match=f"^exit code {code}$"):
         execute(f"exit {code}")
 
 
 def test_a_command_that_a_signal_ended_moves_the_task():
-    with pytest.raises(MoveError, match=r"^ended by SIGKILL$"):
+    with pytest.raises(Reject, match=r"^ended by SIGKILL$"):
         execute("kill -9 $$")
 
 
@@ -84,7 +84,7 @@ def test_the_facts_of_the_task_are_variables(tmp_path):
 
 
 def test_only_the_end_of_a_long_stderr_is_kept(capfdbinary):
-    with pytest.raises(MoveError) as caught:
+    with pytest.raises(Reject) as caught:
         execute("yes x | head -c 100000 >&2; echo the end >&2; exit 1")
     assert str(caught.value).endswith("the end")
     assert len(str(caught.value)) <= ERR_BYTES_MAX + len("exit code 1: the end\n")
@@ -153,7 +153,7 @@ def test_commands_run_although_their_guard_was_killed():
 
 
 def test_a_command_ends_when_it_writes_to_a_closed_pipe():
-    with pytest.raises(MoveError, match=r"^ended by SIGPIPE$"):
+    with pytest.raises(Reject, match=r"^ended by SIGPIPE$"):
         execute("kill -PIPE $$")
 
 
@@ -382,7 +382,7 @@ def handlers(tmp_path, monkeypatch):
         def work(task):
             seen.append(task.value)
             if task.value == "bad":
-                raise raftq.MoveError("cannot")
+                raise raftq.Reject("cannot")
             if task.value == "last":
                 raise raftq.StopWorker
 
@@ -433,9 +433,9 @@ def test_a_queue_that_cannot_be_exits_with_2():
 
 def test_the_sample_handler_fails_on_what_is_no_address(capsys):
     send(task(value={"to": "ada@example.org"}))
-    with pytest.raises(MoveError, match="'nowhere' is no address"):
+    with pytest.raises(Reject, match="'nowhere' is no address"):
         send(task(value={"to": "nowhere"}))
-    with pytest.raises(MoveError):
+    with pytest.raises(Reject):
         send(task(value=None))
     assert "sent to 'ada@example.org'" in capsys.readouterr().out
 
@@ -490,7 +490,7 @@ def test_a_child_that_ignores_sigterm_is_killed_when_the_task_is_lost(tmp_path, 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs real-time signals")
 def test_a_signal_without_a_name_is_reported_by_its_number():
-    with pytest.raises(MoveError, match=r"^ended by signal 40$"):
+    with pytest.raises(Reject, match=r"^ended by signal 40$"):
         execute("kill -40 $$")
 
 

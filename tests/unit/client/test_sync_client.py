@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 import raftq
+from raftq.client.sync_client import run_on
 from raftq.testing import ManualClock, MemoryQueue
 from raftq.transport.api import Transport
 
@@ -84,7 +85,7 @@ def test_a_client_that_is_collected_in_its_own_thread_closes_its_connections():
 
     connections = Connections()
     forgotten = [raftq.Client(transport=connections)]
-    loop, thread = forgotten[0].run(where)
+    loop, thread = run_on(forgotten[0], where)
     loop.call_soon_threadsafe(forgotten.clear)  # the collector may run anywhere
     thread.join(30)
     assert connections.is_closed
@@ -132,7 +133,7 @@ def test_a_call_that_begins_while_another_thread_closes_the_client_is_told_so():
         return inner.time()
 
     with pytest.raises(raftq.MisuseError, match="closed"):
-        client.run(close_first)
+        run_on(client, close_first)
 
 
 def test_several_calls_can_be_in_flight_together():
@@ -140,7 +141,7 @@ def test_several_calls_can_be_in_flight_together():
         return await asyncio.gather(*(client.put("q", n) for n in range(20)))
 
     with MemoryQueue().client() as client:
-        assert len(client.run(put_all)) == 20
+        assert len(run_on(client, put_all)) == 20
 
 
 def main_thread_waits() -> bool:
@@ -168,7 +169,7 @@ def test_an_interrupt_of_the_waiting_thread_cancels_the_call():
                 cancelled.set()
 
         with pytest.raises(KeyboardInterrupt):
-            client.run(wait)
+            run_on(client, wait)
         assert cancelled.wait(30)
 
 
@@ -266,4 +267,4 @@ def test_a_closed_client_says_so_even_if_the_coroutine_catches_the_error():
     started = forgiving(raftq.AsyncClient())
     started.send(None)  # up to where it needs the event loop
     with pytest.raises(raftq.MisuseError):
-        client.run(lambda _: started)
+        run_on(client, lambda _: started)

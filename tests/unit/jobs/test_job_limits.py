@@ -5,6 +5,7 @@ from tests.support.client.recording_client import RecordingClient
 from tests.unit.jobs.test_jobs import clock, queue, ship, working
 
 from raftq import App, JobNotFound, PermissionDenied
+from raftq.client.sync_client import run_on
 from raftq.jobs.scheduling.deploy_sync import write_limits
 from raftq.wire.queue_settings import Settings
 
@@ -42,14 +43,14 @@ def test_a_worker_that_may_not_set_limits_says_how_to_set_them() -> None:
     with pytest.raises(
         PermissionDenied, match="queues set /limited/ship --running-max 2 --rate 20/m"
     ):
-        client.run(lambda client: write_limits(client, [limited]))
+        run_on(client, lambda client: write_limits(client, [limited]))
 
 
 def test_a_limit_that_only_the_queue_has_stays_and_the_log_says_how_to_remove_it(caplog) -> None:
     left = Settings(pattern="/left/ship", order="fifo", running_max=1, rate="2/s")
     client = RecordingClient(settings=[left])
     function = App("/left").job(rate="5/s")(ship.function)
-    client.run(lambda client: write_limits(client, [function]))
+    run_on(client, lambda client: write_limits(client, [function]))
     assert client.calls[-1] == (
         "configure",
         ("/left/ship",),
@@ -60,7 +61,7 @@ def test_a_limit_that_only_the_queue_has_stays_and_the_log_says_how_to_remove_it
 
 def test_a_worker_without_limits_needs_no_right_to_read_settings() -> None:
     client = RecordingClient(settings=PermissionDenied("no"))
-    client.run(lambda client: write_limits(client, [ship]))
+    run_on(client, lambda client: write_limits(client, [ship]))
 
 
 @pytest.mark.asyncio

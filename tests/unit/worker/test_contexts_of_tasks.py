@@ -76,7 +76,7 @@ async def test_the_line_about_a_task_belongs_to_what_its_handler_has_said(lines,
         say(task.value)
         both.wait(10)
         if task.value == "ada":
-            raise raftq.MoveError("no address of ada")
+            raise raftq.Reject("no address of ada")
 
     async def handle_async(task: raftq.Task) -> None:
         say(task.value)
@@ -84,7 +84,7 @@ async def test_the_line_about_a_task_belongs_to_what_its_handler_has_said(lines,
             met.set()
         await met.wait()
         if task.value == "ada":
-            raise raftq.MoveError("no address of ada")
+            raise raftq.Reject("no address of ada")
 
     async with MemoryQueue(clock=ManualClock()).async_client() as client:
         handler = handle if kind == "def" else handle_async

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq import Insert, Modification, MoveError, RetryError, Target, Task
+from raftq import Insert, Modification, Reject, RetryError, Target, Task
 from raftq.transport.backoff import Backoff
 from raftq.worker.error_text import ERR_BYTES_MAX, format_error
 from raftq.worker.retry_policy import RetryPolicy, error_queue_of
@@ -110,9 +110,9 @@ def test_the_last_attempt_moves_the_task_ready_at_once(error):
 
 
 def test_a_move_goes_where_it_says():
-    change = change_in(policy().retry_or_move(task(), MoveError("odd", queue="attic")))
-    assert (change.queue, change.err, change.attempt, change.delay_ms) == ("attic", "odd", None, 0)
-    assert policy().retry_or_move(task(), MoveError(then_stop=True)).then_stop
+    change = change_in(policy().retry_or_move(task(), Reject("odd", queue="attic")))
+    assert (change.queue, change.err, change.attempt, change.delay_ms) == ("attic", "odd", 1, 0)
+    assert policy().retry_or_move(task(), Reject(then_stop=True)).then_stop
 
 
 def test_a_failure_that_is_not_tried_again_counts_as_one():
@@ -133,7 +133,7 @@ def test_error_queues_can_be_mapped():
 
 def test_a_function_that_names_no_error_queue_leaves_the_usual_one():
     verdict = policy(error_queue=error_queue_of({"p": "p/trouble"}.get)).retry_or_move(
-        task(), MoveError()
+        task(), Reject()
     )
     assert change_in(verdict).queue == "q/err"
 

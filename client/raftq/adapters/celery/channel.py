@@ -29,6 +29,7 @@ from raftq.adapters.celery.queues import count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
 from raftq.adapters.queue_order import configure_priority_order
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import run_on
 from raftq.errors import RaftqError
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_s
@@ -418,7 +419,7 @@ class Channel(virtual.Channel):
         return feed
 
     def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        return self._client.run(start)
+        return run_on(self._client, start)
 
 
 async def _release_bindings(bindings: list[HeldBinding]) -> None:

@@ -24,6 +24,7 @@ from raftq.adapters.celery.layout import (
 from raftq.adapters.expiring_docs import CLAIMANT, ExpiringDocs
 from raftq.adapters.until_known import until_known
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import run_on
 from raftq.errors import OutcomeUnknown, TooLarge
 
 R = TypeVar("R")
@@ -271,14 +272,15 @@ class ResultBackend(KeyValueStoreBackend):
     # --- the cluster ----------------------------------------------------------------------------
 
     def _run(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
-        return self._client.run(start)
+        return run_on(self._client, start)
 
     def _run_with_retries(self, start: Callable[[AsyncClient], Coroutine[Any, Any, R]]) -> R:
         """Run an idempotent call, and retry it until a node answers."""
-        return self._client.run(
+        return run_on(
+            self._client,
             lambda client: until_known(
                 client.clock, "a call of the result backend", lambda _key: start(client)
-            )
+            ),
         )
 
 

@@ -16,7 +16,7 @@ from raftq.adapters.celery.layout import Location, doc_id
 from raftq.adapters.celery.messages import Message
 from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
+from raftq.client.sync_client import Client, run_on
 from raftq.errors import RaftqError
 
 LIFETIME_MS: Final = LEASE_MS_MAX  # a revocation is forgotten after these 7 days
@@ -35,7 +35,7 @@ def store_revocations(client: Client, location: Location, message: Message) -> N
 
     if inserts:
         try:
-            client.run(write)
+            run_on(client, write)
         except RaftqError as error:
             _log.warning("workers that start later will not know about this revocation: %s", error)
 
@@ -46,7 +46,7 @@ def load_revocations(client: Client, location: Location) -> None:
     if state is None:
         return
     try:
-        state.revoked.update(client.run(partial(_read_ids, docs=_docs_of(location))))
+        state.revoked.update(run_on(client, partial(_read_ids, docs=_docs_of(location))))
     except RaftqError as error:
         _log.warning("the worker does not know which tasks were revoked earlier: %s", error)
 

@@ -70,9 +70,13 @@ def command(invocation: Invocation, in_flight: int, length_s: float, size: int, 
 
     The tasks go through --queue, which must be empty. An interrupted run can leave tasks in it.
     """
+    from raftq.client.sync_client import run_on
+
     printer = invocation.printer
     with invocation.client(long_running=True) as client:
-        result = client.run(lambda inner: _measure(inner, in_flight, length_s, "x" * size, queue))
+        result = run_on(
+            client, lambda inner: _measure(inner, in_flight, length_s, "x" * size, queue)
+        )
     if not printer.is_table:
         printer.document(result._asdict())
         return
@@ -121,7 +125,7 @@ async def _run_cycles(
         start = time.perf_counter()
         await client.put(queue, value)
         tasks = await client.claim(queue, lease=_LEASE_S, wait=_LEASE_S)
-        await client.done(*tasks)
+        await client.delete(*tasks)
         now = time.perf_counter()
         latencies_s.append(now - start)
         if now >= deadline:

@@ -130,10 +130,11 @@ class _Canceller:
     def cancel(self, id_: str) -> bool:
         """Cancel one task. Return False if it is gone, has finished or was already cancelled."""
         from raftq import NotFound
+        from raftq.client.sync_client import run_on
 
         cancel_task = partial(_cancel, id_=id_, job_queues=self._job_queues)
         try:
-            return self._client.run(cancel_task)
+            return run_on(self._client, cancel_task)
         except NotFound:
             return False
 

@@ -1,15 +1,12 @@
-"""``raftq jobs``: count jobs by function and state, or list those in a state.
-
-Its subcommands, such as ``raftq jobs submit``, replace those of the tool ``perfectqueue``.
-"""
+"""``raftq jobs``: count jobs by function and state, or list those in a state."""
 
 import shlex
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import click
 
 from raftq.cli.close_names import warn_if_unknown_path
-from raftq.cli.commands import BranchingVerb, Entry
+from raftq.cli.commands import Verb
 from raftq.cli.invocation import Invocation, connection_options, table_options
 from raftq.cli.job_search import (
     ACTIVE_STATES,
@@ -29,29 +26,14 @@ if TYPE_CHECKING:
     from raftq.jobs.listing import JobCounts
 
 
-_PERFECTQUEUE: Final = {
-    "list": Entry("perfectqueue:list_", "List all jobs, with the columns of PerfectQueue"),
-    "submit": Entry("perfectqueue:submit", "Enqueue a job, unless its key is taken"),
-    "cancel-request": Entry("perfectqueue:cancel_request", "Cancel a job"),
-    "force-finish": Entry("perfectqueue:force_finish", "Mark an unfinished job as finished"),
-    "run": Entry("perfectqueue:run", "Run the jobs of a Python module"),
-    "init": Entry("perfectqueue:init", "Do nothing, because raftq needs no tables"),
-}
-
-
 @click.command(
     "jobs",
-    cls=BranchingVerb,
-    title="Commands of PerfectQueue, which read its configuration file",
-    entries=_PERFECTQUEUE,
-    # PerfectQueue allows these options before the name of its command.
-    leading_options=("-e", "--environment", "-c", "--config", "-u", "--user", "-t", "--time"),
+    cls=Verb,
     examples=(
         "raftq jobs",
         "raftq jobs /shop --failed",
         "raftq jobs /shop/send_mail --err 'Connection refused' --limit 10",
         "raftq jobs /shop --text ada@example.org",
-        "raftq jobs list",
     ),
 )
 @click.argument("path", default="")

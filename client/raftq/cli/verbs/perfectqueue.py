@@ -1,4 +1,4 @@
-"""``raftq jobs list``, ``submit`` and so on: the subcommands of the ``perfectqueue`` tool, for jobs in raftq.
+"""``raftq perfectqueue``: the subcommands of the ``perfectqueue`` tool, for jobs in raftq.
 
 They read PerfectQueue's configuration file and imitate its output. A task's type names the function that runs it. For
 example, with ``table: jobs`` in the file, a task of type ``mail`` is a job of the function ``/jobs/mail``.
@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from raftq.cli.commands import Verb
+from raftq.cli.commands import Entry, LazyGroup, Verb
 from raftq.cli.invocation import Invocation, connection_options
 
 if TYPE_CHECKING:
@@ -27,6 +27,40 @@ RETENTION_S: Final = 300  # the default of retention_time: how long a finished j
 ALIVE_S: Final = 300  # the default of alive_time, which is the lease
 ROW_FORMAT: Final = "{:>30} {:>15} {:>18} {:>18} {:>28} {:>28}   {}"
 HEADERS: Final = ("key", "type", "user", "status", "created_at", "timeout", "data")
+
+_COMMANDS: Final = {
+    "list": Entry("perfectqueue:list_", "List all jobs, with the columns of PerfectQueue"),
+    "submit": Entry("perfectqueue:submit", "Enqueue a job, unless its key is taken"),
+    "cancel-request": Entry("perfectqueue:cancel_request", "Cancel a job"),
+    "force-finish": Entry("perfectqueue:force_finish", "Mark an unfinished job as finished"),
+    "run": Entry("perfectqueue:run", "Run the jobs of a Python module"),
+    "init": Entry("perfectqueue:init", "Do nothing, because raftq needs no tables"),
+}
+# PerfectQueue allows these options, each with a value, before the name of its command.
+_LEADING_OPTIONS: Final = ("-e", "--environment", "-c", "--config", "-u", "--user", "-t", "--time")
+
+
+class _Group(LazyGroup):
+    """Accepts PerfectQueue's command lines: options before the command, and names such as force_finish."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        index = 0
+        while index < len(args) and args[index].partition("=")[0] in _LEADING_OPTIONS:
+            index += 1 if "=" in args[index] else 2
+        if index < len(args):
+            args = [args[index].replace("_", "-"), *args[:index], *args[index + 1 :]]
+        return super().parse_args(ctx, args)
+
+
+@click.command(
+    "perfectqueue",
+    cls=_Group,
+    sections={"Commands": _COMMANDS},
+    examples=("raftq perfectqueue list", "raftq perfectqueue -e production force_finish k1"),
+    no_args_is_help=False,
+)
+def command() -> None:
+    """Run the commands of PerfectQueue, with its configuration file and its output format."""
 
 
 def _config_options(function: Function) -> Function:
@@ -82,7 +116,9 @@ def _function_queue(config: Mapping[str, Any], type_: str) -> str:
     return f"/{config['table']}/{type_}"
 
 
-@click.command("list", cls=Verb, examples=("raftq jobs list", "raftq jobs list -e production"))
+@click.command(
+    "list", cls=Verb, examples=("raftq perfectqueue list", "raftq perfectqueue list -e production")
+)
 @_config_options
 @click.pass_obj
 def list_(invocation: Invocation, config: dict[str, Any]) -> None:
@@ -100,8 +136,8 @@ def list_(invocation: Invocation, config: dict[str, Any]) -> None:
     "submit",
     cls=Verb,
     examples=(
-        """raftq jobs submit k1 /shop/mail '{"to": "ada@example.org"}'""",
-        """raftq jobs submit k1 mail '{"to": "ada@example.org"}' -e production -u user_1""",
+        """raftq perfectqueue submit k1 /shop/mail '{"to": "ada@example.org"}'""",
+        """raftq perfectqueue submit k1 mail '{"to": "ada@example.org"}' -e production -u user_1""",
     ),
 )
 @click.argument("id_", metavar="KEY")
@@ -138,7 +174,7 @@ def submit(
         client.put(_function_queue(config, type_), value, id=id_, at=at, group=user)
 
 
-@click.command("cancel-request", cls=Verb, examples=("raftq jobs cancel-request k1",))
+@click.command("cancel-request", cls=Verb, examples=("raftq perfectqueue cancel-request k1",))
 @click.argument("id_", metavar="KEY")
 @_config_options
 @click.pass_obj
@@ -148,7 +184,7 @@ def cancel_request(invocation: Invocation, config: dict[str, Any], id_: str) -> 
     _end_job(invocation, id_, lambda job: job.cancel())
 
 
-@click.command("force-finish", cls=Verb, examples=("raftq jobs force-finish k1",))
+@click.command("force-finish", cls=Verb, examples=("raftq perfectqueue force-finish k1",))
 @click.argument("id_", metavar="KEY")
 @_config_options
 @click.pass_obj
@@ -158,7 +194,7 @@ def force_finish(invocation: Invocation, config: dict[str, Any], id_: str) -> No
     _end_job(invocation, id_, lambda job: job.finish())
 
 
-@click.command("run", cls=Verb, examples=("raftq jobs run shop -e production",))
+@click.command("run", cls=Verb, examples=("raftq perfectqueue run shop -e production",))
 @click.argument("module")
 @_config_options
 @click.pass_obj
@@ -169,7 +205,7 @@ def run(invocation: Invocation, config: dict[str, Any], module: str) -> None:
     os.execv(sys.executable, command)  # noqa: S606 - no shell, so the module name is passed unchanged
 
 
-@click.command("init", cls=Verb, examples=("raftq jobs init",))
+@click.command("init", cls=Verb, examples=("raftq perfectqueue init",))
 @_config_options
 def init(config: dict[str, Any]) -> None:
     """Do nothing, because raftq needs no tables. It exists so that PerfectQueue's setup scripts keep working."""

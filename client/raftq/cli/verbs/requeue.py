@@ -81,6 +81,7 @@ def _requeue_ids(
 ) -> int:
     from raftq.cli.targets import read_tasks
     from raftq.client.async_client import requeue_tasks
+    from raftq.client.sync_client import run_on
 
     _reject_queue_name(client, ids[0])
     if step and invocation.dry_run:
@@ -88,12 +89,13 @@ def _requeue_ids(
     if step:
         return sum(_requeue_from_step(client, id_, step) for id_ in ids)
     if invocation.dry_run:
-        return client.run(partial(requeue_tasks, ids=ids, to=to, dry_run=True))
+        return run_on(client, partial(requeue_tasks, ids=ids, to=to, dry_run=True))
     return client.requeue(id=ids, to=to)
 
 
 def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
     """Requeue a job so that it repeats its steps from number ``step`` on. Return whether it was requeued."""
+    from raftq.client.sync_client import run_on
     from raftq.jobs.cancel_and_rerun import change_held, requeued
     from raftq.jobs.listing import queue_of_function
     from raftq.jobs.workflows.children import cancel_parts
@@ -109,7 +111,7 @@ def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
             await cancel_parts(async_client, before, step)  # the repeated steps make new ones
         return before is not None
 
-    return client.run(restart)
+    return run_on(client, restart)
 
 
 def _requeue_all(
@@ -147,11 +149,12 @@ def _retry_now(
 ) -> int:
     from raftq.cli.job_search import pages_of
     from raftq.client.async_client import awaits_retry, retry_now
+    from raftq.client.sync_client import run_on
 
     if invocation.dry_run:
         pages = pages_of(client, queue, "scheduled")
         return sum(awaits_retry(task, errors) for tasks in pages for task in tasks)
-    return client.run(lambda async_client: retry_now(async_client, queue, errors, to))
+    return run_on(client, lambda async_client: retry_now(async_client, queue, errors, to))
 
 
 def _reject_queue_name(client: "Client", name: str) -> None:

@@ -27,6 +27,7 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
     the job is over.
     """
     from raftq.cli.verbs.put import parse_value
+    from raftq.client.sync_client import run_on
     from raftq.jobs.listing import queue_of_function
     from raftq.jobs.workflows.signals import send, step_of
 
@@ -40,10 +41,11 @@ def command(invocation: Invocation, id_: str, name: str, value: str) -> int:
         job = client.task(id_)
         queue = queue_of_function(job.queue)
         is_asked = step_of(job, name) is not None  # a question is stored as a step
-        is_sent = client.run(
+        is_sent = run_on(
+            client,
             lambda async_client: send(
                 async_client, lambda: async_client.task(id_), queue, name, answer
-            )
+            ),
         )
     if not is_sent:
         click.echo("there is an answer already, or the job is over", err=True)

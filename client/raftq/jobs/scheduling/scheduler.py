@@ -31,7 +31,7 @@ from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
-from raftq.worker.exceptions import MoveError
+from raftq.worker.exceptions import Reject
 
 if TYPE_CHECKING:
     from raftq.jobs.functions import JobFunction
@@ -152,16 +152,16 @@ class ScheduleRunner:
         The worker deletes the schedule's task unless the modification changes it.
 
         Raises:
-            MoveError: the schedule is invalid, so its task belongs in the error queue.
+            Reject: the schedule is invalid, so its task belongs in the error queue.
         """
         try:
             schedule = read_schedule(task)
         except InvalidRequest as error:
-            raise MoveError(str(error)) from error
+            raise Reject(str(error)) from error
         path = task.queue.removesuffix(SCHEDULES)
         # The author of the schedule may not be allowed to insert outside the app's path.
         if not schedule.queue.startswith(f"{path}/"):
-            raise MoveError(
+            raise Reject(
                 f"a schedule in {task.queue} enqueues only below {path}/, not in {schedule.queue}"
             )
         is_orphaned = schedule.in_code and schedule.paused and schedule.queue not in self._functions

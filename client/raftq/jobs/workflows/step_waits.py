@@ -17,12 +17,11 @@ from typing import TYPE_CHECKING, Any
 from raftq.client.async_client import modify_skipping_conflicts
 from raftq.errors import DependencyError, RaftqError
 from raftq.jobs import job_state
-from raftq.jobs.current import Reject
 from raftq.jobs.functions import JobFunction
 from raftq.jobs.workflows import children, signals
 from raftq.jobs.workflows.history import Step
 from raftq.model.tasks import Insert, Task
-from raftq.worker.exceptions import Snooze, Waits
+from raftq.worker.exceptions import Reject, Snooze, Waits
 from raftq.worker.handlers import HandlerFunction
 
 if TYPE_CHECKING:

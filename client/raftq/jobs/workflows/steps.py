@@ -38,7 +38,6 @@ from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
 from raftq.jobs import job_state
 from raftq.jobs.changed_code import unfit_error
-from raftq.jobs.current import Reject
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.round_trip import with_zones
@@ -50,7 +49,7 @@ from raftq.jobs.workflows.step_waits import collect_answer, collect_results
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_ms
 from raftq.worker.error_text import format_error
-from raftq.worker.exceptions import Snooze, only_error
+from raftq.worker.exceptions import Reject, Snooze, only_error
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped
 
