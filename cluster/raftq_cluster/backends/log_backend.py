@@ -27,6 +27,7 @@ from raftq_cluster.backends.api import (
     Verification,
 )
 from raftq_cluster.backends.claimable import Claimable
+from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.sinks import discard_outcomes, submitted
 from raftq_cluster.backends.state_export import export_records
 from raftq_cluster.backends.state_import import abandon, import_state, refuse_while_importing
@@ -81,9 +82,15 @@ class LogBackend(ABC):
 
         A *segment* holds the operations of one ``submit``, and ``sinks[i]`` gets the outcomes of ``segments[i]``.
         ``sinks`` is empty if no caller at this node waits for the entry.
+
+        Raises:
+            PoisonEntryError: the state machine raised. No sink was called.
         """
         machine = self._machine
-        applied = machine.apply(index, now_ms, seed, segments)
+        try:
+            applied = machine.apply(index, now_ms, seed, segments)
+        except Exception as error:
+            raise PoisonEntryError(index, error) from error
         for sink, outcomes in zip(sinks, applied.outcomes, strict=False):
             sink(index, outcomes)
         if applied.events and self._event_listener is not None:

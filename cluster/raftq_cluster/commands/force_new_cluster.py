@@ -35,7 +35,7 @@ If other members can still start, stop here and start them: a majority loses not
 If several nodes are left, use the one with the highest term; if terms are equal, the one with the highest entry.
 """
 
-_DONE: Final = """\
+NEXT_STEPS: Final = """\
 Node {node} is the only member of the new cluster {cluster}. Start it on the new directory, without
 --initial-cluster and --join. If all your nodes start with both of these flags, you can keep them.
 
@@ -68,7 +68,7 @@ def force(settings: Settings, new_dir: Path, *, assume_yes: bool) -> None:
     _confirm(assume_yes=assume_yes)
     identity = write_new_cluster(files, new_dir, survivor, SystemRandom())
     click.echo(
-        _DONE.format(node=node_id, cluster=identity.cluster_id, directory=new_dir, old=old_dir)
+        NEXT_STEPS.format(node=node_id, cluster=identity.cluster_id, directory=new_dir, old=old_dir)
     )
 
 

@@ -193,6 +193,42 @@ def force_new_cluster(ctx: click.Context, /, *, new_dir: str, yes: bool, **optio
     force(load_settings(_merge_flags(ctx, options)).settings, Path(new_dir), assume_yes=yes)
 
 
+@raftqd.command("recover")
+@click.argument("entry", metavar="ENTRY", type=click.IntRange(min=1))
+@click.option(
+    "--new-data-dir",
+    metavar="DIR",
+    type=Path,
+    help="write the recovered state here, as a new single-node cluster (--backend raft)",
+)
+@click.option(
+    "--export", metavar="FILE", type=Path, help="only write an export file for raftq import"
+)
+@click.option("--yes", "-y", is_flag=True, help="do not ask")
+@settings_flags
+@click.pass_context
+def recover(
+    ctx: click.Context,
+    /,
+    *,
+    entry: int,
+    new_data_dir: Path | None,
+    export: Path | None,
+    yes: bool,
+    **options: Any,
+) -> None:
+    """Recover a cluster that stops at the poison entry ENTRY. Stop all nodes, and run this on one node only.
+
+    The command replays the log, skips the operations that raise, and lists them. With Raft it writes a new
+    data directory and keeps the old one. With PostgreSQL it replaces the log in the database. Follow
+    "Recover from a poison entry" in docs/operations.md.
+    """
+    from raftq_cluster.commands import recover as command  # noqa: PLC0415 - only for this command
+
+    settings = load_settings(_merge_flags(ctx, options)).settings
+    command.recover(settings, entry, new_data_dir, export, assume_yes=yes)
+
+
 @raftqd.command("dev")
 @click.option("--memory", is_flag=True, help="keep nothing on disk")
 @click.option("--data-dir", metavar="DIR", help="store tasks here, and keep them after exit")

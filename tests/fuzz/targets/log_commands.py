@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.raft import log_entries
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.proposals.applier import Applier, ApplyError
@@ -79,7 +80,7 @@ def _format(data: bytes) -> None:
 def _command(data: bytes) -> None:
     try:
         Applier(Machine(), 0, MEMBERS).apply(1, data or b"\1")
-    except ApplyError as error:
+    except (ApplyError, PoisonEntryError) as error:
         why = str(error)
     else:
         return

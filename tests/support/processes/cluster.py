@@ -46,10 +46,16 @@ class ClusterProcess:
     form_a_cluster = True
 
     def __init__(
-        self, folder: Path, count: int, *flags: str, env: Mapping[str, str] | None = None
+        self,
+        folder: Path,
+        count: int,
+        *flags: str,
+        env: Mapping[str, str] | None = None,
+        program: str = "raftq_cluster",
     ) -> None:
         self._folder = folder
         self._env = env
+        self._program = program
         self._flags = flags
         self._ports = free_ports(3 * count)
         self._peers: dict[str, str] = {}
@@ -68,7 +74,7 @@ class ClusterProcess:
         self._peers[id_] = peer
         node = self.nodes[id_] = NodeProcess(
             self._folder / id_, *self._flags, "--node-id", id_, "--peer", peer,
-            "--text", text, "--http", http, *flags, env=self._env,
+            "--text", text, "--http", http, *flags, env=self._env, program=self._program,
         )  # fmt: skip
         return node
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.raft.log_entries import (
     CONFIG,
     NOOP,
@@ -189,7 +190,7 @@ def test_of_another_state_a_paused_queue_has_nothing_to_be_claimed(replica):
 def test_a_broken_invariant_stops_the_replica_and_leaves_its_outcome_unknown(replica):
     (sink,) = expect(replica, [put("a")])
     replica.machine.index = 5  # as if the state were not the log's
-    with pytest.raises(ApplyError, match="entry 1 cannot be applied"):
+    with pytest.raises(PoisonEntryError, match="entry 1 cannot be applied"):
         replica.apply(1, command([put("a")]))
     ((_, (outcome,)),) = sink.calls
     assert outcome.code == "outcome_unknown"

@@ -226,7 +226,7 @@ async def test_an_entry_that_cannot_be_applied_stops_the_node(node):
     node.applier.machine.index = 99  # as if memory had been damaged
     await node.sync()
     assert len(node.failures) == 1
-    assert node.failures[0].startswith("entry 2")
+    assert node.failures[0].startswith("poison entry: log entry 2 ")
     assert told.outcomes[0].code == "outcome_unknown"
 
 

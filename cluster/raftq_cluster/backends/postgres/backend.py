@@ -22,6 +22,7 @@ What may go wrong, and why nothing is lost or done twice:
 """
 
 import asyncio
+import shlex
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -43,12 +44,12 @@ from raftq_cluster.backends.api import (
     too_old,
 )
 from raftq_cluster.backends.log_backend import LogBackend
+from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.postgres import log_connection, snapshots
 from raftq_cluster.backends.postgres.batches import NO_ANSWER, Batch, Proposal, next_batch
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.log_connection import (
     INBOX,
-    PROMOTION,
     START,
     LogConnection,
     NotInLogError,
@@ -57,10 +58,11 @@ from raftq_cluster.backends.postgres.log_connection import (
     StoreInfo,
     UnusableLogError,
 )
-from raftq_cluster.backends.postgres.log_rows import decode_row
+from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
 from raftq_cluster.backends.postgres.notifications import Neighbours
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.config import StartError
+from raftq_cluster.config.settings import without_password
 from raftq_cluster.core.operations import IMPORT, Operation, Tick
 from raftq_cluster.core.rules import NEWEST
 
@@ -116,6 +118,7 @@ class PostgresBackend(LogBackend):
         # Whether the node can serve.
         self._tasks: list[asyncio.Task[None]] = []  # the background loops; ``_run`` is the first
         self._is_running = False  # from ``start`` until ``stop`` or a fatal error
+        self._has_failed = False  # there was a fatal error
         self._is_connected = False  # the last round trip has succeeded
         self._is_unreachable = False  # the database has timed out, so new requests fail at once
         self._last_failure = ""  # the last failure that was logged
@@ -127,8 +130,8 @@ class PostgresBackend(LogBackend):
             await self._reload_snapshot()
             while not await self._step():
                 pass
-        except UnusableLogError as error:
-            raise StartError(str(error)) from error
+        except (UnusableLogError, PoisonEntryError) as error:
+            raise StartError(self._fatal_message(error)) from error
         except (*FAILURES, TimeoutError) as error:
             raise StartError(f"the database refuses this node: {error_message(error)}") from error
         finally:
@@ -161,14 +164,23 @@ class PostgresBackend(LogBackend):
         try:
             await loop
         except Exception as error:  # noqa: BLE001 - after any error the state may be inconsistent
-            reason = str(error)
-            if not isinstance(error, UnusableLogError):
-                _log.exception("the PostgreSQL backend failed")
-                reason = f"the PostgreSQL backend has an internal error: {error!r}"
+            reason = self._fatal_message(error)
             self._is_running = self._is_connected = False
+            self._has_failed = True
             self._fail_overdue(float("inf"))
             if self._on_fatal is not None:
                 self._on_fatal(reason)
+
+    def _fatal_message(self, error: Exception) -> str:
+        """Return the message for the operator. If the error is a bug, also log its traceback."""
+        if isinstance(error, UnusableLogError):
+            return str(error)
+        _log.error("the PostgreSQL backend failed", exc_info=error)
+        if not isinstance(error, PoisonEntryError):
+            return f"the PostgreSQL backend has an internal error: {error!r}"
+        dsn, schema = shlex.quote(without_password(self._database.dsn)), self._database.schema
+        flags = f"--backend postgres --postgres-dsn {dsn} --postgres-schema {schema}"
+        return error.with_remedy(flags if self._database.listens else f"{flags} --postgres-poll")
 
     # --- requests -----------------------------------------------------------------------------
 
@@ -190,7 +202,10 @@ class PostgresBackend(LogBackend):
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         if not stale and (self._is_unreachable or not await self._wait_until_fresh()):
             raise BackendError(UNAVAILABLE, NO_ANSWER)
-        return await super().read(query, stale=stale)
+        answer = await super().read(query, stale=stale)
+        if self._has_failed:  # a poison entry may have half changed the state between two steps
+            raise BackendError(UNAVAILABLE, _NOT_RUNNING)
+        return answer
 
     async def refresh(self) -> None:
         """Apply the entries that other nodes have appended."""
@@ -389,9 +404,7 @@ class PostgresBackend(LogBackend):
         else:
             seed, segments = decode_row(row)
         self._position = Position(row.log_index, row.id)
-        self._machine.rules = row.format  # each log format has the rules with the same number
-        if row.entry == log_connection.AFTER_GAP or row.kind == PROMOTION:
-            self._machine.grace.interrupt()  # clients may have been unable to renew their leases
+        prepare_machine(self._machine, row)
         self._apply(row.log_index, row.at_ms, seed, segments, sinks)
         if is_own:
             self._batch = None

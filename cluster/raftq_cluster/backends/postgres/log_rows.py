@@ -7,16 +7,31 @@ from typing import Final
 
 import structlog
 
-from raftq_cluster.backends.postgres.log_connection import FORMAT, OPERATIONS, TASKS, Row
+from raftq_cluster.backends.postgres.log_connection import (
+    AFTER_GAP,
+    FORMAT,
+    OPERATIONS,
+    PROMOTION,
+    TASKS,
+    Row,
+)
 from raftq_cluster.codec.entries import decode_segment
 from raftq_cluster.codec.formats import FORMATS
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.machine import Machine
 
 # How many integer task ids each queue skips after a failover, because lost entries may have used them.
 SERIALS_SKIPPED: Final = 1_000_000
 _LENGTHS: Final = Struct(">ii")  # lengths of a task's head (a JSON array) and of its value
 
 _log = structlog.get_logger(__name__)
+
+
+def prepare_machine(machine: Machine, row: Row) -> None:
+    """Apply what a row says besides its operations. Call this right before the operations are applied."""
+    machine.rules = row.format  # each log format has the rules with the same number
+    if row.entry == AFTER_GAP or row.kind == PROMOTION:
+        machine.grace.interrupt()  # clients may have been unable to renew their leases
 
 
 def decode_row(row: Row) -> tuple[int, list[Sequence[op.Operation]]]:

@@ -129,7 +129,11 @@ class SnapshotWriter:
             async with connection.transaction():
                 if not await self._prepare_write(connection, position):
                     return
-                await self._store(connection, snapshot, log_format, position)
+                schema = self._database.schema
+                await store(connection, schema, snapshot, log_format, position)
+                await connection.execute(
+                    f"SELECT {schema}.cut($1, $2)", position.log_index, ENTRIES_KEPT
+                )
                 self._latest_index = position.log_index
             self._last_write_s = time.monotonic() - began_s
         except (*FAILURES, StartError, TimeoutError) as error:
@@ -158,13 +162,14 @@ class SnapshotWriter:
         await connection.execute(f"DELETE FROM {schema}.snapshot")  # noqa: S608 - validated name
         return True
 
-    async def _store(
-        self, connection: Any, snapshot: Snapshot, log_format: int, position: Position
-    ) -> None:
-        """Insert the parts of a snapshot, and trim the log before it."""
-        schema, index = self._database.schema, position.log_index
-        encode = FORMATS[log_format].encode_chunk
-        sql = f"INSERT INTO {schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
-        for part, records in enumerate(snapshot):
-            await connection.execute(sql, index, part, position.id, log_format, encode(records))
-        await connection.execute(f"SELECT {schema}.cut($1, $2)", index, ENTRIES_KEPT)
+
+async def store(
+    connection: Any, schema: str, snapshot: Snapshot, log_format: int, position: Position
+) -> None:
+    """Insert the parts of a snapshot. The caller has deleted the old one in the same transaction."""
+    encode = FORMATS[log_format].encode_chunk
+    sql = f"INSERT INTO {schema}.snapshot VALUES ($1, $2, $3, $4, $5)"  # noqa: S608 - validated name
+    for part, records in enumerate(snapshot):
+        await connection.execute(
+            sql, position.log_index, part, position.id, log_format, encode(records)
+        )

@@ -210,11 +210,13 @@ class RaftBackend:
                 raise BackendError(UNAVAILABLE, str(error)) from error
         if not isinstance(query, Time):
             refuse_while_importing(node.applier.machine)
-        while True:
+        while node.applier.poison is None:
             machine, index = node.applier.machine, node.applier.index
             value = await self._pages.answer(machine, query, node.engine.now_ms())
-            if machine is node.applier.machine:  # otherwise a snapshot was installed: retry
+            # Meanwhile a snapshot may have replaced the state, or a poison entry may have half changed it.
+            if machine is node.applier.machine and node.applier.poison is None:
                 return Answer(index, value)
+        raise BackendError(UNAVAILABLE, str(node.applier.poison))
 
     async def _catch_up(self, node: RaftNode) -> None:
         """Wait until all committed entries are applied, and log a tick if tasks have become due since."""

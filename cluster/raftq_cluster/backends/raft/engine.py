@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.raft import pacing
 from raftq_cluster.backends.raft.consensus.config_log import ConfigLog
 from raftq_cluster.backends.raft.consensus.environment import Environment
@@ -462,6 +463,10 @@ class Engine:
             try:
                 term, command = self._disk.memory.entry(applied + 1)
                 self._applier.apply(applied + 1, command)
+            except PoisonEntryError as error:
+                _log.exception("the state machine has raised")
+                self.fail(str(error))
+                return False
             except (ApplyError, LookupError, ValueError) as error:
                 self.fail(f"entry {applied + 1} of the log cannot be applied: {error}")
                 return False

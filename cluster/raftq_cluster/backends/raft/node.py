@@ -6,6 +6,7 @@ them, and calls their ``tick`` methods once a second. ``node_files`` opens the d
 
 import asyncio
 import logging
+import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -262,7 +263,7 @@ class RaftNode:
             async with asyncio.timeout(LEADER_WAIT_S if self._has_peers() else None):
                 await self.engine.read_barrier()
         except StoppedError as error:
-            raise StartError(str(error)) from error
+            raise StartError(self._fatal_message(str(error))) from error
         except TimeoutError:
             _log.warning("no leader is known yet; the node keeps looking for one")
         self._is_started = True
@@ -310,7 +311,15 @@ class RaftNode:
     def failed(self, reason: str) -> None:
         """Report a fatal error to ``on_fatal``. During the start, ``open`` raises ``StartError`` instead."""
         if self._is_started:
-            self._on_fatal(reason)
+            self._on_fatal(self._fatal_message(reason))
+
+    def _fatal_message(self, reason: str) -> str:
+        """Add the recovery command after a poison entry. Clients see only ``reason``, which names no path."""
+        if self.applier.poison is None:
+            return reason
+        directory = self._files.data_dir.path.absolute()
+        old, new = shlex.quote(str(directory)), shlex.quote(f"{directory}-recovered")
+        return self.applier.poison.with_remedy(f"--data-dir {old} --new-data-dir {new}")
 
     # --- members and their connections ---------------------------------------------------------
 

@@ -1,17 +1,20 @@
-"""Make a new cluster of one node from the last node of a cluster that has lost its majority.
+"""Make a new cluster of one node from a node whose cluster has lost its majority, or has stopped at a poison entry.
 
 Reads the data directory of the stopped node to the end of its log, and writes the state into a new directory with a new
 cluster id. So members of the old and the new cluster refuse each other. The old directory does not change. The caller
 must make sure that the other members are really lost.
 """
 
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
+from raftq_cluster.backends.poison_entry import Entry, PoisonEntryError, Recovery
 from raftq_cluster.backends.raft.consensus import configuration
 from raftq_cluster.backends.raft.log_entries import (
+    PROPOSALS,
     Member,
     Members,
     encode_members,
@@ -25,6 +28,7 @@ from raftq_cluster.backends.raft.storage.data_dir import IDENTITY_NAME, DataDir,
 from raftq_cluster.backends.raft.storage.errors import StorageError
 from raftq_cluster.backends.raft.storage.files import Files
 from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.config import StartError
 
 _ID_BITS: Final = 64
@@ -44,13 +48,15 @@ class Survivor(NamedTuple):
         return tuple(member for member in self.members if member.id != self.identity.node_id)
 
 
-def read_survivor(files: Files, directory: Path) -> Survivor:
+def read_survivor(files: Files, directory: Path, recovery: Recovery | None = None) -> Survivor:
     """Load the state of a stopped node and apply its whole log. Blocks.
 
     Uncommitted entries are applied too, because a client may have been answered before this node heard of the commit.
+    With ``recovery``, the replay continues past poison entries, and ``recovery`` records what it has left out.
 
     Raises:
-        StartError: the directory is in use, damaged, or not that of a member.
+        StartError: the directory is in use, damaged, or not that of a member, or its log has an unexpected poison
+            entry.
     """
     try:
         with ExitStack() as opened:
@@ -63,14 +69,35 @@ def read_survivor(files: Files, directory: Path) -> Survivor:
                 raise StartError(f"the node of {directory} was never a member of a cluster")
             store = Store.open(files, directory, identity.seed)
             opened.callback(store.close)
-            recovered = recover(store, initial_members_of(identity))
-            journal, state = store.journal, recovered.applier
-            for index in range(state.index + 1, journal.memory.last_index + 1):
-                _, command = journal.memory.entry(index)
-                state.apply(index, command)
-            return Survivor(identity, recovered.members, journal.memory.last_term, state)
-    except (StorageError, ApplyError) as error:
+            while True:
+                state, _, members = recover(store, initial_members_of(identity))
+                if recovery is None:
+                    for index, command in _commands_after(store, state.index):
+                        state.apply(index, command)
+                elif not recovery.replay(state.machine, _entries(store, state)):
+                    continue
+                return Survivor(identity, members, store.journal.memory.last_term, state)
+    except PoisonEntryError as error:
+        raise StartError(f"{error}; use raftqd recover {error.index} instead") from error
+    except (StorageError, ApplyError, CodecError) as error:
         raise StartError(str(error)) from error
+
+
+def _commands_after(store: Store, after: int) -> Iterator[tuple[int, bytes]]:
+    log = store.journal.memory
+    for index in range(after + 1, log.last_index + 1):
+        yield index, log.entry(index)[1]
+
+
+def _entries(store: Store, state: Applier) -> Iterator[Entry]:
+    """Yield the entries with operations for the caller to apply to ``state.machine``, and apply all others."""
+    for index, command in _commands_after(store, state.index):
+        if command[0] == PROPOSALS:
+            now_ms, seed, _, segments = state.decode(command)
+            state.index = index
+            yield Entry(index, now_ms, seed, segments)
+        else:
+            state.apply(index, command)
 
 
 def write_new_cluster(

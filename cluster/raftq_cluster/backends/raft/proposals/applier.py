@@ -15,6 +15,7 @@ from zlib import crc32
 
 from raftq_cluster.backends.api import UNKNOWN, EventListener, Ready
 from raftq_cluster.backends.claimable import Claimable
+from raftq_cluster.backends.poison_entry import PoisonEntryError
 from raftq_cluster.backends.raft import log_entries
 from raftq_cluster.backends.raft.log_entries import Member, Origin
 from raftq_cluster.backends.raft.proposals.proposals import Proposal
@@ -68,6 +69,7 @@ class Applier:
         self.machine = machine
         self.index = index
         self.members = members
+        self.poison: PoisonEntryError | None = None  # once set, ``machine`` is half changed
         self._command_crc = 0  # the CRC-32 of the command that is being applied
         self._chains = [0] * CHAINS_KEPT  # ring buffer of recent applied hashes, by log index
         self._chains_from = index  # the ring buffer has nothing for earlier entries
@@ -123,7 +125,8 @@ class Applier:
         """Apply the next committed entry and call its sinks.
 
         Raises:
-            ApplyError: the entry is out of order, or the state machine cannot apply it.
+            ApplyError: the entry is out of order, or cannot be read.
+            PoisonEntryError: the state machine raised.
         """
         if index != self.index + 1:
             raise ApplyError(f"entry {index} follows entry {self.index}")
@@ -174,7 +177,7 @@ class Applier:
             known = [self._pop_proposal(proposal.origin, proposal.data) for proposal in proposals]
             segments = [proposal.operations for proposal in proposals]
         else:
-            now_ms, seed, known, segments = self._decode(command)
+            now_ms, seed, known, segments = self.decode(command)
         local: dict[int, Proposal] = {}  # this node's proposals, by position in the entry
         unread: set[int] = set()  # positions whose outcomes no client of this node reads
         for position, proposal in enumerate(known):
@@ -185,10 +188,15 @@ class Applier:
         try:
             applied = self.machine.apply_without_hash(index, now_ms, seed, segments, unread)
         except Exception as error:  # any error is fatal, because the state may be half changed
+            self.poison = PoisonEntryError(index, error)
             fail_proposals(local.values(), index, UNKNOWN, "the node has stopped")
-            raise ApplyError(f"entry {index} cannot be applied: {error!r}") from error
+            raise self.poison from error
         _call_sinks(local, index, applied.outcomes)  # first, because clients are waiting for them
-        self.machine.extend_applied_hash(self._command_crc, applied)
+        try:
+            self.machine.extend_applied_hash(self._command_crc, applied)
+        except Exception as error:
+            self.poison = PoisonEntryError(index, error)
+            raise self.poison from error
         if applied.wants_digest and self._digest_listener is not None:
             self._digest_listener(index)
         if applied.events and self._event_listener is not None:
@@ -196,7 +204,7 @@ class Applier:
         if self._ready_listener is not None:
             _notify_ready(self._ready_listener, self.machine.still_claimable(applied.ready))
 
-    def _decode(
+    def decode(
         self, command: bytes
     ) -> tuple[int, int, list[Proposal | None], list[Sequence[Operation]]]:
         """Return an entry's time and seed, its proposals (None where unknown), and the operations of each proposal."""

@@ -237,6 +237,8 @@ class Compactor:
     async def _take_snapshot(self) -> None:
         """Write a snapshot of the current state, then trim the log and delete older snapshots."""
         applier = self._applier
+        if applier.poison is not None:  # a restart would load the half changed state, and diverge
+            return
         started_s = _now_s()
         index, term = applier.index, self._journal.memory.term_at(applier.index)
         value_bytes, estimated_bytes = self._value_bytes(), self._raw_estimate_bytes()

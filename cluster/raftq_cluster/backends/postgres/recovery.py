@@ -1,0 +1,115 @@
+"""Replay a log that has a poison entry (``backends/poison_entry``), and replace it with a snapshot of the result.
+
+The replay only reads. The replacement is one transaction, which also gives the last entry a new id. Each call of a node
+names that node's last entry by id, so a node that has applied any part of the old log must load the new snapshot before
+it can read or append. That includes a node that did not raise and was frozen or disconnected meanwhile.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+from uuid import uuid4
+
+from raftq_cluster.backends.poison_entry import Entry, Recovery
+from raftq_cluster.backends.postgres import snapshots
+from raftq_cluster.backends.postgres.connections import Database
+from raftq_cluster.backends.postgres.log_connection import TASKS, Position, Row
+from raftq_cluster.backends.postgres.log_rows import decode_row, prepare_machine
+from raftq_cluster.config import StartError
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.rules import NEWEST
+
+RUNNING_S: Final = 5  # a node counts as running if its last heartbeat is more recent
+_ROWS: Final = (
+    "SELECT index, id, at, timeline, kind, format, entry FROM {schema}.log"
+    " WHERE index > $1 ORDER BY index"
+)
+# The complement of what ``append`` has logged. It also holds if the tables were copied from another server.
+_PENDING_TASKS: Final = """
+SELECT i.task FROM {schema}.inbox i, {schema}.log l
+WHERE l.index = $1 AND NOT (i.server = l.server AND pg_visible_in_snapshot(i.xid, l.taken)) ORDER BY i.at, i.id
+"""
+_RUNNING_NODES: Final = """
+SELECT name FROM {schema}.member WHERE seen_at > clock_timestamp() - make_interval(secs => $1) ORDER BY name
+"""
+_LOCK: Final = """
+SELECT pg_advisory_xact_lock(hashtextextended('{schema}.snapshot', 0)),
+    pg_advisory_xact_lock(hashtextextended('{schema}.log', 0))
+"""
+_RENAME_LAST_ENTRY: Final = """
+UPDATE {schema}.log SET id = $3 WHERE index = $1 AND id = $2 AND index = (SELECT max(index) FROM {schema}.log)
+RETURNING index
+"""
+
+
+class Replayed(NamedTuple):
+    """The state after the replay, and the last entry of the log."""
+
+    machine: Machine
+    last: Position
+
+
+async def replay(
+    connection: Any, database: Database, recovery: Recovery, *, with_inbox: bool
+) -> Replayed:
+    """Load the snapshot and replay the log after it. ``with_inbox`` adds the SQL inserts that are not logged yet.
+
+    Raises:
+        StartError: the log has a gap or a newer format, or see ``Recovery.replay``.
+        UnusableLogError, FAILURES: see ``snapshots.load``.
+    """
+    schema = database.schema
+    while True:
+        machine, last = await snapshots.load(database, 0)
+        found = await connection.fetch(_ROWS.format(schema=schema), last.log_index)
+        rows = [Row._make(row) for row in found]
+        _check_rows(rows, last.log_index)
+        if rows:
+            last = Position(rows[-1].log_index, rows[-1].id)
+        if rows and with_inbox:
+            pending = await connection.fetch(_PENDING_TASKS.format(schema=schema), last.log_index)
+            tasks = b"".join([task for (task,) in pending])
+            rows.append(rows[-1]._replace(log_index=last.log_index + 1, kind=TASKS, entry=tasks))
+        if recovery.replay(machine, _entries(machine, rows)):
+            return Replayed(machine, last)
+
+
+def _check_rows(rows: Sequence[Row], after: int) -> None:
+    for index, row in enumerate(rows, after + 1):
+        if row.log_index != index:
+            raise StartError(f"entry {index} is missing in the log: restore a backup of the schema")
+        if row.format > NEWEST:
+            raise StartError(f"entry {index} has format {row.format}: install a newer raftq")
+
+
+def _entries(machine: Machine, rows: Sequence[Row]) -> Iterator[Entry]:
+    for row in rows:
+        prepare_machine(machine, row)
+        yield Entry(row.log_index, row.at_ms, *decode_row(row))
+
+
+async def running_nodes(connection: Any, database: Database) -> list[str]:
+    """Return the names of the nodes that have sent a heartbeat within ``RUNNING_S``."""
+    rows = await connection.fetch(_RUNNING_NODES.format(schema=database.schema), RUNNING_S)
+    return [name for (name,) in rows]
+
+
+async def replace_log(connection: Any, database: Database, replayed: Replayed) -> None:
+    """Make the replayed state the snapshot, and delete the log before its last entry. The inbox keeps its new tasks.
+
+    Raises:
+        StartError: the log has changed since the replay. Nothing is written.
+    """
+    schema, machine = database.schema, replayed.machine
+    position = Position(replayed.last.log_index, uuid4())
+    async with connection.transaction():
+        await connection.execute(_LOCK.format(schema=schema))
+        sql = _RENAME_LAST_ENTRY.format(schema=schema)
+        if await connection.fetchval(sql, *replayed.last, position.id) is None:
+            raise StartError(
+                "the log has changed during the recovery, so nothing was written:"
+                " stop all nodes, and run the command only once"
+            )
+        await connection.execute(f"DELETE FROM {schema}.snapshot")  # noqa: S608 - validated name
+        records = machine.snapshot(snapshots.RECORDS)
+        await snapshots.store(connection, schema, records, machine.rules, position)
+        await connection.execute(f"SELECT {schema}.cut($1, 0)", position.log_index)

@@ -1,0 +1,204 @@
+"""``raftqd recover``: get a stopped cluster past a poison entry, or export its state offline.
+
+``backends/poison_entry`` explains the replay. This module checks that no node runs, reports what the replay left out,
+asks for confirmation, and has the backend store the result. Nothing is written before that.
+"""
+
+import asyncio
+import os
+import shlex
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from random import SystemRandom
+from typing import Final, get_args, get_type_hints
+
+import click
+
+from raftq_cluster.backends.api import Status
+from raftq_cluster.backends.memory import MemoryBackend, wall_clock_ms
+from raftq_cluster.backends.poison_entry import Recovery
+from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor, write_new_cluster
+from raftq_cluster.backends.raft.storage.files import DiskFiles
+from raftq_cluster.codec.errors import CodecError
+from raftq_cluster.commands.force_new_cluster import NEXT_STEPS, reachable_members
+from raftq_cluster.config import EXIT_USAGE, StartError
+from raftq_cluster.config.settings import Settings
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.operations import Operation, unwrap
+from raftq_cluster.service.backup import export_file
+from raftq_cluster.service.refusals import Refusal
+
+_MAX_DESCRIPTION_CHARS: Final = 500
+_OPERATION_CLASSES: Final = {
+    get_type_hints(cls, include_extras=True)["kind"].__metadata__[0]: cls
+    for cls in get_args(Operation)
+}
+
+
+def recover(
+    settings: Settings, index: int, new_dir: Path | None, export: Path | None, *, assume_yes: bool
+) -> None:
+    """Replay the log past the poison entry ``index``, and write the result.
+
+    The result goes to the file ``export`` if there is one. Otherwise it goes to ``new_dir`` (Raft), or replaces the log
+    in the database (PostgreSQL).
+
+    Raises:
+        StartError: nothing was changed; the message says why.
+    """
+    if export is not None and export.exists():
+        raise StartError(f"--export: {export} exists already")
+    if settings.backend == "raft" and (new_dir is None) != (export is None):
+        _recover_raft(settings, index, new_dir, export, assume_yes=assume_yes)
+    elif settings.backend == "postgres" and new_dir is None:
+        asyncio.run(_recover_postgres(settings, index, export, assume_yes=assume_yes))
+    else:
+        usage = {
+            "raft": "pass either --new-data-dir DIR or --export FILE",
+            "postgres": "--new-data-dir does not apply to --backend postgres",
+            "memory": "--backend memory has no log to recover",
+        }
+        raise StartError(usage[settings.backend], exit_code=EXIT_USAGE)
+
+
+def _recover_raft(
+    settings: Settings, index: int, new_dir: Path | None, export: Path | None, *, assume_yes: bool
+) -> None:
+    files, old_dir = DiskFiles(), Path(settings.data_dir)
+    recovery = Recovery(index, builds_rows=False)
+    survivor = read_survivor(files, old_dir, recovery)
+    machine, node_id = survivor.state.machine, survivor.identity.node_id
+    _report(recovery, machine)
+    if export is not None:
+        asyncio.run(_export(_Offline(machine, "raft", survivor.identity.cluster_id), export))
+        return
+    assert new_dir is not None
+    _refuse_if_running([member.id for member in reachable_members(survivor.others)])
+    recovery.check_can_resume(machine, wall_clock_ms())
+    click.echo(
+        f"The log of node {node_id} ends with entry {survivor.state.index} of term {survivor.term}."
+    )
+    _confirm(f"Make a new cluster from {node_id}, and from no other node?", assume_yes=assume_yes)
+    cluster_id = write_new_cluster(files, new_dir, survivor, SystemRandom()).cluster_id
+    directory = shlex.quote(str(new_dir))
+    click.echo(
+        NEXT_STEPS.format(node=node_id, cluster=cluster_id, directory=directory, old=old_dir)
+    )
+
+
+async def _recover_postgres(
+    settings: Settings, index: int, export: Path | None, *, assume_yes: bool
+) -> None:
+    from raftq_cluster.backends.postgres import connections, log_connection  # noqa: PLC0415 - optional dependency
+    from raftq_cluster.backends.postgres import recovery as log  # noqa: PLC0415
+
+    database = connections.Database(
+        settings.postgres_dsn,
+        settings.postgres_schema,
+        listens=not settings.postgres_poll,
+        statement_s=None,
+    )
+    recovery = Recovery(index, builds_rows=True)
+    connection = await log_connection.connect(database)
+    try:
+        replayed = await log.replay(connection, database, recovery, with_inbox=export is not None)
+        _report(recovery, replayed.machine)
+        if export is not None:
+            store = await log_connection.read_store_info(database)
+            await _export(_Offline(replayed.machine, "postgres", store.cluster_id), export)
+            return
+        _refuse_if_running(await log.running_nodes(connection, database))
+        recovery.check_can_resume(replayed.machine, wall_clock_ms())
+        question = f"Replace the log in schema {database.schema}? This cannot be undone."
+        _confirm(question, assume_yes=assume_yes)
+        await log.replace_log(connection, database, replayed)
+    except (log_connection.UnusableLogError, CodecError) as error:
+        raise StartError(str(error)) from error
+    except connections.FAILURES as error:
+        raise StartError(f"the database refuses: {connections.error_message(error)}") from error
+    finally:
+        connection.terminate()
+    click.echo(f"Schema {database.schema} is recovered. Start the nodes.")
+
+
+def _refuse_if_running(nodes: Sequence[str]) -> None:
+    if nodes:
+        raise StartError(
+            f"nothing was written, because these nodes are running: {', '.join(nodes)}. A node that has"
+            " applied the entry may have acknowledged it: export its state with raftq export --stale, then stop it"
+        )
+
+
+def _confirm(question: str, *, assume_yes: bool) -> None:
+    if assume_yes:
+        return
+    if not sys.stdin.isatty():
+        raise StartError(f"{question} stdin is not a terminal; pass --yes", exit_code=EXIT_USAGE)
+    click.confirm(question, abort=True)
+
+
+def _report(recovery: Recovery, machine: Machine) -> None:
+    for index, error in recovery.split.items():
+        click.echo(f"Entry {index} raised {error}.")
+    for (index, _), (operation, error) in recovery.skipped.items():
+        click.echo(f"Skipped in entry {index}, because it raises {error}: {_describe(operation)}")
+    if recovery.frozen_from not in {None, recovery.stopped_at}:
+        click.echo(
+            f"Advancing the log time raises, so it stands still from entry {recovery.frozen_from} on."
+        )
+    if recovery.stopped_at is not None:
+        click.echo(f"NOT APPLIED: entry {recovery.stopped_at} and all later entries.")
+    click.echo(
+        f"Skipped operations: {len(recovery.skipped)}. Recovered tasks: {len(machine.tasks)}."
+    )
+
+
+def _describe(operation: Operation) -> str:
+    """Return an operation with its non-empty fields. Values of tasks and docs are omitted: they may be confidential."""
+    fields = unwrap(operation)
+    cls = _OPERATION_CLASSES[fields[0]]
+    pairs = zip(cls._fields[1:], fields[1:], strict=False)
+    text = ", ".join(f"{name}={_without_bytes(value)}" for name, value in pairs if value)
+    return f"{cls.__name__}({text})"[:_MAX_DESCRIPTION_CHARS]
+
+
+def _without_bytes(value: object) -> str:
+    if isinstance(value, tuple | list):
+        return f"[{', '.join(_without_bytes(item) for item in value if item)}]"
+    return f"<{len(value)} bytes>" if isinstance(value, bytes) else repr(value)
+
+
+class _Offline(MemoryBackend):
+    """Presents a replayed state to ``export_file``. It applies no entry, because that could raise again."""
+
+    def __init__(self, machine: Machine, backend: str, cluster_id: str) -> None:
+        super().__init__()
+        # A running node refuses to export until this deferred work is done, but here it may be the work that raises. An
+        # import derives both again, from the settings and from the dependencies of the tasks.
+        machine.outdated.clear()
+        machine.links.ended.clear()
+        self._replace_state(machine)
+        self._status = replace(super().status(), backend=backend, cluster_id=cluster_id)
+
+    def status(self) -> Status:
+        return self._status
+
+
+async def _export(state: _Offline, path: Path) -> None:
+    """Write an export file that only its owner can read. An incomplete file has no footer, so it cannot be imported."""
+    try:
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            async for chunk in export_file(state, stale=True):
+                file.write(chunk)
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError as error:
+        raise StartError(f"--export: {path} cannot be written: {error.strerror}") from error
+    except Refusal as error:
+        path.unlink()  # noqa: ASYNC240 - nothing else runs on this event loop
+        raise StartError(f"--export: {error.detail}") from error
+    click.echo(
+        f"Load the file into an empty cluster: raftq import --paused {shlex.quote(str(path))}"
+    )

@@ -1,0 +1,149 @@
+"""``raftqd recover`` on a real data directory: what it reports, writes and refuses."""
+
+import asyncio
+import socket
+
+import pytest
+from click.testing import CliRunner
+from tests.support.processes.poisoned_raftqd import raise_before_operations, raise_on_poison_tasks
+from tests.support.state_machine.doc_table import transact
+from tests.support.state_machine.task_table import configure
+from tests.support.virtual.raft_operations import drop, put
+
+from free_ports import free_address
+from raftq_cluster.backends.memory import MemoryBackend, wall_clock_ms
+from raftq_cluster.backends.raft.log_entries import Member, encode_members, proposals_command
+from raftq_cluster.backends.raft.membership.forced_recovery import read_survivor
+from raftq_cluster.backends.raft.snapshots.recovery import recover
+from raftq_cluster.backends.raft.storage.data_dir import DataDir, NodeIdentity
+from raftq_cluster.backends.raft.storage.files import DiskFiles
+from raftq_cluster.backends.raft.storage.store import Store
+from raftq_cluster.codec.entries import encode_entry, encode_segment
+from raftq_cluster.core.operations import Insert
+from raftq_cluster.process.cli import raftqd
+from raftq_cluster.service.backup import IncomingFile
+
+POISON = put("x", "/poison", value=b"confidential")
+NOW_MS = 1_700_000_000_000
+IN_PLACE = ("--new-data-dir", "new", "--yes")
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    raise_on_poison_tasks(monkeypatch)
+    return lambda *arguments: CliRunner().invoke(
+        raftqd, ("recover", "--data-dir", "old", *arguments)
+    )
+
+
+def write_log(tmp_path, *log, other_peer=None):
+    """Write the directory of n1 in a cluster of two. Entry N has the time ``NOW_MS`` + N."""
+    members = (
+        Member("n1", free_address(), voter=True),
+        Member("n2", other_peer or free_address(), voter=True),
+    )
+    identity = NodeIdentity(
+        cluster_id="old", node_id="n1", data_dir_id="0" * 16, first_members=encode_members(members)
+    )
+    data_dir = DataDir.open(DiskFiles(), tmp_path / "old")
+    data_dir.save_identity(identity)
+    store = Store.open(DiskFiles(), tmp_path / "old", identity.seed)
+    recover(store, members)
+    store.hard_state.set(1, None)
+    for index, operations in enumerate(log, 1):
+        entry = encode_entry(NOW_MS + index, index, [encode_segment(operations)])
+        store.journal.append(1, proposals_command([(1, index)], entry))
+    store.close()
+    data_dir.close()
+
+
+def imported(path):
+    """Import an export file into an empty store, and return its state machine."""
+
+    async def chunks():
+        yield data
+
+    async def load():
+        file = IncomingFile(chunks(), lambda: None, is_paused=False, replaces=False)
+        await file.open()
+        await backend.import_state(file)
+
+    data, backend = path.read_bytes(), MemoryBackend(wall_clock_ms)
+    asyncio.run(load())
+    return backend._machine
+
+
+def test_recover_lists_skipped_operations_without_their_values(run, tmp_path):
+    write_log(tmp_path, [put("a")], [put("b"), POISON], [put("c")])
+    result = run("2", *IN_PLACE)
+    assert result.exit_code == 0
+    assert (
+        "Skipped in entry 2, because it raises ValueError('injected'):"
+        " Modify(inserts=[['/poison', 'x', <12 bytes>, 1]])"
+    ) in result.stdout
+    assert "raftqd --data-dir new" in result.stdout
+    assert set(read_survivor(DiskFiles(), tmp_path / "new").state.machine.tasks) == set("abc")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "exit_code", "message"),
+    [
+        (("1", *IN_PLACE), 1, "the first poison entry of this log is 2, not 1"),
+        (("two", *IN_PLACE), 2, "'two' is not a valid integer"),
+        (("2", "--new-data-dir", "new"), 2, "stdin is not a terminal; pass --yes"),
+        (("2",), 2, "pass either --new-data-dir DIR or --export FILE"),
+        (("2", *IN_PLACE, "--export", "file"), 2, "pass either"),
+        (("2", "--new-data-dir", "old", "-y"), 1, "is the data directory of a node already"),
+        (("2", "--export", "old/node.toml"), 1, "exists already"),
+        (("2", "--export", "new/file"), 1, "cannot be written: No such file or directory"),
+        (("2", "--backend", "memory"), 2, "has no log to recover"),
+    ],
+)
+def test_recover_refuses_and_writes_nothing(run, tmp_path, arguments, exit_code, message):
+    write_log(tmp_path, [put("a")], [POISON])
+    result = run(*arguments)
+    assert (result.exit_code, message in result.stderr) == (exit_code, True), result.stderr
+    assert [path.name for path in tmp_path.iterdir()] == ["old"]
+
+
+def test_recover_refuses_while_another_member_listens(run, tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as alive:
+        write_log(tmp_path, [POISON], other_peer=f"127.0.0.1:{alive.getsockname()[1]}")
+        result = run("1", *IN_PLACE)
+    assert "these nodes are running: n2" in result.stderr
+    assert not (tmp_path / "new").exists()
+
+
+def test_recover_exports_all_writes_if_time_advance_raises(run, tmp_path, monkeypatch):
+    write_log(tmp_path, [put("a")], [put("b")], [put("c")])
+    with monkeypatch.context() as patch:
+        raise_before_operations(patch, lambda _, now_ms: now_ms > NOW_MS + 1)
+        assert "Use --export FILE instead" in run("2", *IN_PLACE).stderr
+        assert "it stands still from entry 2 on" in run("2", "--export", "file").stdout
+    assert not (tmp_path / "new").exists()
+    assert (tmp_path / "file").stat().st_mode & 0o777 == 0o600
+    assert set(imported(tmp_path / "file").tasks) == set("abc")
+
+
+def test_recover_exports_a_state_whose_deferred_settings_raise(run, tmp_path, monkeypatch):
+    queues = [put(f"t{number}", f"/q/{number}") for number in range(3_000)]
+    write_log(tmp_path, queues, [configure("/q/*", paused=True)], [put("late")])
+    with monkeypatch.context() as patch:
+        raise_before_operations(patch, lambda machine, _: bool(machine.outdated))
+        assert "NOT APPLIED: entry 3 and all later" in run("3", "--export", "file").stdout
+    machine = imported(tmp_path / "file")
+    assert len(machine.tasks) == len(queues)
+    assert not any(queue.claimable_count(machine.now_ms) for queue in machine.queues.values())
+
+
+def test_recover_exports_a_state_whose_deferred_unblocking_raises(run, tmp_path, monkeypatch):
+    inserts = [Insert("/q", f"t{number}") for number in range(2_500)]
+    dependents = transact(inserts=inserts, links=[(n, ("first",)) for n in range(len(inserts))])
+    write_log(tmp_path, [put("first"), dependents], [drop("first", 0)], [put("late")])
+    with monkeypatch.context() as patch:
+        raise_before_operations(patch, lambda machine, _: bool(machine.links.ended))
+        assert "NOT APPLIED: entry 3 and all later" in run("3", "--export", "file").stdout
+    machine = imported(tmp_path / "file")
+    machine.apply(machine.index + 1, machine.now_ms, 0, [])
+    assert machine.queues["/q"].claimable_count(machine.now_ms) == len(inserts)
