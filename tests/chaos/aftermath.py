@@ -18,6 +18,7 @@ SERVE_S: Final = 60.0
 WORK_S: Final = 20.0  # for each dialect to do one thing through each node
 _PAUSE_S: Final = 0.1
 _VERIFY_S: Final = 60.0
+_UNAVAILABLE: Final = 5  # the exit code of ``raftq cluster verify`` if a node could not be checked
 
 
 class Aftermath:
@@ -96,6 +97,5 @@ class Aftermath:
             return
         if verified.returncode:
             said = (verified.stdout + verified.stderr)[-300:]
-            self._blame(
-                f"replicas differ: raftq cluster verify exited with {verified.returncode}: {said}"
-            )
+            kind = "no progress" if verified.returncode == _UNAVAILABLE else "replicas differ"
+            self._blame(f"{kind}: raftq cluster verify exited with {verified.returncode}: {said}")

@@ -5,6 +5,8 @@ from random import Random
 from typing import Any, Final
 
 from tests.clients.client import Client, Surroundings
+from tests.clients.features import FeatureClient, IntegerIdClient
+from tests.clients.generator import RequestGenerator
 from tests.clients.http import EntroQ, V1Http
 from tests.clients.kinds import (
     Poller,
@@ -27,6 +29,9 @@ _DOCUMENTS: Final[tuple[tuple[type[Any], tuple[type[Any], ...]], ...]] = (
     (TaskQWorker, (TaskQ, TaskQ)),
 )
 _SMALL: Final[tuple[tuple[type[Any], str], ...]] = ((RegisterClient, "r"), (SmallQueueClient, "q"))
+_GENERATED: Final[tuple[tuple[type[Any], type[Any]], ...]] = (
+    (FeatureClient, V1Http), (FeatureClient, V1Text), (FeatureClient, V1Text), (IntegerIdClient, TaskQ),
+)  # fmt: skip
 
 
 DIALECTS: Final = frozenset(dialect.dialect for _, dialects in _DOCUMENTS for dialect in dialects)
@@ -34,13 +39,14 @@ DIALECTS: Final = frozenset(dialect.dialect for _, dialects in _DOCUMENTS for di
 
 def crew(run: Surroundings, address: Address, chance_of: Callable[[str], Random]) -> list[Client]:
     """Make them. ``chance_of`` gives the stream of a client by its name."""
+    generator = RequestGenerator(run.prefix, chance_of("generator"))
     return [
         make(run, f"c{number}", chance_of(f"c{number}"))
-        for number, make in enumerate(_makers(address))
+        for number, make in enumerate(_makers(address, generator))
     ]
 
 
-def _makers(address: Address) -> Iterator[Callable[..., Client]]:
+def _makers(address: Address, generator: RequestGenerator) -> Iterator[Callable[..., Client]]:
     for kind, dialects in _DOCUMENTS:
         for dialect in dialects:
             yield lambda *known, kind=kind, dialect=dialect: kind(*known, dialect(address))
@@ -50,3 +56,5 @@ def _makers(address: Address) -> Iterator[Callable[..., Client]]:
             yield lambda *known, kind=kind, dialect=dialect, shared=shared: kind(
                 *known, dialect(address), shared
             )
+    for kind, dialect in _GENERATED:
+        yield lambda *known, kind=kind, dialect=dialect: kind(*known, dialect(address), generator)

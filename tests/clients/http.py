@@ -28,6 +28,8 @@ _PATHS: Final = {
     "modify": "/v1/modify",
     "renew": "/v1/renew",
     "forget": "/v1/forget",
+    "configure": "/v1/settings",
+    "claim_docs": "/v1/docs/claim",
 }
 _INDEX: Final = "X-Raftq-Index"
 _CONNECT_S: Final = 1.0
@@ -84,13 +86,14 @@ class V1Http(_Web):
             words = urlencode(document, doseq=True)
             told = await self.ask(node, "GET", f"/v1/tasks?{words}", None, wait_s)
         else:
-            told = await self.ask(node, "POST", _PATHS[verb], document, wait_s)
+            method = "PUT" if verb == "configure" else "POST"
+            told = await self.ask(node, method, _PATHS[verb], document, wait_s)
         if isinstance(told, Told):
             return told
         status, index, answer = told
         if status != 200:
             return refusal(answer["code"], index)
-        return Told(DONE, index, outcome_of(verb, answer))
+        return Told(DONE, index, outcome_of(verb, answer), response=answer)
 
 
 class EntroQ(_Web):

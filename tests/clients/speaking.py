@@ -34,6 +34,7 @@ class Told:
     outcome: Any = None
     code: str = ""  # of what was refused
     operation: Any = None  # what the node has made of the request, if that is known
+    response: Mapping[str, Any] | None = None  # the document of a successful v1 response
 
 
 NOBODY: Final = Told(REFUSED, code="no connection")
@@ -45,6 +46,10 @@ class SurpriseError(AssertionError):
     """A node answered what no client of ours should be told."""
 
 
+class InvalidRequestError(SurpriseError):
+    """A node has rejected a request as invalid. Only generated requests may get this response."""
+
+
 class Speaker(Protocol):
     """One client's connections, in one dialect. Documents are those of v1, whatever is said on the wire."""
 
@@ -53,7 +58,7 @@ class Speaker(Protocol):
     async def call(
         self, node: str, verb: str, document: Mapping[str, Any], wait_s: float = 0.0
     ) -> Told:
-        """One attempt at one node: ``claim``, ``modify``, ``renew``, ``tasks`` or ``configure``."""
+        """One attempt at one node: a verb that writes, or ``tasks``."""
         ...
 
     async def close(self) -> None:
@@ -73,7 +78,7 @@ def refusal(code: str, index: int = 0) -> Told:
         return Told(UNKNOWN, index, code=code)
     if code in DECIDED:
         return Told(DONE, index, Refusal(code), code)
-    raise SurpriseError(f"error code {code}")
+    raise (InvalidRequestError if code == "invalid" else SurpriseError)(f"error code {code}")
 
 
 def row_of(task: Mapping[str, Any]) -> TaskRow:

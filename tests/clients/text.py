@@ -107,7 +107,7 @@ class V1Text(_Lines):
         answer = json.loads(told.body)
         if told.word == "fail":
             return refusal(told.text, answer.get("index", 0))
-        return Told(DONE, answer["index"], outcome_of(verb, answer))
+        return Told(DONE, answer["index"], outcome_of(verb, answer), response=answer)
 
 
 class Numbered(NamedTuple):

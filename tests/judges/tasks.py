@@ -90,8 +90,8 @@ def _lost(history: History, gone: set[str]) -> Iterator[str]:
 
 
 def is_of_a_group(row: TaskRow) -> bool:
-    """Whether it belongs to a register or a small queue, which have checks of their own, or to what is collected."""
-    return row.queue.startswith(("/registers", "/small", "/litter"))
+    """Whether it belongs to a register or a small queue, which have checks of their own, or may vanish at any time."""
+    return row.queue.startswith(("/registers", "/small", "/litter", "/features"))
 
 
 def refused(history: History) -> Iterator[str]:

@@ -36,7 +36,7 @@ def arguments() -> argparse.Namespace:
     add("--minutes", type=float, default=1.0, help="virtual time with faults (default 1)")
     add("--faults", type=numbers, help="only these of the seed's faults, or none")
     add("--clients", type=numbers, help="only these of the seed's clients, or none")
-    add("--plant", default="", choices=sorted(BUGS), help="with this bug planted")
+    add("--plant", metavar="BUG", default="", choices=sorted(BUGS), help="with this bug planted")
     add("--results", type=Path, help="go on with the series in this file"
         f" (from {MANY} seeds on, build/simulation/NODES.results)")  # fmt: skip
     add("--no-shrink", action="store_true", help="leave a failing run as it is")

@@ -12,6 +12,8 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.outcomes import Claimed, TaskRow
 from raftq_cluster.service.protocol import numbered_tasks
 from tests.clients.client import Client, DocumentClient
+from tests.clients.features import FeatureClient, IntegerIdClient
+from tests.clients.generator import RequestGenerator
 from tests.clients.kinds import LIMITED, QUEUES, Poller, Producer, Reader, Worker
 from tests.clients.small import RegisterClient, Shared, SmallQueueClient, Step
 from tests.clients.speaking import Told
@@ -19,13 +21,16 @@ from tests.clients.values import value_of
 from tests.judges.history import DONE
 from tests.judges.queues import CLAIMS_MAX, RUNNING_MAX
 from tests.simulation.clock import EPOCH_NS
-from tests.simulation.gateway import Direct, Gateway
+from tests.simulation.gateway import Direct, DirectTaskQ, Gateway, Rendered
 from tests.simulation.world import NS_PER_S
 
 CROWD_SHARE: Final = 0.02  # of inserts that are many at once, all due at the same moment
 CROWD: Final = 25
 DOCS: Final = "registers"  # the namespace
 NUMBERED: Final = ("/numbered/a", "/numbered/b")
+RECORDED_CLIENTS: Final = tuple(
+    range(24)
+)  # the numbers of all clients but those that send generated requests
 
 
 class CrowdProducer(Producer):
@@ -158,3 +163,8 @@ def _makers(gateway: Gateway, stream: Callable[[str], Random]) -> Iterator[Calla
     yield of(Litterer)
     yield from [of(DocClient, Shared("d"))] * 2
     yield from [lambda name: TaskqClient(gateway, name, stream(name))] * 2
+    generator = RequestGenerator(gateway.prefix, stream("generator"))
+    yield from [
+        lambda name: FeatureClient(gateway, name, stream(name), Rendered(gateway), generator)
+    ] * 3
+    yield lambda name: IntegerIdClient(gateway, name, stream(name), DirectTaskQ(gateway), generator)

@@ -15,11 +15,16 @@ from typing import Any, Final
 from msgspec import json
 
 from raftq_cluster.backends.api import BackendError
-from raftq_cluster.core.outcomes import NotDone, Refused
+from raftq_cluster.core.dialect_operations import ACK
+from raftq_cluster.core.outcomes import Claimed, NotDone, Refused
 from raftq_cluster.core.queries import Docs, Tasks
+from raftq_cluster.service import verbs
+from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS
-from tests.clients.speaking import BROKEN, NOBODY, NOT_DONE, SILENT, Told
+from tests.clients.features import GENERATED
+from tests.clients.speaking import BROKEN, NOBODY, NOT_DONE, SILENT, Told, outcome_of, refusal
+from tests.clients.text import Numbered
 from tests.judges.history import DONE, REFUSED, UNKNOWN, History
 from tests.simulation.clock import ProcessClock
 from tests.simulation.cluster import Cluster
@@ -67,7 +72,9 @@ class Gateway:
         return [name for name, node in self.cluster.nodes.items() if not node.is_removed]
 
     def count(self, dialect: str, verb: str, outcome: str) -> None:
-        """See ``Surroundings``. ``judges.tasks.counts`` has the numbers."""
+        """See ``Surroundings``. Only generated requests are counted here, because the history has the others."""
+        if dialect == GENERATED:
+            self.cluster.coverage.counts[f"generated {verb}: {outcome}"] += 1
 
     def blame(self, sentence: str) -> None:
         """See ``Surroundings``."""
@@ -231,6 +238,65 @@ class Direct:
         is_leaving = self._chance.random() < LEAVE_SHARE
         leave_after_s = wait_s * (self._chance.random() if is_leaving else 2)
         return await self._gateway.wait_claim(node, build, document["wait_ms"], leave_after_s)
+
+    async def close(self) -> None:
+        """There is no connection."""
+
+
+class Rendered:
+    """A ``Speaker`` whose requests are validated, and whose responses are rendered, as a node's servers do it."""
+
+    dialect = "rendered"
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    async def call(
+        self, node: str, verb: str, document: Mapping[str, Any], wait_s: float = 0.0
+    ) -> Told:
+        """See ``Speaker``."""
+        request = json.decode(json.encode(document), type=VERBS[verb].request)
+
+        async def run(service: Any, reply: Callable[[Told], None]) -> None:
+            try:
+                index, rendered = await verbs.call(service, VERBS[verb], request, "json")
+            except Refusal as error:
+                reply(Told(REFUSED, outcome=error))
+            else:
+                response = json.decode(json.encode(rendered))
+                reply(Told(DONE, index, outcome_of(verb, response), response=response))
+
+        def begin(target: SimNode, reply: Callable[[Told], None]) -> None:
+            target.process.create_task(run(target.service, reply))
+
+        told = await self._gateway.ask(node, begin, round(wait_s * 1_000))
+        return refusal(told.outcome.code) if isinstance(told.outcome, Refusal) else told
+
+    async def close(self) -> None:
+        """There is no connection."""
+
+
+class DirectTaskQ:
+    """A ``NumberedSpeaker`` that submits the operations of TaskQ's verbs."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+
+    async def enq(self, node: str, queue: str, body: bytes) -> Told:
+        """Insert a task."""
+        return await self._gateway.submit(node, lambda it: numbered_tasks.enq(it, queue, body))
+
+    async def deq(self, node: str, queue: str) -> Told:
+        """Claim a task."""
+        told = await self._gateway.submit(node, lambda _: numbered_tasks.deq(queue))
+        if isinstance(told.outcome, Claimed) and told.outcome.tasks:
+            return Told(DONE, told.index, Numbered(queue, told.outcome.tasks[0].serial))
+        return told
+
+    async def ack(self, node: str, task: Numbered) -> Told:
+        """Delete a task."""
+        operation = numbered_tasks.settle(ACK, task.queue, task.number)
+        return await self._gateway.submit(node, lambda _: operation)
 
     async def close(self) -> None:
         """There is no connection."""

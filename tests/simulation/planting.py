@@ -48,6 +48,7 @@ from raftq_cluster.service.access.authorization import AuthorizedWaits
 from raftq_cluster.service.quotas import SharedLimit
 from raftq_cluster.service.waiters import Waiters
 from tests.simulation import scripts, situations
+from tests.simulation.clients import RECORDED_CLIENTS
 from tests.simulation.options import Options
 from tests.simulation.scripts import Script
 from tests.support.state_machine.later_version import LATER
@@ -395,7 +396,8 @@ class Bug(NamedTuple):
 
 
 def _by(seed: int, nodes: int = 3, seconds: float = 2.0) -> Options:
-    return Options(seed, nodes, seconds)
+    # Without the generated requests, which change with every new field, and the whole run with them.
+    return Options(seed, nodes, seconds, clients=RECORDED_CLIENTS)
 
 
 _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = (

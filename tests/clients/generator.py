@@ -1,0 +1,210 @@
+"""Generate requests from the wire declarations, so that a new field or setting is used without a change here.
+
+The generator works in *episodes*, as in swarm testing (Groce et al., 2012): each episode draws a probability for every
+verb and optional field, and often disables it. Names come from very small pools, so that requests interact. Ids and
+versions are learned from responses, so that most requests are accepted. Pure, except for the given ``Random``.
+"""
+
+import base64
+from collections import deque
+from collections.abc import Mapping
+from functools import cache
+from random import Random
+from typing import Any, Final
+from zlib import crc32
+
+from msgspec import inspect
+
+from raftq.wire.queue_settings import RATES, SETTING_NAMES
+from raftq_cluster.service.verbs import VERBS, OperationVerb
+
+Document = dict[str, Any]
+
+FOLDER: Final = "features/"  # of all queues that the generator uses, after the run's prefix
+PLAIN_QUEUES: Final = ("a", "b")
+SPECIAL_QUEUES: Final = ("a/err", "a/done/gc=0", "a/ask=x;gc=1", "a/ask=y;gc=1", "a/ask=x;gc=0")
+WRITE_VERBS: Final = tuple(name for name, verb in VERBS.items() if isinstance(verb, OperationVerb))
+CLAIMANT: Final = "features"
+_EPISODE_REQUESTS: Final = 40
+_WEIGHTS: Final = {"modify": 5, "claim": 3, "configure": 3}  # other verbs have 1
+_PROBABILITIES: Final = (0.0, 0.0, 0.3, 0.7)  # of an optional field during an episode
+_MAX_KNOWN: Final = 8  # tasks and docs that the generator remembers
+_DURATIONS_MS: Final = (1, 20, 200, 1_000, 3_000)
+_STRINGS: Final = {
+    "claimant": (CLAIMANT,) * 7 + ("other",),
+    "group": ("g", "g", "h"),
+    **dict.fromkeys(RATES, ("1/h", "20/m", "1/s", "100/s")),
+}
+# A document can have only one field of each of these sets.
+_EXCLUSIVE: Final = (
+    ("value", "value_b64"), ("at", "delay_ms", "lease_ms"), ("at", "after"), ("lease_ms", "after"),
+)  # fmt: skip
+
+
+@cache
+def request_type(verb: str) -> inspect.StructType:
+    """Return the declaration of a verb's request."""
+    declared = inspect.type_info(VERBS[verb].request)
+    assert isinstance(declared, inspect.StructType)
+    return declared
+
+
+class RequestGenerator:
+    """An endless source of write requests for the queues and the namespace below ``prefix``."""
+
+    def __init__(self, prefix: str, chance: Random) -> None:
+        self.folder = prefix + FOLDER
+        self._chance = chance
+        self._unique = f"f{crc32(prefix.encode()):x}"  # ids and keys are global in a cluster
+        self._requests = 0
+        self._probabilities: dict[str, float] = {}
+        self._queues: list[str] = []
+        self._keys: deque[str] = deque(["unused"], maxlen=_MAX_KNOWN)
+        self._tasks: dict[str, int] = {}  # id -> version, oldest first
+        self._docs: dict[str, str] = {}  # id -> key
+        self._sets: dict[str, int] = {}  # key -> version
+        self._now_ms = 0
+
+    def queue(self) -> str:
+        """Return one of the few queues of this episode."""
+        return self.folder + self._chance.choice(self._queues or PLAIN_QUEUES)
+
+    def request(self) -> tuple[str, Document]:
+        """Return a verb and its request. A few requests are invalid, for example because they name an id twice."""
+        chance = self._chance
+        if self._requests % _EPISODE_REQUESTS == 0:
+            self._probabilities.clear()
+            self._queues = [*PLAIN_QUEUES[: chance.randint(1, 2)]] * 2
+            self._queues += chance.sample(SPECIAL_QUEUES, chance.choice((0, 1, 3)))
+        self._requests += 1
+        weights = [_WEIGHTS.get(verb, 1) * (0.2 + self._probability(verb)) for verb in WRITE_VERBS]
+        (verb,) = chance.choices(WRITE_VERBS, weights)
+        document = self._struct(request_type(verb))
+        if verb == "modify":
+            self._keep_few_parts(document)
+        elif "only" in document:
+            document["only"] = [
+                it for it in SETTING_NAMES if it in document or it in document["only"]
+            ]
+        return verb, document
+
+    def observe(self, request: Mapping[str, Any], response: Mapping[str, Any]) -> None:
+        """Learn ids, versions and the time from a successful response."""
+        if request.get("dry_run"):
+            return
+        for target in request.get("deletes", ()):
+            self._tasks.pop(target["id"], None)
+        for target in request.get("doc_deletes", ()):
+            self._docs.pop(target["id"], None)
+        for row in (row for rows in response.values() if isinstance(rows, list) for row in rows):
+            self._now_ms = max(self._now_ms, row.get("modified", 0))
+            if "queue" in row:
+                _remember(self._tasks, row["id"], row["version"])
+            elif "key" in row:
+                self._sets[row["key"]] = row["version"]
+                if "id" in row:
+                    _remember(self._docs, row["id"], row["key"])
+
+    def _probability(self, name: str) -> float:
+        if name not in self._probabilities:
+            self._probabilities[name] = self._chance.choice(_PROBABILITIES)
+        return self._probabilities[name]
+
+    def _keep_few_parts(self, modify: Document) -> None:
+        """Keep one or two of the lists, because one stale part makes the whole request fail."""
+        lists = [name for name, value in modify.items() if isinstance(value, list)]
+        self._chance.shuffle(lists)
+        for name in lists[self._chance.choice((0, 1, 1, 1, 2)) :]:
+            del modify[name]
+        if modify.keys().isdisjoint(lists):
+            inserts = next(it for it in request_type("modify").fields if it.name == "inserts")
+            modify["inserts"] = self._value(inserts.name, inserts.type)
+
+    def _struct(self, declared: inspect.StructType) -> Document:
+        chance = self._chance
+        document = {
+            field.encode_name: self._value(field.name, field.type)
+            for field in declared.fields
+            if field.required
+            or field.name == "claimant"
+            or chance.random() < self._probability(f"{declared.cls.__name__}.{field.name}")
+        }
+        for names in _EXCLUSIVE:
+            present = [name for name in names if name in document]
+            for name in chance.sample(present, max(0, len(present) - 1)):
+                del document[name]
+        if "version" in document:
+            self._aim(document)
+        return document
+
+    def _aim(self, target: Document) -> None:
+        """Make a part that has a version refer to a known task, doc or set."""
+        chance = self._chance
+        if "namespace" not in target:
+            if self._tasks:
+                target["id"], target["version"] = chance.choice(list(self._tasks.items()))
+            return
+        key = target.setdefault("key", "x")
+        if "id" in target:
+            del target["key"]
+            if self._docs:
+                target["id"], key = chance.choice(list(self._docs.items()))
+        target["version"] = self._sets.get(key, 0)
+
+    def _value(self, name: str, declared: inspect.Type) -> Any:  # noqa: PLR0911 - one for each type
+        chance = self._chance
+        match declared:
+            case inspect.Metadata():
+                return self._value(name, declared.type)
+            case inspect.StructType():
+                return self._struct(declared)
+            case inspect.ListType():
+                return [
+                    self._value(name, declared.item_type)
+                    for _ in range(chance.choice((1, 1, 1, 2)))
+                ]
+            case inspect.LiteralType():
+                return chance.choice(declared.values)
+            case inspect.BoolType():
+                return chance.random() < 0.5
+            case inspect.IntType():
+                return self._integer(name, declared)
+            case inspect.StrType():
+                return self._string(name)
+            case inspect.BytesType():
+                return base64.b64encode(chance.randbytes(3)).decode()
+            case inspect.RawType():
+                return chance.choice(("text", {"n": 1}, None))
+        raise NotImplementedError(f"no generator for the field {name} of type {declared}")
+
+    def _integer(self, name: str, declared: inspect.IntType) -> int:
+        chance, lowest = self._chance, max(0, int(declared.ge or 0))
+        if name == "at":
+            return max(0, self._now_ms + chance.choice((-1, 1)) * chance.choice(_DURATIONS_MS))
+        if name == "wait_ms":  # a long wait would idle the client
+            return chance.choice(_DURATIONS_MS[:3])
+        return chance.choice((lowest, *(_DURATIONS_MS if "_ms" in name else (1, 2, 3))))
+
+    def _string(self, name: str) -> str:
+        chance = self._chance
+        if name == "idempotency_key":
+            self._keys.append(f"{self._unique}.{self._requests}")
+            return self._keys[-1]
+        if name in {"queue", "queues"}:
+            return self.queue()
+        ids = [f"{self._unique}-{number}" for number in range(4)]
+        choices = {
+            "pattern": (self.queue(), self.queue(), self.folder + "*"),
+            "namespace": (self.folder + "docs",),
+            "id": ids,
+            "after": list(self._tasks) or ids,
+            "keys": self._keys,
+        }
+        return chance.choice(choices.get(name) or _STRINGS.get(name, ("x", "y")))
+
+
+def _remember(known: dict[str, Any], key: str, value: Any) -> None:
+    known.pop(key, None)
+    known[key] = value
+    if len(known) > _MAX_KNOWN:
+        del known[next(iter(known))]
