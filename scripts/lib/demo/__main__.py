@@ -15,7 +15,7 @@ from typing import Final
 
 from demo import job
 from demo.counting import count_here, standard_library, top
-from demo.queues import PARTIALS, QUARANTINE
+from demo.queues import DEAD_LETTERS, PARTIALS
 from demo.workers import WorkerDiedError
 from local_cluster import LocalCluster
 from raftq import AsyncClient, RaftqError
@@ -138,10 +138,10 @@ def report(finished: job.Finished) -> None:
         f"\n{tasks} tasks done in {finished.took_s:.1f} s, {tasks / finished.took_s:.0f} a second:"
         f" {result.files} files counted, {result.merges} merges"
     )
-    tries = sum(task.attempt for task in finished.quarantined)
+    tries = sum(task.attempt for task in finished.dead_lettered)
     say(
-        f"{tries - len(finished.quarantined)} retries of what failed,"
-        f" {finished.lost_leases} claimed again after a lease ran out"
+        f"{tries - len(finished.dead_lettered)} retries,"
+        f" {finished.lost_leases} claimed again after a lease expired"
     )
 
 
@@ -150,18 +150,18 @@ def verify(finished: job.Finished, good: list[Path], poisoned: Path) -> bool:
     begin_s = time.perf_counter()
     expected = count_here(good)
     took_s = time.perf_counter() - begin_s
-    in_quarantine = {task.value: task.err.partition("\n")[0] for task in finished.quarantined}
+    errors = {task.value: task.err.partition("\n")[0] for task in finished.dead_lettered}
     say(f"\nVerified against a plain count in one process ({took_s:.1f} s):")
     checks = {
         f"{sum(expected.values()):,} identifiers counted, each as often as by the plain count": (
             finished.result.counts == expected
         ),
         f"each of {len(good)} files counted exactly once": finished.result.files == len(good),
-        "what the killed worker held was done by another": bool(
+        "another worker completed the task of the killed worker": bool(
             finished.abandoned and finished.lost_leases
         ),
-        f"the poisoned file alone is in {QUARANTINE}: {'; '.join(in_quarantine.values())}": (
-            list(in_quarantine) == [str(poisoned)] and all(in_quarantine.values())
+        f"only the poisoned file is in {DEAD_LETTERS}: {'; '.join(errors.values())}": (
+            list(errors) == [str(poisoned)] and all(errors.values())
         ),
     }
     for what, holds in checks.items():
@@ -181,7 +181,7 @@ in a browser, at {cluster["n1"].http_url}/ui/, or in a shell:
   export RAFTQ_URL={url}
   '{raftq}' cluster
   '{raftq}' queues
-  '{raftq}' tasks {QUARANTINE}
+  '{raftq}' tasks {DEAD_LETTERS}
   '{raftq}' peek {PARTIALS}
 
 Stop them with: kill {pids}; their data stays until you delete it."""

@@ -1,9 +1,9 @@
 """The job from outside: fills the queue, watches, kills a worker, recognises the end.
 
 All it knows of the work's state is what the queues say. A file's task turns into a partial result, or
-moves to quarantine, in one step, and so does a merge; so at each moment
+moves to the dead-letter queue, in one step, and so does a merge; so at each moment
 
-    files inserted = waiting files + files in partial results + files in quarantine
+    files inserted = waiting files + files in partial results + files in the dead-letter queue
 
 and the job is done when no file waits and one partial result is left. Nobody has to tell that they have
 finished, so nobody can die before telling.
@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from demo.counting import Partial
-from demo.queues import FILES, PARTIALS, QUARANTINE
+from demo.queues import DEAD_LETTERS, FILES, PARTIALS
 from demo.workers import WorkerProcess, Workforce
 from raftq import AsyncClient, DependencyError, Insert, Task
 
@@ -33,7 +33,7 @@ class Progress:
 
     waiting: int
     partials: int
-    quarantined: int
+    dead_lettered: int
 
     @property
     def is_done(self) -> bool:
@@ -45,15 +45,15 @@ class Finished:
     """How it ended."""
 
     result: Partial
-    quarantined: Sequence[Task]
+    dead_lettered: Sequence[Task]
     abandoned: Sequence[Task]  # what the killed worker held
     took_s: float
 
     @property
     def lost_leases(self) -> int:
-        """How often a lease ran out on a file, counted or quarantined."""
-        # Of a quarantined task each failed try had a claim; the other claims led to nothing.
-        failed = sum(task.claims - task.attempt for task in self.quarantined)
+        """How often a lease expired on a file, counted or dead-lettered."""
+        # Each failed attempt of a dead-lettered task had a claim; the other claims led to nothing.
+        failed = sum(task.claims - task.attempt for task in self.dead_lettered)
         return self.result.lost_leases + failed
 
 
@@ -86,7 +86,7 @@ async def run(
             abandoned = await kill_at_work(client, workforce, mappers[0])
             say(
                 f"killed {mappers[0].name} (kill -9, process {mappers[0].pid}) with"
-                f" {len(abandoned)} task in hand: others get it when its lease has run out"
+                f" {len(abandoned)} claimed task: another worker gets it when its lease expires"
             )
             workforce.hire("mapper", f"mapper-{MAPPERS + 1}")
             if disturb is not None:
@@ -97,7 +97,7 @@ async def run(
         (last,) = await client.tasks(PARTIALS)
         return Finished(
             result=last.value_as(Partial),
-            quarantined=await client.tasks(QUARANTINE),
+            dead_lettered=await client.tasks(DEAD_LETTERS),
             abandoned=abandoned,
             took_s=took_s,
         )
@@ -126,19 +126,21 @@ class Watch:
         self._say(self._describe(progress))
 
     def _describe(self, progress: Progress) -> str:
-        counted = self._files - progress.waiting - progress.quarantined
+        counted = self._files - progress.waiting - progress.dead_lettered
         return (
             f"{counted:5} of {self._files} files counted, {progress.partials:3} partial results,"
-            f" {progress.quarantined} in quarantine"
+            f" {progress.dead_lettered} in the dead-letter queue"
         )
 
 
 async def look(client: AsyncClient) -> Progress:
     """Count what is in the queues: one answer, so one moment."""
-    tasks = dict.fromkeys((FILES, PARTIALS, QUARANTINE), 0)
+    tasks = dict.fromkeys((FILES, PARTIALS, DEAD_LETTERS), 0)
     for queue in await client.queues(exact=list(tasks)):
         tasks[queue.name] = queue.tasks
-    return Progress(waiting=tasks[FILES], partials=tasks[PARTIALS], quarantined=tasks[QUARANTINE])
+    return Progress(
+        waiting=tasks[FILES], partials=tasks[PARTIALS], dead_lettered=tasks[DEAD_LETTERS]
+    )
 
 
 async def kill_at_work(
@@ -146,7 +148,7 @@ async def kill_at_work(
 ) -> list[Task]:
     """Kill a worker at a moment when it holds a task; give what it held.
 
-    It is frozen first, so that it does not finish while we look, and let go on if it holds nothing.
+    It is frozen first, so that it does not finish while we look, and resumed if it holds nothing.
     Gives nothing if the files have run out before.
     """
     while True:

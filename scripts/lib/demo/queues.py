@@ -4,7 +4,7 @@ from typing import Final
 
 FILES: Final = "/demo/files"  # value: the path of a source file
 PARTIALS: Final = "/demo/partials"  # value: a Partial
-QUARANTINE: Final = f"{FILES}/err"  # where the worker moves what fails again and again
+DEAD_LETTERS: Final = f"{FILES}/err"  # the dead-letter queue
 
 # Short, so that the audience need not wait long for the tasks of a worker that was killed: nobody
 # else gets a task before its lease has run out. A file takes 0.2 s at most, and workers renew.

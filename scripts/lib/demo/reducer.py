@@ -62,7 +62,7 @@ async def work(client: AsyncClient, stopping: asyncio.Event) -> None:
             elif held:
                 await give_back(client, held[0])
         except DependencyError:
-            pass  # a lease ran out and somebody else has the part: nothing was done, nothing is lost
+            pass  # a lease expired and somebody else has the part: nothing was done, nothing is lost
 
 
 async def main(name: str, url: str) -> None:

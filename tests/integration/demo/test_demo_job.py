@@ -38,10 +38,10 @@ async def test_the_job_survives_a_killed_worker_and_a_poisoned_file(
     assert finished.result.files == FILES_USED
     assert finished.abandoned
     assert finished.lost_leases >= 1
-    assert [(task.value, task.queue) for task in finished.quarantined] == [
+    assert [(task.value, task.queue) for task in finished.dead_lettered] == [
         (str(poisoned), f"{FILES}/err")
     ]
-    assert finished.quarantined[0].err
+    assert finished.dead_lettered[0].err
     assert verify(finished, good, poisoned)
     assert any("killed mapper-1" in line for line in said)
     with Client(node.text_url) as client:

@@ -9,7 +9,7 @@ import pytest
 from demo.__main__ import report, verify
 from demo.counting import Partial, count_here
 from demo.job import Finished, Progress
-from demo.queues import FILES, QUARANTINE
+from demo.queues import DEAD_LETTERS, FILES
 from raftq import Task
 
 
@@ -31,7 +31,7 @@ def right(good: list[Path], poisoned: Path) -> Finished:
     failed = Task(
         id="1",
         version=7,
-        queue=QUARANTINE,
+        queue=DEAD_LETTERS,
         at=0,
         err="SyntaxError",
         attempt=3,
@@ -40,7 +40,7 @@ def right(good: list[Path], poisoned: Path) -> Finished:
     )
     return Finished(
         result=Partial(files=2, merges=1, lost_leases=1, counts=count_here(good)),
-        quarantined=[failed],
+        dead_lettered=[failed],
         abandoned=[Task(id="2", version=1, queue=FILES, at=0)],
         took_s=2.0,
     )
@@ -70,22 +70,22 @@ def test_a_result_that_is_off_by_one_anywhere_is_not(
     assert not verify(replace(right, result=result), good, poisoned)
 
 
-def test_a_poisoned_file_that_is_missing_from_quarantine_is_noticed(
+def test_verify_rejects_a_poisoned_file_that_was_not_dead_lettered(
     right: Finished, good: list[Path], poisoned: Path
 ) -> None:
-    assert not verify(replace(right, quarantined=[]), good, poisoned)
+    assert not verify(replace(right, dead_lettered=[]), good, poisoned)
 
 
 def test_a_poisoned_file_without_its_error_is_noticed(
     right: Finished, good: list[Path], poisoned: Path
 ) -> None:
-    silent = [msgspec.structs.replace(task, err="") for task in right.quarantined]
-    assert not verify(replace(right, quarantined=silent), good, poisoned)
+    silent = [msgspec.structs.replace(task, err="") for task in right.dead_lettered]
+    assert not verify(replace(right, dead_lettered=silent), good, poisoned)
 
 
 def test_a_lease_that_ran_out_on_the_poisoned_file_counts_too(right: Finished) -> None:
-    failed = [msgspec.structs.replace(task, claims=5) for task in right.quarantined]
-    assert replace(right, quarantined=failed).lost_leases == 1 + 2
+    failed = [msgspec.structs.replace(task, claims=5) for task in right.dead_lettered]
+    assert replace(right, dead_lettered=failed).lost_leases == 1 + 2
 
 
 def test_the_report_counts_files_and_merged_parts_as_tasks(
@@ -103,4 +103,4 @@ def test_the_report_counts_files_and_merged_parts_as_tasks(
 def test_the_job_is_done_when_nothing_waits_and_one_result_is_left(
     waiting: int, partials: int, done: bool
 ) -> None:
-    assert Progress(waiting=waiting, partials=partials, quarantined=0).is_done is done
+    assert Progress(waiting=waiting, partials=partials, dead_lettered=0).is_done is done
