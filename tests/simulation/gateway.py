@@ -73,8 +73,8 @@ class Gateway:
 
     def count(self, dialect: str, verb: str, outcome: str) -> None:
         """See ``Surroundings``. Only generated requests are counted here, because the history has the others."""
-        if dialect == GENERATED:
-            self.cluster.coverage.counts[f"generated {verb}: {outcome}"] += 1
+        if dialect == GENERATED and outcome == DONE:
+            self.cluster.coverage.counts[f"generated requests done: {verb}"] += 1
 
     def blame(self, sentence: str) -> None:
         """See ``Surroundings``."""
