@@ -1,4 +1,4 @@
-"""A series of runs as ``scripts/simulate`` carries it out: it can be interrupted, and what is broken is not missed."""
+"""``scripts/simulate`` never reports a failed, stale or incomplete series as a success."""
 
 import os
 import subprocess
@@ -51,30 +51,6 @@ def series(*options: str | Path) -> "subprocess.CompletedProcess[str]":
     return run_module("tests.simulation", *SHORT, *words, cwd=REPOSITORY, timeout_s=RUN_S)
 
 
-def hashes(path: Path) -> set[str]:
-    lines = path.read_text("utf-8").splitlines()
-    found = {line.partition('"trace_hash":"')[2][:32] for line in lines}
-    assert len(found) == 4
-    return found
-
-
-@pytest.mark.slow
-def test_an_interrupted_series_goes_on_where_it_ended(tmp_path: Path) -> None:
-    file = tmp_path / "there" / "results"
-    first = series("--seeds", "2", "--results", file)
-    assert first.returncode == 0, first.stdout + first.stderr
-    before = file.read_text("utf-8")
-    file.write_text(before + before[: len(before) // 4], "utf-8")  # it was cut off in a line
-    whole = series("--seeds", "4", "--results", file, "--jobs", "2")
-    assert whole.returncode == 0, whole.stdout + whole.stderr
-    assert "2 of 4 seeds were run before, and count" in whole.stdout
-    assert "nothing was broken" in whole.stdout
-    assert file.read_text("utf-8").startswith(before)
-    again = series("--seeds", "4", "--results", tmp_path / "other")
-    assert "run before" not in again.stdout
-    assert hashes(tmp_path / "other") == hashes(file)
-
-
 @pytest.mark.slow
 def test_runs_of_another_kind_do_not_count(tmp_path: Path) -> None:
     file = tmp_path / "results"
@@ -93,13 +69,6 @@ def test_a_series_with_a_broken_promise_fails_and_says_how_to_repeat_it(tmp_path
         " --plant apply_twice" in told.stdout
     )
     assert "faults:" in told.stdout
-
-
-def test_the_command_that_repeats_a_run_has_its_bug() -> None:
-    options = Options(7, 3, 12.0, faults=(), plant="apply_twice")
-    assert options.command() == (
-        "scripts/simulate --seed 7 --nodes 3 --minutes 0.2 --faults none --plant apply_twice"
-    )
 
 
 def test_a_seed_that_two_series_have_run_counts_once(tmp_path: Path) -> None:

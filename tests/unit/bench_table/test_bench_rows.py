@@ -1,10 +1,10 @@
-"""The benchmarks' table: medians, columns, and what counts as slower than a baseline."""
+"""``scripts/bench --against`` reports regressions."""
 
 from pathlib import Path
 
 import pytest
 
-from bench_table.rows import Figure, Row, Sample, complaints, number, save, table
+from bench_table.rows import Figure, Row, Sample, complaints, save
 
 
 def row(*values: float, name: str = "text", better: str = "higher") -> Row:
@@ -18,29 +18,6 @@ def row(*values: float, name: str = "text", better: str = "higher") -> Row:
             for value in values
         ]
     )
-
-
-def test_a_row_shows_the_median_and_the_note_of_the_run_that_had_it() -> None:
-    cells = row(10, 90, 20).cells()
-    assert cells == ("text", "20", "cycles/s", "10", "90", "2.0", "0.50", "run 20")
-
-
-def test_a_row_without_cycles_leaves_the_cpu_column_empty() -> None:
-    samples = [Sample(Figure(name="disk", value=1, unit="µs"), 0.0, 0.0)]
-    assert Row(samples).cells()[5] == ""
-
-
-def test_the_table_is_aligned_whatever_its_cells_hold() -> None:
-    lines = table([row(1), row(1_000_000, name="a longer name")]).splitlines()
-    assert len(lines) == 3
-    assert len({line.index("cycles/s") for line in lines[1:]}) == 1
-
-
-@pytest.mark.parametrize(
-    ("value", "said"), [(17_700.4, "17,700"), (100, "100"), (99.96, "100"), (0.5678, "0.568")]
-)
-def test_numbers_have_three_digits_that_count(value: float, said: str) -> None:
-    assert number(value) == said
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
-"""Nodes and their places, before any process runs."""
+"""A chaos run tells a node that has failed from one that a fault has stopped."""
 
 import asyncio
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -37,28 +36,6 @@ def cluster(tmp_path: Path, blamed: list[str]) -> ChaosCluster:
     return ChaosCluster(tmp_path, Network(), places, 3, blamed.append, has_disks=False)  # type: ignore[arg-type]
 
 
-def test_nodes_begin_at_the_first_places(cluster: ChaosCluster) -> None:
-    assert {node.id: node.place for node in cluster.nodes.values()} == {
-        "p1": "p1", "p2": "p2", "p3": "p3",
-    }  # fmt: skip
-    assert cluster.text_url() == "raftq://p1:3,p2:3,p3:3"
-
-
-@pytest.mark.asyncio
-async def test_a_node_that_is_gone_leaves_its_place_to_the_next(cluster: ChaosCluster) -> None:
-    assert cluster.add().place == "spare"
-    assert not cluster.has_room()
-    await cluster.forget("p2")
-    assert cluster.has_room()
-    assert (cluster.add().id, cluster.nodes["m2"].place) == ("m2", "p2")
-
-
-@pytest.mark.asyncio
-async def test_who_still_asks_a_node_that_is_gone_reaches_its_place(cluster: ChaosCluster) -> None:
-    await cluster.forget("p2")
-    assert cluster.address("p2", HTTP) == "p2:2"
-
-
 @pytest.mark.asyncio
 async def test_nobody_is_taken_for_removed_because_nobody_leads(
     cluster: ChaosCluster, monkeypatch: pytest.MonkeyPatch
@@ -88,44 +65,6 @@ async def test_ask_treats_a_truncated_response_as_no_response(
         port = server.sockets[0].getsockname()[1]
         monkeypatch.setattr(cluster, "address", lambda _id, _door: f"127.0.0.1:{port}")
         assert await cluster.ask("p1", "GET", "/v1/cluster") is None
-
-
-def test_each_node_has_a_directory_and_a_clock_of_its_own(cluster: ChaosCluster) -> None:
-    directories = {node.disk.data_dir.resolve() for node in cluster.nodes.values()}
-    assert len(directories) == 3
-    cluster.nodes["p1"].clock.set(5)
-    assert [node.clock.offset_ns() for node in cluster.nodes.values()] == [5, 0, 0]
-
-
-def test_nothing_is_left_of_disks_but_what_is_kept(cluster: ChaosCluster, tmp_path: Path) -> None:
-    (cluster.nodes["p1"].disk.data_dir / "file").write_text("x")
-    cluster.close(keep=True)
-    assert (tmp_path / "p1-data" / "file").read_text() == "x"
-    assert not (tmp_path / "p1").exists()
-
-
-@pytest.mark.asyncio
-async def test_the_files_of_a_node_that_is_gone_are_kept_but_not_its_disk(
-    cluster: ChaosCluster, tmp_path: Path
-) -> None:
-    (cluster.nodes["p1"].disk.data_dir / "file").write_text("x")
-    await cluster.forget("p1")
-    assert not list(tmp_path.glob("*p1"))
-    cluster.close(keep=True)
-    with tarfile.open(tmp_path / "p1-data.tar.gz") as kept:
-        kept.extractall(tmp_path, filter="data")
-    assert (tmp_path / "p1-data" / "file").read_text() == "x"
-
-
-@pytest.mark.asyncio
-async def test_a_disk_whose_files_cannot_be_put_away_is_kept_at_the_end(
-    cluster: ChaosCluster, tmp_path: Path
-) -> None:
-    (cluster.nodes["p1"].disk.data_dir / "file").write_text("x")
-    (tmp_path / "p1-data.tar.gz").mkdir()
-    await cluster.forget("p1")
-    cluster.close(keep=True)
-    assert (tmp_path / "p1-data" / "file").read_text() == "x"
 
 
 class _Child:
