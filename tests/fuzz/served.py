@@ -30,7 +30,7 @@ from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
-from tests.support.in_process.http_node import START_MS
+from tests.support.in_process.node import START_MS
 from tests.support.in_process.text_transport import FakeTransport
 
 TURNS_MAX = 300  # of the loop, until an answer must be there

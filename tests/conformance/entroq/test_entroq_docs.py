@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 from tests.conformance.entroq.test_entroq_tasks import PROTOCOLS, put
-from tests.support.in_process.http_node import START_MS, Answer, serving
+from tests.support.in_process.http_node import Answer, serving
+from tests.support.in_process.node import START_MS
 from tests.support.protocols.entroq_peer import Entroq, dependency, doc_id, entroq, task_id
 from tests.support.samples import bounded
 

@@ -6,7 +6,8 @@ The numbers are those of the list of its cases in ``README.md`` beside this file
 import asyncio
 
 import pytest
-from tests.support.in_process.http_node import START_MS, serving
+from tests.support.in_process.http_node import serving
+from tests.support.in_process.node import START_MS
 from tests.support.protocols.entroq_peer import Entroq, dependency, entroq, task_id
 
 PROTOCOLS = pytest.mark.parametrize("protocol", [1, 2])

@@ -6,7 +6,8 @@ import struct
 from typing import Any
 
 import pytest
-from tests.support.in_process.http_node import JSON, START_MS, Answer, Peer, serving
+from tests.support.in_process.http_node import JSON, Answer, Peer, serving
+from tests.support.in_process.node import START_MS
 from tests.support.protocols.entroq_peer import entroq
 
 pytestmark = pytest.mark.asyncio

@@ -2,7 +2,8 @@
 
 import pytest
 from tests.conformance.http.test_http_verbs import FORMATS
-from tests.support.in_process.http_node import START_MS, Header, serving
+from tests.support.in_process.http_node import Header, serving
+from tests.support.in_process.node import START_MS
 
 pytestmark = pytest.mark.asyncio
 

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 from tests.support.auth.tokens import Tokens, secret_of
-from tests.support.in_process.http_node import START_MS, Node, Peer, serving
+from tests.support.in_process.http_node import Node, Peer, serving
+from tests.support.in_process.node import START_MS
 
 pytestmark = pytest.mark.asyncio
 WHY = "/v1/failure?queue=/mail&error=Refused"

@@ -3,15 +3,8 @@
 from typing import Any
 
 import pytest
-from tests.support.in_process.http_node import (
-    JSON,
-    MSGPACK,
-    START_MS,
-    Answer,
-    Header,
-    Peer,
-    serving,
-)
+from tests.support.in_process.http_node import JSON, MSGPACK, Answer, Header, Peer, serving
+from tests.support.in_process.node import START_MS
 
 FORMATS = pytest.mark.parametrize("fmt", [JSON, MSGPACK], ids=["json", "msgpack"])
 

@@ -8,7 +8,8 @@ import json
 from base64 import b64decode
 
 import pytest
-from tests.support.in_process.http_node import ANSWER_S, Answer, Node, Peer, serving
+from tests.support.in_process.http_node import Answer, Node, Peer, serving
+from tests.support.in_process.node import ANSWER_S
 
 from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.access.authentication import Authenticator

@@ -9,7 +9,7 @@ from tests.support.processes.cluster import ClusterProcess, until
 from tests.support.state_machine.logged_operations import logged_operations
 
 import raftq
-from raftq import calls
+from raftq.client import calls
 from raftq.transport import text
 from raftq_cluster.core import operations as op
 

@@ -10,24 +10,21 @@ Time stands still until the test moves it; clients are closed at the end.
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq import AsyncClient, Client
 from raftq.testing import ManualClock, MemoryQueue
-from raftq_cluster.backends.api import Backend
-from raftq_cluster.observability.metrics import Metrics
-from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.servers.server import Server
-from raftq_cluster.servers.text.server import TextServer
 from raftq_cluster.service.access.authentication import Authenticator
-from raftq_cluster.service.service import Service
 from tests.support.in_process.node import (
     ELSEWHERE,
     MEMORY,
     POSTGRES,
-    asked_service,
-    opened_store,
+    http_server,
+    listening,
+    running,
     stored_in,
+    text_server,
 )
 
 STOP_S: Final = 5.0
@@ -87,45 +84,24 @@ async def double() -> AsyncIterator[Cluster]:
         await cluster.close()
 
 
-class _Served(NamedTuple):
-    service: Service
-    server: Server
-
-
-@asynccontextmanager
-async def _served(
-    backend: Backend, make: Callable[[Service], Server], clock: Callable[[], int]
-) -> AsyncIterator[_Served]:
-    service = Service(backend)
-    await service.start()
-    async with asked_service(service, clock) as asked:
-        server = make(asked)
-        await server.start()
-        try:
-            yield _Served(service, server)
-        finally:
-            await server.stop(drain_s=STOP_S)
-    await service.stop()
-
-
 def _over(
-    scheme: str, make: Callable[[Service], Server], store: str = MEMORY
+    scheme: str, make: Callable[[Authenticator], Server], store: str = MEMORY
 ) -> Callable[[], AbstractAsyncContextManager[Cluster]]:
     @asynccontextmanager
     async def deployed() -> AsyncIterator[Cluster]:
         clock = ManualClock()
         with stored_in(store):
             async with (
-                opened_store(clock.time_ms) as backend,
-                _served(backend, make, clock.time_ms) as served,
+                running(clock.time_ms) as node,
+                listening(make(node.authenticator), STOP_S) as server,
             ):
-                host, port = served.server.address
+                host, port = server.address
                 url = f"{scheme}://{host}:{port}"
                 cluster = Cluster(
                     clock,
                     lambda claimant: AsyncClient(url, claimant=claimant),
                     lambda claimant: Client(url, claimant=claimant),
-                    served.service.check_due,
+                    node.service.check_due,
                 )
                 try:
                     yield cluster
@@ -135,19 +111,11 @@ def _over(
     return deployed
 
 
-def _text(service: Service) -> Server:
-    return TextServer(Authenticator(service), "127.0.0.1", 0)
-
-
-def _http(service: Service) -> Server:
-    return HttpServer(Authenticator(service), "127.0.0.1", 0, metrics=Metrics("0"))
-
-
 DEPLOYMENTS: Final[dict[str, Callable[[], AbstractAsyncContextManager[Cluster]]]] = {
     "double": double,
-    "text": _over("raftq", _text),
-    "http": _over("http", _http),
-    "text-elsewhere": _over("raftq", _text, ELSEWHERE),
-    "text-postgres": _over("raftq", _text, POSTGRES),
-    "http-postgres": _over("http", _http, POSTGRES),
+    "text": _over("raftq", text_server),
+    "http": _over("http", http_server),
+    "text-elsewhere": _over("raftq", text_server, ELSEWHERE),
+    "text-postgres": _over("raftq", text_server, POSTGRES),
+    "http-postgres": _over("http", http_server, POSTGRES),
 }

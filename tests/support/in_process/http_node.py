@@ -18,30 +18,22 @@ import msgspec
 
 from raftq_cluster import dialects
 from raftq_cluster.auth.store import TokenStore
-from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.server import HttpServer
-from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.service import Service
-from tests.support.in_process.node import asked_service, opened_store
+from tests.support.in_process.node import (
+    ANSWER_S,
+    ManualClock,
+    ServedNode,
+    http_server,
+    listening,
+    running,
+)
 
-START_MS: Final = 1_800_000_000_000
-ANSWER_S: Final = 60.0  # a loaded machine answers well within it
 JSON: Final = ("Content-Type", "application/json")
 MSGPACK: Final = ("Content-Type", "application/msgpack")
 
 Header = tuple[str, str]
-
-
-class ManualClock:
-    """Milliseconds that pass when told."""
-
-    def __init__(self) -> None:
-        self.now_ms = START_MS
-
-    def __call__(self) -> int:
-        return self.now_ms
 
 
 class Answer(NamedTuple):
@@ -165,37 +157,10 @@ def request(
     return "\r\n".join([*lines, "\r\n"]).encode() + body
 
 
-class Node(NamedTuple):
-    """A server, what it serves, and its clock."""
-
-    server: HttpServer
-    service: Service
-    clock: ManualClock
-
+class Node(ServedNode[HttpServer]):
     def peer(self, tls: ssl.SSLContext | None = None) -> Peer:
         """Make a peer; entering it connects, with TLS if there is a context for it."""
         return Peer(*self.server.address, tls)
-
-    async def until_waiting(self, count: int = 1) -> None:
-        """Return once so many claims wait at this node."""
-        async with asyncio.timeout(ANSWER_S):
-            while self.service.waiting() != count:
-                await asyncio.sleep(0)
-
-    async def until_served(self, count: int) -> None:
-        """Return once so many connections are served."""
-        async with asyncio.timeout(ANSWER_S):
-            while self.server.served != count:
-                await asyncio.sleep(0)
-
-    def pass_time(self, ms: int) -> None:
-        """Move the clock and let what is due happen."""
-        self.clock.now_ms += ms
-        self.service.check_due()
-
-    def look_at_connections(self, *, later_s: float) -> None:
-        """Let the server end those whose time would be over then."""
-        self.server._limits.sweep(asyncio.get_running_loop().time() + later_s)
 
 
 @asynccontextmanager
@@ -209,22 +174,9 @@ async def serving(
     """Start a node and stop it in the end."""
     context = None if tls is None else lambda: tls
     clock = ManualClock()
-    async with opened_store(clock) as backend:
-        service = Service(backend, limits)
-        await service.start()
-        async with asked_service(service, clock) as asked:
-            server = HttpServer(
-                Authenticator(asked, tokens),
-                "127.0.0.1",
-                0,
-                metrics=Metrics("0"),
-                tls=context,
-                timeouts=timeouts,
-                dialects=dialects.ALL,
-            )
-            await server.start()
-            try:
-                yield Node(server, service, clock)
-            finally:
-                await server.stop(drain_s=0)
-        await service.stop()
+    async with running(clock, limits=limits, tokens=tokens) as node:
+        server = http_server(
+            node.authenticator, tls=context, timeouts=timeouts, dialects=dialects.ALL
+        )
+        async with listening(server):
+            yield Node(server, node.service, node.backend, clock)

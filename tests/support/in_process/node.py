@@ -1,16 +1,19 @@
-"""What keeps the tasks of the node under test: memory, a log, three nodes' log, or PostgreSQL in a schema of its own.
+"""Build a node in the test's event loop, over one of the stores: memory, Raft (one or three nodes) or PostgreSQL.
 
     with stored_in("postgres"):
-        async with serving() as node: ...
+        async with running(ManualClock()) as node, listening(text_server(node.authenticator)) as server: ...
 
 The suites under ``tests/conformance`` that start a node run once for each store. Of three nodes it is one that
 follows. Disks are in memory.
 """
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from typing import Final
+from dataclasses import dataclass
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
+from raftq_cluster.auth.store import TokenStore
 from raftq_cluster.backends.api import Backend, Sink
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.backends.postgres.backend import PostgresBackend
@@ -18,6 +21,12 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.core.operations import Operation
+from raftq_cluster.observability.metrics import Metrics
+from raftq_cluster.servers.http.server import HttpServer
+from raftq_cluster.servers.server import Server
+from raftq_cluster.servers.text.server import TextServer
+from raftq_cluster.service.access.authentication import Authenticator
+from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
 from tests.support.in_process.shard_pair import asked_elsewhere
 from tests.support.postgres.server import fresh_schema, shared_server
@@ -25,7 +34,11 @@ from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_cluster import RaftCluster
 from tests.support.virtual.raft_node import NS_PER_MS, Hands, RaftNode
 
+S = TypeVar("S", bound=Server)
+
 NODE_ID: Final = "n1"
+START_MS: Final = 1_800_000_000_000
+ANSWER_S: Final = 60.0  # a loaded machine answers well within it
 MEMORY: Final = "memory"
 RAFT: Final = "raft"
 CLUSTER: Final = "cluster"
@@ -52,8 +65,95 @@ def current_store() -> str:
     return _current[-1]
 
 
+class ManualClock:
+    """Milliseconds that pass when told."""
+
+    def __init__(self) -> None:
+        self.now_ms = START_MS
+
+    def __call__(self) -> int:
+        return self.now_ms
+
+
+class RunningNode(NamedTuple):
+    """A started node without servers. With ``ELSEWHERE``, the authenticator belongs to the other shard."""
+
+    backend: Backend
+    service: Service
+    authenticator: Authenticator
+
+
 @asynccontextmanager
-async def asked_service(service: Service, clock: Callable[[], int]) -> AsyncIterator[Service]:
+async def running(
+    clock: Callable[[], int],
+    *,
+    limits: Limits | None = None,
+    ids: Callable[[], str] | None = None,
+    tokens: TokenStore | None = None,
+    memory: Callable[[], Backend] | None = None,
+) -> AsyncIterator[RunningNode]:
+    """Run a node over the current store. ``memory`` replaces the default backend of the store ``MEMORY``."""
+    async with _opened_store(clock, memory) as backend:
+        service = Service(backend, limits, ids)
+        await service.start()
+        async with _asked_service(service, clock) as asked:
+            yield RunningNode(backend, service, Authenticator(asked, tokens))
+        await service.stop()
+
+
+def http_server(authenticator: Authenticator, **options: Any) -> HttpServer:
+    return HttpServer(authenticator, "127.0.0.1", 0, metrics=Metrics("0"), **options)
+
+
+def text_server(authenticator: Authenticator, **options: Any) -> TextServer:
+    return TextServer(authenticator, "127.0.0.1", 0, **options)
+
+
+@asynccontextmanager
+async def listening(server: S, drain_s: float = 0) -> AsyncIterator[S]:
+    await server.start()
+    try:
+        yield server
+    finally:
+        await server.stop(drain_s=drain_s)
+
+
+@dataclass
+class ServedNode(Generic[S]):
+    """A server, the node behind it, and its clock."""
+
+    server: S
+    service: Service
+    backend: Backend
+    clock: ManualClock
+
+    async def until_waiting(self, count: int = 1) -> None:
+        """Return once so many claims wait at this node."""
+        await until(lambda: self.service.waiting() == count)
+
+    async def until_served(self, count: int) -> None:
+        """Return once so many connections are served."""
+        await until(lambda: self.server.served == count)
+
+    def pass_time(self, ms: int) -> None:
+        """Move the clock and let what is due happen."""
+        self.clock.now_ms += ms
+        self.service.check_due()
+
+    def look_at_connections(self, *, later_s: float) -> None:
+        """Let the server end those whose time would be over then."""
+        self.server._limits.sweep(asyncio.get_running_loop().time() + later_s)
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    """Return once a condition holds."""
+    async with asyncio.timeout(ANSWER_S):
+        while not condition():
+            await asyncio.sleep(0)
+
+
+@asynccontextmanager
+async def _asked_service(service: Service, clock: Callable[[], int]) -> AsyncIterator[Service]:
     """Give the service of the node that clients ask. It is another one if the tasks are elsewhere."""
     if _current[-1] == ELSEWHERE:
         async with asked_elsewhere(service, clock) as other:
@@ -63,8 +163,8 @@ async def asked_service(service: Service, clock: Callable[[], int]) -> AsyncIter
 
 
 @asynccontextmanager
-async def opened_store(
-    clock: Callable[[], int], memory: Callable[[], Backend] | None = None
+async def _opened_store(
+    clock: Callable[[], int], memory: Callable[[], Backend] | None
 ) -> AsyncIterator[Backend]:
     """Make a backend, not started, whose time is the clock's; ``memory`` makes one in memory."""
     store = _current[-1]

@@ -5,23 +5,20 @@ async with shared_node(tmp_path, limits) as node:
     await node.work("honest")
 """
 
-import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from raftq_cluster.observability.metrics import Metrics
 from raftq_cluster.servers.http.server import HttpServer
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
-from tests.support.in_process.http_node import Answer, ManualClock
-from tests.support.in_process.node import opened_store
+from tests.support.in_process.http_node import Answer
+from tests.support.in_process.node import ManualClock, http_server, listening, running, text_server
 
 GREEDY: Final = "greedy"
 HONEST: Final = "honest"
@@ -89,18 +86,11 @@ async def shared_node(folder: Path, limits: Limits) -> AsyncIterator[SharedNode]
     # Not "all", because a token with all rights has no limit on its keys.
     rights = ["read,insert,claim,change,delete:*"]
     tokens = Tokens(folder, **{GREEDY: rights, HONEST: rights})
-    async with opened_store(ManualClock()) as backend:
-        service = Service(backend, limits)
-        await service.start()
-        authenticator = Authenticator(service, tokens.store)
-        http = HttpServer(authenticator, "127.0.0.1", 0, metrics=Metrics("0"))
-        text = TextServer(authenticator, "127.0.0.1", 0)
-        await http.start()
-        await text.start()
-        node = SharedNode(service, http, text)
-        try:
-            yield node
-        finally:
-            await node.opened.aclose()
-            await asyncio.gather(http.stop(drain_s=0), text.stop(drain_s=0))
-            await service.stop()
+    async with (
+        running(ManualClock(), limits=limits, tokens=tokens.store) as node,
+        listening(http_server(node.authenticator)) as http,
+        listening(text_server(node.authenticator)) as text,
+    ):
+        shared = SharedNode(node.service, http, text)
+        async with shared.opened:
+            yield shared

@@ -13,22 +13,24 @@ import struct
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Final, NamedTuple, Self
+from typing import Self
 
 from raftq_cluster.auth.store import TokenStore
-from raftq_cluster.backends.api import Backend, Sink
+from raftq_cluster.backends.api import Sink
 from raftq_cluster.backends.memory import MemoryBackend
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.servers.text.connection import AckedEnds
 from raftq_cluster.servers.text.limits import Timeouts
 from raftq_cluster.servers.text.server import TextServer
-from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
-from raftq_cluster.service.service import Service
-from tests.support.in_process.http_node import ManualClock
-from tests.support.in_process.node import asked_service, opened_store
-
-ANSWER_S: Final = 60.0  # a loaded machine answers well within it
+from tests.support.in_process.node import (
+    ANSWER_S,
+    ManualClock,
+    ServedNode,
+    listening,
+    running,
+    text_server,
+)
 
 
 class HeldBackend(MemoryBackend):
@@ -132,37 +134,10 @@ class Peer:
         self.writer.write_eof()
 
 
-class Node(NamedTuple):
-    """A server, what it serves, and its clock."""
-
-    server: TextServer
-    service: Service
-    backend: Backend
-    clock: ManualClock
-
+class Node(ServedNode[TextServer]):
     def peer(self, tls: ssl.SSLContext | None = None) -> Peer:
         """Make a peer; entering it connects, with TLS if there is a context for it."""
         return Peer(*self.server.address, tls)
-
-    async def until_waiting(self, count: int = 1) -> None:
-        """Return once so many claims wait at this node."""
-        await until(lambda: self.service.waiting() == count)
-
-    def pass_time(self, ms: int) -> None:
-        """Move the clock and let what is due happen."""
-        self.clock.now_ms += ms
-        self.service.check_due()
-
-    def look_at_connections(self, *, later_s: float) -> None:
-        """Let the server end those whose time would be over then."""
-        self.server._limits.sweep(asyncio.get_running_loop().time() + later_s)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Return once a condition holds."""
-    async with asyncio.timeout(ANSWER_S):
-        while not condition():
-            await asyncio.sleep(0)
 
 
 @asynccontextmanager
@@ -178,21 +153,11 @@ async def serving(
     """Start a node and stop it in the end."""
     context = None if tls is None else lambda: tls
     clock = ManualClock()
-    async with opened_store(clock, lambda: HeldBackend(clock)) as backend:
-        service = Service(backend, limits, ids)
-        await service.start()
-        async with asked_service(service, clock) as asked:
-            server = TextServer(
-                Authenticator(asked, tokens),
-                "127.0.0.1",
-                0,
-                tls=context,
-                acked_ends=acked_ends,
-                timeouts=timeouts,
-            )
-            await server.start()
-            try:
-                yield Node(server, service, backend, clock)
-            finally:
-                await server.stop(drain_s=0)
-        await service.stop()
+    async with running(
+        clock, limits=limits, ids=ids, tokens=tokens, memory=lambda: HeldBackend(clock)
+    ) as node:
+        server = text_server(
+            node.authenticator, tls=context, acked_ends=acked_ends, timeouts=timeouts
+        )
+        async with listening(server):
+            yield Node(server, node.service, node.backend, clock)

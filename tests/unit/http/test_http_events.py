@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from aiohttp import web
 from tests.support.auth.tokens import Tokens, secret_of
-from tests.support.in_process.http_node import ANSWER_S, Answer, Peer, request, serving
+from tests.support.in_process.http_node import Answer, Peer, request, serving
+from tests.support.in_process.node import ANSWER_S
 
 from raftq_cluster.servers.http import events as stream_module
 from raftq_cluster.service.events import window

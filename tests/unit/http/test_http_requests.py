@@ -4,7 +4,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.support.in_process.http_node import ANSWER_S, Peer, serving
+from tests.support.in_process.http_node import Peer, serving
+from tests.support.in_process.node import ANSWER_S
 
 from raftq.wire.documents import TasksRequest
 from raftq_cluster.servers.http.requests import document_fields, read_query

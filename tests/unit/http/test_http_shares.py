@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 from tests.support.auth.tokens import Tokens
-from tests.support.in_process.http_node import ANSWER_S, Node, request, serving
+from tests.support.in_process.http_node import Node, request, serving
+from tests.support.in_process.node import ANSWER_S
 
 from raftq_cluster.service.limits import Limits
 

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from tests.support.in_process.http_node import ANSWER_S, request
+from tests.support.in_process.http_node import request
+from tests.support.in_process.node import ANSWER_S
 from tests.support.in_process.shared_node import (
     GREEDY,
     HONEST,

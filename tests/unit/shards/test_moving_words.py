@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import (
     LONG_MS,
     claimed,
@@ -13,7 +14,6 @@ from tests.support.in_process.shard_pair import (
     joined_shards,
     put,
 )
-from tests.support.in_process.text_node import until
 from tests.support.state_machine.task_table import change, claim, configure, modify, settle, target
 
 from raftq import Insert

@@ -6,6 +6,7 @@ from functools import partial
 from unittest.mock import Mock
 
 import pytest
+from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import (
     LONG_MS,
     claimed,
@@ -15,7 +16,6 @@ from tests.support.in_process.shard_pair import (
     joined_shards,
     put,
 )
-from tests.support.in_process.text_node import until
 from tests.support.state_machine.task_table import claim, configure, modify, renew, target
 
 from raftq import DependencyError, Insert

@@ -4,8 +4,8 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from tests.support.in_process.node import until
 from tests.support.in_process.shard_pair import LONG_MS, claimed, do, joined_shards, put
-from tests.support.in_process.text_node import until
 from tests.support.state_machine.task_table import claim, modify, target
 
 from raftq_cluster.backends.sinks import discard_outcomes

@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import pytest
-from tests.support.in_process.http_node import ManualClock
-from tests.support.in_process.text_node import HeldBackend, until
+from tests.support.in_process.node import ManualClock, until
+from tests.support.in_process.text_node import HeldBackend
 from tests.support.in_process.text_transport import FakeTransport
 
 from raftq.wire.documents import Problem

@@ -5,7 +5,7 @@ import re
 
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.in_process.http_node import ManualClock
+from tests.support.in_process.node import ManualClock
 from tests.support.in_process.text_node import HeldBackend
 from tests.support.in_process.text_transport import FakeTransport
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 from tests.support.auth.tokens import Tokens
-from tests.support.in_process.text_node import HeldBackend, serving, until
+from tests.support.in_process.node import until
+from tests.support.in_process.text_node import HeldBackend, serving
 
 from raftq_cluster.servers import connection_limits
 from raftq_cluster.servers.text import batch_pacer

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 import uvloop
-from tests.support.in_process.text_node import ANSWER_S, Node, serving, until
+from tests.support.in_process.node import ANSWER_S, until
+from tests.support.in_process.text_node import Node, serving
 
 from raftq_cluster.core.queries import Queues
 from raftq_cluster.servers.text.connection import Connection
