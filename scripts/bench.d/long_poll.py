@@ -21,7 +21,7 @@ from local_cluster import LocalCluster
 from raftq import AsyncClient
 
 QUEUE = "/bench/long-poll"
-WAIT_MS = 60_000
+WAIT_S = 60
 IDLE_S = 0.02
 
 
@@ -32,7 +32,7 @@ async def measure(addresses: list[str], times: int) -> list[float]:
     took_s = []
     for number in range(times):
         inserter, worker = pairs[number % len(pairs)]
-        waiting = asyncio.create_task(worker.claim(QUEUE, wait=WAIT_MS / 1_000))
+        waiting = asyncio.create_task(worker.claim(QUEUE, wait=WAIT_S))
         await asyncio.sleep(IDLE_S)  # it waits by then, and the cluster is at rest
         began_s = time.perf_counter()
         put = asyncio.create_task(inserter.put(QUEUE, number))

@@ -7,10 +7,12 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from bench_table.earlier import built, run_in_turns
+from bench_table.earlier import built, run_alternately
 from bench_table.programs import PROGRAMS
 from bench_table.rows import complaints, save, table
 from bench_table.running import BenchmarkFailedError, run
+
+NAMES = tuple(dict.fromkeys(program.name for program in PROGRAMS))
 
 
 def arguments() -> argparse.Namespace:
@@ -20,15 +22,14 @@ def arguments() -> argparse.Namespace:
         "cycle (insert + claim + delete) over client and node, and the cores that other processes "
         "used meanwhile. Nodes are real ones, with fdatasync before every answer.",
     )
-    names = dict.fromkeys(program.name for program in PROGRAMS)
-    parser.add_argument("name", nargs="*", help=f"which ones, default all: {', '.join(names)}")
+    parser.add_argument("name", nargs="*", help=f"which ones, default all: {', '.join(NAMES)}")
     parser.add_argument("--runs", type=int, default=3, help="runs of each [3]")
     parser.add_argument("--save", type=Path, metavar="FILE", help="keep the medians as a baseline")
     parser.add_argument("--against", type=Path, metavar="FILE", help="compare with a baseline")
     parser.add_argument(
         "--beside",
         metavar="COMMIT",
-        help="measure this earlier version, too, in turns with the present one, and print the ratios",
+        help="also run the benchmarks of that commit, alternating with this version, and print the ratios",
     )
     parser.add_argument(
         "--compiled", action="store_true", help="compile raftq first, which takes some minutes"
@@ -40,7 +41,7 @@ def arguments() -> argparse.Namespace:
         help="with --against: fail below this share of the baseline [0.7]",
     )
     given = parser.parse_args()
-    unknown = sorted(set(given.name) - set(names))
+    unknown = sorted(set(given.name) - set(NAMES))
     if unknown:
         parser.error(f"no benchmark is called {', '.join(unknown)}")
     if given.runs < 1:
@@ -56,16 +57,17 @@ def main() -> int:
             build = partial(built, is_compiled=given.compiled)
             earlier = kept.enter_context(build(given.beside)) if given.beside else None
             os.environ.update(kept.enter_context(build(None)))
-            for program in PROGRAMS:
-                if given.name and program.name not in given.name:
+            for name in NAMES:
+                if given.name and name not in given.name:
                     continue
-                print(f"{program.name} …", file=sys.stderr, flush=True)
+                print(f"{name} …", file=sys.stderr, flush=True)
+                programs = [program for program in PROGRAMS if program.name == name]
                 if earlier is None:
-                    rows += run(program, given.runs)
+                    rows += [row for program in programs for row in run(program, given.runs)]
                 else:
-                    found, told = run_in_turns(program, given.runs, earlier)
+                    found, lines = run_alternately(programs, given.runs, earlier)
                     rows += found
-                    ratios += told
+                    ratios += lines
     except BenchmarkFailedError as error:
         print(error, file=sys.stderr)
         return 1

@@ -1,37 +1,50 @@
 """Measure an earlier version of raftq beside this one, so that a slowdown is noticed.
 
-Both are measured in turns, because the speed of a machine changes from minute to minute. Both get their load from the
-programs of this version, which therefore use names that earlier clients know, such as ``wait_ms``.
+The two versions run alternately, because the speed of a machine changes from minute to minute. Each runs the benchmark
+programs of its own commit, so their APIs may differ. Figures are paired by name.
 """
 
+import json
 import os
 import statistics
 import subprocess
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
-from unittest import mock
 
 from bench_table.programs import Program
 from bench_table.rows import Row
-from bench_table.running import run
+from bench_table.running import BenchmarkFailedError, run
 
 ROOT: Final = Path(__file__).resolve().parents[3]
+
+# Runs in the earlier commit, with its own ``bench_table``. Its command line would compile that version for every run.
+_MEASURE: Final = """
+import json, sys
+from bench_table.programs import PROGRAMS
+from bench_table.running import run
+
+rows = [row for program in PROGRAMS if program.name == sys.argv[1] for row in run(program, 1)]
+json.dump({row.name: row.median for row in rows}, sys.stdout)
+"""
 
 
 @contextmanager
 def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
-    """Keep a version for a time; None is this checkout. Give the environment in which Python uses it."""
+    """Unpack a commit temporarily, and yield the environment in which Python uses it. None is this checkout."""
     with tempfile.TemporaryDirectory(prefix="raftq-bench-") as folder:
         source = ROOT if commit is None else Path(folder)
         if commit is not None:
             archive = ["git", "-C", str(ROOT), "archive", commit]
             packed = subprocess.run(archive, check=True, stdout=subprocess.PIPE).stdout
             subprocess.run(["tar", "-x", "-C", folder], input=packed, check=True)
+            (source / ".venv").symlink_to(
+                ROOT / ".venv"
+            )  # it has the installations of other systems
         paths = [f"{source}/client", f"{source}/cluster"]
         if is_compiled:
             print(f"compiling {commit or 'this version'} …", file=sys.stderr, flush=True)
@@ -39,25 +52,49 @@ def built(commit: str | None, *, is_compiled: bool) -> Iterator[dict[str, str]]:
             install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target"]
             hooks = os.environ | {"HATCH_BUILD_HOOKS_ENABLE": "true"}
             subprocess.run([*install, *paths, str(source)], env=hooks, check=True)
-        yield {"PYTHONPATH": os.pathsep.join([*paths, str(ROOT / "scripts/lib")])}
+        # ``bench_table`` has been in scripts/ and in scripts/lib/.
+        (table,) = source.glob("scripts/**/bench_table/programs.py")
+        yield {"PYTHONPATH": os.pathsep.join([*paths, str(table.parents[1])])}
 
 
-def run_in_turns(
-    program: Program, runs: int, earlier: dict[str, str]
+def _measure_earlier(name: str, environment: dict[str, str]) -> dict[str, float]:
+    """Run the earlier version's benchmark ``name`` once, and return its figures; none if it has no such benchmark."""
+    command = [sys.executable, "-P", "-c", _MEASURE, name]
+    ran = subprocess.run(
+        command, env=os.environ | environment, capture_output=True, text=True, check=False
+    )
+    if ran.returncode:
+        raise BenchmarkFailedError(f"{name} failed in the earlier version: {ran.stderr[-2000:]}")
+    figures: dict[str, float] = json.loads(ran.stdout)
+    return figures
+
+
+def run_alternately(
+    programs: Sequence[Program], runs: int, earlier: dict[str, str]
 ) -> tuple[list[Row], list[str]]:
-    """Run a program with both versions. Give the rows of this one, and a sentence with the ratio for each of them."""
+    """Run the programs of one benchmark with both versions. Return this version's rows, and a line for each figure."""
     ours: defaultdict[str, list[Row]] = defaultdict(list)
     ratios: defaultdict[str, list[float]] = defaultdict(list)
+    before: dict[str, float] = {}
     for _ in range(runs):
-        rows = run(program, 1)
-        with mock.patch.dict(os.environ, earlier):
-            before = {row.name: row.median for row in run(program, 1)}
+        rows = [row for program in programs for row in run(program, 1)]
+        before = _measure_earlier(programs[0].name, earlier)
         for row in rows:
             ours[row.name].append(row)
             if before.get(row.name):
                 ratios[row.name].append(row.median / before[row.name])
-    told = [
+    lines = [
         f"{name}: x{statistics.median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
         for name, values in ratios.items()
     ]
-    return [Row([row.samples[0] for row in rows]) for rows in ours.values()], told
+    lines += [
+        f"{name}: no ratio, because it is 0 or missing in the earlier version"
+        for name in ours
+        if name not in ratios
+    ]
+    lines += [
+        f"{name}: {value:g}, only in the earlier version"
+        for name, value in before.items()
+        if name not in ours
+    ]
+    return [Row([row.samples[0] for row in rows]) for rows in ours.values()], lines
