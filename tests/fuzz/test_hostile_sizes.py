@@ -108,15 +108,24 @@ def _protobuf(data: bytes) -> None:
     protobuf.read("ModifyRequest", data)
 
 
+def _sized(number: int, content: bytes) -> bytes:
+    """Encode a length-delimited protobuf field."""
+    length, varint = len(content), bytearray()
+    while length >= 0x80:
+        varint.append(length & 0x7F | 0x80)
+        length >>= 7
+    return bytes((number << 3 | 2, *varint, length)) + content
+
+
 def _with_value(value: bytes) -> bytes:
     """An insert of a task with this google.protobuf.Value."""
-    return protobuf.write_sized(2, protobuf.write_sized(3, value))
+    return _sized(2, _sized(3, value))
 
 
 def _lists_in_lists(depth: int) -> bytes:
     value = b""
     for _ in range(depth):
-        value = protobuf.write_sized(6, protobuf.write_sized(1, value))
+        value = _sized(6, _sized(1, value))
     return value
 
 
@@ -150,8 +159,8 @@ _LINES: Final = {
 _MESSAGES: Final = {
     "small inserts": b"\x12\0" * (SIZE // 2),
     "a long number": b"\x10" + b"\xff" * SIZE,
-    "many nothings": _with_value(protobuf.write_sized(6, b"\x0a\0" * (SIZE // 2))),
-    "many empty names": _with_value(protobuf.write_sized(5, b"\x0a\0" * (SIZE // 2))),
+    "many nothings": _with_value(_sized(6, b"\x0a\0" * (SIZE // 2))),
+    "many empty names": _with_value(_sized(5, b"\x0a\0" * (SIZE // 2))),
     "lists in lists": _with_value(_lists_in_lists(5_000)),
 }
 READERS: Final[list[tuple[Callable[[bytes], None], dict[str, bytes]]]] = [

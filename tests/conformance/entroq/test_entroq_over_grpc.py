@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import subprocess
 import sys
 from inspect import signature
 from math import isfinite
@@ -10,7 +11,7 @@ from typing import Any
 
 import grpc
 import pytest
-from google.protobuf import json_format
+from google.protobuf import descriptor_pb2, json_format
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from hyperframe.frame import RstStreamFrame
@@ -22,8 +23,10 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process.http_node import Node, serving
 from tests.support.protocols.grpc_peer import call, connected, grpc_entroq, message
 
+from raftq.wire.formats import NESTING_MAX
 from raftq_cluster.dialects.entroq import protobuf
 from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.refusals import Refusal
 
 NOT_OVER_GRPC = {
     "test_a_blocked_claim_ends_with_its_caller_and_takes_nothing",  # it cuts an HTTP connection
@@ -255,3 +258,64 @@ def test_a_number_beyond_all_doubles_becomes_the_largest(digits: bytes) -> None:
     """JSON has no word for infinity, so a client could not read the task, and nor could the next one."""
     written = protobuf.write("TaskData", {"value": json.loads(digits, parse_int=float)})
     assert isfinite(message("TaskData").FromString(written).value.number_value)
+
+
+def test_descriptor_set_matches_api_proto(tmp_path: Path) -> None:
+    """If this fails, run ``scripts/generate descriptors``."""
+    fresh = tmp_path / "api.binpb"
+    protoc = [
+        sys.executable,
+        "-m",
+        "grpc_tools.protoc",
+        "--proto_path=.",
+        f"--descriptor_set_out={fresh}",
+    ]
+    subprocess.run([*protoc, "api.proto"], cwd=protobuf.DESCRIPTOR_SET.parent, check=True)
+    parse = descriptor_pb2.FileDescriptorSet.FromString
+    assert parse(protobuf.DESCRIPTOR_SET.read_bytes()) == parse(fresh.read_bytes())
+
+
+def nested(depth: int, *, in_lists: bool) -> Any:
+    value: Any = 1
+    for _ in range(depth):
+        value = [value] if in_lists else {"a": value}
+    return value
+
+
+@pytest.mark.parametrize(("depth", "in_lists"), [(32, False), (48, True)])
+def test_read_accepts_the_documented_nesting_and_refuses_deeper_values(
+    depth: int, in_lists: bool
+) -> None:
+    def request(depth: int) -> bytes:
+        return protobuf.write(
+            "ModifyRequest", {"changes": [{"newData": {"value": nested(depth, in_lists=in_lists)}}]}
+        )
+
+    (change,) = protobuf.read("ModifyRequest", request(depth))["changes"]
+    assert json.loads(bytes(change["newData"]["value"])) == nested(depth, in_lists=in_lists)
+    deepest = request(NESTING_MAX)  # other clients can store this, so ``write`` must encode it
+    with pytest.raises(Refusal, match="nested too deeply"):
+        protobuf.read("ModifyRequest", deepest)
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"\x12\x02\x78\x01", "a field is unknown"),  # field 15 of an insert
+        (b"\x12\x04\x1a\x02\x78\x01", "a field is unknown"),  # field 15 of its value
+        (b"\x12\x0b\x1a\x09\x11" + b"\0" * 6 + b"\xf0\x7f", "JSON has no inf"),
+    ],
+)
+def test_read_refuses_unknown_fields_and_infinity_in_nested_messages(
+    data: bytes, reason: str
+) -> None:
+    with pytest.raises(Refusal, match=reason):
+        protobuf.read("ModifyRequest", data)
+
+
+def test_write_encodes_lone_surrogates_and_oversized_counters() -> None:
+    written = protobuf.write("Task", {"value": {"\ud800": "é\ud800"}, "version": 2**31})
+    assert json_format.MessageToDict(message("Task").FromString(written)) == {
+        "value": {"?": "é?"},
+        "version": -(2**31),
+    }

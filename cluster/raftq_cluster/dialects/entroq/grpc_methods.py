@@ -85,7 +85,7 @@ async def run_method(call: Call, name: str, body: bytes) -> AsyncIterator[bytes]
 
 def health_response(body: bytes, *, is_ready: bool) -> bytes:
     """Answer a health check of the whole server, or of its one service."""
-    names_this_service = protobuf.write_sized(1, SERVICE.strip("/").encode())  # field 1: service
+    names_this_service = protobuf.write("HealthCheckRequest", {"service": SERVICE.strip("/")})
     if _unframe(body) not in (b"", names_this_service):
         raise Refusal("not_found", "this server has one service, api.EntroQ")
     return _frame(_SERVING if is_ready else _NOT_SERVING)
@@ -114,16 +114,15 @@ def status_of(error: Exception) -> Status:
 def _status_with_details(
     code: errors.Code, message: str, type_: str, packed: list[bytes]
 ) -> Status:
-    """Return a status with a google.rpc.Status (1: code, 2: message, 3: details) of as many details as fit."""
+    """Return a status with a google.rpc.Status of as many details as fit."""
     message = message[:MESSAGE_CHARS_MAX]
-    status = bytes((0x08, code.number))  # 0x08 is the key of field 1 as a varint
-    status += protobuf.write_sized(2, message.encode())
-    type_url = protobuf.write_sized(1, f"type.googleapis.com/{type_}".encode())
+    status = protobuf.write("RpcStatus", {"code": code.number, "message": message})
     for detail in packed:
-        typed_detail = type_url + protobuf.write_sized(2, detail)  # a google.protobuf.Any
-        if len(status) + len(typed_detail) > DETAILS_BYTES_MAX:
+        typed = {"typeUrl": f"type.googleapis.com/{type_}", "value": detail}
+        part = protobuf.write("RpcStatus", {"details": [typed]})  # concatenated messages are merged
+        if len(status) + len(part) > DETAILS_BYTES_MAX:
             break
-        status += protobuf.write_sized(3, typed_detail)
+        status += part
     return Status(code, message, details=status)
 
 
