@@ -91,10 +91,10 @@ class SimRunner:
         else:
             result = None
         self._jobs.popleft()
+        if self._jobs:  # before ``done``, which may submit a job and so start its timer
+            self._begin()
         watcher(result)
         done(result)
-        if self._jobs:
-            self._begin()
 
     def close(self) -> None:
         while self._jobs:

@@ -198,12 +198,13 @@ class RaftBackend:
         if node is None:
             raise BackendError(UNAVAILABLE, _NOT_RUNNING)
         if not stale:
+            wait_s = READ_WAIT_S + node.engine.disk_allowance_s
             try:
-                async with asyncio.timeout(READ_WAIT_S):
+                async with asyncio.timeout(wait_s):
                     await self._catch_up(node)
             except TimeoutError as error:
                 detail = (
-                    f"no leader confirmed within {READ_WAIT_S:g} s that the answer is up to date"
+                    f"no leader confirmed within {wait_s:g} s that the answer is up to date"
                 )
                 raise BackendError(UNAVAILABLE, detail) from error
             except StoppedError as error:

@@ -5,6 +5,10 @@ nodes although it commits nothing.
 
 A follower applies only entries that are on its own disk. If that disk hangs, the follower sends its clients to other
 nodes; otherwise its workers would wait for tasks that it never sees.
+
+Both remedies help only if other disks are faster. If all disks are slow, for example on throttled shared storage, they
+would turn slow writes into an outage. So the members report how long their syncs take, and a node acts only if its disk
+is an *outlier*: much slower than those of a majority. If the majority is slow, the node extends its timeouts instead.
 """
 
 import logging
@@ -13,13 +17,20 @@ from typing import Final
 
 from raftq_cluster.backends.raft.consensus.leader_transfer import TRANSFEREE_LAG_MAX
 from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.member_status import MemberStatuses
+from raftq_cluster.backends.raft.member_status import MemberStatuses, SyncTimes
 from raftq_cluster.backends.raft.storage.store import DurableLog
 
 # The disk hangs if a sync takes longer. A sync normally takes milliseconds, and about 50 ms on a busy hard disk.
 SYNC_HANG_S: Final = 0.5
 # A follower sends its clients away only if a sync takes longer than this.
 SEND_AWAY_S: Final = 3 * SYNC_HANG_S
+# A disk is an outlier if a sync takes this many times as long as the majority needs. On equal disks the times differ by
+# a factor of up to three, because a sync covers up to three files.
+OUTLIER_FACTOR: Final = 4
+# Timeouts are extended by this many syncs of the majority. A write waits for the previous entry and then for its own,
+# and each of the two may have to wait for a sync that is already running.
+ALLOWANCE_SYNCS: Final = 4
+MAX_ALLOWANCE_S: Final = 20  # so that a node still responds within the client's default timeout of 30 s
 _log: Final = logging.getLogger(__name__)
 
 
@@ -40,21 +51,46 @@ class DiskWatch:
         self._engine = engine
         self._statuses = statuses
         self._is_fit_to_lead = is_fit_to_lead
+        disk.on_synced = self._on_synced
+
+    def _on_synced(self) -> None:
+        """Report a sudden slowdown at once, ahead of the acknowledgement of the synced entries.
+
+        Otherwise a leader whose disk has slowed down at the same moment would take this node for fast, and hand over.
+        """
+        last_s = self._disk.last_sync_s
+        if last_s * OUTLIER_FACTOR <= SYNC_HANG_S:
+            return  # a leader that hangs is an outlier beside this disk in any case
+        reported_s = self._statuses.sync_times.last_ms / 1_000
+        if last_s > 2 * reported_s:
+            self._record_sync_times()
+            self._statuses.tick()
+
+    def _record_sync_times(self) -> None:
+        last_s, running_s = self._disk.last_sync_s, self._disk.sync_s()
+        self._statuses.sync_times = SyncTimes(int(last_s * 1_000), int(running_s * 1_000))
 
     def tick(self, *, is_full: bool, is_started: bool) -> None:
         """Check the disk and act on its state. A node that has not started yet has no clients to send away."""
-        hangs = self._disk.sync_s() > SYNC_HANG_S
+        self._record_sync_times()
+        # Only completed syncs extend the timeouts, so that requests still fail in time if all disks hang.
+        allowance_s = int(ALLOWANCE_SYNCS * self._statuses.majority_sync_s(with_running=False))
+        self._engine.disk_allowance_s = min(allowance_s, MAX_ALLOWANCE_S)
+        sync_s = self._disk.sync_s()
+        hangs = sync_s > SYNC_HANG_S
+        is_outlier = sync_s > OUTLIER_FACTOR * self._statuses.majority_sync_s(with_running=True)
         hung_before = self._statuses.disk_hangs  # as of the previous tick
         if hangs and not hung_before:
             _log.error("the disk of this node does not finish writing")
         elif hung_before and not hangs:
             _log.warning("the disk of this node writes again")
         # Require two checks in a row, because a single slow sync may only mean that the process was paused.
-        still_hangs = hung_before and self._disk.sync_s() > SEND_AWAY_S
-        if is_started and still_hangs and self._is_follower():
+        still_hangs = hung_before and sync_s > SEND_AWAY_S
+        if is_started and still_hangs and is_outlier and self._is_follower():
             self._engine.on_disk_hang("the disk of this node does not finish writing")
         self._statuses.is_full, self._statuses.disk_hangs = is_full, hangs
-        if is_full or hangs:  # one check is enough, because a needless transfer is cheap
+        # One check is enough here, because a needless transfer to a fast disk is cheap.
+        if is_full or (hangs and is_outlier):
             self._hand_over(hangs=hangs)
 
     def _is_follower(self) -> bool:

@@ -87,6 +87,8 @@ class Engine:
         self._is_syncing = False
         self._is_disk_full = False  # only so that the error is logged once
         self._blocked_since_s: float | None = None  # since when proposals wait for a commit
+        # Added to the timeouts of proposals, reads and transfers. ``DiskWatch`` raises it while the disks are slow.
+        self.disk_allowance_s = 0
 
         # Three reasons to fail new proposals.
         self._disk_hang_reason = ""  # set by ``on_disk_hang``; "" while the disk works
@@ -360,7 +362,7 @@ class Engine:
         if has_applied:
             self._group_commit.note_answered()  # only now, because it counts the queued proposals
         if self.transfer.transferee:
-            self.transfer.advance()  # this can end the transfer
+            self.transfer.advance(self.disk_allowance_s)  # this can end the transfer
         if self.consensus.leading_term and not self.transfer.transferee:
             self._append_queued()  # step 2
         self._forwarding.send_round()  # step 3
@@ -384,7 +386,7 @@ class Engine:
             self._forwarding.note_applied(self._applied_term)
             self._callbacks.applied()
         self.consensus.reads.release(self.core.last_applied)
-        self._forwarding.expire()
+        self._forwarding.expire(self.disk_allowance_s)
         self._check_drained()
         self._set_timer()
 

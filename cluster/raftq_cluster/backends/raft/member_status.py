@@ -1,4 +1,4 @@
-"""Exchange status reports between the members, once a second: log position, addresses, formats, clock, full disk.
+"""Exchange status reports between the members, once a second: log position, addresses, formats, clock, disk.
 
 The reports are the source of the members' status that operators see. A member that has sent no report for some seconds
 is shown as *lost*. A report also carries fields for two checks, ``ClockMonitor`` and ``RollbackDetector``.
@@ -14,6 +14,7 @@ from raftq_cluster.backends.api import MemberStatus, WorkersOf, WorkerStatus
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.clock_offsets import ClockStates
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
+from raftq_cluster.backends.raft.consensus.configuration import majority_of
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.messages import StatusUpdate
@@ -25,6 +26,13 @@ LOST_S: Final = 5.0  # a connected member counts as lost after this long without
 # The same for a disconnected member: long enough to ignore a brief reconnect, short enough to notice a crash soon.
 LOST_DISCONNECTED_S: Final = 2.5
 _TEXT_MAX: Final = 300  # text fields of a report are cut to this many characters
+
+
+class SyncTimes(NamedTuple):
+    """How long a node's disk takes for a sync, in milliseconds. Both are 0 for a version that does not report them."""
+
+    last_ms: int = 0  # the last completed sync
+    running_ms: int = 0  # the sync in progress, so far; 0 if there is none
 
 
 class PeerStatus(NamedTuple):
@@ -41,6 +49,7 @@ class PeerStatus(NamedTuple):
     workers: Sequence[WorkerStatus] = ()
     up_ms: int | None = None
     commit_index: int = 0  # this node's commit index when the report arrived
+    sync_times: SyncTimes = SyncTimes()
 
 
 _NO_REPORT: Final = PeerStatus(
@@ -81,6 +90,7 @@ class MemberStatuses:
         self._http = self._text = ""
         self._workers: WorkersOf = list  # returns no workers
         self.is_full = self.disk_hangs = False
+        self.sync_times = SyncTimes()
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
         self._disk_states: dict[str, _DiskState] = {}
@@ -115,6 +125,7 @@ class MemberStatuses:
                 "full": self.is_full,
                 "disk_hangs": self.disk_hangs,
                 "workers": self._workers(),
+                "sync_ms": list(self.sync_times),
                 "up_ms": self._up_ms(),
             }
         )
@@ -136,6 +147,7 @@ class MemberStatuses:
             at_s=self._monotonic(),
             workers=_workers_of(fields),
             up_ms=up_ms if isinstance(up_ms, int) else None,
+            sync_times=_sync_times_of(fields),
             commit_index=self._engine.core.commit_index,
         )
         self._rollback_detector.on_status(peer, fields.get("held"))
@@ -147,6 +159,20 @@ class MemberStatuses:
         """Return False if the member's last report says that its disk is full."""
         report = self._reports.get(peer)
         return report is None or not report.is_full
+
+    def majority_sync_s(self, *, with_running: bool) -> float:
+        """Return the seconds within which a majority of the voters completes a sync, according to their last syncs.
+
+        If ``with_running`` is true, a sync in progress counts when it has already taken longer than the last one.
+        Voters without a recent report are left out. If no majority remains, the slowest of the rest decides.
+        """
+        since_s = self._monotonic() - LOST_DISCONNECTED_S
+        known = {id_: one.sync_times for id_, one in self._reports.items() if one.at_s >= since_s}
+        known[self._me] = self.sync_times
+        voters = self._engine.consensus.voters
+        times = [known[voter] for voter in voters if voter in known]
+        durations_ms = sorted(max(one) if with_running else one.last_ms for one in times)
+        return max(durations_ms[: majority_of(len(voters))], default=0) / 1_000
 
     def max_formats(self) -> dict[str, int]:
         """Return the highest log format that each member can read; 0 if the member has no recent report."""
@@ -239,6 +265,13 @@ def _workers_of(fields: dict[str, Any]) -> Sequence[WorkerStatus]:
         return convert(fields.get("workers", ()), tuple[WorkerStatus, ...])
     except ValidationError:  # a later version may send another shape
         return ()
+
+
+def _sync_times_of(fields: dict[str, Any]) -> SyncTimes:
+    try:
+        return convert(fields.get("sync_ms", ()), SyncTimes)
+    except ValidationError:  # a later version may send another shape
+        return SyncTimes()
 
 
 def _text_of(fields: dict[str, Any], name: str) -> str:

@@ -12,6 +12,12 @@ An election goes back and forth between the core (PySyncObj) and this module:
 An election that the leader has asked for, to transfer the leadership, is *forced*: it needs no pre-votes. Votes and
 vote requests are sent only when this node's own term and vote are on disk.
 
+An election takes two syncs in a row: the candidate's vote, then the voters'. On slow disks that is longer than the
+election timeout, and each new election would cancel the previous one. So a node that *awaits votes* neither stands for
+election nor grants pre-votes. It awaits votes while its own term and vote are not on disk, and afterwards for a
+multiple of the time that its vote took, because the other voters' disks may be as slow. This only delays elections, so
+it cannot affect safety.
+
 Source: Raft, 5.2 and 6; thesis 9.6 (pre-vote) and 3.10 (leadership transfer).
 """
 
@@ -38,6 +44,11 @@ SUSPICION_MAX_S: Final = 0.12
 # because a pre-vote changes no state. By then the other voters may also have noticed that the leader is gone.
 PRE_VOTE_RETRY_MIN_S: Final = 0.1
 PRE_VOTE_RETRY_MAX_S: Final = 0.25
+# A node waits for the votes of others this many times as long as its own vote took to reach the disk. A voter may have
+# to finish another sync before it can store its vote.
+VOTE_WAIT_FACTOR: Final = 3
+# The limit of that wait, so that a disk that has hung for minutes does not delay the next election by minutes.
+MAX_VOTE_WAIT_S: Final = 15.0
 
 
 class Elections:
@@ -51,12 +62,14 @@ class Elections:
         me: str,
         log: Log,
         send: Callable[[str, Message], bool],
+        monotonic: Callable[[], float],
         random: Callable[[], float],
         may_lead: Callable[[], bool],
     ) -> None:
         self._me = me
         self._log = log
         self._send = send
+        self._monotonic = monotonic
         self._random = random
         self._may_lead = may_lead
         self._voters: frozenset[str] = frozenset()
@@ -66,6 +79,8 @@ class Elections:
         self._votes: set[str] = set()
         self._transfer_term = 0  # the leader of this term has asked us to take over
         self._forced_term = 0  # the term of the election that such a takeover started
+        self._voted_s = 0.0  # when this node last voted, for itself or for another node
+        self._vote_wait = (0, 0.0)  # the term of that vote, and until when to await the other votes
         # Messages that wait until the vote is on disk: (peer, message, term in which the message is valid).
         self.unsent: list[tuple[str, Message, int]] = []
         self.count = 0  # elections that this node stood for
@@ -86,7 +101,7 @@ class Elections:
             core.set_election_timer()
             return False
         is_forced = self._transfer_term > 0 and self._transfer_term == core.term
-        if not is_forced and not self._may_lead():
+        if not is_forced and (self._awaits_votes(core) or not self._may_lead()):
             core.set_election_timer()
             return False
         if is_forced or len(self._voters) == 1 or self._has_pre_votes(core.term + 1):
@@ -96,8 +111,19 @@ class Elections:
         self._request_pre_votes(core)
         return False
 
+    def _awaits_votes(self, core: RaftCore) -> bool:
+        """Return whether the election of the current term may still be waiting for a disk."""
+        if not self._log.vote_is_durable:
+            return True
+        if core.leader:  # the election is decided
+            return False
+        term, until_s = self._vote_wait
+        # ``unsent`` covers the moment between the end of the sync and ``send_queued``, which starts the wait.
+        return bool(self.unsent) or (term == core.term and self._monotonic() < until_s)
+
     def _begin_election(self, term: int, *, is_forced: bool) -> None:
         self.count += 1
+        self._voted_s = self._monotonic()
         self._vote_term = term
         self._votes = {self._me}
         self._transfer_term = 0
@@ -155,7 +181,10 @@ class Elections:
         candidate_log_end = (request.last_term, request.last_index)
         local_log_end = (self._log.memory.last_term, self._log.memory.last_index)
         is_granted = (
-            request.term > core.term and candidate_log_end >= local_log_end and not is_leader_alive
+            request.term > core.term
+            and candidate_log_end >= local_log_end
+            and not is_leader_alive
+            and not self._awaits_votes(core)
         )
         self._send(candidate, PreVoteReply(request.term, core.term, is_granted))
         if candidate_log_end < local_log_end and not is_leader_alive:
@@ -180,6 +209,7 @@ class Elections:
 
     def grant(self, candidate: str, term: int) -> None:
         """Queue a vote for a candidate, to be sent when it is on disk."""
+        self._voted_s = self._monotonic()
         self.unsent.append((candidate, VoteReply(term), term))
 
     def send_queued(self, current_term: int) -> None:
@@ -187,10 +217,13 @@ class Elections:
         if not self._log.vote_is_durable:
             return
         unsent, self.unsent = self.unsent, []
+        now_s = self._monotonic()
+        wait_s = min(VOTE_WAIT_FACTOR * (now_s - self._voted_s), MAX_VOTE_WAIT_S)
         # Sort by peer to keep runs repeatable, because the core iterates over a set.
         for peer, message, valid_term in sorted(unsent, key=itemgetter(0)):
             if valid_term == current_term:
                 self._send(peer, message)
+                self._vote_wait = (current_term, now_s + wait_s)
 
     def leader_loss_delay_s(self) -> float:
         """Return a random delay between losing the connection to the leader and requesting pre-votes."""

@@ -12,7 +12,7 @@ from raftq_cluster.backends.raft.consensus.environment import always_fit
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 
-# A transfer is aborted if it has not succeeded after this long.
+# A transfer is aborted if it has not succeeded after this long, plus the allowance for slow disks.
 TRANSFER_S: Final = 1.0
 # The most entries that a voter may lack for an automatic transfer. A busy leader appends this many in some tenths of a
 # second. With a slower voter, the leader would stop appending again and again for transfers that time out.
@@ -39,7 +39,7 @@ class LeaderTransfer:
         self._send = send
         self._wake = wake
         self._monotonic = monotonic
-        self._deadline_s = 0.0
+        self._began_s = 0.0
         self._is_timeout_now_sent = False
         self.transferee = ""  # the voter that is to lead next; "" if no transfer is in progress
 
@@ -55,16 +55,17 @@ class LeaderTransfer:
     def begin(self, transferee: str) -> None:
         """Begin a transfer to this voter."""
         self.transferee = transferee
-        self._deadline_s = self._monotonic() + TRANSFER_S
+        self._began_s = self._monotonic()
         self._is_timeout_now_sent = False
         self._wake()
 
-    def advance(self) -> None:
+    def advance(self, disk_allowance_s: int) -> None:
         """Send ``TimeoutNow`` once the transferee has the whole log. End the transfer on success or timeout."""
         if not self.transferee:
             return
         consensus = self._consensus
-        if not consensus.is_leader or self._monotonic() > self._deadline_s:
+        deadline_s = self._began_s + TRANSFER_S + disk_allowance_s
+        if not consensus.is_leader or self._monotonic() > deadline_s:
             self.transferee = ""
             return
         # Do not wait for this node's own disk, because a hanging disk may be the reason for the transfer.

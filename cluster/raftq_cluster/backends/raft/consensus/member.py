@@ -69,7 +69,9 @@ class Consensus:
             random=environment.random.random,
         )
         self.reads = ReadIndex(send)
-        self.elections = Elections(me, log, send, environment.random.random, environment.may_lead)
+        self.elections = Elections(
+            me, log, send, environment.monotonic, environment.random.random, environment.may_lead
+        )
         self.replication = Replication(log, send, snapshots)
         self._connected: set[str] = set()  # the peers to which this node can send
         self.voters = [member.id for member in log.members if member.voter]
@@ -392,8 +394,8 @@ class Consensus:
     ) -> None:
         """Reject the append if ``retry_from`` is set. Otherwise remember it, to be acknowledged once it is on disk."""
         self._verified = max(self._verified, verified)
-        # While entries wait for the disk, so does the AppendAck. The leader would then take this node for silent.
-        awaits_disk = self._verified > self._log.durable_index
+        # While entries or the term wait for the disk, so does the AppendAck. The leader would take this node for silent.
+        awaits_disk = self._verified > self._log.durable_index or not self._log.vote_is_durable
         is_heartbeat = append.wants_ack and not append.rows
         if append.round > self._acked_read_round or (is_heartbeat and awaits_disk):
             # Acknowledge read rounds and heartbeats at once, without waiting for the disk.

@@ -180,11 +180,12 @@ class ProposalForwarding:
         self._reconnected.add(peer)
         self.claims.note_messages_lost()
 
-    def expire(self) -> None:
+    def expire(self, disk_allowance_s: int) -> None:
         """Fail the proposals that have waited too long.
 
         Those that no leader has fail with ``unavailable``: after ``WAIT_S``, or at once if there has been no leader for
         ``LEADERLESS_S``. Those that were sent to a leader fail with ``outcome_unknown`` after ``WAIT_S``.
+        ``disk_allowance_s`` is added to ``WAIT_S``.
         """
         now_s = self._monotonic()
         if self._consensus.leader:
@@ -195,15 +196,16 @@ class ProposalForwarding:
             return
         self._last_expiry_check_s = now_s
         index = self._applier.index
-        cutoff_s = now_s - WAIT_S
+        wait_s = WAIT_S + disk_allowance_s
+        cutoff_s = now_s - wait_s
         if now_s - self._leaderless_since_s >= LEADERLESS_S:
             waiting = self._local_proposals.expire_waiting(now_s)  # all of them, however new
             fail_proposals(waiting, index, UNAVAILABLE, "the cluster has no leader")
-        not_taken = f"no leader took the operation within {WAIT_S:g} s"
+        not_taken = f"no leader took the operation within {wait_s:g} s"
         fail_proposals(
             self._local_proposals.expire_waiting(cutoff_s), index, UNAVAILABLE, not_taken
         )
-        no_majority = f"no majority confirmed the operation within {WAIT_S:g} s"
+        no_majority = f"no majority confirmed the operation within {wait_s:g} s"
         fail_proposals(self._local_proposals.expire_sent(cutoff_s), index, UNKNOWN, no_majority)
 
     # --- completing proposals -----------------------------------------------------------------

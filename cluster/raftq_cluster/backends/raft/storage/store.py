@@ -181,6 +181,10 @@ class DurableLog:
         self._store = store
         self._monotonic = monotonic
         self._sync_began_s: float | None = None
+        self.last_sync_s = 0.0
+        """How many seconds the last completed sync took."""
+        self.on_synced: Callable[[], None] = lambda: None
+        """Called after each successful sync, before the engine is told."""
         self._journal = journal = store.journal
         self._runner = runner
         self.memory = journal.memory
@@ -227,8 +231,10 @@ class DurableLog:
         self, plan: SyncPlan, done: Callable[[Exception | None], None], error: Exception | None
     ) -> None:
         if error is None:
+            self.last_sync_s = self.sync_s()
             self._sync_began_s = None
             self._store.end_sync(plan)
+            self.on_synced()
         else:
             if not isinstance(error, StorageFailedError):  # the failed file is unknown
                 error = StorageFailedError(plan.files[-1].path, f"syncing failed: {error!r}")

@@ -1,0 +1,144 @@
+"""If all disks are slow, writes are slow, but the cluster stays available."""
+
+import asyncio
+
+import pytest
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.queries import Queues
+from tests.judges.history import DONE
+from tests.simulation.node import SimNode
+from tests.simulation.options import Options
+from tests.simulation.simulation import Simulation, undisturbed
+from tests.support.task_table import modify
+
+SLOW = pytest.mark.parametrize("sync_s", [0.7, 2.0])
+SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
+
+
+@pytest.fixture(autouse=True)
+def _virtual_cluster(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
+    monkeypatch.setattr("tests.simulation.gateway.CLIENT_S", 30.0)  # the Python client's timeout
+    with undisturbed():
+        yield
+
+
+class Run:
+    """A virtual cluster with one writer and one reader for each node."""
+
+    def __init__(self, seed: int, nodes: int = 3) -> None:
+        self.simulation = Simulation(Options(seed, nodes, 1_000.0, faults=(), clients=()))
+        self.cluster = self.simulation.cluster
+        self.nodes = list(self.cluster.nodes.values())
+        self.written: list[str] = []  # the node of each acknowledged write
+        self.failures: list[str] = []
+        self.simulation.begin()
+
+    def start_clients(self) -> "Run":
+        self.wait(60.0, lambda: all(node.is_serving for node in self.nodes) and self.cluster.leader)
+        for node in self.nodes:
+            self.simulation.gateway.process.spawn(lambda name=node.name: self._work(name))
+        return self
+
+    async def _work(self, name: str) -> None:
+        gateway = self.simulation.gateway
+        while True:
+            insert = modify(inserts=[op.Insert("/a", f"{name}.{gateway.requests}")])
+            write = await gateway.submit(name, lambda _service, insert=insert: insert)
+            if write.status == DONE:
+                self.written.append(name)
+            read = await gateway.read(name, Queues((), (), 1))
+            self.failures += [told.code for told in (write, read) if told.status != DONE]
+            await asyncio.sleep(0.3)
+
+    def wait(self, seconds: float, done=None) -> None:
+        self.simulation.until(self.simulation.world.now_s + seconds, done)
+        assert self.cluster.judge.sentences == []
+
+    def term(self) -> int:
+        return max(node.engine.core.term for node in self.cluster.alive())
+
+    def kill_leader(self) -> None:
+        self.cluster.leader.may_start = False
+        self.cluster.leader.kill("killed")
+        self.wait(0.01)  # responses that were on their way
+        self.written.clear()
+
+
+def slow_down(nodes: list[SimNode], sync_s: float) -> None:
+    for node in nodes:
+        node.disk.sync_s = (0.8 * sync_s, 1.2 * sync_s)
+
+
+@SLOW
+@SEEDS
+def test_cluster_keeps_its_leader_and_fails_no_request_if_all_disks_are_slow(seed, sync_s):
+    run = Run(seed).start_clients()
+    term = run.term()
+    slow_down(run.nodes, sync_s)
+    run.wait(20 * sync_s)
+    assert (run.term(), run.failures) == (term, [])
+    assert min(run.written.count(node.name) for node in run.nodes) >= 4
+
+
+@SLOW
+@SEEDS
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_cluster_replaces_a_killed_leader_if_all_disks_are_slow(seed, nodes, sync_s):
+    run = Run(seed, nodes).start_clients()
+    slow_down(run.nodes, sync_s)
+    run.wait(3 * sync_s)
+    term = run.term()
+    run.kill_leader()
+    run.wait(2 + 8 * sync_s, lambda: run.cluster.leader and run.cluster.leader.engine.is_serving)
+    assert run.cluster.leader is not None
+    assert run.term() <= term + 2
+    run.written.clear()
+    run.wait(1 + 4 * sync_s, lambda: run.written)
+    assert run.written
+
+
+@SEEDS
+def test_cluster_replaces_a_killed_leader_if_one_of_two_survivors_is_slow(seed):
+    run = Run(seed).start_clients()
+    slow_down([node for node in run.nodes if node is not run.cluster.leader][:1], 2.0)
+    run.wait(1.0)
+    run.kill_leader()
+    run.wait(15.0, lambda: run.written)
+    assert run.written
+
+
+@SLOW
+def test_cluster_forms_if_all_disks_are_slow(sync_s):
+    run = Run(1)
+    slow_down(run.nodes, sync_s)
+    run.start_clients().wait(5 * sync_s, lambda: run.written)
+    assert run.written
+    assert run.term() <= 2
+
+
+@SLOW
+def test_cluster_replaces_a_leader_whose_disk_hangs_among_slow_ones(sync_s):
+    run = Run(1).start_clients()
+    slow_down(run.nodes, sync_s)
+    run.wait(3 * sync_s)
+    leader = run.cluster.leader
+    slow_down([leader], 1_000.0)
+    run.wait(3 + 12 * sync_s, lambda: run.cluster.leader not in {None, leader})
+    assert run.cluster.leader not in {None, leader}
+
+
+@SLOW
+def test_transfer_moves_the_leadership_if_all_disks_are_slow(sync_s):
+    run = Run(1).start_clients()
+    slow_down(run.nodes, sync_s)
+    run.wait(3 * sync_s)
+    leader = run.cluster.leader
+    # Begin just after an append, when the transferee is a whole sync away from having the log.
+    log = leader.engine._config_log.memory
+    last_index = log.last_index
+    run.wait(3 * sync_s, lambda: log.last_index > last_index)
+    leader.process.deliver(leader.engine.transfer.hand_over)
+    run.wait(2 + 8 * sync_s, lambda: run.cluster.leader not in {None, leader})
+    assert run.cluster.leader not in {None, leader}
