@@ -1,16 +1,18 @@
 """If all disks are slow, writes are slow, but the cluster stays available."""
 
 import asyncio
+from random import Random
 
 import pytest
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
 from tests.judges.history import DONE
+from tests.simulation.faults.disk import all_disks_slow
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
 from tests.simulation.simulation import Simulation, undisturbed
-from tests.support.task_table import modify
+from tests.support.state_machine.task_table import modify
 
 SLOW = pytest.mark.parametrize("sync_s", [0.7, 2.0])
 SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
@@ -127,6 +129,33 @@ def test_cluster_replaces_a_leader_whose_disk_hangs_among_slow_ones(sync_s):
     slow_down([leader], 1_000.0)
     run.wait(3 + 12 * sync_s, lambda: run.cluster.leader not in {None, leader})
     assert run.cluster.leader not in {None, leader}
+
+
+def _strike_all_disks_slow() -> Run:
+    run = Run(1).start_clients()
+    run.wait(1.0)
+    all_disks_slow(run.simulation.scene, Random(0))  # 2 s per sync
+    run.simulation.until(80.0, lambda: not run.simulation.scene.are_disks_slow)
+    return run
+
+
+def test_all_disks_slow_sees_a_failover_and_no_violation():
+    cluster = _strike_all_disks_slow().cluster
+    assert cluster.judge.sentences == []
+    assert cluster.coverage.counts["failovers with all disks slow"] == 1
+
+
+@pytest.mark.parametrize(
+    ("target", "mutant", "violation"),
+    [
+        ("consensus.elections.Elections._awaits_votes", lambda *_: False, "was not replaced"),
+        ("disk_watch.OUTLIER_FACTOR", 0, "no progress"),
+    ],
+)
+def test_all_disks_slow_catches_a_mutant(monkeypatch, target, mutant, violation):
+    monkeypatch.setattr(f"raftq_cluster.backends.raft.{target}", mutant)
+    (sentence,) = _strike_all_disks_slow().cluster.judge.sentences
+    assert violation in sentence
 
 
 @SLOW

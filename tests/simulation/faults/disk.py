@@ -1,10 +1,15 @@
 """Faults of disks that pass: slow, full, failing."""
 
+import asyncio
 import errno
 from random import Random
 from typing import Final
 
+from raftq_cluster.core.operations import Tick
+from raftq_cluster.core.outcomes import Done
+from raftq_cluster.core.rules import NEWEST
 from tests.simulation.faults.scene import Scene
+from tests.simulation.node import SimNode
 from tests.support.virtual.disk import Fault
 
 _USUAL_S: Final = (0.0002, 0.002)
@@ -20,6 +25,85 @@ def slow_disk(scene: Scene, chance: Random) -> None:
         node.disk.sync_s = _USUAL_S
 
     scene.later(chance.uniform(0.5, 4.0), fast)
+
+
+def all_disks_slow(scene: Scene, chance: Random) -> None:
+    """Every sync on every node takes longer than the election timeout, and the leader is killed meanwhile.
+
+    As long as this is the only kind of fault in the run, it also checks liveness: see ``_check_liveness``.
+    """
+    nodes = scene.members()
+    if scene.are_disks_slow:
+        return
+    scene.victim(chance)  # for the coverage table
+    scene.are_disks_slow = True
+    sync_s = chance.choice((0.7, 2.0))
+    for node in nodes:
+        node.disk.sync_s = (0.8 * sync_s, 1.2 * sync_s)
+
+    async def run() -> None:
+        is_healthy = all(
+            node.is_serving and node.engine and node.engine.is_serving for node in nodes
+        )
+        if is_healthy and _is_only_fault(scene):
+            violation = await _check_liveness(scene, nodes, sync_s)
+            if violation and _is_only_fault(scene):
+                scene.cluster.judge.blame(f"no progress: with {sync_s:g} s per sync {violation}")
+        else:
+            await asyncio.sleep(chance.uniform(2.0, 8.0))
+        for node in nodes:
+            node.disk.sync_s = _USUAL_S
+        await asyncio.sleep(5.0)  # for the cluster to recover before the next check
+        scene.are_disks_slow = False
+
+    scene.cluster.order(run)
+
+
+def _is_only_fault(scene: Scene) -> bool:
+    """Return whether nothing but slow disks has disturbed the cluster, not even the restarts of an upgrade."""
+    cluster = scene.cluster
+    is_upgraded = cluster.new_log_format < NEWEST
+    return not (scene.is_over or is_upgraded) and set(cluster.coverage.faults) <= {"all_disks_slow"}
+
+
+async def _check_liveness(scene: Scene, nodes: list[SimNode], sync_s: float) -> str:
+    """Check that each node completes a write, the leader stays, and a killed leader is replaced. Return a violation."""
+    leader = scene.cluster.leader
+    assert leader is not None
+    term = leader.engine.core.term
+    for node in nodes:
+        if not await _write(scene, node, 1 + 5 * sync_s):
+            return f"a write at {node.name} has failed"
+        if not _is_only_fault(scene):
+            return ""
+    if scene.cluster.leader is not leader or leader.engine.core.term != term:
+        return "the leader has changed"
+    if len(nodes) < 3:
+        return ""
+    survivor, limit_s = scene.others(leader)[0], 5 + 20 * sync_s
+    deadline_s = scene.world.now_s + limit_s
+    leader.kill("killed while all disks are slow")
+    try:
+        while _is_only_fault(scene) and not await _write(scene, survivor, 1 + 5 * sync_s):
+            if scene.world.now_s > deadline_s:
+                return f"the killed leader was not replaced within {limit_s:g} s"
+    finally:
+        leader.start_later()
+    scene.cluster.coverage.counts["failovers with all disks slow"] += _is_only_fault(scene)
+    return ""
+
+
+async def _write(scene: Scene, node: SimNode, limit_s: float) -> bool:
+    """Log an entry through this node, and return whether it was acknowledged within ``limit_s``."""
+    outcomes: list[object] = []
+    deadline_s = scene.world.now_s + limit_s
+    backend = node.backend
+    node.process.deliver(
+        lambda: backend.submit([Tick()], lambda _index, told: outcomes.extend(told))
+    )
+    while not outcomes and scene.world.now_s < deadline_s:
+        await asyncio.sleep(0.1)
+    return any(isinstance(outcome, Done) for outcome in outcomes)
 
 
 def hanging_disk(scene: Scene, chance: Random) -> None:

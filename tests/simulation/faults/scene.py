@@ -15,6 +15,7 @@ class Scene:
         self.cluster = cluster
         self.world = cluster.world
         self.is_over = False
+        self.are_disks_slow = False  # ``all_disks_slow`` is in progress
         self._met: list[str] | None = None  # the states of who was chosen last
         self.aim: SimNode | None = None  # who is to be hit, if that was chosen already
 

@@ -41,6 +41,7 @@ FAULTS: Final[dict[str, tuple[Strike, float]]] = {
     "aimed_cut": (process.aimed_cut, 2.5),
     "cut_while_starting": (process.cut_while_starting, 0.8),
     "slow_disk": (disk.slow_disk, 2.0),
+    "all_disks_slow": (disk.all_disks_slow, 0.3),
     "hanging_disk": (disk.hanging_disk, 0.8),
     "full_disk": (disk.full_disk, 1.0),
     "few_descriptors": (disk.few_descriptors, 1.0),
@@ -69,7 +70,8 @@ GROUPS: Final = (
                   "cut_while_starting", "slow_disk", "hanging_disk", "outage", "isolate", "hold", "lag", "compact", "transfer")),
     ("members", 1, ("add", "remove", "replace", "transfer", "kill", "aimed_cut", "isolate",
                     "hold", "split", "flip", "wipe", "pause", "lag", "restart")),
-    ("nothing", 1, ()),
+    ("slow disks", 0.5, ("all_disks_slow",)),  # alone, this fault checks liveness while it lasts
+    ("nothing", 0.5, ()),
 )  # fmt: skip
 # States in which nodes are for moments only: faults of this share wait for one. How much each weighs.
 HUNTED_SHARE: Final = 0.5
