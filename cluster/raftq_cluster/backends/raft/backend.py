@@ -203,9 +203,7 @@ class RaftBackend:
                 async with asyncio.timeout(wait_s):
                     await self._catch_up(node)
             except TimeoutError as error:
-                detail = (
-                    f"no leader confirmed within {wait_s:g} s that the answer is up to date"
-                )
+                detail = f"no leader confirmed within {wait_s:g} s that the answer is up to date"
                 raise BackendError(UNAVAILABLE, detail) from error
             except StoppedError as error:
                 raise BackendError(UNAVAILABLE, str(error)) from error

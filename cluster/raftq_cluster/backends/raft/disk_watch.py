@@ -30,7 +30,9 @@ OUTLIER_FACTOR: Final = 4
 # Timeouts are extended by this many syncs of the majority. A write waits for the previous entry and then for its own,
 # and each of the two may have to wait for a sync that is already running.
 ALLOWANCE_SYNCS: Final = 4
-MAX_ALLOWANCE_S: Final = 20  # so that a node still responds within the client's default timeout of 30 s
+MAX_ALLOWANCE_S: Final = (
+    20  # so that a node still responds within the client's default timeout of 30 s
+)
 _log: Final = logging.getLogger(__name__)
 
 
