@@ -35,6 +35,7 @@ FAULT_GROUPS: Final = {
         "disk_full": "fill a node's disk (needs root, to mount a tmpfs)",
         "disk_hangs": "block every fsync of a node for 12 seconds",
         "disk_slow": "delay each fsync of a node by up to a second",
+        "all_disks_slow": "delay each fsync of all nodes by 0.7 s, and kill the leader",
         "restore": "lose all disks at the end of the round, and restore a backup",
     },
     "clocks": {

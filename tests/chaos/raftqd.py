@@ -1,7 +1,8 @@
 """``raftqd`` as chaos runs it: the product's own, on a wall clock that the test sets, and perhaps with a bug.
 
 ``CHAOS_CLOCK`` names a file of eight bytes: nanoseconds by which this process's wall clock is off, read at every look.
-``CHAOS_HANGS`` names a file: while it is there, no sync ends. ``CHAOS_PLANT`` names a bug of ``tests.chaos.planting``, ``CHAOS_NAMESPACE`` the network namespace to be in. Nothing else
+``CHAOS_HANGS`` names a file: while it is there, no sync ends; if it holds a number, each sync takes that many seconds.
+``CHAOS_PLANT`` names a bug of ``tests.chaos.planting``, ``CHAOS_NAMESPACE`` the network namespace to be in. Nothing else
 differs: monotonic clocks are the machine's.
 """
 
@@ -65,14 +66,20 @@ def end_with_parent() -> None:
 
 
 def hang_while(there: Path) -> None:
-    """Let no sync of this process's disk begin while a file is there."""
+    """Let no sync of this process's disk begin while a file is there, or delay each by the seconds in that file."""
     from raftq_cluster.backends.raft.storage import runners
 
     for runner in (runners.AioRunner, runners.ThreadRunner):
         submit = runner.submit
 
         def held(*job: Any, submit: Callable[..., None] = submit) -> None:
-            if there.exists():
+            try:
+                delay_s = there.read_text()
+            except OSError:  # no such file, or no descriptor is left
+                delay_s = ""
+            if delay_s:
+                asyncio.get_running_loop().call_later(float(delay_s), submit, *job)
+            elif there.exists():
                 asyncio.get_running_loop().call_later(_PAUSE_S, partial(held, *job, submit=submit))
             else:
                 submit(*job)

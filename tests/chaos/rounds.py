@@ -22,6 +22,7 @@ FINISH_S: Final = 120.0  # for what a fault has begun, a change of members say
 BETWEEN_S: Final = 2.5  # two faults that come one at a time: all is well again
 # One fault leaves a majority: it must serve by then, on a busy machine too. Quiet ones take a second.
 AWAY_S: Final = 10.0
+SLOW_AWAY_S: Final = 18.0  # with all disks slow, a failover takes up to twelve syncs longer
 NOBODY_LEFT: Final = frozenset({"restart_all"})
 
 
@@ -165,7 +166,8 @@ class Round:
             )
         result.gaps = list(gaps(history, self._spans))
         for gap in result.gaps:
-            if self._is_alone and gap.seconds > AWAY_S and NOBODY_LEFT.isdisjoint(gap.faults):
+            max_s = SLOW_AWAY_S if "all_disks_slow" in gap.faults else AWAY_S
+            if self._is_alone and gap.seconds > max_s and NOBODY_LEFT.isdisjoint(gap.faults):
                 on = ", ".join(sorted(gap.faults))
                 self.blame(
                     f"unavailable: no write was acknowledged for {gap.seconds:.1f} s during {on}"

@@ -13,6 +13,10 @@ _BULK_BYTES: Final = 900_000
 _HANGS_S: Final = 12.0  # so long without an acknowledgement is a breach if this is the only fault
 _SLOW_SYNCS: Final = 10
 _FREE_S: Final = 0.06  # between two of them: long enough for the node to notice
+_SLOW_SYNC_S: Final = 0.7  # two of them, which an election needs, exceed the election timeout
+_SLOW_FAILOVER_S: Final = (
+    20.0  # longer than ``rounds.SLOW_AWAY_S``, so that a failed failover shows
+)
 
 
 async def disk_full(scene: Scene, chance: Random) -> None:
@@ -58,6 +62,26 @@ async def disk_slow(scene: Scene, chance: Random) -> None:
             finally:
                 node.hangs.unlink()
             await scene.hold(_FREE_S)
+
+
+async def all_disks_slow(scene: Scene, chance: Random) -> None:
+    """Every sync on every node is slow, and the leader is killed meanwhile."""
+    async with scene.everybody() as nodes:
+        for node in nodes:
+            node.hangs.write_text(str(_SLOW_SYNC_S))
+        try:
+            await scene.hold(hold_s(chance))
+            leader = await scene.cluster.leader()
+            killed = [node for node in nodes if node.id == leader]
+            for node in killed:
+                scene.note(f"kills {node.id} (leader)")
+                scene.cluster.kill(node.id)
+            await scene.hold(_SLOW_FAILOVER_S)
+        finally:
+            for node in nodes:
+                node.hangs.unlink()
+        for node in killed:
+            await scene.bring_back(node)
 
 
 async def restore(scene: Scene, _chance: Random) -> None:

@@ -31,6 +31,7 @@ FAULTS: Final[dict[str, Strike]] = {
     "disk_full": disk.disk_full,
     "disk_hangs": disk.disk_hangs,
     "disk_slow": disk.disk_slow,
+    "all_disks_slow": disk.all_disks_slow,
     "restore": disk.restore,
     "clock_jump": clock.clock_jump,
     "clock_drift": clock.clock_drift,
