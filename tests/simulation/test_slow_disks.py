@@ -1,7 +1,10 @@
 """If all disks are slow, writes are slow, but the cluster stays available."""
 
 import asyncio
+from collections.abc import Callable, Iterator
+from functools import partial
 from random import Random
+from typing import Any
 
 import pytest
 
@@ -19,7 +22,7 @@ SEEDS = pytest.mark.parametrize("seed", [1, 2, 3])
 
 
 @pytest.fixture(autouse=True)
-def _virtual_cluster(monkeypatch: pytest.MonkeyPatch):
+def _virtual_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr("tests.simulation.cluster.OLD_SHARE", 0.0)  # an upgrade restarts nodes
     monkeypatch.setattr("tests.simulation.gateway.CLIENT_S", 30.0)  # the Python client's timeout
     with undisturbed():
@@ -40,30 +43,37 @@ class Run:
     def start_clients(self) -> "Run":
         self.wait(60.0, lambda: all(node.is_serving for node in self.nodes) and self.cluster.leader)
         for node in self.nodes:
-            self.simulation.gateway.process.spawn(lambda name=node.name: self._work(name))
+            self.simulation.gateway.process.spawn(partial(self._work, node.name))
         return self
 
     async def _work(self, name: str) -> None:
         gateway = self.simulation.gateway
+
+        def insert(_service: object) -> object:
+            return modify(inserts=[op.Insert("/a", f"{name}.{gateway.requests}")])
+
         while True:
-            insert = modify(inserts=[op.Insert("/a", f"{name}.{gateway.requests}")])
-            write = await gateway.submit(name, lambda _service, insert=insert: insert)
+            write = await gateway.submit(name, insert)
             if write.status == DONE:
                 self.written.append(name)
             read = await gateway.read(name, Queues((), (), 1))
             self.failures += [told.code for told in (write, read) if told.status != DONE]
             await asyncio.sleep(0.3)
 
-    def wait(self, seconds: float, done=None) -> None:
+    def wait(self, seconds: float, done: Callable[[], Any] | None = None) -> None:
         self.simulation.until(self.simulation.world.now_s + seconds, done)
         assert self.cluster.judge.sentences == []
 
     def term(self) -> int:
-        return max(node.engine.core.term for node in self.cluster.alive())
+        return max(int(node.engine.core.term) for node in self.cluster.alive())
+
+    def leader(self) -> SimNode:
+        assert self.cluster.leader is not None
+        return self.cluster.leader
 
     def kill_leader(self) -> None:
-        self.cluster.leader.may_start = False
-        self.cluster.leader.kill("killed")
+        self.leader().may_start = False
+        self.leader().kill("killed")
         self.wait(0.01)  # responses that were on their way
         self.written.clear()
 
@@ -75,7 +85,9 @@ def slow_down(nodes: list[SimNode], sync_s: float) -> None:
 
 @SLOW
 @SEEDS
-def test_cluster_keeps_its_leader_and_fails_no_request_if_all_disks_are_slow(seed, sync_s):
+def test_cluster_keeps_its_leader_and_fails_no_request_if_all_disks_are_slow(
+    seed: int, sync_s: float
+) -> None:
     run = Run(seed).start_clients()
     term = run.term()
     slow_down(run.nodes, sync_s)
@@ -87,7 +99,9 @@ def test_cluster_keeps_its_leader_and_fails_no_request_if_all_disks_are_slow(see
 @SLOW
 @SEEDS
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_cluster_replaces_a_killed_leader_if_all_disks_are_slow(seed, nodes, sync_s):
+def test_cluster_replaces_a_killed_leader_if_all_disks_are_slow(
+    seed: int, nodes: int, sync_s: float
+) -> None:
     run = Run(seed, nodes).start_clients()
     slow_down(run.nodes, sync_s)
     run.wait(3 * sync_s)
@@ -102,7 +116,7 @@ def test_cluster_replaces_a_killed_leader_if_all_disks_are_slow(seed, nodes, syn
 
 
 @SEEDS
-def test_cluster_replaces_a_killed_leader_if_one_of_two_survivors_is_slow(seed):
+def test_cluster_replaces_a_killed_leader_if_one_of_two_survivors_is_slow(seed: int) -> None:
     run = Run(seed).start_clients()
     slow_down([node for node in run.nodes if node is not run.cluster.leader][:1], 2.0)
     run.wait(1.0)
@@ -112,7 +126,7 @@ def test_cluster_replaces_a_killed_leader_if_one_of_two_survivors_is_slow(seed):
 
 
 @SLOW
-def test_cluster_forms_if_all_disks_are_slow(sync_s):
+def test_cluster_forms_if_all_disks_are_slow(sync_s: float) -> None:
     run = Run(1)
     slow_down(run.nodes, sync_s)
     run.start_clients().wait(5 * sync_s, lambda: run.written)
@@ -121,11 +135,11 @@ def test_cluster_forms_if_all_disks_are_slow(sync_s):
 
 
 @SLOW
-def test_cluster_replaces_a_leader_whose_disk_hangs_among_slow_ones(sync_s):
+def test_cluster_replaces_a_leader_whose_disk_hangs_among_slow_ones(sync_s: float) -> None:
     run = Run(1).start_clients()
     slow_down(run.nodes, sync_s)
     run.wait(3 * sync_s)
-    leader = run.cluster.leader
+    leader = run.leader()
     slow_down([leader], 1_000.0)
     run.wait(3 + 12 * sync_s, lambda: run.cluster.leader not in {None, leader})
     assert run.cluster.leader not in {None, leader}
@@ -139,7 +153,7 @@ def _strike_all_disks_slow() -> Run:
     return run
 
 
-def test_all_disks_slow_sees_a_failover_and_no_violation():
+def test_all_disks_slow_sees_a_failover_and_no_violation() -> None:
     cluster = _strike_all_disks_slow().cluster
     assert cluster.judge.sentences == []
     assert cluster.coverage.counts["failovers with all disks slow"] == 1
@@ -152,18 +166,20 @@ def test_all_disks_slow_sees_a_failover_and_no_violation():
         ("disk_watch.OUTLIER_FACTOR", 0, "no progress"),
     ],
 )
-def test_all_disks_slow_catches_a_mutant(monkeypatch, target, mutant, violation):
+def test_all_disks_slow_catches_a_mutant(
+    monkeypatch: pytest.MonkeyPatch, target: str, mutant: object, violation: str
+) -> None:
     monkeypatch.setattr(f"raftq_cluster.backends.raft.{target}", mutant)
     (sentence,) = _strike_all_disks_slow().cluster.judge.sentences
     assert violation in sentence
 
 
 @SLOW
-def test_transfer_moves_the_leadership_if_all_disks_are_slow(sync_s):
+def test_transfer_moves_the_leadership_if_all_disks_are_slow(sync_s: float) -> None:
     run = Run(1).start_clients()
     slow_down(run.nodes, sync_s)
     run.wait(3 * sync_s)
-    leader = run.cluster.leader
+    leader = run.leader()
     # Begin just after an append, when the transferee is a whole sync away from having the log.
     log = leader.engine._config_log.memory
     last_index = log.last_index
