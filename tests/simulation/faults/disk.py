@@ -7,9 +7,9 @@ from typing import Final
 
 from raftq_cluster.core.operations import Tick
 from raftq_cluster.core.outcomes import Done
-from raftq_cluster.core.rules import NEWEST
 from tests.simulation.faults.scene import Scene
 from tests.simulation.node import SimNode
+from tests.support.state_machine.later_version import LATER
 from tests.support.virtual.disk import Fault
 
 _USUAL_S: Final = (0.0002, 0.002)
@@ -62,7 +62,7 @@ def all_disks_slow(scene: Scene, chance: Random) -> None:
 def _is_only_fault(scene: Scene) -> bool:
     """Return whether nothing but slow disks has disturbed the cluster, not even the restarts of an upgrade."""
     cluster = scene.cluster
-    is_upgraded = cluster.new_log_format < NEWEST
+    is_upgraded = cluster.new_log_format < LATER
     return not (scene.is_over or is_upgraded) and set(cluster.coverage.faults) <= {"all_disks_slow"}
 
 
