@@ -591,9 +591,13 @@ class AsyncClient:
         """List the active workers, and those that have stopped within the last day."""
         return (await self._calls.reply("workers", WorkersRequest(), WorkersReply)).workers
 
-    async def needs(self) -> list[Need]:
-        """List the problems that need an operator's attention now, the worst first."""
-        return (await self._calls.reply("needs", NeedsRequest(), NeedsReply)).needs
+    async def needs(self, *queues: str) -> list[Need]:
+        """List the problems that need an operator's attention now, the worst first.
+
+        If you name ``queues``, the problems of other queues are left out. Problems of nodes are always listed.
+        """
+        request = NeedsRequest(queue=list(queues))
+        return (await self._calls.reply("needs", request, NeedsReply)).needs
 
     # --- cluster membership ---------------------------------------------------------------------
 

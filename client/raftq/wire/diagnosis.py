@@ -12,7 +12,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, field
 
-from raftq.wire.documents import Answer, Document, Id, Prefixes, QueueName, Reply
+from raftq.wire.documents import Answer, Document, ExactNames, Id, Prefixes, QueueName, Reply
 
 # --- the list of errors ----------------------------------------------------------------------------
 
@@ -124,7 +124,12 @@ class FailureReply(Answer, kw_only=True):
 
 
 class NeedsRequest(Document):
-    """What needs an operator's attention now."""
+    """What needs an operator's attention now.
+
+    With ``queue``, the problems of all other queues are left out. Problems of nodes are always listed.
+    """
+
+    queue: ExactNames = field(default_factory=list)
 
 
 NeedKind: TypeAlias = Literal[

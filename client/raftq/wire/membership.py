@@ -28,6 +28,8 @@ class Member(Reply):
     unknown. In its own row, the answering node is compared with another node. ``up_ms`` is the node's uptime, or null if
     unknown. With ``is_full``, its disk is nearly full, so it does not lead. With ``disk_hangs``, its disk does not
     finish writes, so it acknowledges no change.
+
+    ``unreachable`` and ``warnings`` are from the node's last report: the nodes that are lost to it, and its own problems.
     """
 
     id: str
@@ -45,6 +47,8 @@ class Member(Reply):
     up_ms: int | None = None
     is_full: bool = False
     disk_hangs: bool = False
+    unreachable: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 class ClusterReply(Reply):

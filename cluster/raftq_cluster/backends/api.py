@@ -119,6 +119,11 @@ class MemberStatus(NamedTuple):
     # Time since ``is_full`` or ``disk_hangs`` last changed; None if this node has seen no change.
     disk_ms: int | None = None
     is_voter: bool = True  # False for a learner, also while its role is "lost"
+    # The member's own view, from which ``diagnostics.node_problems`` derives the cluster's.
+    leader: str = ""  # the leader that it knows, if any
+    unreachable: Sequence[str] = ()  # the members from which it gets no reports
+    warnings: Sequence[str] = ()  # human-readable problems of that node
+    is_relayed: bool = False  # it is "lost" to this node, but another member passes on its reports
 
 
 @dataclass(frozen=True, slots=True)
@@ -255,6 +260,8 @@ def too_old(node: str, log_format: int) -> str:
 
 WorkersOf: TypeAlias = Callable[[], Sequence[WorkerStatus]]
 """Returns the workers that this node has seen. As a default value, the builtin ``list`` returns none."""
+WarningsOf: TypeAlias = Callable[[], Sequence[str]]
+"""Returns the current warnings of this node."""
 
 
 class Incoming(Protocol):
@@ -369,8 +376,10 @@ class Backend(Protocol):
         """Return how full the state is."""
         ...
 
-    def advertise(self, http: str, text: str, workers: WorkersOf = list) -> None:
-        """Publish this node's HTTP and text addresses (``HOST:PORT``) and its workers to the other members."""
+    def advertise(
+        self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
+    ) -> None:
+        """Publish this node's HTTP and text addresses (``HOST:PORT``), workers and warnings to the other members."""
         ...
 
     def status(self) -> Status:

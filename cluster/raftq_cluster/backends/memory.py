@@ -13,6 +13,7 @@ from raftq_cluster.backends.api import (
     RaiseFormat,
     Sink,
     Status,
+    WarningsOf,
     WorkersOf,
 )
 from raftq_cluster.backends.log_backend import LogBackend
@@ -54,7 +55,9 @@ class MemoryBackend(LogBackend):
         else:
             sink(index, outcomes)
 
-    def advertise(self, http: str, text: str, workers: WorkersOf = list) -> None:
+    def advertise(
+        self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
+    ) -> None:
         """Do nothing: there are no other members."""
 
     def status(self) -> Status:

@@ -52,6 +52,7 @@ STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
 TEST_WRITE_TIMEOUT_S: Final = 1.5
+WARNING_CHARS_MAX: Final = 1_000  # warnings are sent to all other nodes every second
 TEST_WRITE_CACHE_S: Final = 1.0  # how long a successful test write is cached
 _log: Final = logging.getLogger(__name__)
 _Answer = TypeVar("_Answer")
@@ -91,7 +92,7 @@ class Service:
         """Publish the addresses of this node's servers (``HOST:PORT``), to other nodes and in :meth:`cluster`."""
         self._http = http
         self._text = text
-        self._backend.advertise(http, text, self._waiters.workers.statuses)
+        self._backend.advertise(http, text, self._waiters.workers.statuses, self._own_warnings)
 
     async def start(self) -> None:
         """Start the backend and the collector of expired queues. Errors of the backend propagate."""
@@ -272,25 +273,35 @@ class Service:
     def cluster(self) -> Status:
         """Return :meth:`status` with this node's addresses, workers and warnings added."""
         status = self._backend.status()
+        warnings = self._own_warnings()
         members = tuple(
             member._replace(
-                http=self._http, text=self._text, workers=self._waiters.workers.statuses()
+                http=self._http,
+                text=self._text,
+                workers=self._waiters.workers.statuses(),
+                warnings=warnings,
             )
             if member.id == status.node
             else member
             for member in status.members
         )
-        warnings = list(status.warnings)
-        full = self._refusal_if_full()
-        # Warn that this node is full, unless the backend's status says so already.
-        if full is not None and not any(
-            member.is_full for member in members if member.id == status.node
-        ):
-            warnings.insert(0, f"new tasks are refused: {full.detail}")
-        for source in self.warning_sources:
-            warnings += source()
         notes = _upgrade_notes(status.log_format)
-        return replace(status, members=members, warnings=tuple(warnings), notes=notes)
+        return replace(status, members=members, warnings=(*status.warnings, *warnings), notes=notes)
+
+    def _own_warnings(self) -> tuple[str, ...]:
+        """Return the warnings that the backend does not know itself. It publishes them to the other nodes."""
+        warnings = [warning for source in self.warning_sources for warning in source()]
+        full = self._refusal_if_full()
+        if full is not None:
+            status = self._backend.status()
+            # Warn that this node is full, unless the backend's status says so already.
+            if not any(member.is_full for member in status.members if member.id == status.node):
+                warnings.insert(0, f"new tasks are refused: {full.detail}")
+        # A warning can quote a path or another server, but neither MessagePack nor PostgreSQL takes every string.
+        return tuple(
+            warning[:WARNING_CHARS_MAX].encode(errors="replace").decode().replace("\0", "?")
+            for warning in warnings
+        )
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
         """Return the known workers, each with the id of the node that it polls; "" for a worker that has ended."""

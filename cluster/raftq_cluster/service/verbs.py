@@ -314,8 +314,8 @@ async def _failure(service: ServiceApi, document: diagnosis.FailureRequest, _: F
     return await explain(service, document)
 
 
-async def _needs(service: ServiceApi, _document: diagnosis.NeedsRequest, _: Format) -> Result:
-    index, needs = await needs_of(service)
+async def _needs(service: ServiceApi, document: diagnosis.NeedsRequest, _: Format) -> Result:
+    index, needs = await needs_of(service, document.queue)
     return index, diagnosis.NeedsReply(needs=needs)
 
 

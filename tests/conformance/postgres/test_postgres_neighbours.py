@@ -90,7 +90,7 @@ async def test_nodes_over_one_database_list_each_other_and_their_workers(
 ) -> None:
     worker = WorkerStatus("w", 1, 2, ("/a", "/b"))
     async with node_over(database, node_id="one") as one, node_over(database, node_id="two") as two:
-        two.backend.advertise("127.0.0.1:1", "127.0.0.1:2", lambda: [worker])
+        two.backend.advertise("127.0.0.1:1", "127.0.0.1:2", lambda: [worker], lambda: ["old CA"])
 
         def is_listed() -> bool:
             members = one.backend.status().members
@@ -98,6 +98,7 @@ async def test_nodes_over_one_database_list_each_other_and_their_workers(
             return found == [("one", "", "", ()), ("two", "127.0.0.1:1", "127.0.0.1:2", (worker,))]
 
         await until(is_listed)
+        assert one.backend.status().members[1].warnings == ("old CA",)
         assert one.backend.status().leader == "one"
         assert 0 <= one.backend.status().members[1].last_contact_ms < ANSWER_S * 1_000
         await two.backend.stop()

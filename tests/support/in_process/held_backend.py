@@ -26,6 +26,7 @@ from raftq_cluster.backends.api import (
     Sink,
     Status,
     Verification,
+    WarningsOf,
     WorkersOf,
 )
 from raftq_cluster.backends.memory import MemoryBackend
@@ -137,8 +138,10 @@ class HeldBackend:
     def load(self) -> Load:
         return self._memory.load()
 
-    def advertise(self, http: str, text: str, workers: WorkersOf = list) -> None:
-        del http, text, workers
+    def advertise(
+        self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
+    ) -> None:
+        del http, text, workers, warnings
 
     async def change_members(self, change: MemberChange) -> None:
         self.changes.append(change)

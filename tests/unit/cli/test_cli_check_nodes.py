@@ -3,11 +3,13 @@
 from typing import Any
 
 import pytest
-from tests.support.client.raftq_command import NOW_MS, Ran, cluster, invoke
+from tests.support.client.raftq_command import NOW_MS, Opened, Ran, cluster, invoke
 from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.verbs import check as check_verb
 from raftq.errors import ConnectionLost, UntrustedCertificate
+from raftq.testing import ManualClock, MemoryQueue
+from raftq.wire.diagnosis import Need
 
 
 class Nodes(RecordingClient):
@@ -66,3 +68,40 @@ def test_a_check_of_code_refuses_the_options_for_queues(option: tuple[str, str])
     ran = invoke(RecordingClient(), "check", "--against", "shop", *option)
     assert ran.code == 3
     assert "leave out --queue" in ran.out
+
+
+def test_check_asks_a_node_with_a_leader_if_the_first_is_isolated() -> None:
+    ran = check(n1=cluster(leader=""), n2=cluster(leader="n2"))
+    assert (ran.code, ran.out) == (1, "WARNING: raftq://n1:71 has no leader and serves no client\n")
+    assert check(n1=cluster(leader="n2"), n2=cluster(leader="")).code == 1
+    assert check(n1=cluster(leader=""), n2=cluster(leader="")).code == 2
+
+
+def test_check_says_that_a_cut_off_node_cannot_check_the_limits() -> None:
+    cut_off = Need(kind="lost", what="n3 is cut off from the leader n1", why="", do="")
+    client = RecordingClient(cluster=cluster(leader=""), needs=[cut_off])
+    assert invoke(client, "check")[:2] == (1, f"WARNING: {cut_off.what}\n")
+    ran = invoke(client, "check", "--max-ready", "5")
+    assert (ran.code, "the limits were not checked" in ran.out) == (3, True)
+
+
+def test_check_does_not_repeat_a_warning_that_the_cluster_reports() -> None:
+    expires = Need(kind="warning", what="The CA expires", why="On n2.", do="")
+    nodes = Nodes(n1=cluster(), n2=cluster(warnings=["the CA expires"]))
+    nodes.answers["needs"] = [expires]
+    ran = invoke(nodes, "check", "--url", "raftq://n1:71,n2:72")
+    assert ran.out == "WARNING: The CA expires (On n2)\n"
+
+
+def test_check_with_queue_ignores_the_problems_of_other_queues() -> None:
+    clock = ManualClock()
+    memory = MemoryQueue(clock=clock)
+    opened = Opened(memory)
+    with memory.client() as client:
+        for name in ("mails", "reports"):
+            client.put(name, 1)
+    clock.jump(3_600_000)
+    assert "reports is late" in invoke(opened, "check").out
+    told = invoke(opened, "check", "--queue", "mails").out
+    assert "mails is late" in told
+    assert "reports" not in told

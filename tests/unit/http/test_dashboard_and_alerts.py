@@ -104,7 +104,7 @@ async def test_page_command_metrics_and_alerts_know_each_kind_of_problem(
     kinds = set(get_args(NeedKind))
     needs = [Need(kind=kind, what=f"it is {kind}", why="", do="", queue="/a") for kind in kinds]
 
-    async def needs_of(_service: object) -> tuple[int, list[Need]]:
+    async def needs_of(_service: object, _only: object = ()) -> tuple[int, list[Need]]:
         return 1, needs
 
     monkeypatch.setattr(verbs, "needs_of", needs_of)

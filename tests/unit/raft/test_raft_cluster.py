@@ -17,10 +17,13 @@ from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinClu
 from raftq_cluster.backends.raft.messages import SnapshotChunk
 from raftq_cluster.backends.raft.rpc import RpcError
 from raftq_cluster.backends.raft.storage.errors import StorageFailedError
+from raftq_cluster.backends.raft.transport.network import PeerNetwork
 from raftq_cluster.config import StartError
 from raftq_cluster.core.outcomes import Claimed, Modified, NotDone
 from raftq_cluster.core.queries import Time
 from raftq_cluster.core.rules import NEWEST
+from raftq_cluster.service.diagnostics.node_problems import node_needs
+from raftq_cluster.service.service import Service
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
@@ -94,6 +97,31 @@ async def test_every_node_knows_the_workers_of_the_others_and_since_when_they_ru
     await three.until(lambda: all(map(known("n1").get, ("n2", "n3"))))
     assert known("n1")["n2"] == [WorkerStatus("worker-of-n2", 6, 7, ("/a", "/b"))]
     assert all(member.up_ms >= 0 for member in three.backends["n1"].status().members)
+
+
+async def test_node_needs_agree_on_all_nodes_if_the_leader_cannot_send_to_one(three, monkeypatch):
+    services = {node_id: Service(backend) for node_id, backend in three.backends.items()}
+    for service in services.values():
+        service.advertise("", "")
+    leader, victim = await three.some_leader(), three.follower()
+    services[victim].warning_sources.append(lambda: ["a file \udcff is gone"])
+    send = PeerNetwork.send
+    muted = three.backends[leader]._environment.network
+    monkeypatch.setattr(
+        PeerNetwork,
+        "send",
+        lambda self, peer, frame: (self, peer) == (muted, victim) or send(self, peer, frame),
+    )
+
+    def is_agreed():
+        first, *others = (
+            [need.what for need in node_needs(one.cluster(), 0)] for one in services.values()
+        )
+        # An election on a busy machine changes the wording, but not which link is broken.
+        names_link = len(first) == 2 and leader in first[0] and victim in first[0]
+        return names_link and first[1] == "A file ? is gone" and others == [first, first]
+
+    await three.until(is_agreed)
 
 
 async def test_a_node_is_called_lost_when_it_has_been_away_for_a_few_reports(three, monkeypatch):

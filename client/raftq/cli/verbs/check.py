@@ -11,6 +11,7 @@ unfinished jobs (see ``replay_check``).
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from copy import copy
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypedDict, Unpack
 
@@ -54,6 +55,7 @@ class Report(NamedTuple):
 
     findings: list[Finding]
     summary: str = ""  # printed if there are no findings
+    has_leader: bool = True  # False if the node that was asked knows no leader
 
 
 class Thresholds(TypedDict):
@@ -87,7 +89,11 @@ class CheckVerb(Verb):
     ),
 )
 @click.option(
-    "--queue", "queues", multiple=True, metavar="QUEUE", help="Check only this queue; repeatable."
+    "--queue",
+    "queues",
+    multiple=True,
+    metavar="QUEUE",
+    help="Ignore the problems of other queues; repeatable.",
 )
 @click.option(
     "--max-ready", type=click.IntRange(0), help="Critical if more tasks than this are ready."
@@ -134,7 +140,7 @@ def command(
             report = _check_code(invocation, modules)
         else:
             report = _check_with_fallback(invocation, queues, thresholds)
-            report.findings.extend(_check_url(invocation))
+            report.findings.extend(_check_url(invocation, tuple(report.findings)))
     except Exception as error:  # noqa: BLE001 - the monitoring system always needs a status line
         # Only a RaftqError says something about the cluster.
         severity = CRITICAL if isinstance(error, RaftqError) else UNKNOWN
@@ -161,23 +167,30 @@ def _print_report(report: Report) -> int:
 def _check_with_fallback(
     invocation: Invocation, queues: tuple[str, ...], thresholds: Thresholds
 ) -> Report:
-    """Check the cluster. If that fails, try each node in the URL on its own.
+    """Check the cluster. If the node that responds fails or has no leader, try each node in the URL on its own.
 
-    One bad node can fail the first try while the cluster works. So if another node answers, the failure is a warning.
+    One bad or isolated node does not mean that the cluster is down. If another node works, the failure is a warning.
     """
-    try:
-        with invocation.client(default_timeout_s=TIMEOUT_S) as client:
+
+    def check_at(nodes: Invocation) -> Report:
+        with nodes.client(default_timeout_s=TIMEOUT_S) as client:
             return _check_cluster(client, queues, thresholds)
+
+    failures = []
+    reports = []
+    try:
+        reports.append(check_at(invocation))
     except RaftqError as error:
-        for single_node in _nodes_in_url(invocation).values():
-            try:
-                with single_node.client(default_timeout_s=TIMEOUT_S) as client:
-                    report = _check_cluster(client, queues, thresholds)
-            except RaftqError:
-                continue
-            report.findings.append(Finding(WARNING, str(error)))
-            return report
-        raise
+        failures.append(error)
+    for single_node in _nodes_in_url(invocation).values():
+        if not any(report.has_leader for report in reports):
+            with suppress(RaftqError):
+                reports.append(check_at(single_node))
+    if not reports:
+        raise failures[0]
+    report = max(reports, key=lambda report: report.has_leader)
+    report.findings.extend(Finding(WARNING, str(failure)) for failure in failures)
+    return report
 
 
 def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresholds) -> Report:
@@ -186,9 +199,16 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
 
     cluster = client.cluster()
     local_ms = wall_clock_ms()
-    findings = [_finding(need, local_ms) for need in client.needs() if need.severity in _SEVERITIES]
+    findings = [
+        _finding(need, local_ms) for need in client.needs(*queues) if need.severity in _SEVERITIES
+    ]
     if not cluster.leader:
-        return Report(findings or [Finding(CRITICAL, "no leader is known")])
+        findings = findings or [Finding(CRITICAL, "no leader is known")]
+        is_down = any(finding.severity == CRITICAL for finding in findings)
+        if not is_down and any(limit is not None for limit in thresholds.values()):
+            unchecked = f"the limits were not checked, because {cluster.node} has no leader"
+            findings.append(Finding(UNKNOWN, unchecked))
+        return Report(findings, has_leader=False)
     try:
         stats = client.queues(exact=list(queues), limit=_QUEUES_MAX)
         cluster_ms = client.time()
@@ -244,11 +264,11 @@ def _nodes_in_url(invocation: Invocation) -> dict[str, Invocation]:
     return nodes
 
 
-def _check_url(invocation: Invocation) -> Iterator[Finding]:
-    """Yield the warnings of each node in the URL, and check that all nodes belong to the same cluster.
+def _check_url(invocation: Invocation, known: tuple[Finding, ...]) -> Iterator[Finding]:
+    """Check that all nodes in the URL serve clients and belong to one cluster, and yield warnings that are not ``known``.
 
-    If they do not, a client with this URL could put its tasks into any of the clusters. A URL with one node needs no
-    such check, because that node has listed its warnings among its needs.
+    With two clusters, a client with this URL could put its tasks into either. A node that the cluster has lost may still
+    respond to this command, and its warnings may explain the loss.
     """
     nodes = _nodes_in_url(invocation)
     if not nodes:
@@ -264,10 +284,15 @@ def _check_url(invocation: Invocation) -> Iterator[Finding]:
     with ThreadPoolExecutor(len(nodes)) as threads:
         answers = dict(zip(nodes, threads.map(fetch_status, nodes.values()), strict=True))
     clusters: dict[str, str] = {}  # the cluster's id, by address
+    known_text = " ".join(finding.message for finding in known).casefold()
+    has_leader = any(not isinstance(one, RaftqError) and one.leader for one in answers.values())
     for address, answer in answers.items():
         if not isinstance(answer, RaftqError):
             clusters[address] = answer.cluster_id
-            yield from [Finding(WARNING, sentence) for sentence in answer.warnings]
+            new = [text for text in answer.warnings if text.casefold() not in known_text]
+            yield from [Finding(WARNING, text) for text in new]
+            if has_leader and not answer.leader:
+                yield Finding(WARNING, f"{address} has no leader and serves no client")
         # A node with an untrusted certificate may keep its connections to its peers, so no peer reports it.
         elif isinstance(answer, UntrustedCertificate):
             yield Finding(WARNING, str(answer))

@@ -40,6 +40,7 @@ from raftq_cluster.backends.api import (
     RaiseFormat,
     Sink,
     Status,
+    WarningsOf,
     WorkersOf,
     too_old,
 )
@@ -453,10 +454,13 @@ class PostgresBackend(LogBackend):
     def _database_ms(self) -> int:
         return _monotonic_ms() + self._clock_offset_ms
 
-    def advertise(self, http: str, text: str, workers: WorkersOf = list) -> None:
-        """Publish this node's addresses and workers. They reach the database within a second."""
+    def advertise(
+        self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
+    ) -> None:
+        """Publish this node's addresses, workers and warnings. They reach the database within a second."""
         neighbours = self._neighbours
         neighbours.http, neighbours.text, neighbours.workers = http, text, workers
+        neighbours.warnings = warnings
 
     def status(self) -> Status:
         """Return the status, with the other nodes as of a second ago. Every node reports itself as the leader."""

@@ -18,7 +18,7 @@ import asyncpg
 import structlog
 from msgspec import MsgspecError, msgpack
 
-from raftq_cluster.backends.api import MemberStatus, WorkersOf, WorkerStatus
+from raftq_cluster.backends.api import MemberStatus, WarningsOf, WorkersOf, WorkerStatus
 from raftq_cluster.backends.postgres.connections import FAILURES, Database, error_message
 from raftq_cluster.backends.postgres.log_connection import connect, fetch
 from raftq_cluster.config import StartError
@@ -34,11 +34,11 @@ _UPDATE_MEMBERS: Final = """
 WITH gone AS (
     DELETE FROM {schema}.member WHERE seen_at < clock_timestamp() - interval '{expiry_s} s' AND session <> $1),
 me AS (
-    INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers)
-    VALUES ($1, $2, $3, $4, $5, $6, $7, $8)
+    INSERT INTO {schema}.member (session, name, http, text, version, applied, reads_format, workers, warnings)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9)
     ON CONFLICT (session) DO UPDATE SET http = excluded.http, text = excluded.text, applied = excluded.applied,
-        workers = excluded.workers, seen_at = excluded.seen_at)
-SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers,
+        workers = excluded.workers, warnings = excluded.warnings, seen_at = excluded.seen_at)
+SELECT m.session, m.name, m.http, m.text, m.version, m.applied, m.reads_format, m.workers, m.warnings,
     greatest(extract(epoch FROM clock_timestamp() - m.seen_at) * 1000, 0)::bigint,
     greatest(extract(epoch FROM clock_timestamp() - m.started_at) * 1000, 0)::bigint
 FROM {schema}.member m
@@ -59,6 +59,7 @@ class Neighbour(NamedTuple):
     applied: int
     reads_format: int
     workers: tuple[WorkerStatus, ...]
+    warnings: Sequence[str]
     silent_ms: int  # since the node last updated its row
     up_ms: int
 
@@ -75,6 +76,7 @@ class Neighbour(NamedTuple):
             version=self.version,
             workers=self.workers,
             up_ms=self.up_ms,
+            warnings=tuple(self.warnings),
         )
 
 
@@ -117,6 +119,7 @@ class Neighbours:
         # What this node publishes in its row. ``PostgresBackend.advertise`` sets these.
         self.http = self.text = ""
         self.workers: WorkersOf = list
+        self.warnings: WarningsOf = list
 
     def members(self) -> tuple[MemberStatus, ...]:
         """Return the status of all nodes. Each has the role "leader", because each accepts writes on its own."""
@@ -128,7 +131,8 @@ class Neighbours:
             version=VERSION,
             applied=self._reader.applied(),
             reads_format=self._reads_format,
-            workers=(),  # ``Service.cluster`` adds them
+            workers=(),  # ``Service.cluster`` adds these and the warnings
+            warnings=(),
             silent_ms=0,
             up_ms=int((time.monotonic() - self._started_s) * 1000),
         )
@@ -182,6 +186,7 @@ class Neighbours:
             self._reader.applied(),
             self._reads_format,
             msgpack.encode(tuple(self.workers())),
+            list(self.warnings()),
         )
         sql = _UPDATE_MEMBERS.format(schema=database.schema, expiry_s=MEMBER_EXPIRY_S)
         rows = await fetch(connection, database, sql, *own_row)

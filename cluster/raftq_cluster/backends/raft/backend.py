@@ -29,6 +29,7 @@ from raftq_cluster.backends.api import (
     Sink,
     Status,
     Verification,
+    WarningsOf,
     WorkersOf,
 )
 from raftq_cluster.backends.raft.engine_api import StoppedError
@@ -254,9 +255,11 @@ class RaftBackend:
             return Load(tasks=0, value_bytes=0, keys=0, key_bytes=0)
         return Load(*self._node.applier.machine.usage(), self._node.disk_left_bytes)
 
-    def advertise(self, http: str, text: str, workers: WorkersOf = list) -> None:
+    def advertise(
+        self, http: str, text: str, workers: WorkersOf = list, warnings: WarningsOf = list
+    ) -> None:
         if self._node is not None:
-            self._node.statuses.advertise(http, text, workers)
+            self._node.statuses.advertise(http, text, workers, warnings)
 
     def status(self) -> Status:
         node = self._node

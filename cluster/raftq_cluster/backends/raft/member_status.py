@@ -2,15 +2,18 @@
 
 The reports are the source of the members' status that operators see. A member that has sent no report for some seconds
 is shown as *lost*. A report also carries fields for two checks, ``ClockMonitor`` and ``RollbackDetector``.
-A *missing proof* names a peer that has connected without proving that it belongs to the cluster (``transport/trust``).
+
+Each node must be able to report the problems of the whole cluster. So a report also has the member's own view: its
+leader, its warnings, and the members that it cannot reach. A member that reaches those *relays* their reports in its
+own. Relayed reports only inform operators; no decision of the node depends on them.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec import ValidationError, convert
 
-from raftq_cluster.backends.api import MemberStatus, WorkersOf, WorkerStatus
+from raftq_cluster.backends.api import MemberStatus, WarningsOf, WorkersOf, WorkerStatus
 from raftq_cluster.backends.raft.checks.clock_monitor import ClockMonitor
 from raftq_cluster.backends.raft.checks.clock_offsets import ClockStates
 from raftq_cluster.backends.raft.checks.rollback_detector import RollbackDetector
@@ -20,6 +23,8 @@ from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.messages import StatusUpdate
 from raftq_cluster.core.rules import FIRST
 from raftq_cluster.version import VERSION
+
+T = TypeVar("T")
 
 REPORT_AGE_MAX_S: Final = 3.0  # maximum age of a report on which a format upgrade may rely
 LOST_S: Final = 5.0  # a connected member counts as lost after this long without a report
@@ -50,6 +55,9 @@ class PeerStatus(NamedTuple):
     up_ms: int | None = None
     commit_index: int = 0  # this node's commit index when the report arrived
     sync_times: SyncTimes = SyncTimes()
+    leader: str = ""
+    unreachable: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
 
 _NO_REPORT: Final = PeerStatus(
@@ -89,17 +97,20 @@ class MemberStatuses:
         self._started_s = monotonic()
         self._http = self._text = ""
         self._workers: WorkersOf = list  # returns no workers
+        self._warnings: WarningsOf = list
         self.is_full = self.disk_hangs = False
         self.sync_times = SyncTimes()
         # What this node knows about the members, by id.
         self._reports: dict[str, PeerStatus] = {}
+        self._report_fields: dict[str, dict[str, Any]] = {}  # the same as received, for relaying
+        self._relayed_by: dict[str, dict[str, PeerStatus]] = {}  # the reports within each report
         self._disk_states: dict[str, _DiskState] = {}
         self._disk_changed_s: dict[str, float] = {}  # no item until the state has changed once
         engine.on(StatusUpdate, self._on_status)
 
-    def advertise(self, http: str, text: str, workers: WorkersOf) -> None:
-        """Publish the addresses of this node's servers, and the workers that are connected to them."""
-        self._http, self._text, self._workers = http, text, workers
+    def advertise(self, http: str, text: str, workers: WorkersOf, warnings: WarningsOf) -> None:
+        """Publish the addresses of this node's servers, the workers that are connected to them, and its warnings."""
+        self._http, self._text, self._workers, self._warnings = http, text, workers, warnings
         self.tick()
 
     def tick(self) -> None:
@@ -127,16 +138,48 @@ class MemberStatuses:
                 "workers": self._workers(),
                 "sync_ms": list(self.sync_times),
                 "up_ms": self._up_ms(),
+                "leader": self._engine.consensus.leader,
+                "unreachable": self._unreachable(),
+                "warnings": self._warnings(),
+                "relayed": self._reports_to_relay(),
             }
         )
+
+    def _unreachable(self) -> tuple[str, ...]:
+        return tuple(filter(self._is_lost, self._engine.consensus.peers()))
+
+    def _reachable_with_report(self) -> list[str]:
+        peers = self._engine.consensus.peers()
+        return [id_ for id_ in peers if id_ in self._reports and not self._is_lost(id_)]
+
+    def _reports_to_relay(self) -> dict[str, dict[str, Any]]:
+        """Return the reports of the members that this node reaches and another one does not. Usually there are none."""
+        reachable = self._reachable_with_report()
+        missed = {id_ for peer in reachable for id_ in self._reports[peer].unreachable}
+        return {id_: self._report_fields[id_] for id_ in reachable if id_ in missed}
+
+    def _relayed_report(self, id_: str) -> PeerStatus | None:
+        """Return a member's report as another member has relayed it, if one has."""
+        relays = (self._relayed_by[peer] for peer in self._reachable_with_report())
+        return next((reports[id_] for reports in relays if id_ in reports), None)
 
     def _up_ms(self) -> int:
         return int((self._monotonic() - self._started_s) * 1_000)
 
     def _on_status(self, peer: str, update: StatusUpdate) -> None:
         fields = update.fields
+        self._reports[peer] = self._parse_report(fields)
+        self._report_fields[peer] = {**fields, "relayed": {}}  # a report is relayed only once
+        relayed = _field(fields, "relayed", dict[str, dict[str, Any]], {})
+        self._relayed_by[peer] = {id_: self._parse_report(one) for id_, one in relayed.items()}
+        self._rollback_detector.on_status(peer, fields.get("held"))
+        is_first_report = self._clocks.on_status(peer, fields.get("clock"))
+        if is_first_report:  # reply at once, because the peer needs the echo to compare the clocks
+            self._engine.send(peer, self._status_update())
+
+    def _parse_report(self, fields: dict[str, Any]) -> PeerStatus:
         applied, max_format, up_ms = fields.get("applied"), fields.get("reads"), fields.get("up_ms")
-        self._reports[peer] = PeerStatus(
+        return PeerStatus(
             applied=applied if isinstance(applied, int) else 0,
             http=_text_of(fields, "http"),
             text=_text_of(fields, "text"),
@@ -145,15 +188,14 @@ class MemberStatuses:
             is_full=fields.get("full") is True,
             disk_hangs=fields.get("disk_hangs") is True,
             at_s=self._monotonic(),
-            workers=_workers_of(fields),
+            workers=_field(fields, "workers", tuple[WorkerStatus, ...], ()),
             up_ms=up_ms if isinstance(up_ms, int) else None,
-            sync_times=_sync_times_of(fields),
+            sync_times=_field(fields, "sync_ms", SyncTimes, SyncTimes()),
             commit_index=self._engine.core.commit_index,
+            leader=_text_of(fields, "leader"),
+            unreachable=_field(fields, "unreachable", tuple[str, ...], ()),
+            warnings=_field(fields, "warnings", tuple[str, ...], ()),
         )
-        self._rollback_detector.on_status(peer, fields.get("held"))
-        is_first_report = self._clocks.on_status(peer, fields.get("clock"))
-        if is_first_report:  # reply at once, because the peer needs the echo to compare the clocks
-            self._engine.send(peer, self._status_update())
 
     def has_room(self, peer: str) -> bool:
         """Return False if the member's last report says that its disk is full."""
@@ -195,9 +237,10 @@ class MemberStatuses:
         is_me = member.id == self._me
         report = self._own_report() if is_me else self._reports.get(member.id, _NO_REPORT)
         now_s = self._monotonic()
-        report_age_s = now_s - report.at_s
-        # Count the silence only from this node's start. Otherwise all members would be lost until their first report.
-        role = self._role_of(member, silent_s=min(report_age_s, now_s - self._started_s))
+        contact_age_s = now_s - report.at_s
+        role = self._role_of(member)
+        relayed = self._relayed_report(member.id) if role == "lost" else None
+        report = relayed or report
         disk_ms = self._track_disk(member.id, _DiskState(report.is_full, report.disk_hangs))
         return MemberStatus(
             id=member.id,
@@ -209,20 +252,26 @@ class MemberStatuses:
             # Compare with the commit index at the time of the report, because a live member has probably applied the
             # later entries by now. For a lost member, those entries count as lag.
             lag=max(0, (commit if role == "lost" else report.commit_index) - report.applied),
-            last_contact_ms=int(report_age_s * 1_000) if report_age_s < float("inf") else -1,
+            last_contact_ms=int(contact_age_s * 1_000) if contact_age_s < float("inf") else -1,
             version=report.version,
             clock=clocks.state_of(member.id),
             clock_offset_ms=clocks.offsets_ms.get(member.id),
             workers=report.workers,
-            up_ms=None if report.up_ms is None else report.up_ms + int(report_age_s * 1_000),
+            up_ms=None
+            if report.up_ms is None
+            else report.up_ms + int((now_s - report.at_s) * 1_000),
             is_full=report.is_full,
             disk_hangs=report.disk_hangs,
             disk_ms=disk_ms,
             is_voter=member.voter,
+            leader=report.leader,
+            unreachable=report.unreachable,
+            warnings=report.warnings,
+            is_relayed=relayed is not None,
         )
 
     def _own_report(self) -> PeerStatus:
-        """Return this node's values, without its workers, which the service adds itself."""
+        """Return this node's values, without its workers and warnings, which the service adds itself."""
         return PeerStatus(
             applied=self._engine.core.last_applied,
             http=self._http,
@@ -234,12 +283,19 @@ class MemberStatuses:
             at_s=self._monotonic(),
             up_ms=self._up_ms(),
             commit_index=self._engine.core.commit_index,
+            leader=self._engine.consensus.leader,
+            unreachable=self._unreachable(),
         )
 
-    def _role_of(self, member: Member, silent_s: float) -> str:
+    def _is_lost(self, peer: str) -> bool:
+        # Count the silence only from this node's start. Otherwise all members would be lost until their first report.
+        heard_s = max(self._reports.get(peer, _NO_REPORT).at_s, self._started_s)
+        limit_s = LOST_S if self._engine.is_connected(peer) else LOST_DISCONNECTED_S
+        return self._monotonic() - heard_s > limit_s
+
+    def _role_of(self, member: Member) -> str:
         is_me = member.id == self._me
-        is_connected = is_me or self._engine.is_connected(member.id)
-        if silent_s > (LOST_S if is_connected else LOST_DISCONNECTED_S):
+        if not is_me and self._is_lost(member.id):
             return "lost"
         if not member.voter:
             return "learner"
@@ -260,20 +316,13 @@ class MemberStatuses:
         return None if changed_s is None else int((now_s - changed_s) * 1_000)
 
 
-def _workers_of(fields: dict[str, Any]) -> Sequence[WorkerStatus]:
-    try:
-        return convert(fields.get("workers", ()), tuple[WorkerStatus, ...])
-    except ValidationError:  # a later version may send another shape
-        return ()
-
-
-def _sync_times_of(fields: dict[str, Any]) -> SyncTimes:
-    try:
-        return convert(fields.get("sync_ms", ()), SyncTimes)
-    except ValidationError:  # a later version may send another shape
-        return SyncTimes()
-
-
 def _text_of(fields: dict[str, Any], name: str) -> str:
     value = fields.get(name)
     return value[:_TEXT_MAX] if isinstance(value, str) else ""
+
+
+def _field(fields: dict[str, Any], name: str, shape: type[T], default: T) -> T:
+    try:
+        return convert(fields.get(name, default), shape)
+    except ValidationError:  # a later version may send another shape
+        return default

@@ -1,9 +1,13 @@
 """Report the problems of nodes: no leader, lost or lagging nodes, bad disks and clocks, and writes that hang.
 
 Each problem is a ``Need`` in the list that ``diagnostics.problems`` makes for operators.
+
+All nodes report the same problems, because each has the status reports of all members that run, directly or relayed by
+a third one. Only a node that reaches no member with a leader cannot tell its own isolation from an outage.
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from raftq.wire.command_line import command_line
@@ -13,16 +17,86 @@ from raftq_cluster.backends.api import MemberStatus, Status
 from raftq_cluster.service.api import ServiceApi
 
 BEHIND_ENTRIES: Final = 10_000  # a node that lags by more log entries is reported
+# A node without a leader believes a peer that has one only if the peer's report is this recent. Reports come each second.
+RECENT_REPORT_MS: Final = 1_500
+STARTING_MS: Final = (
+    5_000  # for this long after a node's start, peers may still report it as unreachable
+)
 
 
 def node_needs(status: Status, now_ms: int) -> Iterator[Need]:
-    """Report the problems that the cluster's status shows."""
-    yield from _leader_needs(status)
-    yield from _member_needs(status, now_ms)
-    yield from _disk_and_clock_needs(status, now_ms)
-    for warning in status.warnings:
-        what = f"{warning[:1].upper()}{warning[1:]}"
-        yield Need(kind="warning", what=what, why="", do="", node=status.node)
+    """Report the problems of all nodes that ``status``, the view of one node, shows."""
+    view = _cluster_view(status)
+    yield from _leader_needs(view)
+    yield from _member_needs(view, now_ms)
+    yield from _link_needs(view, has_leader=bool(status.leader))
+    yield from _disk_and_clock_needs(view, now_ms)
+    yield from _warning_needs(view)
+
+
+def _cluster_view(status: Status) -> Status:
+    """Return the status with the leader that any node follows, and with only those members lost that no node reaches."""
+    leaders = (
+        member.leader
+        for member in status.members
+        if member.leader not in {"", status.node} and 0 <= member.last_contact_ms < RECENT_REPORT_MS
+    )
+    members = tuple(
+        member._replace(role="follower") if member.is_relayed else member
+        for member in status.members
+    )
+    return replace(status, leader=status.leader or next(leaders, ""), members=members)
+
+
+def _link_needs(view: Status, *, has_leader: bool) -> Iterator[Need]:
+    """Report the running nodes that cannot reach each other. ``has_leader``: whether this node itself knows a leader."""
+    running = [member for member in view.members if member.role != "lost"]
+    settled = {member.id for member in running if (member.up_ms or 0) > STARTING_MS}
+    broken = {
+        frozenset((member.id, other))
+        for member in running
+        for other in member.unreachable
+        if {member.id, other} <= settled
+    }
+    if view.leader and not has_leader:
+        broken.add(frozenset((view.node, view.leader)))
+    cut_off = {id_ for link in broken if view.leader in link for id_ in link} - {view.leader}
+    serving = [
+        member._replace(role="lost") if member.id in cut_off else member for member in view.members
+    ]
+    for id_ in sorted(cut_off):
+        yield Need(
+            kind="lost",
+            what=f"{id_} is cut off from the leader {view.leader}",
+            why=f"It runs, but serves no client. {_fault_tolerance_text(serving)}".strip(),
+            do=f"check the network between {id_} and {view.leader}, and the logs of both",
+            node=id_,
+        )
+    for one, other in sorted(sorted(link) for link in broken if view.leader not in link):
+        yield Need(
+            kind="warning",
+            what=f"{one} and {other} cannot reach each other",
+            why="They cannot vote for each other in an election.",
+            do=f"check the network between {one} and {other}, and the logs of both",
+            node=one,
+        )
+
+
+def _warning_needs(view: Status) -> Iterator[Need]:
+    """Report each warning once, with the nodes that have it."""
+    nodes_with: dict[str, list[str]] = {}
+    for member in sorted(view.members, key=lambda member: member.id):
+        if member.role != "lost":
+            for warning in view.warnings if member.id == view.node else member.warnings:
+                nodes_with.setdefault(warning, []).append(member.id)
+    for warning, nodes in nodes_with.items():
+        yield Need(
+            kind="warning",
+            what=f"{warning[:1].upper()}{warning[1:]}",
+            why=f"On {', '.join(nodes)}." if len(view.members) > 1 else "",
+            do="",
+            node=nodes[0],
+        )
 
 
 def _leader_needs(status: Status) -> Iterator[Need]:

@@ -9,7 +9,7 @@ node also writes an empty entry, to test whether the log still commits.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from raftq.wire.command_line import command_line
@@ -39,8 +39,10 @@ QUEUES_MAX: Final = 2_000  # queues examined, those with the oldest ready tasks 
 SEVERITIES: Final = ("critical", "warning", "note")
 
 
-async def needs_of(service: ServiceApi) -> tuple[int, list[Need]]:
+async def needs_of(service: ServiceApi, only: Collection[str] = ()) -> tuple[int, list[Need]]:
     """Return the log index and the current problems, the most severe first.
+
+    If ``only`` names queues, the problems of other queues are left out.
 
     Raises:
         Refusal: an error of ``service.read``.
@@ -60,7 +62,7 @@ async def needs_of(service: ServiceApi) -> tuple[int, list[Need]]:
     write_needs = await commit_needs(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
     answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, QUEUES_MAX), stale=True)
-    queues: list[QueueStats] = answer.value
+    queues: list[QueueStats] = [queue for queue in answer.value if not only or queue.name in only]
     workers = [worker for _, worker in service.workers()]
     claimable = [queue for queue in queues if not blocking_limit(queue, now_ms)]
     unserved = await unserved_queues(service, claimable, workers, now_ms)
@@ -73,7 +75,7 @@ async def needs_of(service: ServiceApi) -> tuple[int, list[Need]]:
         *node_needs(status, now_ms),
         *(write_needs if status.leader else ()),  # ``node_problems`` reports a missing leader
         *_unserved_queue_needs(unserved),
-        *await error_needs(service, status, now_ms),
+        *await error_needs(service, status, now_ms, only),
         *await _late_queue_needs(service, maybe_late, now_ms),
         *_paused_queue_needs(queues, now_ms),
     ]

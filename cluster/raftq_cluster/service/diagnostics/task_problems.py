@@ -11,7 +11,7 @@ for example: "Since release 2.4.1: it began 40 s after the first worker of this 
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftq.wire.command_line import command_line, quoted
@@ -43,14 +43,24 @@ class _Suspect(NamedTuple):
     until: int | None  # None if the worker still runs
 
 
-async def error_needs(service: ServiceApi, status: Status, now_ms: int) -> list[Need]:
-    """Report errors of tasks that have failed for good, then those of tasks that will be retried; each error once."""
+async def error_needs(
+    service: ServiceApi, status: Status, now_ms: int, only: Collection[str]
+) -> list[Need]:
+    """Report errors of tasks that have failed for good, then those of tasks that will be retried; each error once.
+
+    If ``only`` names queues, report only tasks that failed in them or are in them now.
+    """
     # Each ``Failure`` of the answers counts the tasks that are in one queue with one error.
     query = Failures(prefixes=(), limit=FAILURES_MAX)
     failed_for_good = (await service.read(query, stale=True)).value
     retried = (await service.read(query._replace(retried=True), stale=True)).value
     statistics = service.events().statistics()
     failing = statistics.failing()
+    if only:  # before the reports are limited, so that other queues cannot crowd these out
+        failed_for_good = [
+            row for row in failed_for_good if row.origin in only or row.queue in only
+        ]
+        failing = [queue for queue in failing if queue.name in only]
     # Suspects have two sources. The list of workers includes those without a release, but a restart clears it. The
     # statistics know only releases, but a node recovers them from its log.
     suspects = _workers_with_new_code(service.workers(), status, now_ms)

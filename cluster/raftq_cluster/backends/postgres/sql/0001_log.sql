@@ -58,6 +58,7 @@ CREATE UNLOGGED TABLE raftq.member (
     applied bigint NOT NULL,            -- log index
     reads_format smallint NOT NULL,     -- the newest log format that it knows
     workers bytea NOT NULL,             -- that ask it for tasks, as MessagePack
+    warnings text[] NOT NULL,           -- its problems, which the other nodes report too
     seen_at timestamptz NOT NULL DEFAULT clock_timestamp(),
     started_at timestamptz NOT NULL DEFAULT clock_timestamp()
 ) WITH (fillfactor = 50);

@@ -30,7 +30,8 @@ export const members = remembered(async () => {
   const cluster = await get('/v1/cluster')
   node.hasLeader = cluster.leader !== ''
   const before = standing
-  standing = JSON.stringify([cluster.leader, cluster.warnings, cluster.members.map(({ id, role }) => [id, role])])
+  const nodes = cluster.members.map(({ id, role, unreachable, warnings }) => [id, role, unreachable, warnings])
+  standing = JSON.stringify([cluster.leader, cluster.warnings, nodes])
   if (standing !== before) ring()
   return cluster
 }, FRESH_MS)
