@@ -313,14 +313,14 @@ class Service:
 
     async def can_commit(self) -> bool:
         """Return whether the cluster can commit a write now, by writing an empty entry. Success is cached for 1 s."""
-        now_s = asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
         if now_s - self._last_test_write_s > TEST_WRITE_CACHE_S:
-            try:
-                async with asyncio.timeout(TEST_WRITE_TIMEOUT_S):
-                    _, (outcome,) = await self.run([op.Tick()])
-            except TimeoutError:
-                return False
-            if isinstance(outcome, NotDone):
+            written: asyncio.Future[Outcome] = loop.create_future()
+            self.submit([op.Tick()], lambda _index, outcomes: written.set_result(outcomes[0]))
+            # ``asyncio.timeout`` needs an asyncio task, which the node of ``raftq.testing`` does not have.
+            await asyncio.wait([written], timeout=TEST_WRITE_TIMEOUT_S)
+            if not written.done() or isinstance(written.result(), NotDone):
                 return False
             self._last_test_write_s = now_s
         return True
