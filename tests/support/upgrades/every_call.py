@@ -24,7 +24,7 @@ def use_tasks(client: raftq.Client, operator: raftq.Client, name: str) -> None:
     (task,) = client.claim(queue)
     assert (task.value, task.err) == ({"n": 1}, "once more")
     client.delete(task)
-    (task,) = client.claim(other, wait_ms=60_000)  # type: ignore[call-arg] # its name in both
+    (task,) = client.claim(other, wait=60)
     assert task.value == b"\xff"
     operator.modify(deletes=[task], claimant=task.claimant)
     assert client.tasks(queue) == client.tasks(other) == []
