@@ -9,10 +9,17 @@ from tests.support.virtual.peer_nodes import TrustAll
 from tests.support.virtual.raft_cluster import until
 
 from raftq_cluster.backends.raft.transport import outbound
-from raftq_cluster.backends.raft.transport.api import PeerRequestError
+from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
 from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals
 from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
-from raftq_cluster.backends.raft.transport.handshake import ASK, PEER, Hello, pack
+from raftq_cluster.backends.raft.transport.handshake import (
+    ASK,
+    PEER,
+    Hello,
+    HelloRefused,
+    pack,
+    read_answer,
+)
 
 WAIT_S = 30.0
 OTHER_SECRET = b"the secret of other nodes"
@@ -159,6 +166,12 @@ async def test_peer_network_refuses_a_development_build(nodes, monkeypatch):
     monkeypatch.setattr(outbound, "PROTOCOL_MIN", 1)
     monkeypatch.setattr(outbound, "PROTOCOL_MAX", 1)
     assert "n2 runs a development build from before raftq 0.1" in await is_refused(old, one)
+
+
+def test_read_answer_explains_the_refusal_of_a_development_build():
+    why = "node n1 speaks versions 2 to 2 of the peer protocol, this node 1 to 1"
+    with pytest.raises(PeerError, match="the other node runs a development build"):
+        read_answer(pack(HelloRefused(why=why)))
 
 
 # --- certificates -------------------------------------------------------------------------------

@@ -19,11 +19,15 @@ from raftq_cluster.backends.raft.transport.api import (
     RolledBackError,
 )
 
-_DEVELOPMENT_PROTOCOL: Final = (
-    1  # of builds before 0.1, whose log formats have the same numbers but other rules
-)
 PROTOCOL_MIN: Final = 2
 PROTOCOL_MAX: Final = 2
+# Builds before 0.1 speak version 1. Their log formats have the same numbers as ours, but other rules.
+_DEVELOPMENT_PROTOCOL: Final = 1
+_DEVELOPMENT_REFUSAL: Final = "of the peer protocol, this node 1 to 1"  # how they refuse this node
+_DEVELOPMENT_ADVICE: Final = (
+    "runs a development build from before raftq 0.1, which cannot be in a cluster with this version:"
+    " install this version on it, and start it with an empty data directory"
+)
 PEER: Final = "peer"  # purpose: a member sends its Raft frames
 ASK: Final = "ask"  # purpose: one request and one response, see ``Network.ask``
 SHARD: Final = "shard"  # purpose: a node of another shard forwards client requests
@@ -130,6 +134,8 @@ def read_answer(frame: bytes) -> HelloAccepted:
     if isinstance(answer, HelloAccepted):
         return answer
     reason = answer.why[:_REASON_CHARACTERS_MAX]
+    if reason.endswith(_DEVELOPMENT_REFUSAL):
+        raise PeerError(f"the other node {_DEVELOPMENT_ADVICE}")
     if not answer.is_final:
         raise PeerError(reason)
     raise RolledBackError(reason) if answer.has_lost_past else NodeRejectedError(reason)
@@ -142,10 +148,7 @@ def common_protocol(hello: Hello) -> int:
         PeerError: they have no version in common.
     """
     if hello.protocol_max == _DEVELOPMENT_PROTOCOL:
-        raise PeerError(
-            f"node {hello.node_id} runs a development build from before raftq 0.1, which cannot be in a cluster with"
-            " this version: install this version on it, and start it with an empty data directory"
-        )
+        raise PeerError(f"node {hello.node_id} {_DEVELOPMENT_ADVICE}")
     highest = min(hello.protocol_max, PROTOCOL_MAX)
     if highest < max(hello.protocol_min, PROTOCOL_MIN):
         raise PeerError(
