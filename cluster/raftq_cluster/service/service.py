@@ -313,14 +313,15 @@ class Service:
 
     async def can_commit(self) -> bool:
         """Return whether the cluster can commit a write now, by writing an empty entry. Success is cached for 1 s."""
-        loop = asyncio.get_running_loop()
-        now_s = loop.time()
+        now_s = asyncio.get_running_loop().time()
         if now_s - self._last_test_write_s > TEST_WRITE_CACHE_S:
-            written: asyncio.Future[Outcome] = loop.create_future()
-            self.submit([op.Tick()], lambda _index, outcomes: written.set_result(outcomes[0]))
+            written = self.run([op.Tick()])
             # ``asyncio.timeout`` needs an asyncio task, which the node of ``raftq.testing`` does not have.
             await asyncio.wait([written], timeout=TEST_WRITE_TIMEOUT_S)
-            if not written.done() or isinstance(written.result(), NotDone):
+            if not written.done():
+                return False
+            _, (outcome,) = written.result()
+            if isinstance(outcome, NotDone):
                 return False
             self._last_test_write_s = now_s
         return True
