@@ -170,6 +170,8 @@ def heed_what_no_schema_says(case: schemathesis.Case) -> None:
     """Mend valid requests that break a rule between two fields, and shorten waits."""
     if case.path == "/v1/tasks" and not (case.query.get("queue") or case.query.get("id")):
         case.query["queue"] = "/a"
+    if case.path == "/v1/tasks" and case.query.get("id") and is_key(case.query.get("after")):
+        del case.query["after"]
     if str(case.query.get("wait_ms")).isdigit():
         wait_shortly(case.query, int(case.query["wait_ms"]))
     if not isinstance(case.body, dict):
