@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from tests.support.processes.forked_process import ForkedProcess
+from tests.support.processes.node import child_environment
 
 ROOT = Path(__file__).resolve().parents[3]
 ANSWER_S = 20.0
@@ -30,7 +32,7 @@ class Child(NamedTuple):
 def child(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Child]:
     log = tmp_path / "log"
     with log.open("wb") as stderr:
-        process = subprocess.Popen(
+        process = ForkedProcess(
             [
                 sys.executable,
                 "-m",
@@ -39,6 +41,7 @@ def child(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Child]:
                 str(SPARE),
             ],
             cwd=ROOT,
+            env=child_environment(),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=stderr,

@@ -26,6 +26,7 @@ from tests.support.in_process.node import (
     stored_in,
     text_server,
 )
+from tests.support.samples import bounded
 
 STOP_S: Final = 5.0
 
@@ -117,5 +118,5 @@ DEPLOYMENTS: Final[dict[str, Callable[[], AbstractAsyncContextManager[Cluster]]]
     "http": _over("http", http_server),
     "text-elsewhere": _over("raftq", text_server, ELSEWHERE),
     "text-postgres": _over("raftq", text_server, POSTGRES),
-    "http-postgres": _over("http", http_server, POSTGRES),
+    **bounded({}, {"http-postgres": _over("http", http_server, POSTGRES)}),
 }

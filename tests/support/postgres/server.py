@@ -38,7 +38,8 @@ START_S: Final = 300.0  # on a machine that others keep busy
 STOP_S: Final = 120.0
 USERS: Final = ("postgres", "nobody")  # whom root lets run it
 # Safe against everything but the loss of the machine, which tests do not have; and small.
-FAST: Final = {"fsync": "off", "full_page_writes": "off", "shared_buffers": "64MB"}
+# With JIT, the first read of an empty log loads LLVM, which takes twice as long as the rest of a typical test.
+FAST: Final = {"fsync": "off", "full_page_writes": "off", "shared_buffers": "64MB", "jit": "off"}
 _PR_SET_PDEATHSIG: Final = 1
 _EMPTY: Final = """
 DELETE FROM raftq.log; DELETE FROM raftq.snapshot; DELETE FROM raftq.inbox; DELETE FROM raftq.member;
