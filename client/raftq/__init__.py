@@ -10,6 +10,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any, Final
 
+    from raftq.app import App
     from raftq.client.async_client import AsyncClient
     from raftq.client.sync_client import Client
     from raftq.errors import (
@@ -34,7 +35,6 @@ if TYPE_CHECKING:
         UntrustedCertificate,
     )
     from raftq.jobs import (
-        App,
         CurrentJob,
         Job,
         PartialEnqueueError,
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 
 # A new public name goes into three lists: the imports above for type checkers, this one, and ``__all__``.
 _EXPORTS: "Final" = {
+    "raftq.app": ("App",),
     "raftq.client.sync_client": ("Client",),
     "raftq.client.async_client": ("AsyncClient",),
     "raftq.transport.credentials": ("Credentials",),
@@ -83,7 +84,6 @@ _EXPORTS: "Final" = {
         "UntrustedCertificate",
     ),
     "raftq.jobs": (
-        "App",
         "CurrentJob",
         "Job",
         "PartialEnqueueError",

@@ -21,7 +21,7 @@ from opentelemetry.trace import (
 )
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from raftq.jobs.app import App
+from raftq.app import App
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.handles import Job
 from raftq.jobs.serialization.arguments import HEADER

@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from raftq import Client
+from raftq.app import adopt_client
 from raftq.cli.invocation import Invocation
 from raftq.cli.job_search import functions_under, pages_of
 from raftq.cli.user_code import client_for_apps, load_apps
@@ -31,7 +32,7 @@ def replay_jobs(invocation: Invocation, modules: tuple[str, ...]) -> list[QueueR
     with client_for_apps(apps, invocation) as client:
         for app in apps:
             # As in a worker, an app that names no nodes uses this client.
-            app.adopt_client(client)
+            adopt_client(app, client)
         functions = {queue: function for app in apps for queue, function in app.functions.items()}
         # Ask the cluster, because it may have jobs of functions that the new code lacks. A nested app, such
         # as /shop/admin, counts as a part of /shop, so ``modules`` must include it.

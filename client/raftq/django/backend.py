@@ -24,9 +24,12 @@ from django.db import close_old_connections, connections
 from django.utils.module_loading import import_string
 
 import raftq.model.tasks
+from raftq.app import App
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import run_on
 from raftq.errors import JobNotFound, NotFound
-from raftq.jobs import App, Job, JobFunction, current_job
+from raftq.jobs import Job, JobFunction, current_job
+from raftq.jobs.definition import inline_runner
 from raftq.jobs.job_state import RESULT, header_of, state_of
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.worker.error_text import format_error
@@ -164,7 +167,7 @@ class RaftqBackend(BaseTaskBackend):
 
     def _is_async_inline(self, task: Task) -> bool:
         """Return whether this is an ``async def`` task that runs as it is enqueued, in a test with ``app.inline()``."""
-        return self.app.inline_runner is not None and iscoroutinefunction(task.func)
+        return inline_runner(self.app) is not None and iscoroutinefunction(task.func)
 
     async def _enqueue_in_this_loop(
         self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
@@ -219,7 +222,7 @@ class RaftqBackend(BaseTaskBackend):
 
         try:
             function = self.app.find(result_id).function
-            stored_job, now_ms = self.app.ask(fetch)
+            stored_job, now_ms = run_on(self.app.client, fetch)
         except (JobNotFound, NotFound) as error:
             raise TaskResultDoesNotExist(result_id) from error
         state = state_of(stored_job, function.queue, now_ms)

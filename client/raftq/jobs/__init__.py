@@ -3,7 +3,6 @@
 See ``docs/jobs.md``.
 """
 
-from raftq.jobs.app import App
 from raftq.jobs.batch import PartialEnqueueError
 from raftq.jobs.current import CurrentJob, current_job
 from raftq.jobs.functions import JobFunction
@@ -12,7 +11,6 @@ from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.workflows.steps import StepFailed
 
 __all__ = [
-    "App",
     "CurrentJob",
     "Job",
     "JobFunction",

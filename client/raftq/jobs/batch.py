@@ -12,17 +12,15 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar, Token
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import DependencyError, OutcomeUnknown, Overloaded, RaftqError, TooLarge
 from raftq.jobs import enqueue
+from raftq.jobs.definition import JobApp, inline_runner
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
-
-if TYPE_CHECKING:
-    from raftq.jobs.app import App
 
 JOBS_MAX: Final = 1_000  # the most jobs in one request
 
@@ -36,7 +34,7 @@ class Batch:
     depend on another job in the batch.
     """
 
-    def __init__(self, app: "App") -> None:
+    def __init__(self, app: JobApp) -> None:
         self._app = app
         self._prepared: list[PreparedJob] | None = None  # None outside the ``with`` block
         self._lock = threading.Lock()  # for _prepared, because several threads can add jobs
@@ -54,11 +52,7 @@ class Batch:
         That happens if no batch is for its cluster, or if it comes from a task or thread that has outlived the block.
         """
         app = job.function.app
-        # Within ``app.inline()``, an app's cluster is the one in the memory of its runner.
-        is_same_cluster = app.inline_runner is self._app.inline_runner and (
-            app is self._app or app.client.destination == self._app.client.destination
-        )
-        if not is_same_cluster:
+        if app is not self._app and app.client.destination != self._app.client.destination:
             return self._outer is not None and self._outer.add(job, insert)
         with self._lock:
             if self._prepared is None:
@@ -69,20 +63,20 @@ class Batch:
 
     def __exit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
         prepared = self._close(exc)
-        if self._app.inline_runner is not None:
-            self._app.inline_runner.enqueue(prepared)
-        elif prepared:
+        if prepared:
             _Unsent(prepared, lambda: self._app.client).send()
+            if runner := inline_runner(self._app):
+                runner.run_ready()
 
     async def __aenter__(self) -> None:
         self.__enter__()
 
     async def __aexit__(self, _kind: object, exc: BaseException | None, _traceback: object) -> None:
         prepared = self._close(exc)
-        if self._app.inline_runner is not None:
-            await self._app.inline_runner.aenqueue(prepared)
-        elif prepared:
+        if prepared:
             await _Unsent(prepared, lambda: self._app.client).asend()
+            if runner := inline_runner(self._app):
+                await runner.arun_ready()
 
     def _close(self, error: BaseException | None) -> list[PreparedJob]:
         """Close the batch, and return the jobs to enqueue: none if the block has raised ``error``."""

@@ -4,24 +4,20 @@ During a deploy, another worker may have the right code. So the job is released 
 the error queue only after an hour. A job with ``attempts=0`` never moves there, and waits for the right code forever.
 """
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Final
 
 from raftq.jobs import job_state
+from raftq.jobs.definition import JobDefinition
+from raftq.jobs.run_state import RunState
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 from raftq.worker.exceptions import OtherCodeNeeded, Reject
-
-if TYPE_CHECKING:
-    from raftq.jobs.current import CurrentJob
-    from raftq.jobs.functions import JobFunction
 
 UNFIT_MS_MAX: Final = 3_600_000  # how long a job may stay unfit; a deploy is over by then
 UNFIT_PAUSE_MS: Final = 1_000  # the first pause; later ones equal the time spent unfit
 UNFIT_PAUSE_MS_MAX: Final = 60_000
 
 
-def unfit_error(
-    job: "CurrentJob", function: "JobFunction[..., Any]", error: TypeError
-) -> Exception:
+def unfit_error(job: RunState, function: JobDefinition, error: TypeError) -> Exception:
     """Return the exception that releases an unfit job or moves it to the error queue. ``error`` is the mismatch."""
     # No version of the code accepts a value that is not a dict, so waiting would not help.
     if not isinstance(job.task.value, dict):

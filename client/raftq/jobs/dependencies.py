@@ -2,19 +2,17 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, get_args, get_origin
+from typing import Any, Final, TypeAlias, TypeVar, get_args, get_origin
 
+from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import JobNotFound
 from raftq.jobs import job_state
+from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.handles import KEEP_HINT, Job
 from raftq.jobs.serialization.arguments import read_result
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration
 from raftq.worker.exceptions import Reject, Snooze
-
-if TYPE_CHECKING:
-    from raftq.jobs.app import App
-    from raftq.jobs.functions import JobFunction
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -29,7 +27,7 @@ Headers: TypeAlias = Mapping[str, Mapping[str, Any]]
 class EndedJob(Job[R_co]):
     """A job that is an argument of the job that runs now. Its result is available."""
 
-    def __init__(self, function: "JobFunction[..., R_co]", id_: str, outcome: R_co) -> None:
+    def __init__(self, function: JobDefinition, id_: str, outcome: R_co) -> None:
         super().__init__(function, id_)
         self._outcome = outcome
 
@@ -55,9 +53,7 @@ def reference(job: Job[Any]) -> dict[str, str]:
     return {JOB: job.id, QUEUE: job.function.queue}
 
 
-def referred_job(
-    function: "JobFunction[..., Any]", document: Any, type_: Any, ended: Headers
-) -> Job[Any]:
+def referred_job(function: JobDefinition, document: Any, type_: Any, ended: Headers) -> Job[Any]:
     """Decode a job that is an argument of ``function``, with its result from ``ended``."""
     if not isinstance(document, dict) or document.get(JOB) not in ended:
         raise TypeError("this is not a job that was waited for")
@@ -67,7 +63,8 @@ def referred_job(
         # A handle needs a function with the job's queue. This stand-in is never registered or run. Its class comes from
         # ``type``, because importing ``JobFunction`` would be a cycle.
         rules = replace(function.rules, keep_ms=None, schedule=None, is_external=True)
-        owner = type(function)(function.app, function.function, queue, rules)
+        function_class: Any = type(function)
+        owner = function_class(function.app, function.function, queue, rules)
     (result_type,) = get_args(type_) or (Any,)
     header = ended[document[JOB]]
     zones = header.get(job_state.RESULT_ZONES)
@@ -81,19 +78,21 @@ def is_job(type_: Any) -> bool:
     return isinstance(origin, type) and issubclass(origin, Job)
 
 
-def ended_jobs(app: "App", ids: Sequence[str]) -> Headers:
+def ended_jobs(app: JobApp, ids: Sequence[str]) -> Headers:
     """Return the headers of the jobs that another job has as arguments.
 
     Raises:
         Reject: one of them was cancelled, or is gone.
         Snooze: one of them has not ended, or is in its error queue and may yet be requeued.
     """
-    return _headers_of(ids, app.ask(lambda client: client.tasks(id=ids, limit=len(ids))))
+    return _headers_of(ids, run_on(app.client, lambda client: client.tasks(id=ids, limit=len(ids))))
 
 
-async def aended_jobs(app: "App", ids: Sequence[str]) -> Headers:
+async def aended_jobs(app: JobApp, ids: Sequence[str]) -> Headers:
     """The same as :func:`ended_jobs`, for ``async def`` jobs."""
-    return _headers_of(ids, await app.aask(lambda client: client.tasks(id=ids, limit=len(ids))))
+    return _headers_of(
+        ids, await arun_on(app.client, lambda client: client.tasks(id=ids, limit=len(ids)))
+    )
 
 
 def _headers_of(ids: Sequence[str], tasks: Sequence[Task]) -> Headers:

@@ -1,18 +1,18 @@
 """The functions that ``@app.job`` makes, and how they are enqueued.
 
 ``prepare`` turns a call into the insert of a task. ``enqueue`` then sends that insert to a node, unless a batch, the
-running job, an inline runner or the caller's transaction takes it. The id of the task is random, or is made from the
+running job or the caller's transaction takes it. The id of the task is random, or is made from the
 job's key, so that the cluster refuses a second job with this key.
 """
 
 import hashlib
+import os
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial, update_wrapper
 from inspect import isawaitable, iscoroutine
 from typing import (
-    TYPE_CHECKING,
     Any,
     ClassVar,
     Final,
@@ -26,6 +26,8 @@ from typing import (
 from raftq.client.sync_client import arun_on, call_on
 from raftq.errors import MisuseError
 from raftq.jobs import job_state
+from raftq.jobs.batch import current_batch
+from raftq.jobs.definition import JobApp, active_run, inline_runner
 from raftq.jobs.dependencies import JOB, is_job, reference
 from raftq.jobs.enqueue import send
 from raftq.jobs.handles import Job
@@ -42,14 +44,15 @@ from raftq.model.tasks import Insert, error_queue
 from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.durations import Duration, duration_ms, duration_s
 
-if TYPE_CHECKING:
-    from raftq.jobs.app import App
-
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
 ID_BYTES_MAX: Final = 64
 AFTER_MAX: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
+ENQUEUED_IDS_MAX: Final = (
+    10_000  # how many enqueued jobs a run remembers, so that it cannot wait for them
+)
+_RANDOM_ID_BYTES: Final = 10
 # A hashed id is NAME:DIGEST. These lengths must not change, because stored jobs would no longer be found by their keys.
 _DIGEST_CHARS: Final = 20
 _NAME_CHARS: Final = 31
@@ -85,7 +88,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
     __wrapped__: Callable[..., Any]
 
     def __init__(
-        self, app: "App", function: Callable[..., Any], queue: str, rules: JobRules
+        self, app: JobApp, function: Callable[..., Any], queue: str, rules: JobRules
     ) -> None:
         update_wrapper(self, function)  # type: ignore[arg-type] # the subclasses are callable
         self.app = app
@@ -192,6 +195,8 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         with self.app.around_enqueue(job, insert):
             if isawaitable(sending := self._dispatch(job, insert, is_async=True)):
                 await sending
+        if runner := inline_runner(self.app):
+            await runner.arun_ready()
         return job
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R_co]:
@@ -204,17 +209,17 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
                 raise TypeError(
                     f"enqueue cannot use an asynchronous connection: await {self.name}.options(…).aenqueue(…)"
                 )
+        if runner := inline_runner(self.app):
+            runner.run_ready()
         return job
 
     def _dispatch(self, job: Job[Any], insert: Insert, *, is_async: bool) -> object:
-        """Defer the job, run it inline, insert it in a transaction, or send it. The result may need to be awaited."""
+        """Defer the job, insert it in a transaction, or send it. The result may need to be awaited."""
         app = self.app
         in_transaction = self._options.get("connection") is not None
-        if not in_transaction and app.try_defer(job, insert):
+        if not in_transaction and _try_defer(job, insert):
             return None
-        if (runner := app.inline_runner) is not None:
-            return (runner.aenqueue if is_async else runner.enqueue)([(job, insert)])
-        if in_transaction:
+        if in_transaction and inline_runner(app) is None:
             return self._insert_in_transaction(insert)
         return (arun_on if is_async else call_on)(app.client, partial(send, job=job, insert=insert))
 
@@ -250,13 +255,17 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         if header := self._header(parents, is_blocked=is_blocked):
             value[HEADER] = value.get(HEADER, {}) | header
         key = options.get("key")
-        id_ = self.app.new_id() if key is None else self.id_of(key)
+        id_ = os.urandom(_RANDOM_ID_BYTES).hex() if key is None else self.id_of(key)
+        at_ms, delay_s = options.get("at_ms"), options.get("delay_s")
+        # A job that enqueues itself keeps its delay inline too, because it would otherwise run forever.
+        if inline_runner(self.app) is not None and not _is_running(id_):
+            at_ms = delay_s = None
         insert = Insert(
             self.queue,
             value,
             id=id_,
-            at=options.get("at_ms"),
-            delay=options.get("delay_s"),
+            at=at_ms,
+            delay=delay_s,
             priority=options.get("priority", 0),
             group=options.get("group", ""),
             after=after,
@@ -373,6 +382,27 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
             return id_
         name = self.name[:_NAME_CHARS].encode()[:_NAME_BYTES].decode(errors="ignore")
         return f"{name}:{hashlib.sha256(id_.encode()).hexdigest()[:_DIGEST_CHARS]}"
+
+
+def _try_defer(job: Job[Any], insert: Insert) -> bool:
+    """Hand a job to the running job or to the open batch, and return whether one of them took it.
+
+    The running job takes a job with its own key, and enqueues it at its end, when the key is free.
+    """
+    if (run := active_run.get()) is not None:
+        current = run.state()
+        if len(current.enqueued) < ENQUEUED_IDS_MAX:
+            current.enqueued.add(job.id)
+        if current.id == job.id:
+            current.add_follow_up(job, insert)
+            return True
+    batch = current_batch.get()
+    return batch is not None and batch.add(job, insert)
+
+
+def _is_running(id_: str) -> bool:
+    run = active_run.get()
+    return run is not None and run.state().id == id_
 
 
 def id_from_url(app_path: str, id_: str) -> str:

@@ -10,7 +10,9 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextma
 from inspect import isasyncgenfunction, unwrap
 from typing import Any
 
-from raftq.jobs.current import CurrentJob, reset_job_getter, set_job_getter
+from raftq.client.sync_client import arun_on, run_on
+from raftq.jobs.current import CurrentJob
+from raftq.jobs.definition import active_run
 from raftq.jobs.dependencies import aended_jobs, ended_jobs
 from raftq.jobs.functions import AsyncFunction, JobFunction
 from raftq.jobs.runs import Run
@@ -28,7 +30,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
         run = Run(function, task, context)
         if commit := run.commit_instead():  # the job has expired, or is not due yet
             return commit
-        token = set_job_getter(run.current_job)
+        token = active_run.set(run)
         try:
             if middlewares:
                 async with _around_async(run.current_job(), middlewares):
@@ -36,7 +38,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
             else:  # saves the time to make a ``CurrentJob``
                 await _call_async(function, run)
         finally:
-            reset_job_getter(token)
+            active_run.reset(token)
         return run.final_commit()
 
     @uses_context_call
@@ -44,7 +46,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
         run = Run(function, task, context)
         if commit := run.commit_instead():  # the job has expired, or is not due yet
             return commit
-        token = set_job_getter(run.current_job)
+        token = active_run.set(run)
         try:
             if middlewares:
                 with _around(run.current_job(), middlewares):
@@ -52,7 +54,7 @@ def handler_of(function: JobFunction[..., Any], middlewares: Sequence[Middleware
             else:
                 _call(function, run, context)
         finally:
-            reset_job_getter(token)
+            active_run.reset(token)
         return run.final_commit()
 
     return run_async if isinstance(function, AsyncFunction) else run_sync
@@ -70,7 +72,7 @@ async def _call_async(function: JobFunction[..., Any], run: Run) -> None:
             raise _reason_of(error) from None
     run.set_result(result)
     if run.is_large:
-        await function.app.aask(run.check_result_size)
+        await arun_on(function.app.client, run.check_result_size)
 
 
 def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
@@ -81,7 +83,7 @@ def _call(function: JobFunction[..., Any], run: Run, context: Context) -> None:
         result = context.call(function.function, *args, **kwargs)
     run.set_result(result)
     if run.is_large:
-        function.app.ask(run.check_result_size)
+        run_on(function.app.client, run.check_result_size)
 
 
 @contextmanager

@@ -2,7 +2,7 @@
 
 Each operation is written once, as a private coroutine that takes a client, such as ``_cancel``. ``_blocking`` and
 ``_awaitable`` make two public methods of it, ``cancel`` and ``acancel``, which show its docstring to users. In a test
-with ``app.inline()``, they hand it to ``app.inline_runner``, which has a cluster in memory and runs jobs at once.
+with ``app.inline()``, they then run the jobs that have become ready.
 
 The *header* of a job is the part of its task's value that holds raftq's own fields, such as the result and the mark that
 the job was cancelled (:mod:`raftq.jobs.job_state`).
@@ -16,7 +16,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial, wraps
 from typing import (
-    TYPE_CHECKING,
     Any,
     ClassVar,
     Concatenate,
@@ -38,6 +37,7 @@ from raftq.errors import (
 )
 from raftq.jobs import cancel_and_rerun, job_state
 from raftq.jobs.cancel_and_rerun import DELETE, RETRY_PAUSE_S, Decision, change_held
+from raftq.jobs.definition import JobDefinition, active_run, inline_runner
 from raftq.jobs.job_state import State
 from raftq.jobs.listing import queues_for_state
 from raftq.jobs.migration_hints import HANDLE_EQUIVALENTS, Equivalents, HintsForeignNames
@@ -45,9 +45,7 @@ from raftq.jobs.workflows import signals
 from raftq.jobs.workflows.children import cancel_parts
 from raftq.model.tasks import Task
 from raftq.wire.durations import Duration, duration_s, format_duration
-
-if TYPE_CHECKING:
-    from raftq.jobs.functions import JobFunction
+from raftq.worker.exceptions import Reject
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -93,10 +91,10 @@ def _blocking(
     @wraps(method)
     def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         app = self.function.app
-        operation = lambda client: method(self, client, *args, **kwargs)  # noqa: E731
-        if app.inline_runner is None:
-            return run_on(app.client, operation)
-        return app.inline_runner.call_method(self, operation)
+        result = run_on(app.client, lambda client: method(self, client, *args, **kwargs))
+        if runner := inline_runner(app):
+            runner.run_ready()
+        return result
 
     _hide_client(call)
     return call
@@ -110,10 +108,10 @@ def _awaitable(
     @wraps(method)
     async def call(self: S, /, *args: P.args, **kwargs: P.kwargs) -> T:
         app = self.function.app
-        operation = lambda client: method(self, client, *args, **kwargs)  # noqa: E731
-        if app.inline_runner is None:
-            return await arun_on(app.client, operation)
-        return await app.inline_runner.acall_method(self, operation)
+        result = await arun_on(app.client, lambda client: method(self, client, *args, **kwargs))
+        if runner := inline_runner(app):
+            await runner.arun_ready()
+        return result
 
     _hide_client(call)
     return call
@@ -141,7 +139,7 @@ class Job(HintsForeignNames, Generic[R_co]):
 
     def __init__(
         self,
-        function: "JobFunction[..., R_co]",
+        function: JobDefinition,
         id_: str,
         *,
         is_new: bool = True,
@@ -168,15 +166,10 @@ class Job(HintsForeignNames, Generic[R_co]):
             Reject: you call this inside another job, which must not wait. Pass this job to it as an argument instead.
             JobNotFound: the result was not stored: the function needs ``keep=``.
         """
-        app = self.function.app
-        if app.inline_runner is None:
-            timeout_s = min(duration_s(timeout), app.patience_s)  # only tests lower patience_s
-            task = await self._wait_until_over(client, timeout_s)
-        else:
-            app.inline_runner.refuse_own_job(self)
-            task = await self._fetch_task(client)
-            if self._must_wait(task):  # inline, waiting would change nothing
-                raise await self._timeout_error(client, task)
+        timeout_s = duration_s(timeout)
+        if (in_memory := self.function.app.in_memory) is not None:
+            timeout_s = min(timeout_s, in_memory.max_wait_s)
+        task = await self._wait_until_over(client, timeout_s)
         return self._decode_result(job_state.header_of(task))
 
     async def _status(self, client: AsyncClient) -> Status:
@@ -293,7 +286,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         if header.get(job_state.KEEP_MS, self.function.rules.keep_ms) is None:
             raise JobNotFound(f"the result of {self} is not kept; {KEEP_HINT}")
         is_over = job_state.is_over(task, self.function.queue)
-        self.function.app.check_may_wait(self, is_over=is_over)
+        _check_may_wait(self, is_over=is_over)
         return not is_over
 
     def _decode_result(self, header: Mapping[str, Any]) -> R_co:
@@ -385,3 +378,26 @@ class Job(HintsForeignNames, Generic[R_co]):
         if is_cancelling and ended is not None:
             await cancel_parts(client, ended)
         return ended is not None
+
+
+def _check_may_wait(job: Job[Any], *, is_over: bool) -> None:
+    """Refuse to wait for a job inside another job, because waiting jobs could fill all worker slots and deadlock.
+
+    A job may only read the result of a job that has ended (``is_over``) and that someone else has enqueued. If it could
+    read that of a job which it has just enqueued, the error would depend on which of the two is faster.
+
+    Raises:
+        Reject: the caller is a job that may not wait for ``job``.
+    """
+    run = active_run.get()
+    if run is None:
+        return
+    current = run.state()
+    # If ``is_new`` is false, the enqueue has only found someone else's job with the same key.
+    is_own_job = job.is_new and job.id in current.enqueued
+    if is_own_job or not is_over:
+        raise Reject(
+            f"the job {current.name} cannot wait for {job}, because it would occupy a slot that the other job may need:"
+            f" pass {job.function.name}.enqueue(…) as an argument to the job that needs its result,"
+            " or call current_job().map(…)"
+        )

@@ -23,6 +23,7 @@ from raftq.jobs.changed_code import unfit_error
 from raftq.jobs.current import CurrentJob
 from raftq.jobs.dependencies import Headers, is_job, referred_job
 from raftq.jobs.functions import JobFunction
+from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import decode_custom
 from raftq.jobs.workflows.steps import Steps, current_caller
 from raftq.model.tasks import Change, Modification, Task
@@ -46,7 +47,7 @@ class Run:
         # How long the finished job is kept with its result. None means that it is deleted, and the result dropped.
         self._keep_ms: Any = self._header.get(job_state.KEEP_MS, function.rules.keep_ms)
         self._caller: object = None  # the asyncio task or thread that is in the function now
-        self._current_if_made: list[CurrentJob] = []  # see ``current_job``
+        self._made: list[tuple[RunState, Steps, CurrentJob]] = []  # see ``_objects``
         self._result: dict[str, Any] = {}  # the header fields of the result, encoded
         self.parent_ids: Any = self._header.get(job_state.JOBS)
         """The ids of the *parents*, or None: the jobs that were passed as arguments, as in ``b.enqueue(a.enqueue())``."""
@@ -54,18 +55,29 @@ class Run:
         """Whether the result is larger than the default limit of nodes."""
 
     def current_job(self) -> CurrentJob:
-        """Return the object that ``raftq.current_job()`` gives. It is made on demand, because few functions need it.
+        """Return the object that ``raftq.current_job()`` gives."""
+        return self._objects()[2]
 
-        Threads that the function has started can call this too. If two make the object at once, both append it and then
-        use the first one, so no lock is needed.
+    def state(self) -> RunState:
+        """Return what the run has changed about its job."""
+        return self._objects()[0]
+
+    def _steps(self) -> Steps:
+        return self._objects()[1]
+
+    def _objects(self) -> tuple[RunState, Steps, CurrentJob]:
+        """Create these objects on demand, because few functions need them.
+
+        Threads that the function has started can call this too. If two create the objects at once, both append them and
+        then use the first ones, so no lock is needed.
         """
-        if not self._current_if_made:
-            current = CurrentJob(self._function, self._task, self._context, self._header)
-            current.steps = Steps(self._function, self._task, self._context, self._header)
+        if not self._made:
+            state = RunState(self._function, self._task, self._context, self._header)
+            steps = Steps(self._function, self._task, self._context, self._header)
             if self._caller is not None:  # ``__enter__`` has found no steps to open
-                current.steps.open(current, self._caller)
-            self._current_if_made.append(current)
-        return self._current_if_made[0]
+                steps.open(state, self._caller)
+            self._made.append((state, steps, CurrentJob(state, steps)))
+        return self._made[0]
 
     def commit_instead(self) -> Modification | None:
         """Return what to commit instead of running the job, or None if it should run now."""
@@ -106,9 +118,7 @@ class Run:
         try:
             arguments = function.arguments.decode(self._task.value, partial(self._decode, parents))
         except TypeError as error:
-            if function.app.inline_runner is not None:
-                raise
-            raise unfit_error(self.current_job(), function, error) from error
+            raise unfit_error(self.state(), function, error) from error
         if job_state.UNFIT_SINCE in self._header:  # ``base_value`` leaves this field out
             self._context.change_value(job_state.base_value(self._task))
         return arguments
@@ -122,19 +132,19 @@ class Run:
     def __enter__(self) -> None:
         """Allow steps."""
         self._caller = current_caller(self._function)
-        if self._current_if_made:
-            self.current_job().steps.open(self.current_job(), self._caller)
+        if self._made:
+            self._steps().open(self.state(), self._caller)
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         """Allow no more steps. If a step has ended the run, suppress the error: ``set_result`` raises the reason."""
         # Keeping an asyncio task here would be a reference cycle: it has the error, whose traceback has this object.
         self._caller = None
-        return bool(self._current_if_made) and self.current_job().steps.close(error)
+        return bool(self._made) and self._steps().close(error)
 
     def set_result(self, result: object) -> None:
         """Check and encode the function's result. This runs inside the middlewares, so that they see an error."""
-        if self._current_if_made:
-            self.current_job().steps.raise_end_reason()
+        if self._made:
+            self._steps().raise_end_reason()
         if result is not None and isinstance(result, _LAZY_TYPES):
             raise TypeError(
                 f"the function returned a {type(result).__name__}, and nothing runs that: a job cannot yield, and a"
@@ -166,10 +176,10 @@ class Run:
     def final_commit(self) -> Modification | None:
         """Return the commit of a successful run. None tells the worker just to delete the task."""
         kept = None if self._keep_ms is None else self._move_to_done(self._keep_ms)
-        if kept is None and not self._current_if_made:
+        if kept is None and not self._made:
             return None
-        return self.current_job().final_commit(kept)
+        return self.state().final_commit(kept)
 
     def _move_to_done(self, keep_ms: Any) -> Change:
-        fields = {**self._result, **self.current_job().new_fields}
+        fields = {**self._result, **self.state().new_fields}
         return job_state.move_to_done(self._task, self._function.queue, keep_ms, **fields)

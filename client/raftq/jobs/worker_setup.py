@@ -5,50 +5,49 @@ a scheduled job is due. It also stores the schedules and limits from ``@app.job`
 is only declared in its app: a person or another program finishes its jobs, so no worker claims them.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client
 from raftq.errors import InvalidRequest
 from raftq.jobs import cancel_and_rerun, job_state
+from raftq.jobs.definition import JobApp, JobDefinition
 from raftq.jobs.functions import JobFunction
-from raftq.jobs.handler import handler_of
+from raftq.jobs.handler import Middleware, handler_of
 from raftq.jobs.scheduling.deploy_sync import SchedulesAndLimits
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedules_queue
+from raftq.worker.handlers import Handler
 from raftq.worker.worker import Worker
 
-if TYPE_CHECKING:
-    from raftq.jobs.app import App
+
+class WorkerApp(JobApp, Protocol):
+    """What a worker uses of an app."""
+
+    middlewares: list[Middleware]
+
+    @property
+    def functions(self) -> Mapping[str, JobFunction[..., Any]]: ...
 
 
 def worker_of(
-    apps: Sequence["App"], *, client: AsyncClient | Client | str | None = None, **options: Any
+    apps: Sequence[WorkerApp], *, client: AsyncClient | Client | str | None = None, **options: Any
 ) -> Worker:
     """Make a worker for the functions of some apps.
 
     Args:
         apps: the apps; at least one of their functions must not be ``external``.
-        client: the cluster to claim from. Default: the client of the first app. A ``Client`` also becomes the client of
-            those apps that name no nodes themselves.
+        client: the cluster to claim from. Default: the client of the first app.
         options: passed to :class:`~raftq.Worker`.
 
     Raises:
         InvalidRequest: there is no function to run.
         ValueError: two apps have a job with the same queue.
     """
-    if isinstance(client, Client):
-        for app in apps:
-            app.adopt_client(client)
     all_functions = _functions_of(apps)
     schedules = ScheduleRunner(all_functions)
-    runnable = [
-        (app, function)
-        for app in apps
-        for function in app.functions.values()
-        if not function.rules.is_external
-    ]
+    runnable = runnable_functions(apps)
     queues = [function.queue for _, function in runnable]
     if not queues:
         raise InvalidRequest(
@@ -62,24 +61,42 @@ def worker_of(
     worker.at_start = schedules_and_limits.write
     worker.background = schedules_and_limits.keep_updated
     for app, function in runnable:
-        # The worker calls ``failed_value``, ``expired_leases`` and ``replacement`` with the job's task.
-        worker.handle(
-            function.queue,
-            handler_of(function, app.middlewares),
-            attempts=function.rules.attempts,
-            backoff=function.rules.backoff_s,
-            retry_on=function.rules.retry_on,
-            failed_value=job_state.failed_value,
-            expired_leases=job_state.expired_leases,
-            replacement=partial(
-                cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.rules.keep_ms
-            ),
-            timeout=function.rules.timeout_s,
-        )
+        handler = handler_of(function, app.middlewares)
+        handle_jobs(worker, function, handler, function.rules.backoff_s)
     return worker
 
 
-def _functions_of(apps: Sequence["App"]) -> dict[str, JobFunction[..., Any]]:
+def runnable_functions(apps: Sequence[WorkerApp]) -> list[tuple[WorkerApp, JobFunction[..., Any]]]:
+    """Return the functions that are not external, each with its app."""
+    return [
+        (app, function)
+        for app in apps
+        for function in app.functions.values()
+        if not function.rules.is_external
+    ]
+
+
+def handle_jobs(
+    worker: Worker, function: JobDefinition, handler: Handler, backoff_s: float | None
+) -> None:
+    """Register the handler and the retry rules of a function with a worker."""
+    # The worker calls ``failed_value``, ``expired_leases`` and ``replacement`` with the job's task.
+    worker.handle(
+        function.queue,
+        handler,
+        attempts=function.rules.attempts,
+        backoff=backoff_s,
+        retry_on=function.rules.retry_on,
+        failed_value=job_state.failed_value,
+        expired_leases=job_state.expired_leases,
+        replacement=partial(
+            cancel_and_rerun.replacement, queue=function.queue, keep_ms=function.rules.keep_ms
+        ),
+        timeout=function.rules.timeout_s,
+    )
+
+
+def _functions_of(apps: Sequence[WorkerApp]) -> dict[str, JobFunction[..., Any]]:
     """Map each queue to its function. Raise ValueError if two apps with the same path define the same job."""
     functions: dict[str, JobFunction[..., Any]] = {}
     for app in apps:

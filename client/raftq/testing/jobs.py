@@ -1,15 +1,18 @@
 """Run the jobs of an app in a test, on a clock that the test controls."""
 
 import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import datetime
 from math import inf
-from typing import Any, Final, Protocol, Self
+from typing import Final, Self
 
 from msgspec import UNSET
 
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import Client
 from raftq.errors import MisuseError
+from raftq.jobs.definition import InMemory
+from raftq.jobs.worker_setup import WorkerApp, worker_of
 from raftq.testing.clock import ManualClock, settle
 from raftq.testing.memory import MemoryQueue
 from raftq.transport.clock import SYSTEM_CLOCK
@@ -28,20 +31,6 @@ LOOP_TURNS_PER_CHECK: Final = 40  # most jobs have ended by then
 PATIENCE_S: Final = 1.0
 
 
-class AnyApp(Protocol):
-    """What this module needs from a :class:`raftq.App`."""
-
-    patience_s: float  # limits the wait for a job's result
-
-    def swap_client(self, client: Client | None) -> Client | None:
-        """Set the app's client, and return the one that it had."""
-        ...
-
-    def worker(self, *others: Any, **options: Any) -> Worker:
-        """Return a worker for the jobs of this app and of the apps ``others``."""
-        ...
-
-
 class AppInMemory:
     """Keeps the jobs of one or several apps in memory during a ``with`` block.
 
@@ -57,33 +46,39 @@ class AppInMemory:
         now: the start time of the clock, rounded down to 10 ms; a naive datetime is local time. Default: the real time.
     """
 
-    def __init__(self, app: AnyApp, *others: AnyApp, now: datetime | None = None) -> None:
+    _idle_wait_s = PATIENCE_S
+
+    def __init__(self, app: WorkerApp, *others: WorkerApp, now: datetime | None = None) -> None:
         now_ms = SYSTEM_CLOCK.time_ms() if now is None else round(now.timestamp() * 1_000)
         # Rate-limited claims are woken at multiples of WAKE_MS. Start at such a multiple, so that they are not delayed.
         now_ms -= now_ms % WAKE_MS
         self.queue = MemoryQueue(clock=ManualClock(now_ms))
         self._apps = list(dict.fromkeys([app, *others]))  # without duplicates
-        self._original_clients: list[Client | None] = []
+        self._jobs_timeout_s: float | None = JOBS_TIMEOUT_S
+        self._exit_stack = ExitStack()
         self._runner: asyncio.Runner
-        self._client: Client
+        self._in_memory: InMemory
 
     def __enter__(self) -> Self:
+        client = self._exit_stack.enter_context(self.queue.client())
+        self._in_memory = InMemory(client, self._idle_wait_s)
+        for app in self._apps:
+            self._exit_stack.enter_context(self._attached(app))
         self._runner = asyncio.Runner()
-        self._client = self.queue.client()
-        self._original_clients = [app.swap_client(self._client) for app in self._apps]
-        self._set_patience(PATIENCE_S)
+        # Closing the runner also ends what jobs have left running in the event loop.
+        self._exit_stack.callback(self._runner.close)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._runner.close()  # also ends what jobs have left running in the event loop
-        self._client.close()
-        for app, original in zip(self._apps, self._original_clients, strict=True):
-            app.swap_client(original)
-        self._set_patience(inf)
+        self._exit_stack.close()
 
-    def _set_patience(self, patience_s: float) -> None:
-        for app in self._apps:
-            app.patience_s = patience_s
+    @contextmanager
+    def _attached(self, app: WorkerApp) -> Iterator[None]:
+        previous, app.in_memory = app.in_memory, self._in_memory
+        try:
+            yield
+        finally:
+            app.in_memory = previous
 
     def advance(self, duration: Duration = 0) -> None:
         """Move the clock forward, and run all jobs that become due, including those that they enqueue.
@@ -104,12 +99,8 @@ class AppInMemory:
         until_ms = clock.time_ms() + duration_ms(duration)
         async with self.queue.async_client() as client:
             # The worker uses the real clock for job timeouts, because the test's clock stands still while a job runs.
-            worker = self._apps[0].worker(
-                *self._apps[1:], client=client, clock=SYSTEM_CLOCK, concurrency=100
-            )
-            running = asyncio.create_task(worker.serve())
-            self._set_patience(inf)
-            try:
+            worker = worker_of(self._apps, client=client, clock=SYSTEM_CLOCK, concurrency=100)
+            async with self._serving(worker):
                 await settle()  # let the worker start, and with it the schedules
                 await self._wait_until_idle(client, worker)
                 while (next_ms := self.queue.next_arrival_ms()) and next_ms < until_ms:
@@ -117,10 +108,17 @@ class AppInMemory:
                     await self._wait_until_idle(client, worker)
                 clock.jump(until_ms - clock.time_ms())
                 await self._wait_until_idle(client, worker)
-            finally:
-                worker.stop_now()
-                await running
-                self._set_patience(PATIENCE_S)
+
+    @asynccontextmanager
+    async def _serving(self, worker: Worker) -> AsyncIterator[asyncio.Task[None]]:
+        serving = asyncio.create_task(worker.serve())
+        self._in_memory.max_wait_s = inf
+        try:
+            yield serving
+        finally:
+            self._in_memory.max_wait_s = self._idle_wait_s
+            worker.stop_now()
+            await serving
 
     async def _wait_until_idle(self, client: AsyncClient, worker: Worker) -> None:
         """Wait until no job is running, and none can start at the current time."""
@@ -131,7 +129,7 @@ class AppInMemory:
             return [queue.name for queue in queues if _has_work(queue, now_ms)]
 
         try:
-            async with asyncio.timeout(JOBS_TIMEOUT_S):
+            async with asyncio.timeout(self._jobs_timeout_s):
                 pause_s = 0.0
                 while await busy_queues():
                     await asyncio.sleep(pause_s)

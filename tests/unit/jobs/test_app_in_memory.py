@@ -8,6 +8,7 @@ import pytest
 
 import raftq
 from raftq import App, AsyncClient, JobFailed, Unavailable
+from raftq.app import adopt_client
 from raftq.testing import AppInMemory, jobs
 
 pytest_plugins = ["raftq.testing.pytest_plugin"]
@@ -276,7 +277,7 @@ def test_a_wrong_duration_leaves_the_wait_for_results_limited():
     with AppInMemory(app) as in_memory:
         with pytest.raises(ValueError, match="nonsense"):
             in_memory.advance("nonsense")
-        assert app.patience_s == jobs.PATIENCE_S
+        assert app.in_memory.max_wait_s == jobs.PATIENCE_S
 
 
 def test_an_app_that_had_no_client_has_none_afterwards():
@@ -284,5 +285,5 @@ def test_an_app_that_had_no_client_has_none_afterwards():
     with AppInMemory(other) as tested:
         pass
     with tested.queue.client() as client:
-        other.adopt_client(client)
+        adopt_client(other, client)
         assert other.client is client

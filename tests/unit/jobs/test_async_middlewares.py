@@ -29,7 +29,7 @@ async def test_a_middleware_can_wait_around_jobs_that_can_too() -> None:
         seen.append("timing")
         yield
 
-    @other.job
+    @other.job(attempts=1)
     async def count(number: int) -> None:
         raise ValueError(number)
 

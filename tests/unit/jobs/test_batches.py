@@ -22,6 +22,7 @@ from raftq import (
     TooLarge,
     Unavailable,
 )
+from raftq.app import adopt_client
 from raftq.testing import AppInMemory
 
 app = App("/batches")
@@ -132,7 +133,7 @@ def test_a_job_for_other_nodes_is_left_to_their_own_batch(jobs: AppInMemory) -> 
 
 def test_a_batch_in_a_worker_takes_jobs_of_apps_whose_workers_are_elsewhere() -> None:
     pictures, pages = App("/pictures"), App("/pages", timeout="1ms")
-    pictures.adopt_client(Client())
+    adopt_client(pictures, Client())
     publish = pages.job(note.function)
     with suppress(LookupError), pictures.batch():
         assert publish.enqueue("cat").is_in_batch

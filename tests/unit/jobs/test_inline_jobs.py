@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import threading
 from functools import partialmethod
 from typing import Any
 
@@ -40,7 +41,7 @@ def put_off() -> int:
     raise raftq.Snooze("10m")
 
 
-@app.job(keep="1h")
+@app.job(keep="1h", attempts=3)
 def fail() -> None:
     raise ValueError(7)
 
@@ -104,7 +105,7 @@ def test_a_job_that_raises_has_failed() -> None:
     with pytest.raises(ValueError, match="7"):
         fail.options(key="report").enqueue()
     status = fail.job("report").status()
-    assert (status.state, status.attempt) == ("failed", 1)
+    assert (status.state, status.attempt) == ("failed", 3)
     with pytest.raises(JobFailed, match="ValueError: 7"):
         fail.job("report").result()
 
@@ -213,7 +214,7 @@ def test_a_job_that_is_cancelled_while_it_runs_asks_no_question(keep: str | None
 
     with app.inline():
         order.options(key="a").enqueue()
-        queues = app.ask(lambda client: client.queues("/shop"))
+        queues = app.client.queues("/shop")
     assert [queue.name for queue in queues if queue.tasks] == (
         ["/shop/order/done/gc=0"] if keep else []
     )
@@ -256,11 +257,11 @@ async def test_a_batch_of_an_event_loop_runs_in_it_at_the_end() -> None:
 def test_a_job_that_takes_longer_than_its_timeout_fails() -> None:
     other = App("/slow")
 
-    @other.job(timeout="10ms")
+    @other.job(timeout="10ms", attempts=1)
     async def wait() -> None:
         await asyncio.Event().wait()
 
-    @other.job(timeout="10ms")
+    @other.job(timeout="10ms", attempts=1)
     def turn() -> None:
         while True:
             pass
@@ -298,3 +299,71 @@ def test_all_jobs_that_wait_for_a_job_run_however_many_pages_they_fill(
         forget.options(after=[approval]).enqueue(number)
     approval.finish(1)
     assert set(ran) == {0, 1, 2}
+
+
+def test_inline_raises_nothing_if_a_retry_succeeds() -> None:
+    other = App("/flaky")
+
+    @other.job(keep="1h", backoff="1h")
+    def call() -> int:
+        if current_job().attempt < 2:
+            raise ConnectionError
+        return current_job().attempt
+
+    with other.inline():
+        assert call.enqueue().result() == 2
+
+
+def test_inline_raises_and_keeps_the_backoff_of_a_job_with_unlimited_attempts() -> None:
+    other = App("/flaky")
+    call = other.job(name="call", attempts=0, backoff="1h")(lambda: 1 // 0)
+    with other.inline():
+        with pytest.raises(ZeroDivisionError):
+            call.options(key="a").enqueue()
+        assert call.job("a").status().state == "scheduled"
+
+
+@pytest.mark.parametrize("error", [raftq.StopWorker, raftq.FatalWorkerError, KeyboardInterrupt])
+def test_inline_raises_an_error_that_stops_a_worker(error: type[BaseException]) -> None:
+    other = App("/stops")
+
+    @other.job
+    def stop() -> None:
+        raise error
+
+    with other.inline(), pytest.raises(error):
+        stop.enqueue()
+
+
+def test_inline_runs_def_jobs_in_the_callers_thread_in_order_and_ignores_limits() -> None:
+    other = App("/threads")
+
+    @other.job(rate="1/h")
+    def record(number: int) -> None:
+        ran.append((number, threading.current_thread()))
+
+    with other.inline(), other.batch():
+        for number in range(10):
+            record.options(delay="1h").enqueue(number)
+    assert ran == [(number, threading.current_thread()) for number in range(10)]
+
+
+def test_inline_keeps_the_delay_of_a_job_that_enqueues_itself() -> None:
+    other = App("/polls")
+
+    @other.job
+    def poll() -> None:
+        ran.append("poll")
+        poll.options(key="a", delay="1m").enqueue()
+
+    with other.inline():
+        assert poll.options(key="a").enqueue().status().state == "scheduled"
+    assert ran == ["poll"]
+
+
+@pytest.mark.asyncio
+async def test_inline_runs_the_jobs_of_concurrent_enqueues() -> None:
+    async def total(number: int) -> int:
+        return await (await add.aenqueue(number, 1)).aresult()
+
+    assert await asyncio.gather(*map(total, range(5))) == [1, 2, 3, 4, 5]

@@ -418,7 +418,7 @@ def test_jobs_enqueue_where_their_worker_works_unless_the_app_says_where() -> No
         silent, other = App("/silent"), App("/other", queue.client())
         for given in (silent, other):
             given.job(ship.function)
-        worker_of([silent, other], client=client)
+        silent.worker(other, client=client)
         assert (silent.client is client, other.client is client) == (True, False)
 
 

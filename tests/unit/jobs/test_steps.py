@@ -424,18 +424,18 @@ def test_inline_jobs_do_their_steps_at_once():
         assert done.count("charge") == 2
 
 
-def test_a_step_of_an_inline_job_fails_at_once():
+def test_inline_retries_a_step_until_its_attempts_are_used_up():
     done.clear()
-    broken[:] = [ConnectionError("bank")]
+    broken[:] = [ConnectionError("bank")] * 2
     with app.inline():
         assert careful.enqueue(7).result() == "over"
-        broken[:] = [ConnectionError("bank")]
+        broken[:] = [Reject("bank")]
         with pytest.raises(Reject, match="bank"):
             order.enqueue(8)
         (job,) = app.jobs("failed")
         job.requeue()
         assert job.result() == "refunded"
-    assert done == ["charge", "refund StepFailed", "charge", "charge", "refund receipt 8"]
+    assert done == ["charge", "charge", "refund StepFailed", "charge", "charge", "refund receipt 8"]
 
 
 @pytest.mark.asyncio

@@ -96,7 +96,7 @@ async def test_the_line_about_a_task_belongs_to_what_its_handler_has_said(lines,
     (failed,) = [line for line in lines if "failed for good" in line[0]]
     (done,) = [line for line in lines if "done in" in line[0]]
     assert (failed[1:3], done[1:3]) == (("ada", "ada"), ("bob", "bob"))
-    assert (failed[3].queue, failed[3].attempt, done[3].seconds) == ("/bills", 0, 0)
+    assert (failed[3].queue, failed[3].attempt, done[3].seconds) == ("/bills", 1, 0)
     assert (user.get(), Scope.current.get().user) == ("nobody", "nobody")
 
 

@@ -11,7 +11,7 @@ from itertools import chain, islice
 from typing import Any, Final
 
 from raftq.adapters.backlogs.moving import PendingTask, import_driver
-from raftq.jobs.app import App
+from raftq.app import App
 
 PAGE_SIZE: Final = 1_000  # jobs to read in one Redis request
 FINAL_STATUSES: Final = {"finished", "failed", "stopped", "canceled"}

@@ -11,32 +11,30 @@ kombu's base classes call some methods whose names begin with an underscore. The
 
 import logging
 import os
+import socket
 import sys
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from queue import Empty
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from amqp.protocol import queue_declare_ok_t
 from kombu.transport import virtual
 from kombu.utils.uuid import uuid
 
-from raftq.adapters.celery.bindings import Binding, HeldBinding
+from raftq.adapters.celery.bindings import Binding, Bindings, HeldBinding
 from raftq.adapters.celery.feed import Feed, Source
+from raftq.adapters.celery.layout import Location
 from raftq.adapters.celery.messages import Message, check_celery_task, insert_of
 from raftq.adapters.celery.messages import Message as Payload
 from raftq.adapters.celery.queues import count_waiting, purge
 from raftq.adapters.celery.revocations import store_revocations
 from raftq.adapters.queue_order import configure_priority_order
 from raftq.client.async_client import AsyncClient
-from raftq.client.sync_client import run_on
+from raftq.client.sync_client import Client, run_on
 from raftq.errors import RaftqError
 from raftq.model.tasks import Insert
 from raftq.wire.durations import Duration, duration_s
-
-if TYPE_CHECKING:
-    from raftq.adapters.celery.transport import Transport
-
 
 R = TypeVar("R")
 
@@ -45,6 +43,22 @@ REMOTE_CONTROL_SUFFIX: Final = ".pidbox"  # of the exchange for Celery's remote 
 NON_PERSISTENT: Final = 1
 
 _log = logging.getLogger("raftq.adapters")
+
+
+class _Connection(Protocol):
+    """What a channel uses of its transport."""
+
+    raftq_client: Client
+    location: Location
+    bindings: Bindings
+    is_worker: bool
+    connection_errors: Any
+
+    def on_message_ready(self, channel: Any, message: Any, queue: str) -> None: ...
+
+    def open_wakeup_socket(self) -> socket.socket: ...
+
+    def wake(self) -> None: ...
 
 
 class QoS(virtual.QoS):
@@ -98,13 +112,13 @@ class Channel(virtual.Channel):
 
     Message = Delivery
     QoS = QoS
-    connection: "Transport"
+    connection: _Connection
     supports_fanout = True
     do_restore = False
     lease: Duration = "30s"
     from_transport_options = (*virtual.Channel.from_transport_options, "lease")
 
-    def __init__(self, connection: "Transport", **kwargs: Any) -> None:
+    def __init__(self, connection: _Connection, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self._client = connection.raftq_client
         self._location = connection.location

@@ -229,8 +229,8 @@ def worker_args(config: Mapping[str, Any], module: str) -> list[str]:
 
 def _end_job(invocation: Invocation, id_: str, end: Callable[["Job[None]"], bool]) -> None:
     """Call ``end`` with the handle of a job. ``end`` returns False if the job has ended before."""
+    from raftq.app import App
     from raftq.errors import NotFound
-    from raftq.jobs.app import App
     from raftq.jobs.handles import Job
     from raftq.jobs.listing import queue_of_function
 

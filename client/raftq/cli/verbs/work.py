@@ -297,13 +297,11 @@ def _make_worker(
         "max_tasks": options["max_jobs"] or 0,
     }
     if shell_command is None and handler is None:
-        from raftq.jobs.worker_setup import worker_of
-
         invocation.export_to_environment()  # jobs may enqueue jobs of other apps, which need the same nodes
         apps = load_apps(names)
         client = stack.enter_context(client_for_apps(apps, invocation, **client_options))
         try:
-            return worker_of(apps, client=client, **common)
+            return apps[0].worker(*apps[1:], client=client, **common)
         except (InvalidRequest, ValueError) as error:
             raise click.UsageError(f"{', '.join(names)}: {error}") from error
     return Worker(

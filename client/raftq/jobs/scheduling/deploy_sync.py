@@ -15,7 +15,7 @@ import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET
@@ -24,16 +24,13 @@ from msgspec.structs import asdict, replace
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded, PermissionDenied, RaftqError
 from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
+from raftq.jobs.definition import JobDefinition
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code, schedules_queue
 from raftq.model.docs import Doc, DocInsert
 from raftq.model.tasks import Modification
 from raftq.transport.api import WAITS_FOR_ROOM
 from raftq.transport.clock import Clock
 from raftq.wire.queue_settings import Settings
-
-if TYPE_CHECKING:
-    from raftq.jobs.functions import JobFunction
-
 
 CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
 ASK_AGAIN_MS: Final = 50_000  # the minimum time between questions, however many workers ask
@@ -50,9 +47,7 @@ _log: Final = logging.getLogger("raftq.worker")
 class SchedulesAndLimits:
     """Keeps the stored schedules and limits of one worker's functions up to date."""
 
-    def __init__(
-        self, functions: Mapping[str, "JobFunction[..., Any]"], schedules: ScheduleRunner
-    ) -> None:
+    def __init__(self, functions: Mapping[str, JobDefinition], schedules: ScheduleRunner) -> None:
         self._functions = functions  # by queue
         self._schedules = schedules
         self._current_queues: set[str] = set()  # the queues for which this code is current
@@ -126,7 +121,7 @@ class SeenCode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return replace(self, unanswered=self.unanswered + 1, asked_at=now_ms)
 
 
-def digest_of(function: "JobFunction[..., Any]") -> str:
+def digest_of(function: JobDefinition) -> str:
     """Return a digest of the schedule and the limits that the code sets for a function."""
     limits, schedule = limits_of(function), schedule_in_code(function)
     if not limits and schedule is None:
@@ -136,8 +131,8 @@ def digest_of(function: "JobFunction[..., Any]") -> str:
 
 
 async def update_current_versions(
-    client: AsyncClient, functions: Iterable["JobFunction[..., Any]"]
-) -> list["JobFunction[..., Any]"]:
+    client: AsyncClient, functions: Iterable[JobDefinition]
+) -> list[JobDefinition]:
     """Return the functions for which this worker's code is the current one, and update their docs."""
     functions = list(functions)
     for _ in range(TRIES_MAX):
@@ -157,8 +152,8 @@ async def update_current_versions(
 
 
 async def _plan_updates(
-    client: AsyncClient, functions: list["JobFunction[..., Any]"]
-) -> tuple[list["JobFunction[..., Any]"], Modification]:
+    client: AsyncClient, functions: list[JobDefinition]
+) -> tuple[list[JobDefinition], Modification]:
     """Read the docs. Return the functions for which this code is current, and the updates for the docs."""
     now_ms = await client.time()
     docs = await _read_docs(client, functions)
@@ -193,9 +188,7 @@ def _decode_doc(doc: Doc | None) -> SeenCode:
     return SeenCode(seen=(_EMPTY_DIGEST,), current=_EMPTY_DIGEST)
 
 
-async def _read_docs(
-    client: AsyncClient, functions: list["JobFunction[..., Any]"]
-) -> dict[str, Doc]:
+async def _read_docs(client: AsyncClient, functions: list[JobDefinition]) -> dict[str, Doc]:
     ids_by_namespace: dict[str, list[str]] = {}
     for function in functions:
         namespace = schedules_queue(function.app.path)
@@ -207,7 +200,7 @@ async def _read_docs(
     }
 
 
-async def write_limits(client: AsyncClient, functions: Iterable["JobFunction[..., Any]"]) -> None:
+async def write_limits(client: AsyncClient, functions: Iterable[JobDefinition]) -> None:
     """Store the limits and the order that the code sets for functions. Other settings of their queues stay as they are.
 
     A limit that only the queue has is kept, because an operator may have set it. The log says how to remove it.
@@ -258,7 +251,7 @@ def _format_options(limits: dict[str, Any]) -> str:
     return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in limits.items())
 
 
-def limits_of(function: "JobFunction[..., Any]") -> dict[str, Any]:
+def limits_of(function: JobDefinition) -> dict[str, Any]:
     """Return the limits and the order that the code sets for a function, as queue settings."""
     limits = {name: getattr(function.rules, name) for name in (*_LIMITS, "order")}
     return {name: value for name, value in limits.items() if value is not None}

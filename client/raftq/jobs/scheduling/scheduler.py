@@ -18,7 +18,7 @@ import secrets
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -26,15 +26,13 @@ from msgspec.structs import replace
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest
 from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
+from raftq.jobs.definition import JobDefinition
 from raftq.jobs.job_state import BEGIN_BY, has_failed, is_held
 from raftq.jobs.scheduling.schedule import Schedule
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.tasks import Insert, Modification, Task
 from raftq.wire.durations import DAY_MS
 from raftq.worker.exceptions import Reject
-
-if TYPE_CHECKING:
-    from raftq.jobs.functions import JobFunction
 
 SCHEDULES: Final = "/schedules"
 # A schedule that no worker's code has any more is deleted after this time. The delay is needed because during a deploy
@@ -124,7 +122,7 @@ def schedules_queue(path: str) -> str:
 class ScheduleRunner:
     """Stores the schedules of a worker's functions, and handles the schedule tasks that become due."""
 
-    def __init__(self, functions: Mapping[str, "JobFunction[..., Any]"]) -> None:
+    def __init__(self, functions: Mapping[str, JobDefinition]) -> None:
         self._functions = functions  # by queue
         # For ``run_due``, because handlers get no client. ``write`` sets it, which a worker calls before its first claim.
         self._client: AsyncClient | None = None
@@ -132,7 +130,7 @@ class ScheduleRunner:
     async def write(
         self,
         client: AsyncClient,
-        functions: Collection["JobFunction[..., Any]"],
+        functions: Collection[JobDefinition],
         *,
         may_create: bool,
     ) -> None:
@@ -226,7 +224,7 @@ def _advance(
     return Modification(inserts=inserts, changes=changes)
 
 
-def schedule_in_code(function: "JobFunction[..., Any]") -> ScheduleTask | None:
+def schedule_in_code(function: JobDefinition) -> ScheduleTask | None:
     """Return the schedule that the code defines for a function, or None."""
     schedule = function.rules.schedule
     if schedule is None:
@@ -245,7 +243,7 @@ def schedule_in_code(function: "JobFunction[..., Any]") -> ScheduleTask | None:
 
 
 def _merge_with_code(
-    function: "JobFunction[..., Any]", stored: ScheduleTask | None, now_ms: int
+    function: JobDefinition, stored: ScheduleTask | None, now_ms: int
 ) -> ScheduleTask | None:
     """Merge the code's schedule with the stored one, ``stored``. Return None if neither exists."""
     defined = schedule_in_code(function)
@@ -258,7 +256,7 @@ def _merge_with_code(
 
 async def _store_schedule(
     client: AsyncClient,
-    function: "JobFunction[..., Any]",
+    function: JobDefinition,
     task: Task | None,
     now_ms: int,
     *,

@@ -4,12 +4,11 @@ A parent job enqueues one job (a *part*) for each item, and waits for all of the
 a random text that the parent stores first, so a retry never enqueues a part twice.
 """
 
-import dataclasses
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from raftq.client.async_client import AsyncClient, modify_skipping_conflicts
 from raftq.client.bulk import batches
@@ -18,9 +17,6 @@ from raftq.jobs import job_state
 from raftq.jobs.cancel_and_rerun import DELETE, Decision, cancel_running, change_held
 from raftq.jobs.serialization.round_trip import Zones
 from raftq.model.tasks import Insert, Task
-
-if TYPE_CHECKING:
-    from raftq.jobs.functions import JobFunction
 
 PARTS_MAX: Final = 10_000
 IDS_PER_REQUEST_MAX: Final = 900  # the most ids that one request reads or waits for
@@ -34,18 +30,6 @@ def part_ids(origin: str, count: int) -> list[str]:
         blake2b(f"{origin} {number}".encode(), digest_size=_ID_BYTES).hexdigest()
         for number in range(count)
     ]
-
-
-def inserts_of(
-    function: "JobFunction[..., Any]", items: Sequence[Any], ids: Sequence[str]
-) -> list[Insert]:
-    """Return the inserts for the parts. Raise TypeError if an item is not a valid argument of the function."""
-    keeping_function = function.options(keep=max(function.keep_ms() or 0, KEPT_MS) / 1_000)
-    inserts = []
-    for item, id_ in zip(items, ids, strict=True):
-        _, insert = keeping_function.prepare((item,), {})
-        inserts.append(dataclasses.replace(insert, id=id_))
-    return inserts
 
 
 async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Insert]) -> None:

@@ -9,7 +9,8 @@ If a request raises, the caller ends the run. After a conflict or a temporary er
 and no failure is counted.
 """
 
-from collections.abc import Iterable
+import dataclasses
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -40,7 +41,7 @@ async def collect_results(
     missing = {id_: item for id_, item in zip(ids, items, strict=True) if id_ not in tasks}
     if missing:
         try:
-            inserts = children.inserts_of(function, list(missing.values()), list(missing))
+            inserts = _inserts_of(function, list(missing.values()), list(missing))
         except TypeError as error:
             return Reject(f"{step.call}: {error}")
         try:
@@ -62,12 +63,24 @@ async def collect_results(
     return await _finish(steps, step, tasks.values())
 
 
+def _inserts_of(
+    function: JobFunction[..., Any], items: Sequence[Any], ids: Sequence[str]
+) -> list[Insert]:
+    """Return the inserts for the parts. Raise TypeError if an item is not a valid argument of the function."""
+    keeping_function = function.options(keep=max(function.keep_ms() or 0, children.KEPT_MS) / 1_000)
+    inserts = []
+    for item, id_ in zip(items, ids, strict=True):
+        _, insert = keeping_function.prepare((item,), {})
+        inserts.append(dataclasses.replace(insert, id=id_))
+    return inserts
+
+
 async def collect_answer(steps: "Steps", step: Step, name: str) -> Step | Exception:
     """Store the answer to a question, or None after its timeout. While the question is open, return ``Waits``."""
     queue = steps.function.queue
     open_queue = signals.open_queue(queue, name)
     answered_queue = signals.answered_queue(queue, name)
-    id_ = signals.question_id(steps.job.unique_id, name)
+    id_ = signals.question_id(job_state.unique_id(steps.job.task), name)
     # The question is a task, and its queue says whether it is answered. It is missing before it is asked, and after
     # the node has deleted it at its timeout.
     found = await steps.request(lambda client: client.tasks(id=id_))

@@ -30,15 +30,18 @@ from inspect import isawaitable, iscoroutine
 from queue import SimpleQueue
 from secrets import token_hex
 from threading import get_ident
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import arun_on, run_on
 from raftq.errors import DependencyError, RaftqError
 from raftq.jobs import job_state
 from raftq.jobs.changed_code import unfit_error
+from raftq.jobs.definition import inline_runner
 from raftq.jobs.functions import AsyncFunction, JobFunction
+from raftq.jobs.run_state import RunState
 from raftq.jobs.serialization.arguments import Result
 from raftq.jobs.serialization.round_trip import with_zones
 from raftq.jobs.workflows import children, signals
@@ -52,9 +55,6 @@ from raftq.worker.error_text import format_error
 from raftq.worker.exceptions import Reject, Snooze, only_error
 from raftq.worker.handlers import Context
 from raftq.worker.interrupts import FunctionStopped
-
-if TYPE_CHECKING:
-    from raftq.jobs.current import CurrentJob
 
 T = TypeVar("T")
 
@@ -92,7 +92,7 @@ class Steps:
     :class:`raftq.jobs.runs.Run` calls ``open`` before the job's function, and ``close`` and ``raise_end_reason`` after it.
     """
 
-    job: "CurrentJob"  # set only from ``open`` to ``close``, to avoid a lasting reference cycle
+    job: RunState  # set only from ``open`` to ``close``, to avoid a lasting reference cycle
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class Steps:
         self._sleep_row: Step | None = None  # the row of the latest sleep that ends this run
         self._cached_codec: tuple[object, Result] | None = None
 
-    def open(self, job: "CurrentJob", main_caller: object) -> None:
+    def open(self, job: RunState, main_caller: object) -> None:
         """Allow steps. ``main_caller`` is the :func:`current_caller` of the job's function."""
         self.job = job
         self._control.main_caller = main_caller
@@ -217,7 +217,7 @@ class Steps:
             # The job waited for nothing else, and a worker has claimed it. So the sleep is over, or someone has made the
             # task ready to cut it short.
             step.until = 0
-        if step.until > self.now_ms and self.function.app.inline_runner is None:
+        if step.until > self.now_ms and inline_runner(self.function.app) is None:
             self._sleep_row = step
             await self._control.end(Snooze((step.until - self.now_ms) / 1_000))
 
@@ -320,8 +320,7 @@ class Steps:
 
     def _unfit_error(self, error: TypeError) -> Exception:
         """Return the exception that ends the run because the code has changed."""
-        is_inline = self.function.app.inline_runner is not None
-        return error if is_inline else unfit_error(self.job, self.function, error)
+        return unfit_error(self.job, self.function, error)
 
     # --- running and storing new steps --------------------------------------------------------
 
@@ -422,8 +421,8 @@ class Steps:
 
     async def request(self, start: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
         """Call the cluster with the app's client. In a ``def`` job, this blocks the thread."""
-        app = self.function.app
-        return await app.aask(start) if self._is_async else app.ask(start)
+        client = self.function.app.client
+        return await arun_on(client, start) if self._is_async else run_on(client, start)
 
 
 def current_caller(function: JobFunction[..., Any]) -> object:

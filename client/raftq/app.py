@@ -4,7 +4,6 @@ An app registers functions and finds their jobs. :mod:`raftq.jobs.functions` enq
 :mod:`raftq.jobs.worker_setup` makes the worker that runs them.
 """
 
-import os
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
@@ -12,18 +11,16 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from datetime import tzinfo
 from functools import partial
 from inspect import isasyncgenfunction, isgeneratorfunction, unwrap
-from math import inf
 from typing import Any, ClassVar, Final, ParamSpec, TypeAlias, TypeVar, overload
 
 from raftq.client.async_client import FIRST, AsyncClient
 from raftq.client.sync_client import Client, arun_on, run_on
 from raftq.errors import InvalidRequest, NotFound, TooLarge
-from raftq.jobs.batch import Batch, current_batch
-from raftq.jobs.current import check_may_wait, defer_if_same_key
+from raftq.jobs.batch import Batch
+from raftq.jobs.definition import InMemory
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
-from raftq.jobs.inline import InlineRunner, inlined
 from raftq.jobs.job_state import QUEUE_OF_JOBS_BYTES_MAX, State
 from raftq.jobs.listing import page_of_jobs, queues_for_state
 from raftq.jobs.migration_hints import (
@@ -49,7 +46,6 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 TIMEOUT_S: Final = 5.0  # short, because jobs are often enqueued while a user waits
-_ID_BYTES: Final = 10
 
 
 AroundEnqueue: TypeAlias = Callable[[Job[Any], Insert], AbstractContextManager[None]]
@@ -116,11 +112,8 @@ class App(HintsForeignNames):
         self.middlewares: list[Middleware] = []
         self.around_enqueue: AroundEnqueue = _untraced
         """A tracing hook. It gets a job and its insert, and returns a context manager that wraps the enqueue."""
-        self.inline_runner: InlineRunner | None = None  # set within ``inline()``
-        self.patience_s = inf
-        """An upper limit for the timeout of ``Job.result``. Tests lower it, so that they fail fast."""
-        self.check_may_wait = check_may_wait
-        """No hook: it is here only because the module of ``Job.result`` cannot import it without a cycle."""
+        self.in_memory: InMemory | None = None
+        """Set by ``raftq.testing`` while an in-memory cluster replaces the nodes."""
         self.nodes = url
         """The ``url`` argument. None means ``RAFTQ_URL``, or a node on this machine."""
         self._timeout_s = duration_s(timeout)
@@ -130,6 +123,8 @@ class App(HintsForeignNames):
     @property
     def client(self) -> Client:
         """The client that enqueues jobs. Unless one was passed in, it is created on first use."""
+        if (in_memory := self.in_memory) is not None:
+            return in_memory.client
         with self._lock:
             if self._client is None:
                 assert not isinstance(self.nodes, Client)
@@ -301,6 +296,9 @@ class App(HintsForeignNames):
 
     def worker(self, *others: "App", **options: Any) -> Worker:
         """Return a worker for the jobs of this app and of ``others``. ``options`` go to :class:`~raftq.Worker`."""
+        if isinstance(client := options.get("client"), Client):
+            for app in (self, *others):
+                adopt_client(app, client)
         return worker_of([self, *others], **options)
 
     def batch(self) -> Batch:
@@ -317,7 +315,12 @@ class App(HintsForeignNames):
 
     @contextmanager
     def inline(self) -> Iterator[None]:
-        """For tests: run each job at once, where it is enqueued. No node is needed."""
+        """For tests: run each job as soon as it is enqueued, on an in-memory cluster. No node is needed.
+
+        Delays, sleeps and backoffs are skipped. If a job has failed after its retries, ``enqueue`` raises its error.
+        """
+        from raftq.testing.inline import inlined  # noqa: PLC0415 - it loads the node's code
+
         with inlined(self):
             yield
 
@@ -331,8 +334,8 @@ class App(HintsForeignNames):
         for function, queue in self._job_queues(state):
             cursor = FIRST
             while cursor:
-                tasks, cursor = self.ask(
-                    partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
+                tasks, cursor = run_on(
+                    self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
                 )
                 yield from [Job(function, task.id) for task in tasks]
 
@@ -341,8 +344,8 @@ class App(HintsForeignNames):
         for function, queue in self._job_queues(state):
             cursor = FIRST
             while cursor:
-                tasks, cursor = await self.aask(
-                    partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
+                tasks, cursor = await arun_on(
+                    self.client, partial(page_of_jobs, queue=queue, state=state, cursor=cursor)
                 )
                 for task in tasks:
                     yield Job(function, task.id)
@@ -353,11 +356,11 @@ class App(HintsForeignNames):
         Raises:
             JobNotFound: the app has no such job, or the job was deleted after it had finished.
         """
-        return self.ask(partial(self._find, id_))
+        return run_on(self.client, partial(self._find, id_))
 
     async def afind(self, id_: str, /) -> Job[Any]:
         """The same as :meth:`find`, for ``async`` programs."""
-        return await self.aask(partial(self._find, id_))
+        return await arun_on(self.client, partial(self._find, id_))
 
     async def _find(self, id_: str, client: AsyncClient) -> Job[Any]:
         id_ = id_from_url(self.path, id_)
@@ -377,41 +380,14 @@ class App(HintsForeignNames):
             for queue in queues_for_state(function.queue, state)
         ]
 
-    # --- for the other modules of this package --------------------------------------------------
-
-    def adopt_client(self, client: Client) -> None:
+    def _adopt_client(self, client: Client) -> None:
         """Use a worker's client for the app's own requests, unless the app has a URL or a client already."""
         with self._lock:
-            if self._client is None and self.nodes is None:
+            if self._client is None and self.nodes is None and self.in_memory is None:
                 self._client = client
 
-    def swap_client(self, client: Client | None) -> Client | None:
-        """Set the client, and return the former one. None means that it is created on first use. For ``AppInMemory``."""
-        former, self._client = self._client, client
-        return former
 
-    def new_id(self) -> str:
-        """Return a random id, for a job without a key."""
-        return os.urandom(_ID_BYTES).hex()
-
-    def try_defer(self, job: Job[Any], insert: Insert) -> bool:
-        """Hand the job to the current job if it has the same key, or else to the open batch. Return whether one took it."""
-        if self.inline_runner is None and defer_if_same_key(job, insert):
-            return True
-        batch = current_batch.get()
-        return batch is not None and batch.add(job, insert)
-
-    def ask(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
-        """Run ``operation(client)`` and return its result. Within :meth:`inline`, it uses the in-memory cluster."""
-        runner = self.inline_runner
-        return run_on(self.client, operation) if runner is None else runner.request(operation)
-
-    async def aask(self, operation: Callable[[AsyncClient], Coroutine[Any, Any, T]]) -> T:
-        """The same as :meth:`ask`, for ``async`` programs."""
-        runner = self.inline_runner
-        return (
-            await arun_on(self.client, operation) if runner is None else runner.request(operation)
-        )
+adopt_client: Final = App._adopt_client  # noqa: SLF001 - for the command line; not public
 
 
 def _check_needs_no_arguments(function: JobFunction[..., Any]) -> None:

@@ -1,0 +1,193 @@
+"""What a run has changed about its job so far. ``CurrentJob`` is the public view of this state.
+
+A run changes its job in two ways. Header fields, such as the note and the steps, are written while the function runs.
+Follow-ups and other changes are only collected, and become part of the *final commit*, which finishes the job.
+``FinalCommitSize`` rejects changes that exceed one request as they are added, while the function can still react.
+"""
+
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from raftq.client.async_client import PARTS_MAX
+from raftq.client.calls import change_document, insert_document
+from raftq.client.sync_client import arun_on
+from raftq.errors import DependencyError
+from raftq.jobs import job_state
+from raftq.jobs.definition import JobDefinition
+from raftq.jobs.enqueue import reuse_for_new_job, send_follow_up
+from raftq.jobs.handles import Job
+from raftq.jobs.rules import JobRules
+from raftq.jobs.serialization.arguments import HEADER
+from raftq.model.docs import add_docs
+from raftq.model.tasks import Change, Insert, Modification, Task, versions_of
+from raftq.model.values import VALUE_BYTES_MAX
+from raftq.transport.failover import BODY_BYTES_MAX
+from raftq.wire import formats
+from raftq.wire.documents import ModifyRequest
+from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
+from raftq.worker.handlers import Context, HandlerFunction
+from raftq.worker.settlements import with_lists
+
+# These limits leave room for the job's own task with its result, and for the rest of the request.
+ADDED_PARTS_MAX: Final = PARTS_MAX - 1
+ADDED_BYTES_MAX: Final = BODY_BYTES_MAX - VALUE_BYTES_MAX - 4096
+
+
+class FinalCommitSize:
+    """The size of a job's final commit, apart from the change of its own task."""
+
+    def __init__(self) -> None:
+        self._parts = 0
+        self._bytes = 0
+
+    def add(self, parts: Modification) -> None:
+        """Add a modification to the total.
+
+        Raises:
+            ValueError: the total would exceed a limit, or a value is too large.
+            InvalidRequest: a value cannot be written as JSON.
+        """
+        count = self._parts + sum(len(getattr(parts, field.name)) for field in fields(parts))
+        size_bytes = self._bytes + _size_of(parts)
+        if count > ADDED_PARTS_MAX or size_bytes > ADDED_BYTES_MAX:
+            raise ValueError(
+                f"at its end, a job can enqueue or change {ADDED_PARTS_MAX} others at most, of {ADDED_BYTES_MAX / 2**20:.0f} MiB together:"
+                " enqueue a few jobs that enqueue the others"
+            )
+        self._parts, self._bytes = count, size_bytes
+
+
+def _size_of(parts: Modification) -> int:
+    """Return the size of a modification in a request, in bytes."""
+    request = ModifyRequest(
+        inserts=[insert_document(insert, VALUE_BYTES_MAX) for insert in parts.inserts],
+        changes=[change_document(change, VALUE_BYTES_MAX) for change in parts.changes],
+        deletes=versions_of(parts.deletes),
+        depends=versions_of(parts.depends),
+    )
+    add_docs(
+        request,
+        VALUE_BYTES_MAX,
+        parts.doc_inserts,
+        parts.doc_changes,
+        parts.doc_deletes,
+        parts.doc_depends,
+        parts.doc_leases,
+    )
+    return len(formats.encode(request, "json"))
+
+
+class RunState:
+    """The header, the failure counts and the pending changes of a running job."""
+
+    def __init__(
+        self, function: JobDefinition, task: Task, context: Context, header: Mapping[str, Any]
+    ) -> None:
+        self.id = task.id
+        self.name = function.name
+        self.attempt = task.attempt
+        self.task = task
+        self.context = context
+        self.header = dict(header)
+        self.new_fields: dict[str, Any] = {}  # the fields of the header that this run has set
+        self.enqueued: set[str] = set()  # the ids of the jobs that this run has enqueued
+        self._function = function
+        self._base_value: dict[str, Any] | None = None  # caches ``job_state.base_value``
+        # For the final commit: what ``then`` and ``also`` have collected, and its size.
+        self._follow_ups: list[tuple[Job[Any], Insert]] = []
+        self._modifications: list[Modification] = []
+        self._size = FinalCommitSize()
+
+    def is_final(self, error: BaseException, *others: JobRules) -> bool:
+        """Return whether the job is dead-lettered after this error."""
+        reason = only_error(error)
+        if isinstance(reason, Snooze | StopWorker | FatalWorkerError):
+            return False
+        # A step that calls a job function passes that function's rules as ``others``.
+        all_rules = (self._function.rules, *others)
+        return any(rules.is_final(reason, self.attempt) for rules in all_rules)
+
+    def store(self, name: str, value: object) -> None:
+        """Set a header field, and let the worker write it."""
+        self.context.change_value(self.set_field(name, value))
+
+    def set_field(self, name: str, value: object) -> dict[str, Any]:
+        """Set a header field in memory. Return the value to write: that of the task, with all fields set by this run."""
+        self.header[name] = self.new_fields[name] = value
+        if self._base_value is None:  # cached, because decoding all stored steps is slow
+            self._base_value = job_state.base_value(self.task)
+        return {**self._base_value, HEADER: {**self._base_value[HEADER], **self.new_fields}}
+
+    def reset_failures(self) -> None:
+        """Reset the counts of failures and expired leases in memory. Storing a step has reset them in the cluster."""
+        if self.attempt or self.task.expired_leases:
+            self.attempt = 0
+            self._base_value = None  # its header has the old count of expired leases
+            self.task = msgspec.structs.replace(self.task, attempt=0, expired_leases=0)
+
+    def add_follow_up(self, job: Job[Any], insert: Insert) -> None:
+        """Add a prepared job as a follow-up. Raise ``Reject`` if the final commit would be too large."""
+        self._add_to_size(Modification(inserts=[insert]))
+        self._follow_ups.append((job, insert))
+
+    def add_modification(self, parts: Modification) -> None:
+        """Add other changes to the final commit. Raise ``Reject`` if it would be too large."""
+        parts = with_lists(parts)
+        self._add_to_size(parts)
+        self._modifications.append(parts)
+
+    def _add_to_size(self, modification: Modification) -> None:
+        """Refuse now what the node would refuse when the work is done."""
+        try:
+            self._size.add(modification)
+        except ValueError as error:
+            raise Reject(str(error)) from error
+
+    def final_commit(self, kept: Change | None) -> Modification | None:
+        """Return the modification that finishes the job, or None if the task only has to be deleted.
+
+        ``kept`` is the change that moves the task to the done queue, if the job is kept. If there are follow-ups, this
+        also tells the worker what to do if their keys are taken.
+        """
+        if kept is None and not self._follow_ups and not self._modifications:
+            return None
+        own_change = kept
+        inserts = []
+        for _, insert in self._follow_ups:
+            if insert.id == self.id:  # this job's own key: the id is taken, so reuse the task
+                own_change = reuse_for_new_job(self.task, insert)
+            else:
+                inserts.append(insert)
+        own = Modification(inserts=inserts, changes=[] if own_change is None else [own_change])
+        modifications = [own, *self._modifications]
+        # Each field of a Modification is a list, such as ``inserts``. Concatenate the lists, field by field.
+        merged_fields = {
+            field.name: [item for each in modifications for item in getattr(each, field.name)]
+            for field in fields(Modification)
+        }
+        commit = Modification(**merged_fields)
+        if inserts:
+            # If ids of the inserts exist already, the worker calls ``on_id_conflict(task, error)`` and commits its result.
+            on_conflict = partial(self._enqueue_conflicting, commit)
+            self.context.on_id_conflict = HandlerFunction(on_conflict, is_async=True, arguments=2)
+        return commit
+
+    async def _enqueue_conflicting(
+        self, commit: Modification, _task: Task, error: DependencyError
+    ) -> Modification:
+        """Return ``commit`` without the follow-ups whose keys are taken. Enqueue those now, before the job finishes."""
+        follow_up_ids = {job.id for job, _ in self._follow_ups}
+        conflicting_ids = {failed.id for failed in error.failed} & follow_up_ids
+        for job, insert in self._follow_ups:
+            if job.id in conflicting_ids:
+                await arun_on(
+                    job.function.app.client, partial(send_follow_up, job=job, insert=insert)
+                )
+        return replace(
+            commit,
+            inserts=[insert for insert in commit.inserts if insert.id not in conflicting_ids],
+        )

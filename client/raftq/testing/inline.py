@@ -1,0 +1,198 @@
+"""``app.inline()``: an :class:`AppInMemory` that runs a worker after each call that can make a job ready.
+
+The worker is a real one, so jobs are retried and dead-lettered as in production, but without backoff. The clock stands
+still, and schedules and limits are not stored.
+
+After a blocking call, the worker's event loop runs in a background thread, and the caller's thread executes the ``def``
+jobs. They then see the test's thread-local state, such as a database transaction.
+"""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final, Self, TypeAlias
+
+from raftq.client.async_client import AsyncClient
+from raftq.client.sync_client import run_on
+from raftq.jobs.functions import AsyncFunction, JobFunction
+from raftq.jobs.handler import handler_of
+from raftq.jobs.worker_setup import WorkerApp, handle_jobs, runnable_functions
+from raftq.model.tasks import Task
+from raftq.testing.jobs import AppInMemory
+from raftq.transport.clock import SYSTEM_CLOCK
+from raftq.worker.exceptions import OtherCodeNeeded, Snooze, only_error
+from raftq.worker.handlers import Context, Handler, uses_context_call
+from raftq.worker.interrupts import FunctionStopped
+from raftq.worker.worker import Worker
+
+# The calls for the caller's thread. None means that the worker has stopped.
+_Calls: TypeAlias = SimpleQueue[Callable[[], None] | None]
+
+_open: Final[list["InlineJobs"]] = []  # the innermost block last
+
+
+@contextmanager
+def inlined(app: WorkerApp) -> Iterator[None]:
+    """Run an app's jobs inline.
+
+    Nested blocks of different apps share a cluster, so that their jobs can interact. A nested block of the same app
+    starts with a new, empty cluster.
+    """
+    if _open and app not in _open[-1].apps:
+        with _open[-1].including(app):
+            yield
+        return
+    with InlineJobs(app) as jobs:
+        _open.append(jobs)
+        try:
+            yield
+        finally:
+            _open.remove(jobs)
+
+
+class InlineJobs(AppInMemory):
+    """Runs one worker at a time. A job that is enqueued meanwhile, for example by another job, is left to that worker."""
+
+    _idle_wait_s = 0.0
+
+    def __init__(self, app: WorkerApp) -> None:
+        super().__init__(app)
+        self._jobs_timeout_s = None
+        self._is_working = threading.Lock()
+        self._errors: dict[str, BaseException] = {}  # of the last run of each failed job, by id
+
+    def __enter__(self) -> Self:
+        super().__enter__()
+        self._in_memory.inline_runner = self
+        # The loop of the apps' client will not do, because an ``async def`` job may block its loop with an ``enqueue``.
+        background = self._exit_stack.enter_context(self.queue.client())
+        self._loop = run_on(background, _running_loop)
+        return self
+
+    @property
+    def apps(self) -> list[WorkerApp]:
+        return self._apps
+
+    @contextmanager
+    def including(self, app: WorkerApp) -> Iterator[None]:
+        """Run the jobs of another app, too."""
+        self._apps.append(app)
+        try:
+            with self._attached(app):
+                yield
+        finally:
+            self._apps.remove(app)
+
+    @contextmanager
+    def _attached(self, app: WorkerApp) -> Iterator[None]:
+        self._in_memory.client.configure(f"{app.path}/*", order="fifo")
+        with super()._attached(app):
+            yield
+
+    def run_ready(self) -> None:
+        while self._should_start():
+            calls: _Calls = SimpleQueue()
+            working = asyncio.run_coroutine_threadsafe(self._work(calls), self._loop)
+            working.add_done_callback(partial(_end_calls, calls))
+            try:
+                for call in iter(calls.get, None):
+                    call()
+                if (error := working.result()) is not None:
+                    raise error
+            finally:
+                working.cancel()
+                self._is_working.release()
+
+    async def arun_ready(self) -> None:
+        while self._should_start():
+            try:
+                if (error := await self._work(None)) is not None:
+                    raise error
+            finally:
+                self._is_working.release()
+
+    def _should_start(self) -> bool:
+        """Take ``_is_working`` if a job is ready and no worker is running."""
+        names = [function.queue for _, function in runnable_functions(self._apps)]
+        if not names or self._is_working.locked():
+            return False
+        queues = self._in_memory.client.queues(exact=names)
+        is_ready = any(queue.ready and not queue.paused for queue in queues)
+        return is_ready and self._is_working.acquire(blocking=False)
+
+    async def _work(self, calls: _Calls | None) -> BaseException | None:
+        """Run a worker until no job is ready, or a job stops it. Return the first error that no retry has resolved."""
+        self._errors.clear()
+        runnable = runnable_functions(self._apps)
+        async with self.queue.async_client() as client:
+            queues = [function.queue for _, function in runnable]
+            worker = Worker(client, *queues, clock=SYSTEM_CLOCK)
+            for app, function in runnable:
+                # Without a limit on attempts, the backoff is what ends the retries.
+                backoff_s = 0 if function.rules.attempts else function.rules.backoff_s
+                handle_jobs(worker, function, self._handler(app, function, calls), backoff_s)
+            async with self._serving(worker) as serving:
+                idle = asyncio.create_task(self._wait_until_idle(client, worker))
+                try:
+                    await asyncio.wait({serving, idle}, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    idle.cancel()
+        return next(iter(self._errors.values()), None)
+
+    def _handler(
+        self, app: WorkerApp, function: JobFunction[..., Any], calls: _Calls | None
+    ) -> Handler:
+        handler: Any = handler_of(function, app.middlewares)
+
+        async def run_async(task: Task, context: Context) -> Any:
+            with self._recording_error(task):
+                return await handler(task, context)
+
+        @uses_context_call
+        def run_sync(task: Task, context: Context) -> Any:
+            with self._recording_error(task):
+                call = partial(handler, task, context)
+                return call() if calls is None else _call_in_thread(calls, call)
+
+        return run_async if isinstance(function, AsyncFunction) else run_sync
+
+    @contextmanager
+    def _recording_error(self, task: Task) -> Iterator[None]:
+        self._errors.pop(task.id, None)
+        try:
+            yield
+        except BaseException as error:
+            reason = only_error(error)
+            if isinstance(reason, OtherCodeNeeded):  # a test has no worker with other code
+                self._errors[task.id] = reason.__cause__ or TypeError(str(reason))
+            elif not isinstance(reason, Snooze | FunctionStopped | asyncio.CancelledError):
+                self._errors[task.id] = error
+            raise
+
+
+async def _running_loop(_client: AsyncClient) -> asyncio.AbstractEventLoop:
+    return asyncio.get_running_loop()
+
+
+def _end_calls(calls: _Calls, _working: object) -> None:
+    calls.put(None)
+
+
+def _call_in_thread(calls: _Calls, function: Callable[[], Any]) -> Any:
+    """Let the thread that serves ``calls`` call a function in the current context, and return its result."""
+    outcome: Future[Any] = Future()
+    context = copy_context()
+
+    def call() -> None:
+        try:
+            outcome.set_result(context.run(function))
+        except BaseException as error:  # noqa: BLE001 - raised by ``outcome.result``
+            outcome.set_exception(error)
+
+    calls.put(call)
+    return outcome.result()
