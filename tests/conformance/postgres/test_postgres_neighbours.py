@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 from tests.support.in_process.backend_subjects import ANSWER_S, Subject
-from tests.support.postgres.nodes import node_over, until
+from tests.support.postgres.nodes import node_over, person_at, until
 from tests.support.state_machine.later_version import LATER
 from tests.support.state_machine.moves import cut
 from tests.support.state_machine.task_table import TaskTable, claim, modify
 
+from raftq.postgres import insert as insert_in_own_transaction
 from raftq_cluster.backends.api import BackendError, RaiseFormat, WorkerStatus
 from raftq_cluster.backends.postgres import backend, snapshots
 from raftq_cluster.backends.postgres.connections import Database
@@ -150,3 +151,21 @@ async def started(database: Database, name: str) -> backend.PostgresBackend:
     node = backend.PostgresBackend(database, node_id=name)
     await node.start()
     return node
+
+
+async def test_postgres_backend_holds_the_inbox_until_an_import_has_ended(
+    database: Database,
+) -> None:
+    table = TaskTable()
+    table.insert("/a", "imported")
+    begin, *rest = cut(table.machine).steps()
+    everything = queries.Tasks("/a", "", (), 10, omit_values=True)
+    async with node_over(database) as node, person_at(database) as person:
+        await node.do(begin)
+        await insert_in_own_transaction(person, "/a", 1, id="meanwhile", schema=database.schema)
+        for step in rest:
+            await node.do(step)
+        async with asyncio.timeout(ANSWER_S):
+            while len(rows := await node.ask(everything)) < 2:
+                pass
+    assert sorted(row.id for row in rows) == ["imported", "meanwhile"]

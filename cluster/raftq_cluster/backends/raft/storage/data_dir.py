@@ -21,9 +21,8 @@ from raftq_cluster.backends.raft.storage.errors import (
 )
 from raftq_cluster.backends.raft.storage.files import Files, Lock, write_atomically
 
-_DEVELOPMENT_FORMAT: Final = (
-    1  # of builds before 0.1, whose log formats have the same numbers but other rules
-)
+# Builds before 0.1 wrote format 1. Their log formats have the same numbers as ours, but other rules.
+_DEVELOPMENT_FORMAT: Final = 1
 FORMAT: Final = 2
 """Format of the directory. Increment it when an older version could not read, or would misread, the new files."""
 IDENTITY_NAME: Final = "node.toml"
