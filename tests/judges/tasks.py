@@ -13,13 +13,11 @@ from typing import Any, Final
 from raftq_cluster.core.outcomes import (
     Claimed,
     Modified,
-    Refused,
     Renewed,
     Settled,
     TaskRow,
     Transacted,
 )
-from raftq_cluster.core.tables.stored_outcomes import FAILED_MAX
 from tests.clients import values
 from tests.judges.history import DONE, REFUSED, UNKNOWN, Call, History
 
@@ -153,13 +151,11 @@ def _is_same_answer(first: Any, again: Any) -> bool:
 
 
 def _plain(outcome: Any) -> Any:
-    """An answer without what a repeated one leaves out: values, errors, and most of the parts that do not hold."""
+    """An answer without what a repeated one leaves out: values, and the errors of tasks that have changed since."""
     if isinstance(outcome, Modified | Transacted):
         return [[row._replace(value=b"", err="") for row in rows] for rows in outcome[:2]]
     if isinstance(outcome, Renewed):
         return [row._replace(value=b"", err="") for row in outcome.renewed], outcome.lost
-    if isinstance(outcome, Refused):
-        return outcome._replace(failed=outcome.failed[:FAILED_MAX])
     return outcome.row if isinstance(outcome, Settled) else outcome
 
 

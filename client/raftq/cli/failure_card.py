@@ -38,7 +38,7 @@ def failure_card(explanation: "FailureReply", now_ms: int) -> str:
 
 def _fields(explanation: "FailureReply", now_ms: int) -> Iterator[tuple[str, list[str]]]:
     failure = explanation.failure
-    yield "error", [failure.error or "different errors"]
+    yield "error", [failure.error or "(no message)"]
     yield "queue", [failure.origin]
     yield "tasks", [f"{failure.tasks} in {failure.queue}"]
     for name, at in (("first", failure.first), ("last", failure.last)):

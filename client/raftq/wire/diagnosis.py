@@ -34,10 +34,8 @@ class Failure(Reply, kw_only=True):
     """A group of ``tasks`` tasks that failed with the same error in the queue ``origin``, and are now in ``queue``.
 
     ``error`` is the first line of their errors, with numbers, ids and addresses replaced by ``…``. ``first`` and
-    ``last`` are the times of the first and last failure. ``examples`` are the ids of the newest tasks.
-
-    The node counts up to 1,000 errors separately. Beyond that, further errors share one group for each queue, whose
-    ``error`` is empty if they differ. Beyond 1,000 such groups, the rest share one last group with an empty ``queue``.
+    ``last`` are the earliest and the latest ``modified`` of these tasks, which is the time of the failure unless a
+    task was claimed or changed since. ``examples`` are the ids of the newest tasks.
     """
 
     error: str

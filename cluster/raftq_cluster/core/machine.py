@@ -2,7 +2,7 @@
 
 A log entry consists of *segments*, which are lists of operations. ``Machine.apply`` does three things with an entry:
 
-1. It advances the log time, and does what has become due, such as ending leases (``begin``).
+1. It advances the log time, and does what has become due, such as ending leases (``State.begin``).
 2. It calls the handler of each operation. One with an idempotency key goes through ``repeated_requests``.
 3. It continues the *deferred work*. Some changes are too large for one entry, such as new settings for 100,000
    queues. The state remembers what is left, and each entry does a part.
@@ -46,6 +46,7 @@ from raftq_cluster.core.queries import Query
 from raftq_cluster.core.snapshots.digest import IncrementalDigest, digest
 from raftq_cluster.core.snapshots.snapshot import Snapshot
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.idempotency import record_key
 
 # The only operations that are allowed during an import.
 _WHILE_IMPORTING: Final = frozenset({TICK, op.VERIFY, op.IMPORT})
@@ -91,7 +92,7 @@ def _forget(state: State, operation: op.Forget) -> Outcome:
     """Delete idempotency keys. An access token can delete only its own."""
     _, full_keys = operation
     for full_key in full_keys:
-        state.keys.forget_own(full_key)
+        state.keys.forget(record_key(full_key))
     return _DONE
 
 
@@ -166,7 +167,7 @@ class Machine(State):
         Raises:
             MachineError: the entry is out of order, or the state is inconsistent. The node must stop.
         """
-        self.begin(index, now_ms, seed)
+        self._begin_entry(index, now_ms, seed, segments)
         outcomes = [
             self._run_segment(segments[position], position not in answered_elsewhere)
             for position in range(len(segments))
@@ -191,17 +192,19 @@ class Machine(State):
         events, self.events = self.events, []
         return ApplyResult(outcomes, ready, wants_digest, events)
 
-    def begin(self, index: int, now_ms: int, seed: int) -> None:
-        """Start an entry like ``State.begin``, and do the due work that needs a handler."""
-        super().begin(index, now_ms, seed)
+    def _begin_entry(
+        self, index: int, now_ms: int, seed: int, segments: Sequence[Sequence[Operation]]
+    ) -> None:
+        """Start an entry with ``State.begin``, and do the due work that needs a handler."""
+        self.begin(index, now_ms, seed)
         if self.import_progress is not None:
             return
         if self.rate_limits.resting:  # groups that wait for their next rate token
             self._announce(group_rates.wake_due(self, self.groups_max))
         if self.settings.has_claims_max:
             quarantine.quarantine_expired(self)
-        if len(self.expiring) > 0:
-            expiry.expire_tasks(self)
+        if self.expiring.is_due(self.now_ms):
+            expiry.expire_tasks(self, segments)
 
     def extend_applied_hash(self, checksum: int, applied: ApplyResult) -> None:
         """Add the effects of the last entry to the applied hash. ``checksum`` is that of the entry's bytes."""
@@ -303,13 +306,9 @@ class Machine(State):
             if not leases.holds_none(self, inner):
                 return None
         # A repeated request must get its stored answer, whatever is in the queues now. So any record, even an expired
-        # one, sends the operation through the log, where ``repeated_requests`` decides. ``find`` takes a key with or
-        # without the name of an access token.
-        full_key, fingerprint = operation[1], operation[2]
-        if full_key:
-            _, _, record = self.keys.find(full_key, fingerprint)
-            if record is not None:
-                return None
+        # one, sends the operation through the log, where ``repeated_requests`` decides.
+        if operation[1] and self.keys.get(record_key(operation[1])) is not None:
+            return None
         # The handler can run outside ``apply`` here, because a renewal that renews no task changes nothing.
         return leases.NOTHING if kind == op.CLAIM else self.handlers[kind](self, operation)
 
@@ -350,6 +349,8 @@ class Machine(State):
         That is when a task arrives, a lease ends, or the rate of a queue (``waiting``) or a group (``resting``) allows
         the next claim. ``expiring`` is left to the next entry or query, because an expired task cannot be claimed.
         """
+        if self.import_progress is not None:
+            return None
         limits = self.rate_limits
         times = (self.timers.next_due_ms(), limits.waiting.next_ms(), limits.resting.next_ms())
         return min([ms for ms in times if ms is not None], default=None)

@@ -444,6 +444,14 @@ def token_with_share(key: str) -> str:
     return "" if token.startswith(UNLIMITED) else token
 
 
+def inserts_and_changes(operation: Operation) -> tuple[Sequence[Insert], Sequence[Change]]:
+    """Return the inserts and changes of tasks in any operation."""
+    inner = unwrap(operation)
+    if inner[0] == INSERT_COMMITTED:
+        return inner[1], ()
+    return (inner[4], inner[5]) if inner[0] in _MODIFICATIONS else ((), ())
+
+
 def is_new_work(operation: Operation) -> bool:
     """Return whether an operation only inserts tasks or docs. A full store refuses such new work first."""
     inner = unwrap(operation)

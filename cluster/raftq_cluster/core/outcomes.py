@@ -328,8 +328,8 @@ class QueueTotals(NamedTuple):
 class Failure(NamedTuple):
     """A count of the tasks that failed in the same queue (``origin``) with the same error, and are now in ``queue``.
 
-    ``first`` and ``last`` are the times of the first and the last failure. ``examples`` are task ids, the newest first;
-    some of these tasks may no longer exist.
+    ``first`` and ``last`` are the earliest and the latest ``modified`` of these tasks, which is the time of the failure
+    unless a task was claimed or changed since. ``examples`` are task ids, the newest first.
     """
 
     queue: str

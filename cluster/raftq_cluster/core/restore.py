@@ -1,13 +1,15 @@
 """Make a machine from the records of a snapshot. It continues exactly like the original.
 
 ``snapshots/snapshot`` describes the records. ``RecordLoader`` loads most of them, because imports share that code. This
-module loads those about the machine as a whole, and at the end rebuilds the indexes that follow from the records.
+module loads those about the machine as a whole, and those of deferred work.
+
+A restore decides nothing. Whatever depends on history is in the snapshot, and is loaded as it is. Indexes and counters
+depend only on the tasks, and are built by the methods of ``State`` that maintain them while entries are applied.
 """
 
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftq_cluster.core.handlers import group_rates, queue_settings, unblocking
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.core.snapshots import snapshot
@@ -16,7 +18,6 @@ from raftq_cluster.core.snapshots.snapshot import Record
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.lease_grace import LeaseGrace
-from raftq_cluster.core.tables.rate_tokens import Late, is_group_key
 
 
 class SnapshotVersionError(MachineError):
@@ -31,16 +32,17 @@ class SnapshotRestore:
         self.machine.rules = rules
         self.complete = False
         self._count = 0
-        # Queues and groups whose rate token was due, or whose rate had changed, but which no log entry had processed
-        # yet. Their records come before the queues, so they are kept until the end.
-        self._late: list[Late] = []
+        limits = self.machine.rate_limits
         self._contents = RecordLoader(self.machine)
         self._load_by_kind: dict[int, Callable[[Record], None]] = {
             **self._contents.load_by_kind,
             snapshot.HEAD: self._load_head,
             snapshot.IMPORT: self._load_import,
             snapshot.GRACE: self._load_grace,
-            snapshot.LATE: lambda record: self._late.append(Late(*record[1:])),
+            snapshot.QUEUE_THROTTLED: self._load_throttled_queue,
+            snapshot.GROUP_THROTTLED: lambda record: limits.resting.put(*record[1:]),
+            snapshot.RATE_CHANGED: lambda record: limits.rate_changed.setdefault(record[1]),
+            snapshot.ENDED: lambda record: self.machine.links.end(record[1]),
             snapshot.END: self._finish,
         }
 
@@ -81,8 +83,14 @@ class SnapshotRestore:
     def _load_grace(self, record: Record) -> None:
         self.machine.grace = LeaseGrace(*record[1:])
 
+    def _load_throttled_queue(self, record: Record) -> None:
+        _, name, due_ms = record
+        if name not in self.machine.queues:
+            raise MachineError("an unknown queue waits for a rate token in the snapshot")
+        self.machine.rate_limits.waiting.put(name, due_ms)
+
     def _finish(self, record: Record) -> None:
-        """Check the ``END`` record, and rebuild the data that snapshots do not contain."""
+        """Check the ``END`` record, and complete the indexes."""
         if record[1] != self._count:
             raise MachineError(f"the snapshot has {self._count} records, not {record[1]}")
         machine = self.machine
@@ -90,35 +98,10 @@ class SnapshotRestore:
             # An unfinished import remembers the insertion numbers that it has seen, to refuse duplicates. It began in
             # an empty store, so these are the numbers of all tasks.
             machine.import_progress.seqs.update(task.seq for task in machine.tasks.values())
-        self._check_old_settings()
-        unblocking.restore(machine)
-        group_rates.restore(machine, [late for late in self._late if is_group_key(late.name)])
-        self._restore_waiting_queues([late for late in self._late if not is_group_key(late.name)])
-        self.complete = True
-
-    def _check_old_settings(self) -> None:
-        """Make sure that the queues which were restored with old settings will get the current ones.
-
-        New settings reach many queues over several log entries (``handlers/queue_settings``). A snapshot from that time
-        has the queues' old settings, and in ``machine.outdated`` the patterns that the next entries go on with.
-        """
-        machine, old_settings = self.machine, self._contents.old_settings
-        if any(name not in machine.queues for name in old_settings):
+        if any(name not in machine.queues for name in self._contents.old_settings):
             raise MachineError("the snapshot has old settings of an unknown queue")
-        # Early versions of raftq did not write the patterns. Then the next entries go through all queues.
-        if old_settings and not machine.outdated:
-            queue_settings.apply_to_queues(machine, "*")
-
-    def _restore_waiting_queues(self, late: Iterable[Late]) -> None:
-        """Rebuild which queues wait for a rate token. The ``late`` ones still wait, although their token is due."""
-        machine = self.machine
-        if machine.has_limits():
-            for queue in machine.queues.values():
-                machine.rate_limits.update_waiting(queue, machine.now_ms)
-        for name, due_ms, _ in late:
-            if name not in machine.queues:
-                raise MachineError("an unknown queue waits for a rate token in the snapshot")
-            machine.rate_limits.waiting.put(name, due_ms)
+        machine.links.sort()
+        self.complete = True
 
 
 def restore(chunks: Iterable[Iterable[Any]], rules: int = NEWEST) -> Machine:

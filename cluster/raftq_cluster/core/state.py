@@ -11,8 +11,8 @@ Frequent paths avoid calls: they first test ``self.copies is not None``, and the
 ``claims_to_wake`` says how many waiting claims of each queue the node wakes after the entry. A task that becomes ready
 adds 1. A change that can free many tasks, such as the end of a pause, sets it to the number of all claimable tasks.
 
-An import must end with a state that equals its file. So while ``import_progress`` is set, tasks become ready, but
-whatever else time would change has to wait.
+An import must end with a state that equals its file. So while ``import_progress`` is set, whatever time would
+change has to wait.
 """
 
 from collections.abc import Iterator
@@ -74,7 +74,9 @@ class State:
         self.value_bytes = 0  # the size of all tasks' values, errors and links
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
-        self.expiring = Deadlines()  # ready tasks that expire unless they are claimed in time
+        self.expiring = (
+            Deadlines()
+        )  # queue -> the earliest deadline of its tasks; see ``handlers/expiry``
         self.links = JobLinks()  # which tasks wait for which
         self.failures = FailureTable()  # counts by error of the tasks that an error has moved
         self.retried_failures = FailureTable()  # the same for tasks that will be tried again
@@ -125,6 +127,17 @@ class State:
         last_ms, self.now_ms = self.now_ms, max(self.now_ms, now_ms)
         if self.grace.is_interrupted:
             self.grace.resume(last_ms, self.now_ms)
+        # A step yields None, so ``next`` is true only when no step is left.
+        if self.freeing is not None and next(self.freeing, True):
+            self.freeing = None
+        if self.import_progress is None:
+            self._make_due_tasks_ready()
+            if self.has_limits():  # queues that have waited for a rate token are claimable again
+                for name in self.rate_limits.advance(self.settings, self.now_ms):
+                    self.announce(self.queues[name])
+            self._delete_expired()
+
+    def _make_due_tasks_ready(self) -> None:
         limit = MOVED_MAX if self.settings.has_claims_max else ARRIVALS_MAX
         # Each of these tasks is a delayed one that arrives, or a held one whose lease ends.
         for task in self.timers.arrivals(self.now_ms, limit):
@@ -141,29 +154,19 @@ class State:
                 kind = EXPIRED
             self.events.append((kind, task.queue.name, task.id, task.version, task.work.claimant))
             self._make_ready(task)
-        # Queues that have waited for a rate token are claimable again.
-        if self.has_limits() and self.import_progress is None:
-            for name in self.rate_limits.advance(self.now_ms):
-                self.claims_to_wake[name] = self.queues[name].claimable_count(self.now_ms)
-        self._delete_expired()
 
     def _has_grace(self, task: Task) -> bool:
         """Return whether an outage extends a task's lease."""
         grace = self.grace
-        is_in_grace = grace.until_ms > self.now_ms and task.work.modified < grace.resumed_ms
-        return is_in_grace and self.import_progress is None
+        return grace.until_ms > self.now_ms and task.work.modified < grace.resumed_ms
 
     def _delete_expired(self) -> None:
-        """Delete some of what is no longer needed: idempotency keys, locks without docs, tables an import dropped."""
-        if self.import_progress is None:
-            self.keys.expire(self.now_ms)
-            if self.docs.deletion_heap:
-                self.docs.expire(self.now_ms)
-            if self.numbered_queues.kept:
-                self.numbered_queues.fold()  # limits how many empty queues have an item of their own
-        # A step yields None, so ``next`` is true only when no step is left.
-        if self.freeing is not None and next(self.freeing, True):
-            self.freeing = None
+        """Delete some of what is no longer needed: idempotency keys, locks without docs, serials of empty queues."""
+        self.keys.expire(self.now_ms)
+        if self.docs.deletion_heap:
+            self.docs.expire(self.now_ms)
+        if self.numbered_queues.kept:
+            self.numbered_queues.fold()
 
     # --- tasks -----------------------------------------------------------------------------------
 
@@ -227,6 +230,7 @@ class State:
         work = task.work
         if work is NO_WORK:
             work = task.work = Work()
+            work.modified = 0
             work.claims = 1
             work.expired_leases = 0
             queue.claimed_once += 1
@@ -236,7 +240,8 @@ class State:
             work.claims += 1
             queue.count_claims(work.claims - 1, work.claims)
         work.claimant = claimant
-        work.modified = now_ms = self.now_ms
+        self.set_modified(task)
+        now_ms = self.now_ms
         task.version = version = task.version + 1
         self.events.append((CLAIMED, queue.name, task.id, version, claimant, now_ms - task.at))
         if lease_ms < 0 or queue.has_lease_bounds:
@@ -268,7 +273,11 @@ class State:
         """Make a task that was taken out ready or waiting, depending on its arrival time."""
         if task.at <= self.now_ms:
             self._make_ready(task)
-            return
+        else:
+            self.add_waiting(task)
+
+    def add_waiting(self, task: Task) -> None:
+        """Put a task into the timers, and count it as held if it has a lease."""
         if task.work.claimant and task.version:
             task.queue.count_held(task, 1)
         self.timers.add(task)
@@ -294,8 +303,6 @@ class State:
         if self.copies is not None:
             self.save(task)
         queue = task.queue
-        if task.traits.err or task.traits.origin:
-            self.failure_table_for(task).remove(task)
         has_lease = task.work.claimant and task.version  # it may have expired
         kind = DELETED_EVENT
         if " " in claimant:  # the event names the client that acts
@@ -318,8 +325,6 @@ class State:
         if self.copies is not None:
             self.save_queue(queue)
         task = queue.take_ready(self.prng)
-        if task.traits.err or task.traits.origin:
-            self.failure_table_for(task).remove(task)
         self.events.append((COLLECTED, queue.name, task.id, task.version, ""))
         self.touched.append(task.seq)  # unlike in ``delete``, the machine has chosen the task
         if self.copies is not None:
@@ -335,7 +340,7 @@ class State:
         task.pos = DELETED
         self.first_versions.end(task.id, task.version)
         del self.tasks[task.id]
-        self.value_bytes -= len(task.value) + len(task.traits.err)
+        self.uncount_contents(task)
         self.leave_queue(task)
 
     def reset_claims(self, task: Task) -> None:
@@ -359,8 +364,28 @@ class State:
             self.links.lost_follower.append(id_)  # for ``delete_abandoned_questions``
         self.value_bytes -= LINK_BYTES * len(after)
 
-    def failure_table_for(self, task: Task) -> FailureTable:
-        """Return the table that counts a task's error: ``failures`` or ``retried_failures``."""
+    def count_contents(self, task: Task) -> None:
+        """Add a task's value and error to the size of the store, and the task to its failure table."""
+        self.value_bytes += len(task.value) + len(task.traits.err)
+        if task.traits.err or task.traits.origin:
+            self._failure_table_for(task).add(task)
+
+    def uncount_contents(self, task: Task) -> None:
+        """Undo ``count_contents``. Call this before the task's value, error, queue or time of change is altered."""
+        self.value_bytes -= len(task.value) + len(task.traits.err)
+        if task.traits.err or task.traits.origin:
+            self._failure_table_for(task).remove(task)
+
+    def set_modified(self, task: Task) -> None:
+        """Record that a task, which must have its own ``Work``, has changed now."""
+        if task.traits.err or task.traits.origin:  # the failure tables are sorted by this time
+            self.uncount_contents(task)
+            task.work.modified = self.now_ms
+            self.count_contents(task)
+        else:
+            task.work.modified = self.now_ms
+
+    def _failure_table_for(self, task: Task) -> FailureTable:
         return self.failures if task.traits.origin else self.retried_failures
 
     # --- queues ----------------------------------------------------------------------------------
@@ -376,8 +401,7 @@ class State:
             queue = Queue(name, made_by_taskq, effective, self.epoch, self.expiring)
             queue.next_serial = next_serial
             self.queues[name] = queue
-            if queue.rate is not None:
-                self.rate_limits.resume_queue(queue)
+            self.rate_limits.resume_queue(queue)
             if queue.deletable_from_ms is not None:
                 self.gc_index.add(name, queue.deletable_from_ms)
         return queue
@@ -422,7 +446,8 @@ class State:
         if (effective := self.settings.resolve(queue.name)) == queue.effective:
             return
         self.save_queue(queue)
-        before = queue.claimable_count(self.now_ms)
+        # A queue that waits for a rate token may have it already, although waiting claims have not heard of it yet.
+        before = 0 if queue.name in self.rate_limits.waiting else queue.claimable_count(self.now_ms)
         queue.apply_settings(effective)
         if (count := queue.claimable_count(self.now_ms)) > before:
             self.claims_to_wake[queue.name] = count
@@ -464,6 +489,7 @@ class State:
         for _ in self.timers.free():
             pass  # other threads can run between the steps
         self.links = JobLinks()
+        self.failures, self.retried_failures = FailureTable(), FailureTable()
         keys, self.keys = self.keys, IdempotencyTable()
         keys.free_memory()
         docs, self.docs = self.docs, DocStore()

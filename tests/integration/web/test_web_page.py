@@ -108,7 +108,7 @@ def test_errors_without_words_and_queues_with_odd_names_have_their_pages(shop: S
     lone = shop.client.put("/err", [])
     option = shop.client.put("--url=raftq://h:1", 1)
     page = shop.open(f"error.html?error=&queue={quote(queue, safe='')}/err")
-    expect(page.locator("h1")).to_have_text("Other errors")
+    expect(page.locator("h1")).to_have_text("No error message")
     page.get_by_role("link", name=task.id).click()
     expect(page.locator("h1")).to_contain_text(task.id)
     page.goto(f"{shop.node.http_url}/ui/queue.html?name=/err")
@@ -479,7 +479,7 @@ def test_of_too_many_queues_and_errors_the_first_are_shown_and_all_are_found(sho
         {"error": f"Error{number}", "queue": "/a/err", "origin": "/a", "tasks": 2, "first": 1, "last": 1}
         for number in range(1_000)
     ]  # fmt: skip
-    failures[0]["error"] = ""  # they have different ones
+    failures[0]["error"] = ""
     retried = {"failures": [{**each, "queue": "/a", "origin": ""} for each in failures]}
     page.route("**/v1/failures?*", lambda route: route.fulfill(json={"failures": failures}))
     page.route("**/v1/failures?*retried=true*", lambda route: route.fulfill(json=retried))
@@ -488,7 +488,7 @@ def test_of_too_many_queues_and_errors_the_first_are_shown_and_all_are_found(sho
     again = page.get_by_role("region", name="Will be tried again")
     expect(page.locator("tbody tr")).to_have_count(2 * 50)
     expect(again.locator("tbody tr")).to_have_count(50)
-    others = page.get_by_role("link", name="Other errors")
+    others = page.get_by_role("link", name="No error message")
     expect(others.first).to_have_attribute("href", "queue.html?name=%2Fa&state=failed")
     expect(others.last).to_have_attribute("href", "queue.html?name=%2Fa&state=scheduled")
     page.context.close()

@@ -71,7 +71,7 @@ class Model:
         if operation.key in self.keys:
             mark, _, first = self.keys[operation.key]
             if mark == operation.mark:
-                assert answer == self.still(first)
+                assert answer == self.still(first, operation)
             else:
                 assert isinstance(answer, Refused)
                 assert answer.code == "idempotency_key_reused"
@@ -88,8 +88,16 @@ class Model:
                 repeated(answer),
             )
 
-    def still(self, first: Any) -> Any:
+    def still(self, first: Any, operation: Any) -> Any:
         """What the repeat of a request is answered: of a claim, the tasks that are still held by it, as of now."""
+        if isinstance(first, Modified):
+            inserts, changes = getattr(operation, "inserts", ()), getattr(operation, "changes", ())
+            return Modified(
+                self._with_errors(first.inserted, inserts),
+                self._with_errors(first.changed, changes),
+            )
+        if isinstance(first, Renewed):
+            return first._replace(renewed=self._with_errors(first.renewed, ()))
         if not isinstance(first, Claimed):
             return first
         versions = {row.id: row.version for row in first.tasks}
@@ -98,7 +106,14 @@ class Model:
         rows = [row._replace(modified=self.now_ms) for row in rows if self.held(row)]
         return Claimed(tuple(rows))
 
-    # --- what is asked of tasks and queues ------------------------------------------------------
+    def _with_errors(self, rows: Sequence[TaskRow], parts: Sequence[Any]) -> tuple[TaskRow, ...]:
+        """Give each row the error that its part of the request sets, or else that of the task if it is unchanged."""
+        sent = {position: part.err for position, part in enumerate(parts) if part.err is not None}
+        current = {row[:2]: row.err for row in self.rows.values()}
+        return tuple(
+            row._replace(err=sent.get(position, current.get(row[:2], "")))
+            for position, row in enumerate(rows)
+        )
 
     def arrived(self, row: TaskRow) -> bool:
         return row.at <= self.now_ms
@@ -326,7 +341,7 @@ class Model:
 
 
 def repeated(answer: Any) -> Any:
-    """Say what a repeated request is answered: only claims are answered with values and errors."""
+    """Return what is stored of a response: no values and errors, except for claims."""
     if isinstance(answer, Modified):
         return Modified(_bare(answer.inserted), _bare(answer.changed))
     if isinstance(answer, Renewed):

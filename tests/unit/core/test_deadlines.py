@@ -9,9 +9,9 @@ def test_names_come_out_by_time_and_name() -> None:
         deadlines.put(name, ms)
     deadlines.remove("e")
     assert deadlines.next_ms() == 5
-    assert list(deadlines.take_due(7, 2, 9)) == ["a", "b"]
-    assert list(deadlines.take_due(7, 9, 9)) == ["c"]
-    assert list(deadlines.take_due(7, 9, 0)) == ["d"]
+    assert list(deadlines.take_due(7, 2)) == ["a", "b"]
+    assert list(deadlines.take_due(7, 9)) == ["c"]
+    assert list(deadlines.take_due(9, 9)) == ["d"]
     assert deadlines.next_ms() is None
 
 
@@ -23,4 +23,4 @@ def test_a_name_that_comes_and_goes_takes_no_memory() -> None:
         deadlines.remove("late")
     assert len(deadlines) == 1
     assert len(deadlines._order) == 1
-    assert list(deadlines.take_due(10_000, 9, 9)) == ["early"]
+    assert list(deadlines.take_due(10_000, 9)) == ["early"]

@@ -4,12 +4,20 @@ from typing import Any
 
 import pytest
 from tests.support.state_machine.doc_table import transact
-from tests.support.state_machine.task_table import TaskTable, change, modify, target
+from tests.support.state_machine.task_table import (
+    TaskTable,
+    change,
+    claim,
+    configure,
+    modify,
+    target,
+)
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import DELETED, MOVED
 from raftq_cluster.core.field_types import RareFields
-from raftq_cluster.core.handlers import expiry
+from raftq_cluster.core.handlers import expiry, queue_settings
+from raftq_cluster.core.outcomes import Claimed
 from raftq_cluster.core.restore import restore
 
 SOON = RareFields(expires_ms=1_000)
@@ -113,3 +121,61 @@ def test_an_entry_ends_a_limited_number_and_a_restored_node_goes_on_alike(
         assert not one.machine.is_behind()
     assert copy.machine.digest() == table.machine.digest()
     assert len(copy.events) == 1
+
+
+def test_claim_never_delivers_a_task_that_is_overdue_but_not_deleted_yet() -> None:
+    table = TaskTable()
+    table.do(modify(inserts=[op.Insert("/a", str(number), rare=SOON) for number in range(1_300)]))
+    table.insert("/a", "fresh")
+    table.now_ms += 1_000
+    assert table.claim("/a", limit=1_000) == ()
+    assert table.claim("/a") == ()
+    table.pass_ms(0)
+    assert table.ready == {"/a": 1}
+    assert table.claim_one("/a", limit=1_000).id == "fresh"
+
+
+def test_expiry_of_a_large_backlog_does_not_hold_back_another_queue(table: TaskTable) -> None:
+    table.do(modify(inserts=[op.Insert("/a", str(number), rare=SOON) for number in range(1_300)]))
+    table.insert("/b", "overdue", rare=RareFields(expires_ms=1_001))
+    table.insert("/b", "fresh")
+    table.now_ms += 2_000
+    assert table.claim_one("/b").id == "fresh"
+
+
+def test_expiry_keeps_up_with_entries_that_insert_more_than_its_limit(table: TaskTable) -> None:
+    for entry in range(3):
+        table.now_ms += 1_000
+        inserts = [op.Insert("/a", f"{entry} {number}", rare=SOON) for number in range(700)]
+        _, claimed = table.entry(modify(inserts=inserts), claim("/a"))
+        assert claimed != Claimed(())
+
+
+@pytest.mark.parametrize("pattern", ["/a", "*"])
+def test_expiry_spares_a_paused_queue_until_it_resumes(table: TaskTable, pattern: str) -> None:
+    table.insert("/a", "code", rare=SOON)
+    table.configure(pattern, paused=True)
+    table.pass_ms(5_000)
+    assert ids(table, "/a") == ["code"]
+    assert not table.machine.is_behind()
+    assert table.entry(configure(pattern), claim("/a"))[1] == Claimed(())
+    table.pass_ms(0)
+    assert ids(table, "/a") == []
+
+
+@pytest.mark.parametrize("move", [{"queue": "/a/err"}, {"queue": "/dead", "err": "boom"}])
+def test_expiry_spares_a_dead_lettered_task(table: TaskTable, move: dict[str, Any]) -> None:
+    table.change(table.insert("/a", "code", rare=SOON), **move)
+    table.pass_ms(5_000)
+    assert ids(table, move["queue"]) == ["code"]
+
+
+def test_expiry_spares_a_queue_that_a_pause_has_not_reached_yet(
+    table: TaskTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_settings, "UPDATED_MAX", 1)
+    for queue in ("/a", "/b"):
+        table.insert(queue, queue, rare=SOON)
+    table.configure("*", paused=True)
+    table.pass_ms(5_000)
+    assert ids(table, "/b") == ["/b"]

@@ -1,20 +1,15 @@
 """Failed tasks are counted by what went wrong, exactly, through all that can happen to them."""
 
-from collections import Counter
-from random import Random
-
 import pytest
-from tests.support.state_machine.golden import LOG, read_log
 from tests.support.state_machine.task_table import TaskTable
 
-from raftq_cluster.codec.entries import decode_entry
 from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import reads
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.queries import Failures, OneFailure
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.rights import READ
-from raftq_cluster.core.tables import failures
 from raftq_cluster.core.tables.error_masks import mask_error
 
 ERRORS = "/q/err"
@@ -28,35 +23,6 @@ def counted(machine: Machine) -> dict[tuple[str, str, str], int]:
 def fail(table: TaskTable, id_: str, err: str) -> None:
     table.insert("/q", id_)
     table.change(table.claim_one("/q"), queue=ERRORS, arrival=op.DELAY, err=err)
-
-
-@pytest.mark.parametrize("errors_max", [1, 2, 1_000])
-@pytest.mark.slow
-def test_the_counts_are_those_of_the_tasks_that_there_are(
-    monkeypatch: pytest.MonkeyPatch, errors_max: int
-) -> None:
-    monkeypatch.setattr(failures, "ERRORS_MAX", errors_max)
-    monkeypatch.setattr(failures, "OVERFLOWS_MAX", errors_max)
-    machine, most = Machine(), 0
-    for number, data in enumerate(read_log(LOG.read_bytes())):
-        machine.apply(machine.index + 1, *decode_entry(data))
-        if number % 50:
-            continue
-        failed = [task for task in machine.tasks.values() if task.traits.origin]
-        most = max(most, len(failed))
-        found = counted(machine)
-        assert sum(found.values()) == len(failed)
-        if errors_max == 1_000:
-            assert found == Counter(
-                (
-                    task.queue.name,
-                    task.traits.origin,
-                    mask_error(task.traits.err.partition("\n")[0]),
-                )
-                for task in failed
-            )
-            assert counted(restore(machine.snapshot())) == found
-    assert most > 1
 
 
 def test_errors_that_differ_in_ids_only_are_one_and_tell_when_and_whom() -> None:
@@ -119,62 +85,30 @@ def test_a_task_that_runs_again_is_no_example_any_more() -> None:
 
 def test_one_error_is_found_by_its_text_and_told_with_more_of_its_tasks() -> None:
     table = TaskTable()
-    for number in range(2 * failures.EXAMPLES):
-        fail(table, f"a{number}", f"Timeout after {number} s")
+    for number in range(2 * reads.EXAMPLES):
+        fail(table, f"a{number:02}", f"Timeout after {number} s")
     fail(table, "b", "Timeout")
     exact, part = (table.ask(OneFailure("/q", error)) for error in ("Timeout", "out after"))
     assert (exact.tasks, exact.examples) == (1, ("b",))
-    assert len(part.examples) == failures.EXAMPLES
+    assert len(part.examples) == reads.EXAMPLES
     assert part.examples[0] == f"a{part.tasks - 1}"  # the newest one
     assert table.ask(OneFailure(ERRORS, "")) == part  # most tasks have it
     assert table.ask(OneFailure("/q", "", (("/q", READ),))) is None
     for id_ in part.examples:
         table.delete(table.task(id_))
     others = table.ask(OneFailure("/q", "after"))
-    assert sorted(others.examples) == sorted(f"a{number}" for number in range(others.tasks))
+    assert sorted(others.examples) == sorted(f"a{number:02}" for number in range(others.tasks))
 
 
-def test_a_new_outage_is_told_although_there_are_too_many_other_errors(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(failures, "ERRORS_MAX", 2)
-    monkeypatch.setattr(failures, "OVERFLOWS_MAX", 1)
+def test_failures_query_scans_many_errors_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reads, "SCANNED_MAX", 2)
     table = TaskTable()
-    for id_, err in (("a", "one"), ("b", "another")):
+    for id_, err in zip("abcdef", ("gone", "one", "also gone", "two", "two", "three"), strict=True):
         fail(table, id_, err)
-    for err in ("database down", "database down", "disk full"):
-        table.insert("/mail")
-        table.change(table.claim_one("/mail"), queue="/mail/err", arrival=op.DELAY, err=err)
-        (row,) = table.ask(Failures(("/mail",), 10))
-        assert (row.origin, row.error) == ("/mail", "" if err == "disk full" else err)
-    assert row.tasks == 3
-    fail(table, "f", "third")  # of one queue too many
-    assert counted(table.machine)["", "", ""] == 1
-
-
-@pytest.mark.slow
-def test_tasks_are_always_in_the_count_that_they_were_added_to(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(failures, "ERRORS_MAX", 2)
-    monkeypatch.setattr(failures, "OVERFLOWS_MAX", 2)
-    random, table, there = Random(1), TaskTable(), list[str]()
-    for number in range(600):
-        if random.random() < (0.7 if number % 100 < 50 else 0.3) or not there:
-            queue = f"/{random.randrange(5)}"
-            table.insert(queue, id_ := str(number))
-            err = random.choice(["one", "another", "third"])
-            table.change(table.claim_one(queue), queue=f"{queue}/err", arrival=op.DELAY, err=err)
-            there.append(id_)
-        else:
-            table.delete(table.task(there.pop(random.randrange(len(there)))))
-        rows: list[Failure] = table.ask(Failures((), 100))
-        assert sum(failure.tasks for failure in rows) == len(there)
-        assert all(failure.tasks > 0 for failure in rows)
-        assert len(rows) <= 5
-    for id_ in there:
-        table.delete(table.task(id_))
-    assert table.ask(Failures((), 100)) == []
+    steps, rows = table.ask_in_steps(
+        Failures((), 3), lambda step: table.delete(table.task("ca"[step]))
+    )
+    assert (steps, [(row.error, row.tasks) for row in rows]) == (2, [("two", 2), ("one", 1)])
 
 
 def test_failed_tasks_that_are_collected_are_counted_no_more() -> None:

@@ -8,7 +8,7 @@ from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Imported
 from raftq_cluster.core.queries import GroupUse
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.snapshots.snapshot import END, HEAD, LATE
+from raftq_cluster.core.snapshots.snapshot import END, HEAD, QUEUE_THROTTLED
 from raftq_cluster.core.state import MachineError
 from raftq_cluster.core.tables import rate_tokens
 
@@ -140,7 +140,7 @@ def test_a_snapshot_with_a_token_of_no_queue_is_refused() -> None:
     head, *_ = next(iter(Machine().snapshot()))
     assert head[0] == HEAD
     with pytest.raises(MachineError, match="unknown queue waits for a rate token"):
-        restore([[head, (LATE, "/a", 5, False), (END, 2)]])
+        restore([[head, (QUEUE_THROTTLED, "/a", 5), (END, 2)]])
 
 
 def test_an_import_does_not_ask_for_entries_that_let_groups_go_on(

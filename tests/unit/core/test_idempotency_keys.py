@@ -325,15 +325,6 @@ def test_the_values_of_inserted_and_changed_tasks_are_not_kept_with_the_answer()
     assert table.do(change).changed[0].version == 1
 
 
-def test_of_a_long_refusal_the_first_failing_parts_are_remembered() -> None:
-    table = TaskTable()
-    many = modify(deletes=[op.Target(f"t{number}", 0) for number in range(1_000)], key="many")
-    refused = table.do(many)
-    assert len(refused.failed) == 1_000
-    assert table.machine.usage()[3] < 10_000
-    assert table.do(many) == refused._replace(failed=refused.failed[:20])
-
-
 def test_error_texts_are_not_kept_with_the_answer() -> None:
     """A release in which each job fails with a traceback would fill the table."""
     table = TaskTable()
@@ -345,7 +336,7 @@ def test_error_texts_are_not_kept_with_the_answer() -> None:
     inserts = [op.Insert("/a", id_, err="x" * 16_000) for id_ in ("y", "z")]
     table.do(modify(inserts=inserts, key="k4"))
     assert table.machine.usage()[3] < 5_000
-    assert table.do(fail).changed[0].err == ""
+    assert table.do(fail).changed[0].err == "x" * 16_000  # from the request
 
 
 def test_every_kind_of_answer_is_remembered_across_a_snapshot() -> None:

@@ -13,7 +13,7 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.field_types import RareFields
 from raftq_cluster.core.handlers import queue_settings
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.snapshots.snapshot import CHANGED_PATTERN, QUEUE
+from raftq_cluster.core.snapshots.snapshot import QUEUE
 from raftq_cluster.core.state import MachineError
 
 QUEUES = [f"/a{number}" for number in range(9)]
@@ -190,17 +190,6 @@ def _anything(
         }
         found.append(op.Configure(op.CONFIGURE, "", b"", pattern, **{**NONE, **fields}))
     return random.sample(found, len(found))
-
-
-def test_queues_of_a_snapshot_that_names_no_pattern_follow_as_well(table: TaskTable) -> None:
-    table.configure("/a*", paused=True)
-    records = [record for chunk in table.machine.snapshot() for record in chunk]
-    earlier = [record for record in records[:-1] if record[0] != CHANGED_PATTERN]
-    table.machine = restore([[*earlier, (records[-1][0], len(earlier))]])
-    assert old_queues(table) == QUEUES[SOME:]
-    while table.machine.is_behind():
-        table.pass_ms(0)
-    assert old_queues(table) == []
 
 
 def test_a_snapshot_with_old_settings_of_no_queue_is_refused(table: TaskTable) -> None:

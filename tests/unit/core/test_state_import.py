@@ -117,6 +117,7 @@ def test_leases_and_delays_end_when_they_would_have() -> None:
 
 def test_a_lease_that_ended_on_the_way_is_over_at_the_target() -> None:
     target = moved(cut(full().machine), START_MS + 90_001)
+    target.pass_ms(0)
     assert target.stats("/a").claimed == 0
     assert target.claim_one("/later").id == "later"
 

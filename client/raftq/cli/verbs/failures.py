@@ -97,7 +97,7 @@ def _report_retrying(invocation: Invocation, client: "Client", queue: str, err: 
         invocation.say(
             f"{subject} an error and will be tried again: {shlex.join(filter(None, hint))}"
         )
-        error = most_frequent.error or "different errors"  # "" stands for several
+        error = most_frequent.error or "(no message)"
         invocation.say(printable(f"  {most_frequent.tasks} in {most_frequent.queue}: {error}"))
 
 

@@ -1,10 +1,12 @@
 """Expire tasks that no worker has claimed within their ``expires_ms``.
 
-When a task that was never claimed becomes ready, its queue adds the task's deadline to ``State.expiring``. The queue
-removes the deadline when the task stops being ready, so each deadline there belongs to a ready task.
+Each queue has the deadlines of its ready tasks, and ``State.expiring`` has the earliest deadline of each queue that is
+not paused. One entry expires a limited number of tasks. The others cannot be delivered meanwhile, because a queue with
+an overdue task refuses claims (``Queue.claimable_count``).
 """
 
-from typing import Final
+from collections.abc import Sequence
+from typing import Any, Final
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Event
@@ -12,24 +14,40 @@ from raftq_cluster.core.field_types import RareFields
 from raftq_cluster.core.handlers import modification
 from raftq_cluster.core.patterns import FINISHED, companion_queue
 from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.queue import Task
 
-EXPIRED_TASKS_MAX: Final = 600  # tasks that one entry expires at most (a few milliseconds of work)
+EXPIRED_TASKS_MAX: Final = (
+    600  # tasks that an entry without inserts expires (a few milliseconds of work)
+)
 REASON: Final = "no worker has begun it in time"
 
 
-def expire_tasks(state: State) -> None:
-    """Delete the tasks whose deadline has passed, or keep them for their ``keep_ms``.
+def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
+    """Expire overdue tasks at the start of an entry that has these segments.
 
-    A kept task moves to ``QUEUE/done/gc=0`` with that delay. There, ``queue_gc`` deletes it once it is ready.
+    Each insert of the entry raises the limit by one. Otherwise producers could outpace expiry, and keep a queue closed
+    to claims. The queues get equal parts of the limit, so that a large backlog holds back no other queue.
     """
-    for id_ in state.expiring.take_due(state.now_ms, EXPIRED_TASKS_MAX):
-        task = state.tasks[id_]
-        keep_ms = RareFields(*task.traits.rare).keep_ms
-        if keep_ms:
-            finished_queue = companion_queue(task.queue.name, FINISHED)
-            change = op.Change(id_, task.version, finished_queue, op.DELAY, keep_ms)
-            modification.commit_change(state, change, claimant="")
-        else:
-            state.delete(task, "")
-        # Both ways have appended one event. Give it the reason, and name no client.
-        state.events[-1] = Event(*state.events[-1])._replace(by="", error=REASON)
+    inserts = [len(op.inserts_and_changes(one)[0]) for segment in segments for one in segment]
+    limit = EXPIRED_TASKS_MAX + sum(inserts)
+    queues = [state.queues[name] for name in state.expiring.due(state.now_ms, limit)]
+    for queue in queues:
+        if state.outdated:  # a pause may not have reached the queue yet
+            state.update_settings(queue)
+        if queue.deadlines is not None and not queue.paused:
+            for id_ in queue.deadlines.due(state.now_ms, limit // len(queues)):
+                _expire(state, state.tasks[id_])
+            state.announce(queue)
+
+
+def _expire(state: State, task: Task) -> None:
+    """Delete a task, or move it to ``QUEUE/done/gc=0`` with a delay of ``keep_ms``, where ``queue_gc`` deletes it."""
+    keep_ms = RareFields(*task.traits.rare).keep_ms
+    if keep_ms:
+        finished_queue = companion_queue(task.queue.name, FINISHED)
+        change = op.Change(task.id, task.version, finished_queue, op.DELAY, keep_ms)
+        modification.commit_change(state, change, claimant="")
+    else:
+        state.delete(task, "")
+    # Both ways have appended one event. Give it the reason, and name no client.
+    state.events[-1] = Event(*state.events[-1])._replace(by="", error=REASON)

@@ -12,14 +12,13 @@ changed (``apply_changed_rates``). The last two can hit very many groups at once
 of them. The others are *late*: they rest, or do not rest, as before.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import islice
 from sys import maxsize
 
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
-from raftq_cluster.core.tables.rate_tokens import Late, group_key, wake_ms
-from raftq_cluster.core.tables.rates import parse_rate
+from raftq_cluster.core.tables.rate_tokens import group_key, rate_of, wake_ms
 
 
 def available_tokens(state: State, queue: Queue, group: str) -> int:
@@ -43,7 +42,7 @@ def spend(state: State, queue: Queue, group: str) -> None:
         return
     key = group_key(queue.name, group)
     # A claim only asks whether a group rests, so it can take from a late group whose new rate gives it no token.
-    # ``spent_us`` must not move into the future then, because a restored machine caps it at the log time and would differ.
+    # ``spent_us`` must not move into the future then, because an import caps it at the log time.
     spent_us = min(rate.spend(state.rate_limits.spent_us(key), state.now_ms), state.now_ms * 1_000)
     state.rate_limits.store_spent(key, spent_us, rate.full_ms(spent_us))
     settle(state, key)
@@ -51,9 +50,8 @@ def spend(state: State, queue: Queue, group: str) -> None:
 
 def settle(state: State, key: str) -> None:
     """Make a group rest until its next token, or wake it if it has a token."""
-    queue_name, _, _ = key.partition(" ")
-    rate = state.settings.resolve(queue_name).rate_per_group
-    due_ms = 0 if rate is None else wake_ms(parse_rate(rate), state.rate_limits.spent_us(key))
+    rate = rate_of(state.settings, key)
+    due_ms = 0 if rate is None else wake_ms(rate, state.rate_limits.spent_us(key))
     state.rate_limits.rate_changed.pop(key, None)
     _set_resting(state, key, due_ms if due_ms > state.now_ms else 0)
 
@@ -69,19 +67,6 @@ def _set_resting(state: State, key: str, due_ms: int) -> None:
     if queue is not None and queue.groups is not None:
         state.save_queue(queue)
         queue.groups.set_resting(group, due_ms > 0)
-
-
-def restore(state: State, late: Sequence[Late]) -> None:
-    """Rebuild which groups rest, after loading a snapshot. ``late`` are the groups that were late in the snapshot."""
-    late_keys = {record.name for record in late}
-    for key in state.rate_limits.groups():
-        if key not in late_keys:
-            settle(state, key)
-    # The original machine has not settled these yet. Neither must this one, or it would make other claims.
-    for key, due_ms, is_rate_changed in late:
-        _set_resting(state, key, due_ms)
-        if is_rate_changed:
-            state.rate_limits.rate_changed[key] = None
 
 
 def mark_rate_changed(state: State, pattern: str) -> None:

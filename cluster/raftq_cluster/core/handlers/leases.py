@@ -19,7 +19,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from raftq_cluster.core.tables.idempotency import record_key
 from raftq_cluster.core.tables.queue import Queue, Task
 
 # A claim stops taking tasks once their values reach this many bytes, and a claim of docs above this size is refused,
@@ -39,8 +39,7 @@ def claim(state: State, operation: op.Claim) -> Outcome:
     claimant = claimant or ANONYMOUS
     if len(names) == 1 and limit == 1:  # fast path for the most common claim
         queue = state.queues.get(names[0])
-        # ``ages`` is empty exactly if no task is ready, and testing it needs no call.
-        if queue is None or queue.paused or not queue.ages:
+        if queue is None or not queue.claimable_count(state.now_ms):
             return NOTHING
         if not queue.is_limited:
             task = state.lease(queue, claimant, lease_ms, serial)
@@ -70,10 +69,9 @@ def withdraw(state: State, operation: op.Withdraw) -> Outcome:
 
     If this was a task's first claim, its claim count is reset, because no worker has received the task.
     """
-    # The claim's tasks are in the record of its idempotency key. The record must be that of the same access token.
-    _, full_key = operation
-    key, access_token, record = state.keys.find(full_key, b"")
-    if record is None or record.fingerprint_and_token[FINGERPRINT_BYTES:] != access_token:
+    key = record_key(operation[1])  # Withdraw.key
+    record = state.keys.get(key)
+    if record is None:
         return Done()
     outcome = record.outcome()
     if type(outcome) is not Claimed:  # ``isinstance`` would accept its subclass ``ClaimReplayed``
@@ -147,7 +145,7 @@ def extend(state: State, task: Task, claimant: str, lease_ms: int) -> TaskRow:
         lease_ms = task.queue.effective.clamp_lease_ms(lease_ms)
     state.take_out(task)
     task.version += 1
-    task.work.modified = state.now_ms
+    state.set_modified(task)
     state.hold(task, lease_ms)
     state.events.append((RENEWED, task.queue.name, task.id, task.version, claimant))
     return task.row()

@@ -279,11 +279,9 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
 
     # Leave the tables. ``take_out`` must be first, because it also saves the old task for snapshots in progress.
     state.take_out(task)
-    state.value_bytes -= len(task.value) + len(task.traits.err)
+    state.uncount_contents(task)
     if task.traits.after and not row.after:
         state.drop_links(task)
-    if task.traits.err or task.traits.origin:
-        state.failure_table_for(task).remove(task)
 
     # Write the new fields.
     if is_moved:
@@ -292,9 +290,7 @@ def _apply_change(state: State, change: op.Change, claimant: str) -> TaskRow:
     _overwrite(task, row)
 
     # Enter the tables.
-    state.value_bytes += len(row.value) + len(row.err)
-    if row.err or row.origin:
-        state.failure_table_for(task).add(task)
+    state.count_contents(task)
     if is_moved and state.links.followers and task.has_ended():
         # Its new queue has ``gc=0``, so the tasks that wait for it can go on.
         state.links.end(task.id)

@@ -6,7 +6,7 @@ that yields after each batch, so that it does not block the node. Entries can be
 answer shows each queue or task as it was when it was read.
 """
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from heapq import nsmallest
 from itertools import chain, islice
 from typing import Any, Final
@@ -27,23 +27,23 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.patterns import ERRORS
-from raftq_cluster.core.rights import READ, Grants, allows
+from raftq_cluster.core.rights import READ, allows
 from raftq_cluster.core.snapshots.digest import digest
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import doc_row
-from raftq_cluster.core.tables.failures import EXAMPLES, FailureTable, has_error
+from raftq_cluster.core.tables.failures import ErrorKey
 from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_lists import DELETED
 
-SCANNED_MAX: Final = 5_000  # queues that are scanned per batch (1 to 2 ms of work)
+SCANNED_MAX: Final = 5_000  # queues or errors that are scanned per batch (1 to 2 ms of work)
 ROWS_MAX: Final = 1_000  # rows that are built, or sets of docs counted, per batch (up to 5 ms)
 # Tasks that are scanned per batch. The first batch is about as large as the query's limit, which is enough if most
 # tasks match. Each further batch is twice as large, and the largest takes a few milliseconds.
 TASK_BATCH_MIN: Final = 100
 TASK_BATCH_MAX: Final = 5_000
 LISTED_EXAMPLES: Final = 5  # example ids per error in the answer to ``Failures``
-SEARCHED_MAX: Final = 2_000  # tasks that ``OneFailure`` scans at most to find more examples
+EXAMPLES: Final = 50  # and in the answer to ``OneFailure``
 
 
 def answer_in_steps(state: State, query: queries.Query, now_ms: int) -> Generator[None, None, Any]:
@@ -227,62 +227,52 @@ def _namespaces(
 # --- failed tasks --------------------------------------------------------------------------------
 
 
-def _failures(state: State, query: queries.Failures, _: int) -> list[Failure]:
-    rows: Iterable[Failure] = _failure_table(state, query).rows()
-    if query.prefixes:
-        rows = [failure for failure in rows if _matches_prefixes(failure, query.prefixes)]
-    rows = [failure for failure in rows if _may_read(query.grants, failure)]
-    most_frequent = nsmallest(query.limit, rows, key=lambda row: (-row.tasks, row))
-    return [
-        failure._replace(examples=tuple(islice(_examples(state, failure), LISTED_EXAMPLES)))
-        for failure in most_frequent
-    ]
+def _failures(
+    state: State, query: queries.Failures, _: int
+) -> Generator[None, None, list[Failure]]:
+    prefixes = query.prefixes or ("",)
+
+    def rank(key: ErrorKey) -> int | None:
+        return 0 if key.queue.startswith(prefixes) or key.origin.startswith(prefixes) else None
+
+    return _top_failures(state, query, rank, query.limit, LISTED_EXAMPLES)
 
 
-def _one_failure(state: State, query: queries.OneFailure, _: int) -> Failure | None:
+def _one_failure(
+    state: State, query: queries.OneFailure, _: int
+) -> Generator[None, None, Failure | None]:
     """Return the failure whose error contains ``query.error``. An exact match wins, then the one with most tasks."""
-    matching = [
-        failure
-        for failure in _failure_table(state, query).rows()
-        if query.queue in {failure.queue, failure.origin}
-        and query.error in failure.error
-        and _may_read(query.grants, failure)
-    ]
-    if not matching:
-        return None
-    failure = min(
-        matching, key=lambda failure: (failure.error != query.error, -failure.tasks, failure)
-    )
-    ids = dict.fromkeys(_examples(state, failure))
-    if len(ids) < min(failure.tasks, EXAMPLES):  # some of the remembered examples are gone
-        searched = islice(state.queues[failure.queue].ready, SEARCHED_MAX)
-        ids.update(dict.fromkeys([task.id for task in searched if has_error(task, failure)]))
-    return failure._replace(examples=tuple(islice(ids, EXAMPLES)))
+
+    def rank(key: ErrorKey) -> int | None:
+        is_match = query.queue in (key.queue, key.origin) and query.error in key.error
+        return int(key.error != query.error) if is_match else None
+
+    rows = yield from _top_failures(state, query, rank, 1, EXAMPLES)
+    return rows[0] if rows else None
 
 
-def _failure_table(state: State, query: queries.Failures | queries.OneFailure) -> FailureTable:
-    return state.retried_failures if query.retried else state.failures
-
-
-def _may_read(grants: Grants | None, failure: Failure) -> bool:
-    # The global overflow count has "" as its queue, because it mixes the failures of many queues.
-    return grants is None or (failure.queue != "" and allows(grants, READ, failure.queue))
-
-
-def _examples(state: State, failure: Failure) -> Iterator[str]:
-    """Yield the ids of the examples that are still in the failure's queue. Others were retried, moved or deleted."""
-    for id_ in dict.fromkeys(failure.examples):
-        task = state.tasks.get(id_)
-        if (
-            task is not None
-            and task.queue.name == failure.queue
-            and task.traits.origin == failure.origin
-        ):
-            yield id_
-
-
-def _matches_prefixes(failure: Failure, prefixes: tuple[str, ...]) -> bool:
-    return failure.queue.startswith(prefixes) or failure.origin.startswith(prefixes)
+def _top_failures(
+    state: State,
+    query: queries.Failures | queries.OneFailure,
+    rank: Callable[[ErrorKey], int | None],
+    limit: int,
+    examples: int,
+) -> Generator[None, None, list[Failure]]:
+    """Return up to ``limit`` readable errors whose rank is not None: the lowest rank first, then the most frequent."""
+    table = state.retried_failures if query.retried else state.failures
+    keys = list(table.tasks)
+    top: list[tuple[int, int, ErrorKey]] = []
+    for begin in range(0, len(keys), SCANNED_MAX):
+        if begin:
+            yield
+        for key in keys[begin : begin + SCANNED_MAX]:
+            position = rank(key) if key in table.tasks else None
+            if position is not None and (
+                query.grants is None or allows(query.grants, READ, key.queue)
+            ):
+                top.append((position, -table.tasks[key].size, key))
+        top = nsmallest(limit, top)
+    return [table.row(key, examples) for _, _, key in top if key in table.tasks]
 
 
 # --- other queries -------------------------------------------------------------------------------

@@ -7,42 +7,43 @@ with a *fingerprint*, which is a hash of the request. A later request with that 
   caller still holds.
 - If it has another fingerprint, it is refused.
 
-Each access token has its own keys. An operation then carries the *full key* "KEY TOKEN",
-such as "order-7 shop", and the record has the token's name behind the fingerprint (see ``tables/idempotency``).
+Stored outcomes lack error texts, because tracebacks would fill the table. A replay takes them from the request, or else
+from the tasks that have not changed since. ``tables/idempotency`` describes the keys.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import doc_claims, leases
 from raftq_cluster.core.outcomes import (
     STORE_FULL,
     Claimed,
     ClaimReplayed,
     DocsClaimed,
+    Modified,
     Outcome,
     Refused,
     Renewed,
+    TaskRow,
+    Transacted,
 )
 from raftq_cluster.core.state import State
-from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, IdempotencyRecord
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES, IdempotencyRecord, record_key
 from raftq_cluster.core.tables.stored_outcomes import CLAIMED
 
 
 def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: Any) -> Outcome:
     """Run an operation and store its outcome, or answer from the record if its key is already in use."""
     full_key, fingerprint = operation[1], operation[2]
-    if " " not in full_key:
-        key, token_name, record = full_key, b"", state.keys.get(full_key)
-    elif full_key[0] == " ":
+    if full_key[0] == " ":
         # The client sent no key. A claim of docs names its token anyway, because each token has a quota of locks.
         return handler(state, operation)
-    else:
-        key, token_name, record = state.keys.find(full_key, fingerprint)
-
+    key = record_key(full_key)
+    record = state.keys.get(key)
     if record is not None:
         if record.expires_at > state.now_ms:
-            return _answer_from_record(state, key, record, fingerprint)
+            return _answer_from_record(state, key, record, operation)
         state.keys.forget(key)
     no_room = state.keys.refusal(operation)
     if no_room is not None:
@@ -55,15 +56,16 @@ def run_once(state: State, handler: Callable[[State, Any], Outcome], operation: 
     )
     if is_transient or (type(outcome) is Renewed and not outcome.renewed):
         return outcome
+    token_name = full_key.partition(" ")[2].encode()
     state.keys.add(key, fingerprint + token_name, state.now_ms, outcome)
     return outcome
 
 
 def _answer_from_record(
-    state: State, key: str, record: IdempotencyRecord, fingerprint: bytes
+    state: State, key: str, record: IdempotencyRecord, operation: Any
 ) -> Outcome:
     """Return the stored outcome for a repeated request, and a refusal for any other request."""
-    if record.fingerprint_and_token[:FINGERPRINT_BYTES] != fingerprint:
+    if record.fingerprint_and_token[:FINGERPRINT_BYTES] != operation[2]:
         return Refused("idempotency_key_reused", "the key was used for another request")
     # A node releases the tasks of a claim whose client has disconnected (``leases.withdraw``). This
     # client has come back and gets the tasks now, so they must not be released any more.
@@ -72,7 +74,33 @@ def _answer_from_record(
     outcome = record.outcome()
     if isinstance(outcome, DocsClaimed):
         return doc_claims.replay(state, outcome)
-    return _still_held(state, outcome) if isinstance(outcome, Claimed) else outcome
+    if isinstance(outcome, Claimed):
+        return _still_held(state, outcome)
+    if isinstance(outcome, Renewed):
+        return outcome._replace(renewed=_with_errors(state, outcome.renewed, ()))
+    if isinstance(outcome, (Modified, Transacted)):
+        inserts, changes = op.inserts_and_changes(operation)
+        return outcome._replace(
+            inserted=_with_errors(
+                state, outcome.inserted, [op.Insert(*one).err for one in inserts]
+            ),
+            changed=_with_errors(state, outcome.changed, [op.Change(*one).err for one in changes]),
+        )
+    return outcome
+
+
+def _with_errors(
+    state: State, rows: Sequence[TaskRow], sent: Sequence[str | None]
+) -> tuple[TaskRow, ...]:
+    """Return stored rows with their error texts. ``sent`` has those that the request sets, by position."""
+    completed = []
+    for position, row in enumerate(rows):
+        err = sent[position] if position < len(sent) else None
+        task = state.tasks.get(row.id)
+        if err is None and task is not None and task.version == row.version:
+            err = task.traits.err
+        completed.append(row._replace(err=err) if err else row)
+    return tuple(completed)
 
 
 def _still_held(state: State, claimed: Claimed) -> ClaimReplayed:

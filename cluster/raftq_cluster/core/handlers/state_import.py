@@ -7,10 +7,10 @@ clients of a lost cluster that are still running would otherwise write into the 
 
 Until the import is complete, all other operations and queries are refused, so that a partial state is not mistaken for
 a complete one. The imported parts survive a restart, so you can send the same file again and the import continues.
-During the import, tasks become ready but nothing else expires, so that the state's digest stays equal to the file's
+During the import, no task arrives and nothing expires, so that the state's digest stays equal to the file's
 (:mod:`raftq_cluster.core.snapshots.export`). The backend compares the digests before it logs ``end``.
 
-If a part is invalid, the import has failed on all nodes and can only be abandoned.
+If a part is invalid, the import has failed on all nodes. Its data is discarded, and it can only be abandoned.
 """
 
 from collections.abc import Callable, MutableMapping, Sequence
@@ -90,7 +90,6 @@ def _replace(state: State, id_: str, seq: int, records: Sequence[Record]) -> Out
         if id_ == state.imported:
             return _IMPORTED_ALREADY
         discard(state)
-        state.imported = ""
     return _begin(state, id_, seq, records)
 
 
@@ -112,7 +111,7 @@ def _start_import(state: State, id_: str, seq: int) -> Outcome:
         return _IMPORTED_ALREADY
     if contents:
         return Refused(REFUSED, f"this store is not empty: it has {contents}")
-    state.import_progress = ImportProgress(id_, 0, "")
+    state.import_progress, state.imported = ImportProgress(id_, 0, ""), ""
     state.seq = max(state.seq, seq)
     return Imported(0)
 
@@ -130,6 +129,7 @@ def _part(state: State, id_: str, number: int, records: Sequence[Record]) -> Out
         try:
             _load_part(state, import_progress, records)
         except MachineError as error:
+            discard(state)  # a half-loaded record can leave a state that no snapshot could restore
             import_progress.failure = f"part {number}: {error}"
             return Refused(REFUSED, import_progress.failure)
         import_progress.parts += 1
@@ -146,7 +146,7 @@ def _load_part(state: State, import_progress: ImportProgress, records: Sequence[
                 raise MachineError(f"a task has the insertion number {seq}, which it cannot have")
             seqs.add(seq)
     # If the tasks of a queue or the docs of a set fill several parts, each part repeats the record of the queue or set.
-    RecordLoader(state, repeats=True).take(records)
+    RecordLoader(state, is_import=True).take(records)
 
 
 def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
@@ -162,7 +162,7 @@ def _end(state: State, id_: str, number: int, _: Sequence[Record]) -> Outcome:
         return Refused(REFUSED, f"{import_progress.parts} parts came, and the file has {number}")
     state.import_progress = None
     state.imported = id_
-    unblocking.restore(state)
+    unblocking.find_ended(state)
     # The next entries find out which groups have used up their rate.
     group_rates.mark_rate_changed(state, "*")
     queue_settings.announce_all(state)
@@ -202,9 +202,16 @@ def _abandon(state: State, _id: str, _number: int, _: Sequence[Record]) -> Outco
 
 def discard(state: State) -> None:
     """Replace the state's tables with empty ones. The following entries free the old tables in small steps."""
-    old: list[MutableMapping[Any, Any]] = [state.queues, state.tasks]
+    old: list[MutableMapping[Any, Any]] = [
+        state.failures.tasks,
+        state.retried_failures.tasks,
+        state.queues,
+        state.tasks,
+    ]
     old += [*state.gc_index.buckets(), *state.keys.tables(), *state.docs.tables()]
-    state.freeing = chain(free_in_steps(old, state.save_queue), state.timers.free())
+    state.freeing = chain(
+        state.freeing or (), free_in_steps(old, state.save_queue), state.timers.free()
+    )
     state.queues = ByName()
     state.tasks = {}
     state.timers = Timers()

@@ -88,8 +88,8 @@ def unblocked_at_ms(blocked_at_ms: int, now_ms: int) -> int:
     return now_ms + max(blocked_at_ms - BLOCKED_FROM_MS, 0)
 
 
-def restore(state: State) -> None:
-    """Find the ended tasks that still have followers, after loading a snapshot or an import."""
+def find_ended(state: State) -> None:
+    """Find the ended tasks that still have followers, after an import."""
     links = state.links
     links.sort()
     for id_, followers in links.followers.items():
@@ -103,8 +103,9 @@ def delete_abandoned_questions(state: State) -> None:
 
     A *question* is a task in a queue with ``/ask=`` in its name, on which a job waits for an answer.
     """
-    ids, state.links.lost_follower = state.links.lost_follower, []
-    for id_ in ids:
+    ids = state.links.lost_follower
+    while ids:  # deleting a signal can abandon the signals that it waits for
+        id_ = ids.pop()
         task = state.tasks.get(id_)
         if task is None or id_ in state.links.followers:
             continue

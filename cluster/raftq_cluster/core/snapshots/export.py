@@ -18,14 +18,17 @@ from raftq_cluster.core.snapshots.snapshot import (
     DOC,
     DOC_SET,
     END,
+    ENDED,
     FIRST_VERSIONS,
     GRACE,
+    GROUP_THROTTLED,
     HEAD,
     IMPORT,
     KEY,
-    LATE,
     LOCKED_BY,
     QUEUE,
+    QUEUE_THROTTLED,
+    RATE_CHANGED,
     READY,
     SETTING,
     SPENT,
@@ -43,7 +46,17 @@ _TASK_VALUE: Final = TaskRow._fields.index("value")
 _TASK_ERROR: Final = TaskRow._fields.index("err")
 
 # Kinds of records that belong to one store.
-_NOT_EXPORTED: Final = (HEAD, IMPORT, GRACE, LATE, LOCKED_BY, END)
+_NOT_EXPORTED: Final = (
+    HEAD,
+    IMPORT,
+    GRACE,
+    QUEUE_THROTTLED,
+    GROUP_THROTTLED,
+    RATE_CHANGED,
+    ENDED,
+    LOCKED_BY,
+    END,
+)
 # Kinds that are exported, but can differ after an import. The importing store merges ``FIRST_VERSIONS`` with its own,
 # and the rate tokens in ``SPENT`` depend on its clock.
 _NOT_HASHED: Final = (FIRST_VERSIONS, SPENT)

@@ -35,12 +35,12 @@ class RecordLoader:
 
     Args:
         state: the state to fill.
-        repeats: whether the record of a queue or a set can be repeated, as each part of an import does.
+        is_import: whether the records are a part of an import, which may repeat the record of a queue or a set.
     """
 
-    def __init__(self, state: State, *, repeats: bool = False) -> None:
+    def __init__(self, state: State, *, is_import: bool = False) -> None:
         self._state = state
-        self._repeats = repeats
+        self._is_import = is_import
         # The queue and the set to which the next tasks and docs belong. ``_queue`` is None while the queue is empty.
         self._queue_name: str | None = None
         self._queue: Queue | None = None
@@ -76,6 +76,10 @@ class RecordLoader:
                 raise MachineError(f"record {number} is malformed") from error
 
     def _load_setting(self, record: Record) -> None:
+        if (
+            self._state.queues
+        ):  # they would keep their settings, and get these only in a restored machine
+            raise MachineError("settings stand where they cannot")
         if not self._state.settings.put(SettingsRow(*record[1:])):
             raise MachineError("there are too many settings")
 
@@ -83,7 +87,7 @@ class RecordLoader:
         """Make a queue the current one. A queue that was loaded before can only be repeated with the same fields."""
         _, name, *fields = record
         earlier_fields = self._loaded_fields(name)
-        is_repetition = self._repeats and earlier_fields == tuple(fields)
+        is_repetition = self._is_import and earlier_fields == tuple(fields)
         if earlier_fields is not None and not is_repetition:
             raise MachineError(f"the queue {name!a} stands where it cannot")
         self._queue_name = name
@@ -101,9 +105,9 @@ class RecordLoader:
     def _load_ready(self, record: Record) -> None:
         task = self._create_task(record)
         task.queue.add_ready(task)
-        # If an imported queue has no rate token left, schedule the wake-up of its waiting claims for the next token.
-        # For a snapshot, ``core.restore`` does this for all queues at the end.
-        if task.queue.spent_us:
+        if (
+            self._is_import and task.queue.spent_us
+        ):  # waiting claims must hear of the next rate token
             self._state.rate_limits.update_waiting(task.queue, self._state.now_ms)
 
     def _load_unsorted(self, record: Record) -> None:
@@ -111,10 +115,7 @@ class RecordLoader:
         task.queue.add_ready(task, sort_now=False)
 
     def _load_waiting(self, record: Record) -> None:
-        task = self._create_task(record)
-        if task.work.claimant and task.version:  # it has a lease; see ``state``
-            task.queue.count_held(task, 1)
-        self._state.timers.add(task)
+        self._state.add_waiting(self._create_task(record))
 
     def _create_task(self, record: Record) -> Task:
         """Create a task from its record and add it to all tables, except for the ready list and the timers."""
@@ -134,8 +135,6 @@ class RecordLoader:
             self._queue = queue = state.queue_for(
                 row.queue, effective=self.old_settings.get(row.queue)
             )
-        # Copy on write, in case this node takes a snapshot during an import.
-        state.save_queue(queue)
         if row.serial and (row.serial in queue.serials or row.serial >= queue.next_serial):
             raise MachineError(f"task {row.id!a} has an integer id that it cannot have")
         task = make_task(row, queue, seq, state.epoch)
@@ -143,30 +142,24 @@ class RecordLoader:
         return task
 
     def _add_to_tables(self, task: Task, row: TaskRow) -> None:
-        """Add a task to the indexes and counts that are made from tasks, and that a snapshot therefore lacks."""
+        """Add a task to the indexes and counts, which snapshots lack, with the methods that operations use."""
         state, queue = self._state, task.queue
         state.tasks[task.id] = task
-        state.value_bytes += len(row.value) + len(row.err)
+        state.enter_queue(task, queue.name)
+        state.count_contents(task)
         if row.after:
             state.add_links(task)
-        queue.size += 1
-        if row.group:
-            queue.use_groups()
-        if row.err or row.origin:
-            state.failure_table_for(task).add(task)
         # TaskQ's clients can name a task by its serial only after a claim, so other tasks need not be indexed. An
         # import indexes all of them, so that ``_create_task`` finds duplicates in the file.
         if row.serial and (row.claims or state.import_progress is not None):
             queue.serials[row.serial] = task
-        if row.claims:
-            queue.count_claims(0, row.claims)
 
     def _begin_set(self, record: Record) -> None:
         _, namespace, key, *lock = record
         existing = self._state.docs.set_of(namespace, key)
         if existing is None:
             self._set = self._state.docs.put_lock(namespace, key, Lock(*lock))
-        elif self._repeats and existing.lock == Lock(*lock):
+        elif self._is_import and existing.lock == Lock(*lock):
             self._set = existing
         else:
             raise MachineError(f"the set {key!a} stands where it cannot")
@@ -194,8 +187,10 @@ class RecordLoader:
     def _load_spent(self, record: Record) -> None:
         """Load the used rate tokens of a queue or group; see ``RateLimits.store_spent``."""
         _, name, spent_us, full_ms = record
-        # An export can come from a store whose clock was ahead.
-        spent_us = min(spent_us, self._state.now_ms * 1_000)
+        if name in self._state.queues:
+            raise MachineError(f"the rate tokens of {name!a} stand where they cannot")
+        if self._is_import:  # the clock of the exporting store may have been ahead
+            spent_us = min(spent_us, self._state.now_ms * 1_000)
         self._state.rate_limits.store_spent(name, spent_us, full_ms)
 
     def _load_old_settings(self, record: Record) -> None:

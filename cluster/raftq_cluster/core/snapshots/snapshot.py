@@ -49,7 +49,10 @@ GRACE: Final = 17  # only while leases are extended because of an outage; see ``
 
 # One log entry does a limited amount of work. These kinds describe what is left for later entries.
 UNSORTED: Final = 12  # a ready task that is not yet sorted into its queue's new order
-LATE: Final = 14  # a queue or group that is not yet woken for its rate token, or lacks its new rate
+QUEUE_THROTTLED: Final = 14  # a queue whose waiting claims are woken at its next rate token
+GROUP_THROTTLED: Final = 18  # a group that waits for its next rate token
+RATE_CHANGED: Final = 19  # a group that has not been reevaluated for its new rate
+ENDED: Final = 20  # an ended task whose dependents are not all unblocked
 CHANGED_PATTERN: Final = 15  # a pattern whose new settings have not reached all its queues
 OLD_SETTINGS: Final = 13  # the settings in force for a queue that such a pattern matches
 
@@ -84,8 +87,10 @@ RECORDS: Final[Mapping[int, Any]] = {
     # end of the last outage, time until which leases are extended, whether a new outage was noted after the last entry
     GRACE: tuple[Count, Count, bool],
     UNSORTED: _Task,
-    # queue or group, time of its next rate token (0 if it does not wait), whether a new rate is still to be applied
-    LATE: tuple[str, Count, bool],
+    QUEUE_THROTTLED: tuple[str, Moment],  # name, time of the wake-up
+    GROUP_THROTTLED: tuple[str, Moment],  # "QUEUE GROUP", time of the wake-up
+    RATE_CHANGED: tuple[str],  # "QUEUE GROUP"
+    ENDED: tuple[str],  # id
     CHANGED_PATTERN: tuple[str, str],  # pattern, name of the queue at which the next entry goes on
     OLD_SETTINGS: _Setting,  # with the queue's name instead of a pattern
 }
@@ -116,7 +121,7 @@ class Snapshot:
         after its ``in`` at once, but a generator function runs later, and so must get its copies as arguments.
         Queues, tasks, sets and blocks can change behind these references, so they are read with ``_copies.take``.
         """
-        queues = list(state.queues.values())
+        queues, limits = list(state.queues.values()), state.rate_limits
         return [
             # The machine as a whole.
             [(HEAD, VERSION, state.index, state.now_ms, state.seq, state.applied_hash)],
@@ -125,13 +130,16 @@ class Snapshot:
             _first_version_records(state),
             # Rate tokens and settings, which must be known when the queues are created.
             # Used tokens are in ``rate_limits`` for groups and empty queues, and in ``Queue.spent_us`` for the rest.
-            ((SPENT, *spent) for spent in state.rate_limits.items()),
+            ((SPENT, *spent) for spent in limits.items()),
             self._spent_records(queues) if state.has_limits() else [],
-            ((LATE, *late) for late in state.rate_limits.late(state.now_ms)),
+            ((GROUP_THROTTLED, key, ms) for key, (ms, _) in list(limits.resting.items())),
+            ((RATE_CHANGED, key) for key in list(limits.rate_changed)),
             self._changed_pattern_records(queues, dict(state.outdated)) if state.outdated else [],
             ((SETTING, *row) for row in state.settings.rows()),
             # The contents. ``numbered_queues`` are the empty queues whose next serial is remembered.
             self._queue_records(queues),
+            ((QUEUE_THROTTLED, name, ms) for name, (ms, _) in list(limits.waiting.items())),
+            ((ENDED, id_) for id_ in sorted(state.links.ended)),
             ((QUEUE, *numbered) for numbered in state.numbered_queues.items()),
             self._doc_records(state.docs.sets()),
             self._key_records(state.keys.blocks()),

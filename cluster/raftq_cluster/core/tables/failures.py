@@ -1,114 +1,67 @@
-"""Count failed tasks by their error, so that a million failed tasks become a short list.
+"""Index failed tasks by their error, so that a million failed tasks become a short list.
 
-A task counts as failed if an error has moved it to another queue. Two errors are the same if their first lines are
-equal after ``mask_error``. The counts are derived from the tasks, so snapshots do not contain them.
-
-There are two levels of overflow. Beyond ``ERRORS_MAX`` different errors, new errors share one count for each pair
-of queue and origin. Beyond ``OVERFLOWS_MAX`` such counts, the remaining tasks share one global count. While an overflow
-count exists, it takes all new errors that it could cover, even if there is room again. This ensures that a task is
-removed from the same count to which it was added.
+Two errors are the same if their first lines are equal after ``mask_error``. The index depends only on the tasks that
+exist, so it is the same on every node and after a restart, and snapshots do not contain it.
 """
 
-from collections import deque
-from collections.abc import Iterator
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raftq_cluster.core.events import first_line
 from raftq_cluster.core.outcomes import Failure
 from raftq_cluster.core.tables.error_masks import mask_error
 from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.sorted_list import SortedList
 
-ERRORS_MAX: Final = 1_000  # distinct errors that get a count of their own
-OVERFLOWS_MAX: Final = 1_000  # pairs of queue and origin that get an overflow count
-EXAMPLES: Final = 50  # task ids that each count keeps as examples, the newest ones
-OTHERS: Final = ""  # the error text of a count that mixes different errors
+_time_and_id: Final = attrgetter("modified", "id")
 
 
-class _Error(NamedTuple):
+class ErrorKey(NamedTuple):
+    """What the tasks of one ``Failure`` have in common."""
+
     queue: str
     origin: str  # the queue in which the task failed
-    text: str
-
-    def overflow_key(self) -> tuple[str, str]:
-        return self.queue, self.origin
-
-
-class _Group:
-    """Tasks that are counted together. ``first``, ``last`` and ``examples`` also reflect tasks that no longer exist.
-
-    ``text`` is the tasks' error, or ``OTHERS`` if they had different errors.
-    """
-
-    __slots__ = ("count", "examples", "first", "last", "text")
-
-    def __init__(self, text: str, first: int) -> None:
-        self.text = text
-        self.count = 0
-        self.first = self.last = first
-        self.examples: deque[str] = deque(maxlen=EXAMPLES)
-
-    def add(self, text: str, task: Task) -> None:
-        if text != self.text:
-            self.text = OTHERS
-        self.count += 1
-        self.first = min(self.first, task.modified)
-        self.last = max(self.last, task.modified)
-        self.examples.append(task.id)
+    error: str
 
 
 class FailureTable:
-    """Counts failed tasks by queue and error."""
+    """The tasks of each error, sorted by the time of their last change."""
 
-    __slots__ = ("_global_overflow", "_groups", "_overflow_groups")
+    __slots__ = ("tasks",)
 
     def __init__(self) -> None:
-        self._groups: dict[_Error, _Group] = {}
-        self._overflow_groups: dict[tuple[str, str], _Group] = {}  # by queue and origin
-        self._global_overflow = 0  # tasks that are in no group
+        self.tasks: dict[ErrorKey, SortedList[Task]] = {}
 
     def add(self, task: Task) -> None:
-        error = _error_of(task)
-        group = self._groups.get(error) or self._overflow_groups.get(error.overflow_key())
-        if group is None:
-            if self._global_overflow or (
-                len(self._groups) >= ERRORS_MAX and len(self._overflow_groups) >= OVERFLOWS_MAX
-            ):
-                self._global_overflow += 1
-                return
-            group = _Group(error.text, task.modified)
-            if len(self._groups) < ERRORS_MAX:
-                self._groups[error] = group
-            else:
-                self._overflow_groups[error.overflow_key()] = group
-        group.add(error.text, task)
+        key = _key_of(task)
+        tasks = self.tasks.get(key)
+        if tasks is None:
+            tasks = self.tasks[key] = SortedList(_time_and_id)
+        tasks.add(task)
 
     def remove(self, task: Task) -> None:
-        """Remove a task from its count. Call this before the task's queue or error changes."""
-        error = _error_of(task)
-        group = self._groups.get(error) or self._overflow_groups.get(error.overflow_key())
-        if group is None:
-            self._global_overflow -= 1
-        elif group.count > 1:
-            group.count -= 1
-        elif error in self._groups:
-            del self._groups[error]
-        else:
-            del self._overflow_groups[error.overflow_key()]
+        """Remove a task. Call this before its queue, error or time of change is altered."""
+        key = _key_of(task)
+        tasks = self.tasks[key]
+        tasks.remove(task)
+        if not tasks.size:
+            del self.tasks[key]
 
-    def rows(self) -> Iterator[Failure]:
-        """Yield all counts. Mixed counts have the error ``OTHERS``; the global overflow count also has no queue."""
-        groups = [(error.overflow_key(), group) for error, group in self._groups.items()]
-        for (queue, origin), group in [*groups, *self._overflow_groups.items()]:
-            examples = tuple(reversed(group.examples))
-            yield Failure(queue, origin, group.text, group.count, group.first, group.last, examples)
-        if self._global_overflow:
-            yield Failure(OTHERS, OTHERS, OTHERS, self._global_overflow)
-
-
-def has_error(task: Task, failure: Failure) -> bool:
-    """Return whether a task has the queue, origin and error of a ``Failure`` row. A mixed row has no one error."""
-    return _error_of(task) == (failure.queue, failure.origin, failure.error)
+    def row(self, key: ErrorKey, examples: int) -> Failure:
+        """Return the row of an error that has tasks, with the ids of up to ``examples`` (1 or more) of the newest."""
+        tasks = self.tasks[key]
+        newest = tasks.last(examples)
+        ids = tuple([task.id for task in newest])
+        return Failure(
+            key.queue,
+            key.origin,
+            key.error,
+            tasks.size,
+            tasks.first().modified,
+            newest[0].modified,
+            ids,
+        )
 
 
-def _error_of(task: Task) -> _Error:
-    return _Error(task.queue.name, task.traits.origin, mask_error(first_line(task.traits.err)))
+def _key_of(task: Task) -> ErrorKey:
+    return ErrorKey(task.queue.name, task.traits.origin, mask_error(first_line(task.traits.err)))

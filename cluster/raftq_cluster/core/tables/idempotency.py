@@ -5,13 +5,7 @@ evicted earlier, because a repeated request would then be done twice. So if the 
 Existing tasks can still be claimed, renewed and finished, until the table reaches twice its limits.
 
 Each access token has its own keys. So an operation carries a *full key*: the client's key, a space, and the token's
-name. The first token that uses a key has its record under the *bare key*, without the name:
-
-    full key     sent by                                  record is under    token's name in the record
-    "k"          a client without a token                 "k"                none
-    "k shop"     the first token that uses "k"            "k"                "shop"
-    "k mail"     another token, while "k" is in use       "k mail"           "mail"
-    "k *ops"     another token, which has all rights      "k ops"            "*ops"
+name, as in "order-7 shop". Without a token, it is only the client's key.
 
 A "*" (``UNLIMITED``) before the name marks a token that has all rights. Every other token has a quota, its *share*:
 half of ``KEY_BYTES_MAX`` for requests that only insert, and three quarters for other requests.
@@ -22,6 +16,7 @@ would take too long.
 
 from collections import OrderedDict
 from collections.abc import MutableMapping
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from raftq_cluster.core.operations import UNLIMITED, Operation, is_new_work
@@ -49,6 +44,11 @@ FINGERPRINT_BYTES: Final = 8
 _STAR: Final = ord(UNLIMITED)
 _RECORD_BYTES: Final = 300  # estimated memory of a record without its key and outcome
 _new: Final = tuple.__new__  # twice as fast as calling a named tuple's class
+
+
+def record_key(full_key: str) -> str:
+    """Return the key of a request's record. It has no "*", so that a retry finds it after the token's permissions changed."""
+    return full_key.replace(" " + UNLIMITED, " ", 1)
 
 
 class IdempotencyRecord(NamedTuple):
@@ -102,31 +102,6 @@ class IdempotencyTable:
         block = self._block_of.get(key)
         return None if block is None else block.records[key]
 
-    def find(
-        self, full_key: str, fingerprint: bytes
-    ) -> tuple[str, bytes, IdempotencyRecord | None]:
-        """Return the key under which a request's record belongs, the token's name, and the record or None.
-
-        See the table at the top of the module. If you have no fingerprint, pass b"".
-        """
-        key, _, token_text = full_key.partition(" ")
-        token = token_text.encode()
-        # Without the "*", so that a retry finds its record even if the token has gained or lost rights meanwhile.
-        key_with_name = f"{key} {token_text[1:]}" if token_text[:1] == UNLIMITED else full_key
-        if key not in self._block_of and key_with_name not in self._block_of:
-            return key, token, None  # the common case: no token uses the key
-        bare_record = self.get(key)
-        if not token:
-            return key, token, bare_record
-        if bare_record is not None:
-            # The record under the bare key is the caller's if it has the token's name. An equal fingerprint proves
-            # that too, and finds a record from before the "*" came or went.
-            stored = bare_record.fingerprint_and_token
-            if stored[FINGERPRINT_BYTES:] == token or stored[:FINGERPRINT_BYTES] == fingerprint:
-                return key, token, bare_record
-        # Another token has the bare key, or had it when the caller's record was stored.
-        return key_with_name, token, self.get(key_with_name)
-
     def refusal(self, operation: Operation) -> Refused | None:
         """Return a refusal if there is no room for an operation's key. New work is refused before other work."""
         if len(self) < KEYS_MAX and self.size_bytes < KEY_BYTES_MAX // 2:
@@ -147,7 +122,7 @@ class IdempotencyTable:
         return None
 
     def add(self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome) -> None:
-        """Store an outcome under the key from ``find``."""
+        """Store an outcome under an unused key from ``record_key``."""
         kind, fields, size_bytes = pack_outcome(outcome)
         size_bytes += _RECORD_BYTES + len(key)
         record = (fingerprint_and_token, now_ms + WINDOW_MS, size_bytes, kind, fields)
@@ -176,7 +151,9 @@ class IdempotencyTable:
 
     def forget(self, key: str) -> None:
         """Delete the record under a key, which must be in use."""
-        block = self._block_of.pop(key)
+        block = self._block_of.pop(key, None)
+        if block is None:
+            return
         save_before_change(self.copies, block)
         record = block.records.pop(key)
         self.size_bytes -= record.size_bytes
@@ -190,22 +167,13 @@ class IdempotencyTable:
         if not block.records and block is not self._last:
             del self._blocks[block]
 
-    def forget_own(self, full_key: str) -> None:
-        """Delete the record of a full key if it has the token's name.
-
-        If the "*" has come or gone since the request, the record may stay until it expires, which does no harm.
-        """
-        key, token, record = self.find(full_key, b"")
-        if record is not None and record.fingerprint_and_token[FINGERPRINT_BYTES:] == token:
-            self.forget(key)
-
     def forget_refusals(self) -> None:
         """Delete the records of refused requests, because ``raftq import`` begins only in a store without keys.
 
-        To limit the work of one log entry, only the oldest blocks are searched. If keys remain, the import is refused.
+        To limit the work of one log entry, only the oldest records are searched. If keys remain, the import is refused.
         """
-        oldest = list(self._blocks)[: EXPIRED_MAX // BLOCK_RECORDS]
-        for key, record in [item for block in oldest for item in block.records.items()]:
+        records = chain.from_iterable([block.records.items() for block in self._blocks])
+        for key, record in list(islice(records, EXPIRED_MAX)):
             if type(record.outcome()) is Refused:
                 self.forget(key)
 

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.core.compiler_hints import mypyc_attr
 from raftq_cluster.core.field_types import RareFields
 from raftq_cluster.core.outcomes import QueueStats, TaskRow
+from raftq_cluster.core.patterns import ERRORS
 from raftq_cluster.core.tables.gc_names import gc_after_ms
 from raftq_cluster.core.tables.groups import GroupedReady
 from raftq_cluster.core.tables.prng import Prng
@@ -158,6 +159,7 @@ class Queue(Owner):
         "_expiring",
         "ages",
         "claimed_once",
+        "deadlines",
         "deletable_from_ms",
         "effective",
         "epoch",
@@ -218,6 +220,7 @@ class Queue(Owner):
         self.ready: ReadyTasks[Task] | GroupedReady[Task] = ReadyTasks(self)
         self.groups: GroupedReady[Task] | None = None
         self.waiting = WaitingTasks[Task]()
+        self.deadlines: Deadlines | None = None  # of the ready tasks that expire, by id
         self._expiring = Deadlines() if expiring is None else expiring  # see ``State.expiring``
 
         # Counts of the tasks.
@@ -285,15 +288,28 @@ class Queue(Owner):
         return task
 
     def _schedule_expiry(self, task: Task) -> None:
-        """Set the deadline of a ready task with ``expires_ms``, unless the task was ever claimed or has finished."""
+        """Set the deadline of a ready task with ``expires_ms``, unless it was claimed, finished or dead-lettered."""
         expires_ms = RareFields(*task.traits.rare).expires_ms
-        if expires_ms and not task.work.claims and not task.has_ended():
-            self._expiring.put(task.id, task.at + expires_ms)
+        is_dead_lettered = task.traits.origin or self.name.endswith(ERRORS)
+        if expires_ms and not (task.work.claims or is_dead_lettered or task.has_ended()):
+            if self.deadlines is None:
+                self.deadlines = Deadlines()
+            self.deadlines.put(task.id, task.at + expires_ms)
+            self._update_expiring(self.deadlines)
+
+    def _update_expiring(self, deadlines: Deadlines) -> None:
+        """Put the queue's earliest deadline into ``State.expiring``. Nothing expires while the queue is paused."""
+        earliest_ms = deadlines.next_ms()
+        if earliest_ms is None or self.paused:
+            self._expiring.remove(self.name)
+        else:
+            self._expiring.put(self.name, earliest_ms)
 
     def _uncount_ready(self, task: Task) -> None:
         """Undo the bookkeeping of ``add_ready``: cancel the task's expiry, and remove the task from ``ages``."""
-        if task.traits.rare:
-            self._expiring.remove(task.id)
+        if self.deadlines is not None:
+            self.deadlines.remove(task.id)
+            self._update_expiring(self.deadlines)
         ages, age = self.ages, task.at >> BUCKET_SHIFT
         if (count := ages[age]) > 1:
             ages[age] = count - 1
@@ -326,6 +342,8 @@ class Queue(Owner):
         """Store the queue's settings. After a change of order, later claims sort the ready tasks (``sort_some``)."""
         self.effective = effective
         self.paused = bool(effective.paused)
+        if self.deadlines is not None:
+            self._update_expiring(self.deadlines)
         self.has_lease_bounds = effective.has_bounds
         self.running_max = effective.running_max
         self.running_max_per_group = effective.running_max_per_group
@@ -369,8 +387,11 @@ class Queue(Owner):
             self.spent_us = self.rate.spend(self.spent_us, now_ms)
 
     def claimable_count(self, now_ms: int) -> int:
-        """Return how many tasks can be claimed now."""
-        if self.paused:
+        """Return how many tasks can be claimed now. Every claim asks this method first.
+
+        While the queue has an overdue task that ``handlers/expiry`` has not removed yet, none can be claimed.
+        """
+        if self.paused or (self.deadlines is not None and self.deadlines.is_due(now_ms)):
             return 0
         free = len(self.ready) if self.groups is None else self.groups.claimable_total
         return max(0, min(free, self.room(), self.tokens(now_ms))) if self.is_limited else free

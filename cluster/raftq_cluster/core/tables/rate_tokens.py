@@ -5,17 +5,17 @@ generated up to that time are used (see ``rates``). A queue with tasks stores it
 queues, and for the groups of queues with a ``rate_per_group``. The key of a group is "QUEUE GROUP", which cannot be
 mistaken for a queue because names contain no spaces.
 
-A queue without a token *waits*, and a group without a token *rests*. ``State`` wakes the queues.
-``handlers/group_rates`` wakes the groups, and decides anew whether a group rests when its rate has changed. One log
-entry handles only a limited number of queues and groups. Those that are due but left for a later entry are *late*.
-Their state does not follow from ``spent_us`` and the log time, so a snapshot has to list them.
+``State`` wakes the queues that wait for a token. ``handlers/group_rates`` wakes the throttled groups, and reevaluates a
+group when its rate has changed. One log entry handles only a limited number of queues and groups, so their state does
+not follow from ``spent_us`` and the log time. Snapshots therefore store all four tables as they are.
 """
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftq_cluster.core.tables.queue import Queue
-from raftq_cluster.core.tables.rates import Rate
+from raftq_cluster.core.tables.rates import Rate, parse_rate
+from raftq_cluster.core.tables.settings import SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
 
 # Wake-up times are rounded up to multiples of this many ms, so that high rates do not cause many log entries that only
@@ -40,12 +40,12 @@ def wake_ms(rate: Rate, spent_us: int) -> int:
     return (rate.next_ms(spent_us) + WAKE_MS - 1) // WAKE_MS * WAKE_MS if spent_us else 0
 
 
-class Late(NamedTuple):
-    """A queue or a group that a later log entry still has to process."""
-
-    name: str  # of the queue, or the key of the group
-    due_ms: int  # until when it waits or rests; 0 if it does not
-    is_rate_changed: bool  # whether it is in ``RateLimits.rate_changed``
+def rate_of(settings: SettingsTable, name: str) -> Rate | None:
+    """Return the current rate of a queue, or of the group with the key ``name``."""
+    queue, _, group = name.partition(" ")
+    effective = settings.resolve(queue)
+    text = effective.rate_per_group if group else effective.rate
+    return None if text is None else parse_rate(text)
 
 
 class RateLimits:
@@ -78,20 +78,21 @@ class RateLimits:
         else:
             self.waiting.remove(queue.name)
 
-    def late(self, now_ms: int) -> Iterator[Late]:
-        """Return the late queues and groups, for a snapshot. The iterator reads copies, so changes do not affect it."""
-        if not (self.rate_changed or self.resting.is_due(now_ms) or self.waiting.is_due(now_ms)):
-            return iter(())
-        return _late_items(
-            now_ms, dict(self.rate_changed), dict(self.resting.items()), dict(self.waiting.items())
-        )
-
-    def advance(self, now_ms: int) -> Iterator[str]:
+    def advance(self, settings: SettingsTable, now_ms: int) -> Iterator[str]:
         """Let time pass, and yield some waiting queues whose token is available. Iterating removes them."""
-        # Forget the ``spent_us`` of those whose tokens have refilled. Above ``KEPT_MAX``, forget others too, which
-        # gives them all their tokens early.
-        for name in self._spent.take_due(now_ms, _STEPS_MAX, kept_max=KEPT_MAX):
-            if name in self.resting:  # it has all its tokens now, so make the end of its rest due
+        spent = self._spent
+        for _ in range(_STEPS_MAX):
+            # Above ``KEPT_MAX``, forget buckets that have not refilled yet, which gives them all their tokens early.
+            is_overfull = len(spent) > KEPT_MAX
+            if not (is_overfull or spent.is_due(now_ms)):
+                break
+            name = spent.first()
+            rate, spent_us = rate_of(settings, name), spent.number_of(name)
+            if not is_overfull and rate is not None and rate.full_ms(spent_us) > now_ms:
+                spent.put(name, rate.full_ms(spent_us), spent_us)  # the rate was lowered meanwhile
+                continue
+            spent.remove(name)
+            if name in self.resting:  # it has all its tokens now
                 self.resting.put(name, now_ms)
         return self.waiting.take_due(now_ms, _STEPS_MAX)
 
@@ -120,27 +121,12 @@ class RateLimits:
             groups.set_resting(group, group_key(queue.name, group) in self.resting)
 
     def resume_queue(self, queue: Queue) -> None:
-        """Move the remembered ``spent_us`` into a queue that has just been created."""
-        queue.spent_us = self._spent.number_of(queue.name)
+        """Move the remembered ``spent_us`` into a queue that has just been created, or drop it if there is no rate."""
+        if queue.rate is not None:
+            queue.spent_us = self._spent.number_of(queue.name)
         self._spent.remove(queue.name)
 
     def items(self) -> Iterator[tuple[str, int, int]]:
         """Return a copy of all remembered tokens for a snapshot, as arguments for ``store_spent``."""
         spent = list(self._spent.items())
         return iter([(name, spent_us, full_ms) for name, (full_ms, spent_us) in spent])
-
-
-def _late_items(
-    now_ms: int,
-    rate_changed: dict[str, None],
-    resting: dict[str, tuple[int, int]],
-    waiting: dict[str, tuple[int, int]],
-) -> Iterator[Late]:
-    """Yield the groups whose rate has changed, and then the other groups and the queues whose token is due."""
-    for name in rate_changed:
-        due_ms, _ = resting.get(name, (0, 0))
-        yield Late(name, due_ms, is_rate_changed=True)
-    for deadlines in (resting, waiting):
-        for name, (due_ms, _) in deadlines.items():
-            if due_ms <= now_ms and name not in rate_changed:
-                yield Late(name, due_ms, is_rate_changed=False)

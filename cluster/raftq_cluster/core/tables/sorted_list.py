@@ -8,7 +8,6 @@ stale entries at once would stall the node.
 from bisect import bisect, bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
-from sys import maxsize
 from typing import Any, Final, Generic, TypeVar
 
 PART_MAX: Final = 1_000  # a part with more items is split in half
@@ -66,6 +65,10 @@ class SortedList(Generic[T]):
     def first(self) -> T:
         """Return the member with the lowest key. The collection must not be empty."""
         return self._parts[0][0]
+
+    def last(self, count: int) -> list[T]:
+        """Return up to ``count`` members with the highest keys, the highest first."""
+        return list(islice(chain.from_iterable(map(reversed, reversed(self._parts))), count))
 
     def take_first(self) -> T:
         """Remove and return the member with the lowest key. The collection must not be empty."""
@@ -146,14 +149,23 @@ class Deadlines:
         """Return whether the earliest time has come."""
         return bool(self._times) and self._order.first()[0] <= now_ms
 
-    def take_due(self, now_ms: int, limit: int, kept_max: int = maxsize) -> Iterator[str]:
-        """Remove and yield up to ``limit`` names that are due, the earliest first.
+    def first(self) -> str:
+        """Return the name with the earliest time. There must be one."""
+        return self._order.first()[1]
 
-        While there are more than ``kept_max`` names, the earliest are removed even if they are not due.
-        """
+    def due(self, now_ms: int, limit: int) -> list[str]:
+        """Return up to ``limit`` names that are due, the earliest first."""
+        names = []
+        for ms, name in islice(self._order, limit):
+            if ms > now_ms:
+                break
+            names.append(name)
+        return names
+
+    def take_due(self, now_ms: int, limit: int) -> Iterator[str]:
+        """Remove and yield up to ``limit`` names that are due, the earliest first."""
         for _ in range(limit):
-            next_ms = self.next_ms()
-            if next_ms is None or (next_ms > now_ms and len(self._times) <= kept_max):
+            if not self.is_due(now_ms):
                 return
             _, name = self._order.take_first()
             del self._times[name]

@@ -8,9 +8,8 @@ column with equal items is stored as one item. That takes some 60 bytes for each
     one row         ("a", 1, "/mail")
     several rows    (("a", "b"), 1, "/mail")    for ("a", 1, "/mail") and ("b", 1, "/mail")
 
-The first column always stays a tuple, which tells the last two forms apart. The values of tasks and docs are not
-stored: a repeated modification is answered without them, and a repeated claim reads them from the tasks. Neither is
-``TaskRow.rare`` stored, nor a task's error text.
+The first column always stays a tuple, which tells the last two forms apart. So no field can be a tuple, and those of
+``TaskRow.rare`` are appended to the row one by one. Values and error texts are not stored; see ``repeated_requests``.
 """
 
 from collections.abc import Sequence
@@ -18,14 +17,13 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from raftq_cluster.core import outcomes
+from raftq_cluster.core.field_types import RareFields
 from raftq_cluster.core.outcomes import Outcome, TaskRow
 
 _ROW_BYTES: Final = 350  # estimated memory of a single row without its strings
 _ITEM_BYTES: Final = 40  # estimated memory of one value in a column
 _FAILED_BYTES: Final = 200  # estimated memory of one failed part of a refusal
 _NO_VALUE: Final = (b"",)
-# Failed parts that are stored for a refusal. The first answer lists all of them; a repeated request gets only these.
-FAILED_MAX: Final = 20
 
 Fields: TypeAlias = tuple[Any, ...]
 
@@ -36,15 +34,13 @@ class _Shape(NamedTuple):
     type: Any
     value_position: int = -1  # -1 if the rows have no value
     text_positions: tuple[int, ...] = ()  # of strings that can be long, and count toward the size
-    trailing_defaults: Fields = ()  # for the last fields of a row, which are not stored
 
 
 _TASK_VALUE: Final = TaskRow._fields.index("value")
 _TASKS: Final = _Shape(
     TaskRow,
     value_position=_TASK_VALUE,
-    text_positions=(TaskRow._fields.index("err"), TaskRow._fields.index("after")),
-    trailing_defaults=((),),  # ``rare``
+    text_positions=(TaskRow._fields.index("after"),),
 )
 _DOCS: Final = _Shape(outcomes.DocRow, value_position=outcomes.DocRow._fields.index("value"))
 _SETS: Final = _Shape(outcomes.SetRow)
@@ -73,21 +69,18 @@ _KINDS: Final = {type_: (kind, shapes) for kind, (type_, shapes) in OUTCOMES.ite
 
 
 def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
-    """Return an outcome's kind, its fields in compact form, and their estimated size in bytes.
-
-    Error texts are dropped, because tracebacks would fill the table. A refusal keeps only ``FAILED_MAX`` failed parts.
-    """
+    """Return an outcome's kind, its fields in compact form, and their estimated size in bytes."""
     # Shortcuts for the most common outcomes: only deletes, one insert, or a claim of one task.
     if type(outcome) is outcomes.Modified:
         inserted, changed = outcome
         if not inserted and not changed:
             return _ONLY_DELETES
         if not changed and len(inserted) == 1:
-            row = _without_error(inserted[0])
-            return MODIFIED, (_without_value(row), ()), _ROW_BYTES + len(row.after)
+            row = inserted[0]
+            return MODIFIED, (_stored_task(row, len(row.rare)), ()), _ROW_BYTES + len(row.after)
     elif type(outcome) is outcomes.Claimed and len(outcome.tasks) == 1:
-        row = _without_error(outcome.tasks[0])
-        return CLAIMED, (_without_value(row),), _ROW_BYTES  # it has no ``after``
+        row = outcome.tasks[0]
+        return CLAIMED, (_stored_task(row, len(row.rare)),), _ROW_BYTES  # it has no ``after``
 
     kind, shapes = _KINDS[type(outcome)]
     if kind == REFUSED:
@@ -103,7 +96,8 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
             continue
         trimmed = rows
         if shape is _TASKS:
-            trimmed = [_without_error(row)[: outcomes.RARE] for row in rows]
+            rare_count = max([len(row.rare) for row in rows])
+            trimmed = [_stored_task(row, rare_count) for row in rows]
         packed, more_bytes = _pack(shape, trimmed)
         fields.append(packed)
         size_bytes += more_bytes
@@ -112,17 +106,16 @@ def pack_outcome(outcome: Any) -> tuple[int, Fields, int]:
 
 def _pack_refusal(refused: outcomes.Refused) -> tuple[int, Fields, int]:
     code, detail, failed, limit_name, limit = refused
-    parts = tuple([tuple(part) for part in failed[:FAILED_MAX]])
+    parts = tuple([tuple(part) for part in failed])
     return REFUSED, (code, detail, parts, limit_name, limit), _FAILED_BYTES * len(parts)
 
 
-def _without_error(row: TaskRow) -> TaskRow:
-    return row._replace(err="") if row.err else row
-
-
-def _without_value(row: TaskRow) -> Fields:
-    """Return a row with an empty value, and without its last field, ``rare``."""
-    return row[:_TASK_VALUE] + _NO_VALUE + row[_TASK_VALUE + 1 : outcomes.RARE]
+def _stored_task(row: TaskRow, rare_count: int) -> Fields:
+    """Return a task's row without its value and error, and with ``rare_count`` fields in place of ``rare``."""
+    if row.err:
+        row = row._replace(err="")
+    stored: Fields = row[:_TASK_VALUE] + _NO_VALUE + row[_TASK_VALUE + 1 : outcomes.RARE]
+    return (*stored, *RareFields(*row.rare)[:rare_count]) if rare_count else stored
 
 
 def unpack_outcome(kind: int, fields: Fields) -> Outcome:
@@ -147,7 +140,7 @@ def unpack_outcome(kind: int, fields: Fields) -> Outcome:
 
 def _pack(shape: _Shape, rows: Sequence[Any]) -> tuple[Fields, int]:
     """Return the stored form of one row or several, and its estimated size in bytes."""
-    _, value_position, text_positions, _ = shape
+    _, value_position, text_positions = shape
     count = len(rows)
     if count == 1:
         row = tuple(rows[0])
@@ -176,10 +169,17 @@ def _unpack(shape: _Shape, packed: Fields) -> tuple[Any, ...]:
         return ()
     first = packed[0]
     if type(first) is not tuple:  # a single row
-        return (shape.type._make((*packed, *shape.trailing_defaults)),)
+        return (_unpack_row(shape, packed),)
     columns = [column if type(column) is tuple else repeat(column, len(first)) for column in packed]
     rows = zip(*columns, strict=True)
-    return tuple([shape.type._make((*row, *shape.trailing_defaults)) for row in rows])
+    return tuple([_unpack_row(shape, row) for row in rows])
+
+
+def _unpack_row(shape: _Shape, stored: Fields) -> Any:
+    if shape is _TASKS:
+        rare = stored[outcomes.RARE :]
+        stored = (*stored[: outcomes.RARE], rare if any(rare) else ())
+    return shape.type._make(stored)
 
 
 def _unpack_failed_part(fields: Fields) -> outcomes.Failed:

@@ -80,13 +80,12 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
     shared = list(_shared_traits(failed_traits, other_traits))
     shared += await _shared_workers(service, failure, failed, retried=request.retried)
     shared.sort(key=_excess, reverse=True)
-    is_start_known = failure.first != 0
     reply = FailureReply(
         failure=failure_document(failure),
         looked_at=len(failed),
         others=len(others),
         shared=shared[:TRAITS_MAX],
-        before=await _changes_before(service, failure) if is_start_known else [],
+        before=await _changes_before(service, failure),
         since=service.events().since_ms,
     )
     return answer.index, reply

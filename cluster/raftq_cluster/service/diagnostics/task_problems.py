@@ -142,8 +142,6 @@ def _failed_needs(
     failing_since = {queue.name: queue.since for queue in failing}
 
     def is_current(failure: Failure) -> bool:
-        if not failure.queue:  # the sum of the errors that did not fit into the node's table
-            return False
         is_new = failure.first > now_ms - NEW_MS
         since = failing_since.get(failure.origin)
         return is_new or (since is not None and failure.last >= since)
@@ -154,7 +152,7 @@ def _failed_needs(
         yield Need(
             kind="failed",
             what=f"Tasks of {failure.origin} have failed for good",
-            why=failure.error or "They have different errors.",
+            why=failure.error or "Their error has no message.",
             before=_what_happened_before(suspect, failure.first),
             do=_remedy(suspect, failure.queue, failure.error),
             since=failure.first,
@@ -189,7 +187,7 @@ def _retried_need(
     return Need(
         kind="retried",
         what=f"{subject} of {queue.name} fail",
-        why=f"{error or 'They have different errors'}. They will be tried again; {others} since then.",
+        why=f"{error or 'Their error has no message'}. They will be tried again; {others} since then.",
         before=_what_happened_before(suspect, began_at),
         do=_remedy(suspect, queue.name, error),
         since=queue.since,

@@ -4,8 +4,8 @@ import { errorOf } from './format.js'
 
 export const GROUPS_MAX = 1000
 
-// prefix: of the queues' names. Different errors that are counted together cannot be chosen: a press would mean all
-// failed tasks of their queue.
+// prefix: of the queues' names. A group without an error message cannot be selected, because an empty filter would
+// match all failed tasks of its queue.
 // retried: of tasks that have an error and will be tried again.
 export async function failures(prefix, retried) {
   const answer = await read('/v1/failures', { prefix, retried, limit: GROUPS_MAX })
@@ -14,10 +14,10 @@ export async function failures(prefix, retried) {
   }))
 }
 
-// What a group is called. Beyond a thousand errors the rest is counted together.
+// What a group is called.
 export function titleOf({ error }) {
   const { type, says } = errorOf(error)
-  return type ? { type, says } : { type: says || 'Other errors', says: '' }
+  return type ? { type, says } : { type: says || 'No error message', says: '' }
 }
 
 // Whether a task is one of those that a group counts: the node writes the same error into both.

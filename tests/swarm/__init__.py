@@ -1,0 +1,15 @@
+"""Swarm tests of the state machine (Groce et al., "Swarm Testing", ISSTA 2012). Run them with ``scripts/swarm``.
+
+An episode enables a small random subset of the features, over very few queues and ids, so that rare combinations occur
+within a few dozen log entries.
+
+- ``steps``: what an episode consists of.
+- ``generator``: draws steps from the declarations in ``core``.
+- ``binding``: fills in what depends on the state, such as versions, so that any step can be left out.
+- ``episode``: runs steps on a primary machine, and compares it with a replica that was restored or imported.
+- ``guarantees``: checks each operation against ``docs/guarantees.md``.
+- ``invariants``: compares each index and counter with a recount.
+- ``search``: runs episodes, and shrinks those that fail.
+
+Episodes lower constants of the state machine, so they need the pure Python build.
+"""

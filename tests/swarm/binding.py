@@ -1,0 +1,112 @@
+"""Fill in the placeholders of an operation from the state, just before the operation is applied.
+
+So a step stays meaningful when shrinking removes the steps before it. The placeholders:
+
+- A ``version`` is an offset from the current version: 0 matches, and 1 is a conflict.
+- The claimant ``HOLDER`` is the client that holds the operation's first task.
+- With the arrival modes ``AT`` and ``HOLD_UNTIL``, ``ms`` is relative to the entry's time.
+- The ``serial`` of a ``Settle`` is an index into the queue's serials.
+- An insert with ``is_new_id`` gets an id that was never used.
+- An ``Import`` gets its id, number and records from the last backup. A premature ``end`` sends the next part instead.
+- The fingerprint is a hash of the operation.
+"""
+
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+
+from raftq_cluster.core import dialect_operations as dialect
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from tests.swarm.steps import Retry
+
+START_MS: Final = 1_800_000_000_000
+HOLDER: Final = "holder"
+NEW_ID: Final = "new-"  # the prefix of generated ids
+
+
+class Export(NamedTuple):
+    """An export file. ``digest`` is "" if the file was corrupted."""
+
+    id: str
+    seq: int
+    parts: list[Any]
+    digest: str
+
+
+class Binder:
+    """Binds the operations of one episode to the state of ``machine``."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._now_ms = 0
+        self._new_ids = 0
+        self._sent: dict[str, Any] = {}  # by idempotency key
+        self.backup = self.importing = Export("empty", 0, [], "")
+
+    def bind(self, operation: Any, now_ms: int) -> Any:
+        """Return the operation for an entry at ``now_ms``."""
+        if type(operation) is Retry:
+            return self._sent.get(operation.key, op.Tick())
+        if type(operation) is op.Import:
+            return self._import(operation)
+        self._now_ms = now_ms
+        bound = self._bind(operation)
+        if hasattr(bound, "mark") and bound.key:
+            fingerprint = blake2b(repr(bound).encode(), digest_size=FINGERPRINT_BYTES).digest()
+            bound = self._sent[bound.key] = bound._replace(mark=fingerprint)
+        return bound
+
+    def _bind(self, value: Any) -> Any:
+        fields = value._asdict()
+        for name, item in fields.items():
+            if type(item) is list:
+                fields[name] = [
+                    self._bind(part) if hasattr(part, "_fields") else part for part in item
+                ]
+            elif name in ("operation", "docs", "settings"):
+                fields[name] = self._bind(item)
+        if "version" in fields:
+            fields["version"] += self._version(value)
+        if fields.get("arrival") in (op.AT, dialect.HOLD_UNTIL):
+            fields["ms"] += self._now_ms
+        if fields.get("is_new_id"):
+            self._new_ids += 1
+            fields["id"] = f"{NEW_ID}{self._new_ids}"
+        if HOLDER in fields.get("claimant", ""):
+            fields["claimant"] = fields["claimant"].replace(HOLDER, self._holder(fields))
+        if "task" in fields and (task := self._machine.tasks.get(value.task[0])):
+            fields["task"] = (task.id, task.version, "")
+        if type(value) is dialect.Settle and (queue := self._machine.queues.get(value.queue)):
+            serials = sorted(queue.serials) or [0]
+            fields["serial"] = serials[value.serial % len(serials)]
+        return type(value)(**fields)
+
+    def _version(self, part: Any) -> int:
+        if not hasattr(part, "namespace"):
+            task = self._machine.tasks.get(part.id)
+            return 0 if task is None else task.version
+        docs = self._machine.docs
+        doc = docs.find(part.namespace, getattr(part, "id", ""))
+        doc_set = docs.set_of(part.namespace, getattr(part, "key", "") if doc is None else doc.key)
+        return 0 if doc_set is None else doc_set.lock.version
+
+    def _holder(self, fields: dict[str, Any]) -> str:
+        tasks = self._machine.tasks
+        for part in [
+            part for name in ("changes", "deletes", "targets") for part in fields.get(name, ())
+        ]:
+            if part.id in tasks and tasks[part.id].work.claimant:
+                return tasks[part.id].work.claimant
+        return "w1"
+
+    def _import(self, operation: op.Import) -> op.Import:
+        progress = self._machine.import_progress
+        if progress is None:
+            self.importing = self.backup
+        file, done = self.importing, 0 if progress is None else progress.parts
+        if operation.step in ("begin", "replace", "abandon"):
+            return operation._replace(id=file.id, number=file.seq)
+        if done < len(file.parts):
+            return op.Import(op.IMPORT, "part", file.id, done, file.parts[done])
+        return op.Import(op.IMPORT, operation.step.replace("part", "end"), file.id, done)

@@ -1,0 +1,352 @@
+"""Run the steps of an episode on a primary machine and a replica, and compare the two after every entry.
+
+The primary is never restarted. The replica is restored from the primary's snapshots, or imports its export. Entries,
+snapshots and exports go through the codec and its validation, as they do between nodes.
+"""
+
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from raftq_cluster.backends.api import BackendError
+from raftq_cluster.backends.state_export import export_records
+from raftq_cluster.codec.checks import check_snapshot
+from raftq_cluster.codec.entries import decode_segment, encode_segment
+from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries, state
+from raftq_cluster.core.handlers import expiry, queue_settings
+from raftq_cluster.core.machine import ApplyResult, Machine
+from raftq_cluster.core.outcomes import Imported, Refused
+from raftq_cluster.core.restore import restore
+from raftq_cluster.core.snapshots import export, snapshot
+from raftq_cluster.core.tables import (
+    discarded,
+    docs,
+    first_versions,
+    idempotency,
+    numbered_queues,
+    rate_tokens,
+    sorted_list,
+    timers,
+)
+from tests.swarm import steps
+from tests.swarm.binding import START_MS, Binder, Export
+from tests.swarm.guarantees import CheckedMachine
+from tests.swarm.invariants import check_invariants
+from tests.swarm.steps import Step, require
+
+
+class _Limit(NamedTuple):
+    owner: Any
+    attribute: str
+    lowest: int = 1
+
+
+LIMITS: Final = {
+    f"{limit.owner.__name__.rpartition('.')[2]}.{limit.attribute}": limit
+    for limit in (
+        _Limit(state, "ARRIVALS_MAX"),
+        _Limit(state, "MOVED_MAX"),
+        _Limit(state, "SORTED_MAX"),
+        _Limit(Machine, "groups_max"),
+        _Limit(Machine, "ended_links_max"),
+        _Limit(queue_settings, "UPDATED_MAX"),
+        _Limit(expiry, "EXPIRED_TASKS_MAX"),
+        _Limit(rate_tokens, "_STEPS_MAX"),
+        _Limit(idempotency, "BLOCK_RECORDS", 2),
+        _Limit(idempotency, "EXPIRED_MAX", 2),
+        _Limit(docs, "DELETED_SETS_MAX"),
+        _Limit(docs, "EMPTY_SETS_KEPT_MAX"),
+        _Limit(docs, "STALE_DELETIONS_MAX"),
+        _Limit(numbered_queues, "KEPT_MAX"),
+        _Limit(numbered_queues, "FOLDS_PER_ENTRY_MAX"),
+        _Limit(timers, "UNSORTED_MAX"),
+        _Limit(sorted_list, "PART_MAX", 2),
+        _Limit(discarded, "FREED_MAX"),
+        _Limit(export, "PART_RECORDS_MAX", 2),
+    )
+}
+_SLOTS: Final = _Limit(
+    first_versions, "SLOTS", 8
+)  # always lowered: ids collide, and snapshots are quick
+_CHECK_EVERY: Final = 9  # entries between recounts and comparisons of the whole state
+_MAX_CATCH_UP_ENTRIES: Final = 100
+
+
+class _PendingSnapshot(NamedTuple):
+    chunks: Iterator[list[Any]]
+    expected: list[Any]  # the records of a snapshot that was read at once
+    records: list[Any]
+    log: list[Any]  # the arguments of the entries since; None for an outage
+
+
+class Episode:
+    """One run. ``seen`` collects what has occurred, for the test of the generator's coverage."""
+
+    def __init__(self) -> None:
+        self._real_limits: dict[_Limit, int] = {}
+        self._lower(_SLOTS, _SLOTS.lowest)
+        self.primary = CheckedMachine()
+        self._replica: Machine | None = None
+        self._is_replica_imported = False  # then it has the same contents, but another log
+        self._pending: _PendingSnapshot | None = None
+        self._binder = Binder(self.primary)
+        self._now_ms = START_MS
+        self.applied: list[tuple[Any, ApplyResult]] = []  # each entry's segments and result
+        self.record_kinds: set[int] = set()  # that replicas were restored from
+
+    def run(self, episode: Iterable[Step]) -> None:
+        """Run all steps. Raises ``ViolationError``, or whatever the state machine raises."""
+        try:
+            for step in episode:
+                _STEPS[type(step)](self, step)
+            self._check_states()
+        finally:
+            for limit, value in self._real_limits.items():
+                setattr(limit.owner, limit.attribute, value)
+
+    def _lower(self, limit: _Limit, value: int) -> None:
+        self._real_limits.setdefault(limit, getattr(limit.owner, limit.attribute))
+        setattr(limit.owner, limit.attribute, value)
+
+    # --- entries ---------------------------------------------------------------------------------
+
+    def _entry(self, entry: steps.Entry) -> None:
+        primary = self.primary
+        self._now_ms += entry.elapsed_ms
+        now_ms = max(self._now_ms, primary.now_ms)
+        bound = [[self._binder.bind(one, now_ms) for one in segment] for segment in entry.segments]
+        segments = [decode_segment(encode_segment(segment)) for segment in bound]
+        if any(type(segment[0]) is op.Import for segment in bound if segment):
+            self._check_import_digest()
+            if (
+                self._is_replica_imported
+            ):  # it does not know which file the primary has imported last
+                self._restore(steps.Restore())
+        unlogged = (
+            Machine.answer_without_entry(self._replica, segments[0], now_ms)
+            if self._replica and segments
+            else None
+        )
+        seed = (primary.index + 1) * 0x9E3779B97F4A7C15 % 2**64
+        arguments = (primary.index + 1, self._now_ms, seed, segments)
+        applied = primary.apply(*arguments)
+        primary.checker.end_entry(applied)
+        self.applied.append((bound, applied))
+        if unlogged and not self._is_replica_imported:
+            _check_unlogged(applied.outcomes[0], now_ms)
+        if self._replica is not None:
+            self._replicate(self._replica, arguments, applied, is_remote=entry.remote)
+        if self._pending is not None:
+            self._continue_snapshot(self._pending, arguments)
+        if primary.index % _CHECK_EVERY == 0:
+            self._check_states()
+
+    def _replicate(
+        self, replica: Machine, arguments: Any, expected: ApplyResult, *, is_remote: bool
+    ) -> None:
+        _, now_ms, seed, segments = arguments
+        remote = range(len(segments) if is_remote else 0)
+        applied = replica.apply_without_hash(replica.index + 1, now_ms, seed, segments, remote)
+        replica.extend_applied_hash(0, applied)
+        origin = "an imported" if self._is_replica_imported else "a restored"
+        require(
+            applied.events == expected.events,
+            f"{origin} machine has other events",
+            expected,
+            applied,
+        )
+        is_same = is_remote or applied.outcomes == expected.outcomes
+        require(is_same, f"{origin} machine has other outcomes", expected, applied)
+        if not self._is_replica_imported:
+            is_same = replica.applied_hash == self.primary.applied_hash
+            require(is_same, "a restored machine has another applied hash", expected, applied)
+
+    def _outage(self, _: steps.Outage) -> None:
+        for machine in filter(None, (self.primary, self._replica)):
+            machine.grace.interrupt()
+        if self._pending is not None:
+            self._pending.log.append(None)
+
+    # --- snapshots -------------------------------------------------------------------------------
+
+    def _restore(self, _: steps.Restore) -> None:
+        records = _read(self.primary.snapshot())
+        self._compare_snapshots(records)
+        self._restore_from(records)
+
+    def _restore_from(self, records: list[Any]) -> Machine:
+        check_snapshot(records)
+        self.record_kinds.update([record[0] for record in records])
+        self._replica, self._is_replica_imported = restore([records]), False
+        return self._replica
+
+    def _start_snapshot(self, step: steps.ConcurrentSnapshot) -> None:
+        if self._pending is None:
+            chunks = self.primary.snapshot(step.records_per_entry)
+            self._pending = _PendingSnapshot(chunks, _read(self.primary.snapshot()), [], [])
+
+    def _continue_snapshot(self, pending: _PendingSnapshot, arguments: Any) -> None:
+        pending.log.append(arguments)
+        more = _read(islice(pending.chunks, 1))
+        pending.records.extend(more)
+        if more:
+            return
+        self._pending = None
+        is_same = pending.records == pending.expected
+        require(is_same, "a snapshot changes while it is read", pending.expected, pending.records)
+        replica = self._restore_from(pending.records)
+        for entry in pending.log:
+            if entry is None:
+                replica.grace.interrupt()
+            else:
+                replica.apply(*entry)
+        require(
+            replica.applied_hash == self.primary.applied_hash,
+            "a restored machine has another applied hash",
+        )
+
+    def _compare_snapshots(self, records: list[Any]) -> None:
+        if self._replica is None or self._is_replica_imported:
+            return
+        others = _read(self._replica.snapshot())
+        if others != records:  # the order of some records is not part of the state
+            odd = [one for one in records + others if one not in records or one not in others]
+            require(
+                self._replica.digest() == self.primary.digest(),
+                "a restored machine has another digest",
+                *odd,
+            )
+
+    def _check_states(self) -> None:
+        check_invariants(self.primary)
+        if self._replica is None:
+            return
+        check_invariants(self._replica)
+        self._compare_snapshots(_read(self.primary.snapshot()))
+        for query in _queries(self.primary):
+            expected, found = (
+                one.query(query, self._now_ms) for one in (self.primary, self._replica)
+            )
+            if type(query) is queries.Tasks:  # listings promise no order
+                expected, found = sorted(expected), sorted(found)
+            require(
+                expected == found,
+                f"the replica answers {type(query).__name__} differently",
+                expected,
+                found,
+            )
+
+    # --- exports ---------------------------------------------------------------------------------
+
+    def _backup(self, step: steps.Backup) -> None:
+        with suppress(BackendError):  # deferred work is pending
+            file = _export(self.primary)
+            self._binder.backup = _forge(file, Random(step.forgery)) if step.forgery else file
+
+    def _check_import_digest(self) -> None:
+        progress, file = self.primary.import_progress, self._binder.importing
+        if progress is None or not file.digest or progress.id != file.id:
+            return
+        require(not progress.failure, "a valid export is refused", progress.failure)
+        if progress.parts == len(file.parts):
+            _check_digest(self.primary, file)
+
+    def _migrate(self, _: steps.Migrate) -> None:
+        """Import the primary's export. Until the next restore, that machine must do exactly what the primary does."""
+        primary = self.primary
+        if primary.import_progress is not None or primary.grace.records(primary.now_ms):
+            return  # exports do not carry the extension of leases
+        self._catch_up(primary, lambda: self._entry(steps.Entry([])))
+        file, replica = _export(primary), Machine()
+
+        def apply(*segments: Any) -> Any:
+            return replica.apply(replica.index + 1, primary.now_ms, 0, segments).outcomes
+
+        parts = [("part", file.id, number, part) for number, part in enumerate(file.parts)]
+        for step in (("begin", file.id, file.seq, ()), *parts, ("end", file.id, len(parts), ())):
+            if step[0] == "end":
+                _check_digest(replica, file)
+            ((outcome,),) = apply([(op.IMPORT, *step)])
+            require(isinstance(outcome, Imported), "a valid export is refused", outcome)
+        self._catch_up(replica, apply)
+        self._replica, self._is_replica_imported = replica, True
+        self._check_states()
+        # An import sorts all tasks at once, so their positions, and with them the random choices, may differ.
+        if any(record[0] == snapshot.UNSORTED for record in _read(primary.snapshot())):
+            self._replica = None
+
+    def _catch_up(self, machine: Machine, apply_empty_entry: Any) -> None:
+        """Apply empty entries until no deferred work and no cleanup is left."""
+        sizes: object = None
+        for _ in range(_MAX_CATCH_UP_ENTRIES):
+            apply_empty_entry()
+            before, sizes = (
+                sizes,
+                (machine.usage(), len(machine.numbered_queues), list(machine.rate_limits.items())),
+            )
+            if sizes == before and not machine.is_behind():
+                return
+        require(False, "deferred work never ends")
+
+
+_STEPS: Final[dict[type, Any]] = {
+    steps.Entry: Episode._entry,
+    steps.Outage: Episode._outage,
+    steps.Restore: Episode._restore,
+    steps.ConcurrentSnapshot: Episode._start_snapshot,
+    steps.Backup: Episode._backup,
+    steps.Migrate: Episode._migrate,
+    steps.Limit: lambda episode, step: episode._lower(LIMITS[step.name], step.value),
+}
+
+
+def _check_unlogged(outcomes: Any, now_ms: int) -> None:
+    """Check operations that a node would have answered without a log entry, because they find nothing."""
+    found = [one for one in outcomes if type(one) is not Refused and one[0]]
+    require(not found, "an operation is answered without the entry that it needs", found, now_ms)
+
+
+def _read(chunks: Iterable[list[Any]]) -> list[Any]:
+    return [record for chunk in chunks for record in decode_chunk(encode_chunk(chunk))]
+
+
+def _queries(machine: Machine) -> Iterator[queries.Query]:
+    yield from (queries.Queues((), (), 99), queries.Namespaces((), (), 99), queries.AllSettings())
+    yield from (queries.Failures((), 99, None, retried) for retried in (False, True))
+    for name, queue in machine.queues.items():
+        yield queries.Tasks(name, "", (), 999, False)
+        if queue.groups is not None:
+            yield queries.GroupUse(name, "g")
+    for name in {doc_set.namespace.name for doc_set in machine.docs.sets()}:
+        yield queries.Docs(name, (), None, "", "", 99, False)
+
+
+def _export(machine: Machine) -> Export:
+    builder = export.ExportParts()
+    parts = [builder.add(record) for chunk in export_records(machine) for record in chunk]
+    parts = [_read([part]) for part in (*parts, builder.flush()) if part]
+    return Export(f"file-{machine.index}", machine.seq, parts, builder.digest)
+
+
+def _check_digest(machine: Machine, file: Export) -> None:
+    digest = export.ExportDigest()
+    for record in _read(machine.snapshot()):
+        digest.add(record)
+    require(digest.result == file.digest, "an import has another digest than its file", file)
+
+
+def _forge(file: Export, random: Random) -> Export:
+    """Return a file in which one record is dropped, repeated or moved. Any client that may import can send that."""
+    parts = [list(part) for part in file.parts]
+    if parts:
+        source, target = random.choice(parts), random.choice(parts)
+        record = random.choice(source)
+        if random.random() < 0.7:
+            source.remove(record)
+        if random.random() < 0.8:
+            target.insert(random.randint(0, len(target)), record)
+    return file._replace(id=f"forged-{file.id}", parts=parts, digest="")

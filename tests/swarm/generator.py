@@ -1,0 +1,330 @@
+"""Draw the steps of an episode from the declarations of the state machine.
+
+The *features* are the classes in ``operations.Operation``, every field with a default in them or in their parts (the
+queue settings among them), the special queue names, and the faults. ``Generator._draw`` builds an operation field by
+field. It raises for a field that it has no values for, so a new declaration cannot go untested.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import cache
+from random import Random
+from typing import Any, Final, get_args, get_type_hints
+
+from raftq_cluster.core import dialect_operations as dialect
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import rights
+from raftq_cluster.core.field_types import Order, RareFields
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.tables.settings import SettingsRow
+from tests.swarm import steps
+from tests.swarm.binding import HOLDER, START_MS
+from tests.swarm.episode import LIMITS
+from tests.swarm.steps import Entry, Retry, Step
+
+OPERATIONS: Final[tuple[Any, ...]] = get_args(op.Operation)
+SETTINGS: Final = SettingsRow._fields[1:]
+_WRAPPERS: Final = {
+    wrapper: get_args(get_type_hints(wrapper)["operation"])
+    for wrapper in (op.Restricted, op.WhenFull)
+}
+_FAULTS: Final = (steps.Outage, steps.ConcurrentSnapshot, steps.Migrate)
+_SPECIAL_QUEUES: Final = (
+    "/a/err", "/a/done/gc=0", "/a/ask=x", "/a/ask=x;gc=0", f"/b/gc={START_MS // 1_000 + 30}",
+)  # fmt: skip
+_OPTIONAL_FIELDS: Final = (
+    "key", "token", "group", "priority", "attempt", "err", "value", "kind", "arrival", "serial", "is_new_id", "rare",
+    "queue", "links", "docs", "resets", "queues", "conflicts", "proxy", "batches", "forgery",
+)  # fmt: skip
+_FEATURES: Final = (
+    *[kind.__name__ for kind in (*OPERATIONS, Retry, *_FAULTS)], *SETTINGS, *_SPECIAL_QUEUES, *_OPTIONAL_FIELDS,
+    # Those with tables and deferred work of their own are drawn more often.
+    *("Import", "Retry", "links", "rare", "rate", "rate_per_group", "/a/ask=x") * 2,
+)  # fmt: skip
+# What a feature needs to have an effect.
+_PREREQUISITES: Final = {
+    "Settle": "serial", "SkipSerials": "serial", "Retry": "key", "Forget": "key", "Withdraw": "key", "token": "key",
+    "ClaimDocs": "docs", "CollectDocs": "docs /a/done/gc=0", "Collect": "/a/done/gc=0", "forgery": "Import", "docs": "value arrival",
+    "rate_per_group": "group batches", "running_max_per_group": "group", "priority": "order", "kind": "value",
+    "paused": "rare", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/ask=x": "links",
+    "/a/ask=x;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue",
+}  # fmt: skip
+_RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
+_SETTING_VALUES: Final[dict[str, tuple[Any, ...]]] = {
+    "order": get_args(Order)[1], "paused": (True, True, False), "lease_ms": (500,), "lease_ms_min": (100,),
+    "lease_ms_max": (2_000,), "running_max": (1, 2), "rate": _RATES, "running_max_per_group": (1, 2),
+    "tasks_max": (2, 4), "claims_max": (1, 2), "rate_per_group": _RATES,
+}  # fmt: skip
+_TIME_JUMPS_MS: Final = (1, 7, 200, 500, 1_024, 5_000, 61_000, 301_000, 3_600_000, -3_000)
+_DURATIONS_MS: Final = (1, 150, 1_000, 30_000, 400_000)
+_GRANTS: Final = (
+    (("/a", rights.ALL), ("/b", rights.INSERT)),
+    (("/a*", rights.READ | rights.INSERT | rights.CLAIM),),
+    (("/*", rights.ALL),),
+)
+ENTRIES: Final = 30  # in an episode
+
+
+@cache
+def _tag(kind: Any) -> int | None:
+    """Return the number in the first field of an operation, or None if the class is a part of one."""
+    return (
+        get_args(get_type_hints(kind, include_extras=True)["kind"])[1]
+        if kind in OPERATIONS
+        else None
+    )
+
+
+class Generator:
+    """Draws one episode. It looks at ``machine``, the primary, so that most ids and keys exist."""
+
+    def __init__(self, seed: int, machine: Machine) -> None:
+        self._machine = machine
+        self._random = random = Random(seed)
+        self._pick: Callable[[Any], Any] = random.choice
+        pick = self._pick
+        enabled = set(random.sample(_FEATURES, pick((2, 3, 4, 6, 10, 30))))
+        for _ in range(2):  # prerequisites have some of their own
+            enabled.update(*[_PREREQUISITES.get(name, "").split() for name in enabled])
+        self._enabled = enabled
+        self._rate_of = {name: pick((0.3, 0.5, 0.9)) for name in sorted(enabled)}
+        self._settings = {
+            name: [pick(_SETTING_VALUES[name]) for _ in range(pick((1, 2)))]
+            for name in [name for name in SETTINGS if name in enabled] or [pick(SETTINGS)]
+        }
+        self._kinds = self._weighted_kinds()
+        self._parts: list[Any] = [op.Insert] * pick((0, 2, 2, 2, 3, 3, 5)) + [op.Change] * pick(
+            (0, 1, 3)
+        )
+        self._parts += [op.Target] * pick((1, 1, 2))
+        special = [name for name in _SPECIAL_QUEUES if name in enabled]
+        self._queues = special + pick((["/a"], ["/a"], ["/a", "/b"], [])) or ["/a"]
+        self._patterns = pick((self._queues, self._queues, ["*"], [*self._queues, "/a*", "*"]))
+        self._ids = "abcdefgh"[: pick((1, 2, 4, 4, 8, 8))]
+        self._groups = pick((["g"], ["g", "h"], list("ghij"), list("ghij")))
+        self._keys = [f"k{number}" for number in range(pick((2, 5, 30)))]
+        self._used_keys = [self._keys[0]]
+        self._jumps_ms = [0] * pick((1, 6)) + random.sample(_TIME_JUMPS_MS, pick((1, 1, 2, 4)))
+        self._durations_ms = random.sample(_DURATIONS_MS, 2)
+        self._restore_rate = pick((0.05, 0.15, 0.5))
+
+    def _weighted_kinds(self) -> list[Any]:
+        pick = self._pick
+        kinds: list[Any] = [op.Modify] * pick((4, 8)) + [op.Claim] * pick((0, 2, 4, 4, 8))
+        if not self._enabled.isdisjoint(SETTINGS):
+            kinds += [op.Configure] * pick((1, 3, 6))
+        for kind in (*OPERATIONS, Retry, *_FAULTS):
+            if kind.__name__ in self._enabled and kind not in _WRAPPERS:
+                kinds += [kind] * pick((1, 3))
+        return kinds
+
+    def _uses(self, feature: str, scale: float = 1.0) -> bool:
+        return feature in self._rate_of and self._random.random() < scale * self._rate_of[feature]
+
+    # --- steps -----------------------------------------------------------------------------------
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps. Run each one before you ask for the next."""
+        pick = self._pick
+        for name in self._random.sample(list(LIMITS), pick((0, len(LIMITS) // 2, len(LIMITS)))):
+            yield steps.Limit(name, LIMITS[name].lowest + pick((0, 0, 0, 1, 2)))
+        for _ in range(ENTRIES):
+            is_importing = self._machine.import_progress is not None
+            kind = op.Import if is_importing and self._random.random() < 0.8 else pick(self._kinds)
+            if kind is op.Import and not is_importing and self._random.random() < 0.4:
+                yield steps.Backup(self._random.randrange(1, 1_000) if self._uses("forgery") else 0)
+            elif kind is steps.ConcurrentSnapshot:
+                yield steps.ConcurrentSnapshot(pick((1, 3, 9)))
+            elif kind in _FAULTS:
+                yield kind()
+            else:
+                yield self._entry(kind)
+            has_work_left = is_importing or self._machine.is_behind()
+            if self._random.random() < (0.5 if has_work_left else self._restore_rate):
+                yield steps.Restore()
+
+    def _entry(self, first: Any) -> Entry:
+        kinds = [first, *[self._pick(self._kinds) for _ in range(3) if self._uses("batches", 0.6)]]
+        segments: list[list[Any]] = []
+        for kind in [kind for kind in kinds if kind not in _FAULTS]:
+            # The step of an import is alone in its segment.
+            can_join = segments and op.Import not in (kind, type(segments[-1][0]))
+            if not (can_join and self._random.random() < 0.7):
+                segments.append([])
+            segments[-1].append(self._operation(kind))
+        return Entry(segments, self._pick(self._jumps_ms), remote=self._random.random() < 0.2)
+
+    # --- operations ------------------------------------------------------------------------------
+
+    def _operation(self, kind: Any) -> Any:
+        if kind is Retry:
+            return Retry(self._pick(self._used_keys[-3:]))
+        operation = (
+            self._modification(kind) if kind in (op.Modify, op.Transact) else self._draw(kind)
+        )
+        for wrapper, can_wrap in _WRAPPERS.items():
+            if type(operation) in can_wrap and self._uses(wrapper.__name__, 0.6):
+                operation = self._draw(wrapper, key=operation.key, operation=operation)
+        return operation
+
+    def _modification(self, kind: Any) -> Any:
+        """Draw the parts first, because they must not share ids, and other fields refer to them."""
+        parts: dict[str, Any] = {"inserts": [], "changes": [], "deletes": [], "depends": []}
+        ids: list[str] = []
+        for _ in range(self._pick((1, 1, 2, 4)) if "batches" in self._enabled else 1):
+            part = self._pick(self._parts)
+            id_ = self._task_id(exists=part is not op.Insert)
+            if id_ not in ids or self._uses("conflicts", 0.1):
+                ids.append(id_)
+                name = {op.Insert: "inserts", op.Change: "changes"}.get(part)
+                name = name or ("depends" if self._uses("conflicts", 0.5) else "deletes")
+                parts[name].append(self._draw(part, id=id_))
+        changed = [change.id for change in parts["changes"]]
+        written = range(len(parts["inserts"]) + len(changed))
+        extras = {
+            "queues": [(id_, self._pick(self._queues)) for id_ in ids if self._uses("queues", 0.5)],
+            "resets": [id_ for id_ in changed if self._uses("resets")],
+            "docs": self._draw(op.DocParts) if self._uses("docs") else op.DocParts(),
+            "links": [(at, self._some(self._task_id)) for at in written if self._uses("links")],
+        }
+        if kind is op.Modify and not any(
+            [*extras["docs"], *[extras[name] for name in extras if name != "docs"]]
+        ):
+            extras = {}
+        claimant = self._claimant()
+        if (changed or parts["deletes"]) and self._uses("proxy", 0.5):
+            claimant += " alice"
+        return self._draw(
+            op.Transact if extras else op.Modify, claimant=claimant, **parts, **extras
+        )
+
+    def _draw(self, kind: Any, **given: Any) -> Any:
+        """Build an operation or a part of one, with a value for each declared field that is not given."""
+        values = given
+        for field in kind._fields:
+            if field in values:
+                continue
+            if field == "kind" and (tag := _tag(kind)) is not None:
+                values[field] = tag
+            elif kind is op.Configure and field in SETTINGS:
+                is_set = field in self._settings and self._random.random() < 0.6
+                values[field] = self._pick(self._settings[field]) if is_set else None
+            elif (
+                field in kind._field_defaults
+                and field in _OPTIONAL_FIELDS
+                and not self._uses(field)
+            ):
+                values[field] = kind._field_defaults[field]
+            else:
+                values[field] = (_FIELDS.get(f"{kind.__name__}.{field}") or _FIELDS[field])(
+                    self, values
+                )
+        return kind(**values)
+
+    # --- values ----------------------------------------------------------------------------------
+
+    def _some(self, draw: Callable[[], Any]) -> tuple[Any, ...]:
+        return tuple(dict.fromkeys(draw() for _ in range(self._pick((1, 1, 2)))))
+
+    def _doc_parts(self, kind: Any, earlier: dict[str, Any]) -> list[Any]:
+        """Draw at most one part, and mostly none if there is one already, because parts often conflict."""
+        is_useful = (kind is op.DocInsert) != (self._machine.docs.doc_count() > 0)
+        chance = 0.6 if is_useful and not any(earlier.values()) else 0.1
+        return [self._draw(kind)] if self._random.random() < chance else []
+
+    def _task_id(self, *, exists: bool = True) -> str:
+        fitting = [id_ for id_ in self._ids if (id_ in self._machine.tasks) == exists]
+        return str(self._pick(fitting if fitting and self._random.random() < 0.95 else self._ids))
+
+    def _claimant(self) -> str:
+        return str(self._pick(("", "w1", "w2")) if self._uses("conflicts", 0.4) else HOLDER)
+
+    def _key(self) -> str:
+        if not self._uses("key", 1.5):
+            return ""
+        token = self._pick((" shop", " mail", " *ops")) if "token" in self._enabled else ""
+        self._used_keys.append(self._pick(self._keys) + token)
+        return self._used_keys[-1]
+
+    def _arrival(self) -> int:
+        return int(self._pick((op.AT, op.DELAY, op.DELAY, op.LEASE, dialect.HOLD_UNTIL)))
+
+    def _ms(self, arrival: int) -> int:
+        if arrival == op.KEEP:
+            return 0
+        return int(self._pick(self._durations_ms + [0] * 2 * (arrival != op.LEASE)))
+
+    def _import_step(self) -> str:
+        if self._machine.import_progress is None:
+            return str(self._pick(("begin", "begin", "replace", "replace", "replace", "end")))
+        return str(self._pick(("part",) * 8 + ("end",) * 4 + ("end_paused", "abandon", "begin")))
+
+
+def _one_of(*values: Any) -> Callable[[Generator, Any], Any]:
+    return lambda generator, _: generator._pick(values)
+
+
+# "field" or "Class.field" -> a function of the generator and the earlier fields, which draws the value.
+_FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
+    "key": lambda g, _: g._key(),
+    "mark": _one_of(b""),
+    "claimant": lambda g, _: g._claimant(),
+    "queue": lambda g, _: g._pick(g._queues),
+    "id": lambda g, _: g._task_id(),
+    "version": lambda g, _: int(g._uses("conflicts", 0.2)),
+    "arrival": lambda g, _: g._arrival(),
+    "ms": lambda g, earlier: g._ms(earlier.get("arrival", op.DELAY)),
+    "value": _one_of(b"1", b"[22]"),
+    "kind": _one_of(op.BYTES),
+    "attempt": _one_of(1, 2),
+    "priority": _one_of(-1, 1, 2),
+    "err": _one_of("boom", "boom\ntraceback", "bang", ""),
+    "serial": _one_of(True),
+    "is_new_id": _one_of(True),
+    "group": lambda g, _: g._pick(g._groups),
+    "rare": lambda g, _: g._draw(RareFields),
+    "expires_ms": lambda g, _: g._pick(g._durations_ms),
+    "keep_ms": lambda g, _: g._pick((0, *g._durations_ms)),
+    "lease_ms": lambda g, _: g._pick(g._durations_ms),
+    "Claim.claimant": _one_of("w1", "w1", "w2", ""),
+    "Claim.queues": lambda g, _: g._some(lambda: g._pick(g._queues)),
+    "Claim.lease_ms": lambda g, _: g._pick((0, -150) if g._uses("serial") else g._durations_ms),
+    "Claim.serial": lambda g, _: g._uses("serial"),
+    "limit": _one_of(1, 1, 3, 8),
+    "targets": lambda g, _: list(g._some(lambda: g._draw(op.Target))),
+    "action": _one_of(dialect.ACK, dialect.TOUCH, dialect.NACK),
+    "Settle.serial": _one_of(0, 0, 1),
+    "pattern": lambda g, _: g._pick(g._patterns),
+    "Configure.claimant": _one_of("", "", "alice"),
+    "fields": lambda g, _: g._some(lambda: g._pick(list(g._settings))),
+    "settings": lambda g, _: g._draw(op.Configure, key=""),
+    "keys": lambda g, _: g._some(lambda: g._pick(g._used_keys)),
+    "Withdraw.key": lambda g, _: g._pick(g._used_keys[-3:]),
+    "InsertCommitted.inserts": lambda g, _: [g._draw(op.Insert, id=g._task_id(exists=False))],
+    "skipped": _one_of(10),
+    "grants": _one_of(*_GRANTS),
+    "WhenFull.limit": _one_of(("bytes_held_max", 1)),
+    "step": lambda g, _: g._import_step(),
+    "Import.id": _one_of(""),
+    "number": _one_of(0),
+    "records": _one_of(()),
+    # Docs.
+    "namespace": lambda g, _: g._pick([g._queues[0]] * 3 + g._queues),
+    "secondary_key": _one_of("", "s"),
+    "sets": lambda g, _: list(g._some(lambda: g._draw(op.SetClaim))),
+    "omit_docs": _one_of(False, True),
+    "task": lambda g, _: g._pick((("", 0, ""), ("", 0, ""), (g._task_id(), 0, ""))),
+    "ids": _one_of(("x",), ("x", "y")),
+    "DocParts.inserts": lambda g, earlier: g._doc_parts(op.DocInsert, earlier),
+    "DocParts.changes": lambda g, earlier: g._doc_parts(op.DocChange, earlier),
+    "DocParts.deletes": lambda g, earlier: g._doc_parts(op.DocTarget, earlier),
+    "DocParts.depends": lambda g, earlier: g._doc_parts(op.DocTarget, earlier),
+    "DocParts.leases": lambda g, earlier: g._doc_parts(op.SetLease, earlier),
+    **{
+        f"{name}.id": _one_of("x", "x", "x", "y")
+        for name in ("DocInsert", "DocChange", "DocTarget")
+    },
+    **{
+        f"{name}.key": _one_of("k", "l")
+        for name in ("DocInsert", "DocTarget", "SetLease", "SetClaim", "CollectDocs")
+    },
+}

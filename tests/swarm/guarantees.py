@@ -1,0 +1,380 @@
+"""Check the state machine against ``docs/guarantees.md``, one operation at a time.
+
+The checks compare the rows of all tasks before and after each operation. They keep their own history of versions,
+rates and dependencies, and use the machine's indexes only to ask whether deferred work is pending.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any, ClassVar, Final
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.field_types import RareFields
+from raftq_cluster.core.machine import ApplyResult, Machine
+from raftq_cluster.core.outcomes import (
+    Claimed,
+    DocsClaimed,
+    Outcome,
+    Refused,
+    Renewed,
+    Settled,
+    TaskRow,
+)
+from raftq_cluster.core.tables.queue import Task
+from raftq_cluster.core.tables.rates import parse_rate
+from raftq_cluster.core.tables.task_lists import DELETED
+from tests.swarm.binding import NEW_ID
+from tests.swarm.steps import require
+
+Rows = dict[str, TaskRow]
+_KEY_WINDOW_MS: Final = 300_000
+_MAX_GRACE_MS: Final = 30_000
+_WAKE_UP_MS: Final = 10  # waiting claims hear of a rate token up to this much later
+
+
+def is_finished(row: TaskRow) -> bool:
+    return row.queue.endswith("gc=0")
+
+
+def deadline_ms(row: TaskRow) -> int | None:
+    """Return when a task expires, or None if it cannot: it was claimed, is finished, or is dead-lettered."""
+    if not row.rare or row.claims or is_finished(row) or row.origin or row.queue.endswith("/err"):
+        return None
+    return row.at + RareFields(*row.rare).expires_ms
+
+
+def _is_overdue(row: TaskRow, now_ms: int) -> bool:
+    deadline = deadline_ms(row)
+    return deadline is not None and deadline <= now_ms
+
+
+def _is_held(row: TaskRow, now_ms: int) -> bool:
+    return bool(row.claimant and row.version and row.at > now_ms)
+
+
+def _run_handler(handler: Any, machine: "CheckedMachine", operation: Any) -> Outcome:
+    return machine.checker.run_handler(handler, operation)
+
+
+class CheckedMachine(Machine):
+    """A machine that shows the start of each entry, each handler call and each retry to its checker."""
+
+    handlers: ClassVar = {
+        kind: partial(_run_handler, one) for kind, one in Machine.handlers.items()
+    }
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.checker = GuaranteeChecker(self)
+
+    def _begin_entry(self, index: int, now_ms: int, seed: int, segments: Any) -> None:
+        self.checker.run_begin(partial(super()._begin_entry, index, now_ms, seed, segments))
+
+    def _run_operation(self, operation: Any) -> Outcome:
+        return self.checker.run_keyed(super()._run_operation, operation)
+
+
+class GuaranteeChecker:
+    """Raises ``ViolationError`` when ``machine`` violates a guarantee."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self._rows: Rows = {}  # as of the last observation
+        self._handler_calls = 0
+        self._grace = (0, 0)  # leases from before the first time last until the second
+        self._announced: set[str] = (
+            set()
+        )  # queues whose waiting claims know that they have claimable tasks
+        self._forget_history()
+
+    def _forget_history(self) -> None:
+        self._versions: dict[str, int] = {}  # the highest of each id
+        self._responses: dict[
+            str, tuple[bytes, int, Any]
+        ] = {}  # key -> fingerprint, time, first outcome
+        self._spent: dict[
+            tuple[str, str], tuple[str, int]
+        ] = {}  # queue and group -> rate and used tokens
+        self._awaited: dict[Task, dict[str, Task]] = {}  # as objects, because ids are reused
+        self._ended: set[Task] = set()
+
+    def _observe(self) -> tuple[Rows, Rows]:
+        """Return the tasks as of the previous observation and now, after the checks that hold at all times."""
+        machine, before = self._machine, self._rows
+        after = self._rows = {id_: task.row() for id_, task in machine.tasks.items()}
+        if before != after and machine.import_progress is None:
+            for id_, row in after.items():
+                is_new_version = id_ not in before or before[id_].version != row.version
+                if is_new_version and not id_.startswith(NEW_ID):
+                    require(row.version > self._versions.get(id_, -1), "a version is reused", row)
+                    self._versions[id_] = row.version
+            self._check_dependencies(before, after)
+        return before, after
+
+    # --- time ------------------------------------------------------------------------------------
+
+    def run_begin(self, begin: Callable[[], None]) -> None:
+        """Check what the passing of time does to tasks."""
+        machine = self._machine
+        last_ms, had_outage = machine.now_ms, machine.grace.is_interrupted
+        held = [task for task in machine.tasks.values() if task.is_held()]
+        begin()
+        now_ms = machine.now_ms
+        before, after = self._observe()
+        if had_outage and last_ms:
+            self._grace = (
+                now_ms,
+                max(self._grace[1], now_ms + min(now_ms - last_ms, _MAX_GRACE_MS)),
+            )
+        for task in held:
+            row = before[task.id]
+            end_ms = max(row.at, self._grace[1] if row.modified < self._grace[0] else 0)
+            require(task.is_held() or end_ms <= now_ms, "a lease expires early", row, now_ms)
+        for id_, row in before.items():
+            if id_ not in after or (is_finished(after[id_]) and not is_finished(row)):
+                require(_is_overdue(row, now_ms), "a task expires that must not", row, now_ms)
+                is_paused = machine.settings.resolve(row.queue).paused
+                require(not is_paused, "a task expires in a paused queue", row)
+        for task in held:
+            limit = machine.settings.resolve(before[task.id].queue).claims_max
+            if limit and task.pos >= 0 and before[task.id].expired_leases + 1 >= limit:
+                is_moved = task.queue.name == before[task.id].queue + "/err"
+                require(is_moved, "a task is not dead-lettered after its last lease", task.row())
+
+    def end_entry(self, applied: ApplyResult) -> None:
+        """Check the deferred work of an entry, and that the machine has done all of it unless it says otherwise."""
+        machine = self._machine
+        before, after = self._observe()
+        lost = [row for id_, row in before.items() if id_ not in after and "/ask=" not in row.queue]
+        require(not lost, "a task is lost", lost)
+        if machine.import_progress is not None:
+            return
+        now_ms = machine.now_ms
+        claimable = {
+            name for name, queue in machine.queues.items() if queue.claimable_count(now_ms)
+        }
+        self._announced = (self._announced | set(applied.ready)) & claimable
+        if machine.is_behind():
+            return
+        for task, awaited in self._awaited.items():
+            ended = [
+                id_ for id_, other in awaited.items() if other.pos == DELETED or other.has_ended()
+            ]
+            require(not ended, "a task waits for one that has ended", task.row())
+        for row in after.values():
+            is_active = not machine.settings.resolve(row.queue).paused
+            require(
+                not (is_active and _is_overdue(row, now_ms)), "an overdue task does not expire", row
+            )
+        due_ms = machine.next_due_ms()
+        if due_ms is None or due_ms > now_ms + _WAKE_UP_MS:
+            require(claimable == self._announced, "waiting claims are not woken", claimable)
+
+    def _check_dependencies(self, before: Rows, after: Rows) -> None:
+        tasks, tracked = self._machine.tasks, {}
+        for task, awaited in self._awaited.items():
+            self._ended.update(
+                [one for one in awaited.values() if one.pos == DELETED or one.has_ended()]
+            )
+            if tasks.get(task.id) is task and before[task.id].version == task.version:
+                remaining = task.traits.after or ()
+                early = [
+                    id_
+                    for id_, one in awaited.items()
+                    if id_ not in remaining and one not in self._ended
+                ]
+                require(not early, "a task is unblocked too early", before[task.id], early)
+                tracked[task] = {id_: one for id_, one in awaited.items() if id_ in remaining}
+        for id_, row in after.items():
+            if row.after and tasks[id_] not in tracked:
+                live = [tasks[other] for other in row.after.split() if other in tasks]
+                # A task with a higher number has reused the id of the awaited one.
+                tracked[tasks[id_]] = {one.id: one for one in live if one.seq < tasks[id_].seq}
+        self._awaited = tracked
+
+    # --- idempotency keys ------------------------------------------------------------------------
+
+    def run_keyed(self, run: Callable[[Any], Outcome], operation: Any) -> Outcome:
+        """Check that a retry is not executed, and gets the first response."""
+        calls, now_ms = self._handler_calls, self._machine.now_ms
+        outcome = run(operation)
+        if operation[0] in (op.FORGET, op.WITHDRAW):
+            for key in operation[1] if operation[0] == op.FORGET else [operation[1]]:
+                self._responses.pop(key, None)
+        if len(operation) < 4 or not isinstance(operation[2], bytes) or not operation[1]:
+            return outcome
+        key, fingerprint = operation[1:3]
+        first_fingerprint, first_ms, first = self._responses.get(key, (b"", 0, None))
+        if now_ms < first_ms + _KEY_WINDOW_MS:
+            require(calls == self._handler_calls, "a retry is executed", operation)
+            if fingerprint == first_fingerprint:
+                self._check_replay(operation, first, outcome)
+            else:
+                require(isinstance(outcome, Refused), "a key is used for two requests", outcome)
+        elif calls != self._handler_calls and _is_stored(outcome):
+            self._responses[key] = (fingerprint, now_ms, outcome)
+        return outcome
+
+    def _check_replay(self, operation: Any, first: Any, replay: Any) -> None:
+        """Compare the response to a retry with the first one. ``docs/guarantees.md`` lists the differences."""
+        now_ms, rows = self._machine.now_ms, self._rows
+        if isinstance(first, Claimed):
+            unchanged = [rows[row.id] for row in first.tasks if row[:2] == rows.get(row.id, ())[:2]]
+            first = (tuple(row._replace(modified=now_ms) for row in unchanged if row.at > now_ms),)
+        elif isinstance(first, DocsClaimed):
+            held = tuple(row for row in first.sets if row in replay.sets)
+            first = (
+                held,
+                tuple(doc for doc in first.docs if doc[0:4:3] in [row[:2] for row in held]),
+            )
+        elif isinstance(first, Settled):  # TaskQ's responses show nothing but the ids
+            first, replay = first.row[:3], replay.row[:3]
+        elif not isinstance(first, Refused):
+            inner = op.unwrap(operation)
+            parts = [*inner[4], *inner[5]] if inner[0] in (op.MODIFY, op.TRANSACT) else []
+            sent = {
+                part[1] if len(part) == len(op.Insert._fields) else part[-1] is not None and part[0]
+                for part in parts
+            }
+            first = tuple(tuple(self._replayed_row(row, sent) for row in field) for field in first)
+        require(replay == first, "a retry gets another response", first, replay)
+
+    def _replayed_row(self, row: Any, ids_with_sent_error: set[Any]) -> Any:
+        if type(row) is TaskRow:
+            is_unchanged = row[:2] == self._rows.get(row.id, ())[:2]
+            row = row if is_unchanged or row.id in ids_with_sent_error else row._replace(err="")
+        return row._replace(value=b"") if hasattr(row, "value") else row  # responses have no values
+
+    # --- operations ------------------------------------------------------------------------------
+
+    def run_handler(self, handler: Any, operation: Any) -> Outcome:
+        """Run an operation, and check its outcome and effects."""
+        machine = self._machine
+        self._handler_calls += 1
+        was_behind = operation[0] == op.CLAIM and machine.has_work_due(machine.now_ms)
+        outcome: Outcome = handler(machine, operation)
+        inner = op.unwrap(operation)
+        if inner[0] == op.IMPORT:
+            self._forget_history()
+            self._rows = {id_: task.row() for id_, task in machine.tasks.items()}
+            return outcome
+        before, after = self._observe()
+        if isinstance(outcome, Refused):
+            require(before == after, "a refused operation changes tasks", operation)
+        if inner[0] == op.CLAIM:
+            assert isinstance(outcome, Claimed)
+            self._check_claim(op.Claim(*inner), outcome, before, is_complete=not was_behind)
+        elif inner[0] in (op.MODIFY, op.TRANSACT):
+            self._check_modify(op.Modify(*inner[:8]), outcome, before, after)
+        elif inner[0] in (op.CONFIGURE, op.CHANGE_SETTINGS):
+            self._spent = {
+                key: old for key, old in self._spent.items() if old[0] == self._rate(*key)
+            }
+        if before != after:
+            self._check_limits(before, after)
+        return outcome
+
+    def _check_modify(self, modify: op.Modify, outcome: Outcome, before: Rows, after: Rows) -> None:
+        caller, now_ms = modify.claimant.partition(" ")[0] or op.ANONYMOUS, self._machine.now_ms
+        written: list[Any] = [part[:2] for part in (*modify.changes, *modify.deletes)]
+        conflicts: set[Any] = {insert[1] for insert in modify.inserts if insert[1] in before}
+        conflicts |= {
+            part[0] for part in (*written, *modify.depends) if part != before.get(part[0], ())[:2]
+        }
+        for id_, _ in written:
+            if id_ in before and _is_held(before[id_], now_ms) and before[id_].claimant != caller:
+                conflicts.add(id_)
+        if isinstance(outcome, Refused):
+            unlisted = conflicts - {part.id for part in outcome.failed}
+            require(outcome.code != "dependency" or not unlisted, "a refusal omits a part", outcome)
+            return
+        require(not conflicts, "a modify is done despite a conflict", modify, conflicts)
+        expected = {id_: row.version for id_, row in before.items()}
+        expected |= {change[0]: change[1] + 1 for change in modify.changes}
+        for id_, _ in modify.deletes:
+            del expected[id_]
+        expected |= {
+            insert[1]: after[insert[1]].version for insert in modify.inserts if insert[1] in after
+        }
+        is_whole = all(insert[1] in after for insert in modify.inserts)
+        versions = {id_: row.version for id_, row in after.items()}
+        require(is_whole and versions == expected, "a modify is not atomic", modify, versions)
+
+    def _check_claim(
+        self, claim: op.Claim, outcome: Claimed, before: Rows, *, is_complete: bool
+    ) -> None:
+        now_ms, resolve = self._machine.now_ms, self._machine.settings.resolve
+        for row in outcome.tasks:
+            old, settings = before[row.id], resolve(row.queue)
+            require(old.at <= now_ms and not old.after, "a task is claimed that is not ready", old)
+            require(not _is_overdue(old, now_ms), "an expired task is delivered", old, now_ms)
+            require(not settings.paused, "a task is claimed from a paused queue", old)
+            self._spend(row)
+        ready = [
+            row for row in self._rows.values() if row.queue in claim.queues and row.at <= now_ms
+        ]
+        ready = [row for row in ready if not self._may_be_held_back(row)]
+        if is_complete and len(outcome.tasks) < claim.limit:
+            require(not ready, "a claim misses a ready task", ready)
+        served = Counter((row.queue, row.group) for row in outcome.tasks)
+        for row in ready if is_complete else ():
+            most = max(
+                [count for (queue, _), count in served.items() if queue == row.queue], default=0
+            )
+            require(
+                most <= served[row.queue, row.group] + 1,
+                "groups are not served round-robin",
+                outcome,
+            )
+
+    def _may_be_held_back(self, row: TaskRow) -> bool:
+        settings = self._machine.settings.resolve(row.queue)
+        limits = (
+            settings.running_max,
+            settings.rate,
+            row.group and (settings.running_max_per_group or settings.rate_per_group),
+        )
+        return bool(settings.paused) or any(limits)
+
+    def _rate(self, queue: str, group: str) -> str | None:
+        settings = self._machine.settings.resolve(queue)
+        return settings.rate_per_group if group else settings.rate
+
+    def _spend(self, row: TaskRow) -> None:
+        """Take a token from the buckets of a claimed task's queue and group. A bucket is full when its rate changes."""
+        now_ms = self._machine.now_ms
+        for group in {"", row.group}:
+            if (text := self._rate(row.queue, group)) is not None:
+                rate, (_, spent_us) = parse_rate(text), self._spent.get((row.queue, group), ("", 0))
+                require(rate.tokens(spent_us, now_ms) > 0, "a claim exceeds a rate", row, text)
+                self._spent[row.queue, group] = (text, rate.spend(spent_us, now_ms))
+
+    def _check_limits(self, before: Rows, after: Rows) -> None:
+        """Check that no operation raises a number of held tasks above its limit."""
+        now_ms = self._machine.now_ms
+        old, new = (
+            Counter(
+                (row.queue, group)
+                for row in rows.values()
+                if _is_held(row, now_ms)
+                for group in {"", row.group}
+            )
+            for rows in (before, after)
+        )
+        for (queue, group), count in (new - old).items():
+            settings = self._machine.settings.resolve(queue)
+            limit = settings.running_max_per_group if group else settings.running_max
+            require(
+                limit is None or old[queue, group] + count <= limit,
+                "too many tasks are held",
+                queue,
+                group,
+            )
+
+
+def _is_stored(outcome: Outcome) -> bool:
+    """Return whether an outcome is stored for its idempotency key. Those that a retry may improve on are not."""
+    if isinstance(outcome, Refused):
+        return outcome.code != "store_full"
+    return not isinstance(outcome, Claimed | Renewed) or bool(outcome[0])

@@ -1,0 +1,169 @@
+"""Compare every index and counter of a machine with a recount from its tasks, docs and idempotency records."""
+
+from collections import Counter
+from collections.abc import Iterable
+from sys import maxsize
+
+from raftq_cluster.core.events import first_line
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.queries import Failures
+from raftq_cluster.core.tables.docs import SET_BYTES
+from raftq_cluster.core.tables.error_masks import mask_error
+from raftq_cluster.core.tables.idempotency import FINGERPRINT_BYTES
+from raftq_cluster.core.tables.job_links import BLOCKED_FROM_MS, LINK_BYTES
+from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Queue, Task
+from raftq_cluster.core.tables.task_lists import WAITING
+from tests.swarm.guarantees import deadline_ms
+from tests.swarm.steps import require
+
+
+def _equal(name: str, stored: object, recounted: object) -> None:
+    require(stored == recounted, f"recount differs: {name}", stored, recounted)
+
+
+def check_invariants(machine: Machine) -> None:
+    """Raise ``ViolationError`` unless all derived data is right. Call it between entries."""
+    tasks = list(machine.tasks.values())
+    _check_tasks(machine, tasks)
+    for queue in machine.queues.values():
+        own = [task for task in tasks if task.queue is queue]
+        _check_queue(machine, queue, own)
+        _check_groups(machine, queue, own)
+    _check_links(machine, tasks)
+    _check_failures(machine, tasks)
+    _check_idempotency_keys(machine)
+    _check_docs(machine)
+
+
+def _check_tasks(machine: Machine, tasks: list[Task]) -> None:
+    rows = [task.row() for task in tasks]
+    size = sum(len(row.value) + len(row.err) + LINK_BYTES * len(row.after.split()) for row in rows)
+    _equal("bytes of tasks", machine.value_bytes, size)
+    _equal("queues", set(machine.queues.values()), {task.queue for task in tasks})
+    _equal("names of queues", list(machine.queues.since("")), sorted(machine.queues))
+    timers = machine.timers
+    buckets: list[Iterable[Task]] = [
+        *[bucket.values() for bucket in timers._unsorted.values()],
+        *timers._sorted.values(),
+    ]
+    timed = sorted(task.id for bucket in buckets for task in bucket)
+    _equal("timers", timed, sorted(task.id for task in tasks if task.pos <= WAITING))
+    collectable = sum(queue.deletable_from_ms is not None for queue in machine.queues.values())
+    _equal("gc index", len(machine.gc_index), collectable)
+    # Data about a queue is either in the queue or in a table of empty queues. A snapshot could not tell two copies apart.
+    remembered = {
+        *machine.numbered_queues.kept,
+        *[name for name, *_ in machine.rate_limits.items()],
+    }
+    _equal("empty queues", remembered & set(machine.queues), set())
+    deadlines = [
+        (task.queue, deadline_ms(row))
+        for task, row in zip(tasks, rows, strict=True)
+        if task.pos >= 0
+    ]
+    earliest: dict[str, tuple[int, int]] = {}
+    for queue, ms in deadlines:
+        if ms is not None and not queue.paused:
+            earliest[queue.name] = min((ms, 0), earliest.get(queue.name, (ms, 0)))
+    _equal("expiry", dict(machine.expiring.items()), earliest)
+
+
+def _check_queue(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
+    ready = [task for task in tasks if task.pos >= 0]
+    stats = queue.stats()
+    _equal(
+        "statistics",
+        (stats.tasks, stats.ready, stats.claimed, stats.max_claims),
+        (
+            len(tasks),
+            len(ready),
+            sum(map(Task.is_held, tasks)),
+            max(task.work.claims for task in tasks),
+        ),
+    )
+    _equal("ready tasks", Counter(queue.ready), Counter(ready))
+    _equal("waiting tasks", Counter(queue.waiting), Counter(set(tasks) - set(ready)))
+    _equal("ages", queue.ages, Counter(task.at >> BUCKET_SHIFT for task in ready))
+    claimed = {task.serial: task for task in tasks if task.serial and task.work.claims}
+    _equal(
+        "serials",
+        {serial: task for serial, task in queue.serials.items() if task.work.claims},
+        claimed,
+    )
+    if not machine.outdated:
+        _equal("settings", queue.effective, machine.settings.resolve(queue.name))
+
+
+def _check_groups(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
+    if queue.groups is None:
+        _equal("groups", {task.traits.group for task in tasks}, {""})
+        return
+    held = Counter(task.traits.group for task in tasks if task.is_held())
+    claimable = 0
+    for group, ready in Counter(task.traits.group for task in tasks if task.pos >= 0).items():
+        if not group:
+            claimable += ready
+        elif f"{queue.name} {group}" not in machine.rate_limits.resting:
+            claimable += max(0, min(ready, (queue.running_max_per_group or maxsize) - held[group]))
+    _equal("claimable tasks of groups", queue.groups.claimable_total, claimable)
+
+
+def _check_links(machine: Machine, tasks: list[Task]) -> None:
+    links = machine.links
+    indexed = {
+        (id_, dependent) for id_, dependents in links.followers.items() for dependent in dependents
+    }
+    _equal("links", indexed, {(id_, task.id) for task in tasks for id_ in task.traits.after or ()})
+    blocked = [task.id for task in tasks if task.at >= BLOCKED_FROM_MS]
+    _equal("blocked tasks", blocked, [task.id for task in tasks if task.traits.after])
+    per_entry = (links.lost_follower, machine.events, machine.claims_to_wake, machine.touched)
+    require(not any(per_entry), "work is left over that no snapshot stores", *per_entry)
+
+
+def _check_failures(machine: Machine, tasks: list[Task]) -> None:
+    times: dict[tuple[str, str, str], list[int]] = {}
+    for task in tasks:
+        if task.traits.err or task.traits.origin:
+            error = (task.queue.name, task.traits.origin, mask_error(first_line(task.traits.err)))
+            times.setdefault(error, []).append(task.modified)
+    counted = {
+        row[:3]: (row.tasks, row.first, row.last)
+        for retried in (False, True)
+        for row in machine.query(Failures((), 99, None, retried), 0)
+    }
+    _equal("failures", counted, {error: (len(ms), min(ms), max(ms)) for error, ms in times.items()})
+
+
+def _check_idempotency_keys(machine: Machine) -> None:
+    keys = machine.keys
+    records = [record for block in keys.blocks() for record in block.records.values()]
+    _equal(
+        "keys",
+        (len(keys), keys.size_bytes),
+        (len(records), sum(record.size_bytes for record in records)),
+    )
+    by_token = Counter[bytes]()
+    for record in records:
+        token = record.fingerprint_and_token[FINGERPRINT_BYTES:]
+        if token and not token.startswith(b"*"):
+            by_token[token] += record.size_bytes
+    _equal("quotas of keys", keys._bytes_by_token, by_token)
+
+
+def _check_docs(machine: Machine) -> None:
+    docs, sets = machine.docs, machine.docs.sets()
+    empty = [doc_set for doc_set in sets if not doc_set.docs]
+    members = [doc for doc_set in sets for doc in doc_set.docs.values()]
+    size = sum(SET_BYTES + len(doc_set.key) for doc_set in sets) + sum(
+        doc.size_bytes() for doc in members
+    )
+    _equal(
+        "docs", (docs.size_bytes, docs.doc_count(), docs._empty), (size, len(members), len(empty))
+    )
+    _equal(
+        "quotas of locks", docs._empty_by_token, Counter(one.token for one in empty if one.token)
+    )
+    unscheduled = {(one.delete_at(), one.namespace.name, one.key) for one in empty} - set(
+        docs.deletion_heap
+    )
+    _equal("deletions of empty sets", unscheduled, set())

@@ -1,0 +1,74 @@
+"""Run episodes by their seeds, and shrink one that fails to a short list of steps."""
+
+import traceback
+from collections.abc import Iterable, Iterator
+from typing import Any, NamedTuple
+
+from tests.swarm.episode import Episode
+from tests.swarm.generator import Generator
+from tests.swarm.steps import Step, ViolationError, describe
+
+
+class Failure(NamedTuple):
+    """A failed episode. ``check`` names what has failed, and ``steps`` end with the step at which it did."""
+
+    check: str
+    message: str
+    steps: list[Step]
+
+    def report(self) -> str:
+        return "\n".join([*[f"    {describe(step)}" for step in self.steps], f"=> {self.message}"])
+
+
+def run_steps(steps: Iterable[Step], episode: Episode | None = None) -> Failure | None:
+    """Run an episode, and return how it has failed."""
+    done: list[Step] = []
+
+    def recorded() -> Iterator[Step]:
+        for step in steps:
+            done.append(step)
+            yield step
+
+    try:
+        (episode or Episode()).run(recorded())
+    except ViolationError as violation:
+        return Failure(violation.check, str(violation), done)
+    except Exception as error:  # noqa: BLE001 - nothing may raise
+        function = traceback.extract_tb(error.__traceback__)[-1].name
+        return Failure(f"{function} raises {type(error).__name__}", traceback.format_exc(-4), done)
+    return None
+
+
+def run_seed(seed: int, episode: Episode | None = None) -> Failure | None:
+    """Generate and run the episode of a seed."""
+    episode = episode or Episode()
+    return run_steps(Generator(seed, episode.primary).steps(), episode)
+
+
+def shrink(failure: Failure) -> Failure:
+    """Return a failure of the same check from which no step, operation, part or optional field can be removed."""
+    size = 0
+    while size != len(repr(failure.steps)):
+        size, position = len(repr(failure.steps)), 0
+        while position < len(candidates := list(_simpler(failure.steps))):
+            again = run_steps(candidates[position])
+            if again is not None and again.check == failure.check:
+                failure = again
+            else:
+                position += 1
+    return failure
+
+
+def _simpler(value: Any) -> Iterator[Any]:
+    """Yield the value without one of its items, or with one field reset, at any depth."""
+    if type(value) is list:
+        for position in range(len(value)):
+            yield value[:position] + value[position + 1 :]
+        for position, item in enumerate(value):
+            yield from ([*value[:position], one, *value[position + 1 :]] for one in _simpler(item))
+    elif hasattr(value, "_fields"):
+        defaults = value._field_defaults | ({"key": ""} if hasattr(value, "mark") else {})
+        for name, item in value._asdict().items():
+            if name != "ms" and item != defaults.get(name, item):
+                yield value._replace(**{name: defaults[name]})
+            yield from (value._replace(**{name: one}) for one in _simpler(item))

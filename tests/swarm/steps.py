@@ -1,0 +1,83 @@
+"""The steps of an episode, and the violation that ends it.
+
+Operations are the named tuples of ``core.operations``, with placeholders that ``binding`` describes.
+"""
+
+from typing import Any, NamedTuple
+
+
+class Entry(NamedTuple):
+    """Apply a log entry. With ``remote``, the replica treats it as a request that another node responds to."""
+
+    segments: list[list[Any]]
+    elapsed_ms: int = 0
+    remote: bool = False
+
+
+class Retry(NamedTuple):
+    """In place of an operation: resend the last one that had this idempotency key."""
+
+    key: str
+
+
+class Restore(NamedTuple):
+    """Replace the replica by a machine restored from a snapshot of the primary."""
+
+
+class ConcurrentSnapshot(NamedTuple):
+    """Start a snapshot that is read while entries are applied. The replica is restored from it, and catches up."""
+
+    records_per_entry: int = 1
+
+
+class Migrate(NamedTuple):
+    """Replace the replica by a new machine that has imported an export of the primary."""
+
+
+class Backup(NamedTuple):
+    """Export the primary, for later ``Import`` operations. Unless it is 0, ``forgery`` is a seed to corrupt the file."""
+
+    forgery: int = 0
+
+
+class Outage(NamedTuple):
+    """Tell the machines that a new leader was elected."""
+
+
+class Limit(NamedTuple):
+    """Lower a limit, so that five tasks reach the code that otherwise needs five thousand."""
+
+    name: str
+    value: int
+
+
+Step = Entry | Restore | ConcurrentSnapshot | Migrate | Backup | Outage | Limit
+
+
+class ViolationError(Exception):
+    """A check has failed. ``check`` is the same text for all failures of that check."""
+
+    def __init__(self, check: str, *evidence: object) -> None:
+        super().__init__("\n    ".join([check, *map(str, evidence)]))
+        self.check = check
+
+
+def require(condition: object, check: str, *evidence: object) -> None:
+    if not condition:
+        raise ViolationError(check, *evidence)
+
+
+def describe(value: Any) -> str:
+    """Return a value like ``repr``, but without empty fields and those that have their defaults."""
+    if hasattr(value, "_fields"):
+        defaults = value._field_defaults
+        shown = [
+            f"{name}={describe(item)}"
+            for position, (name, item) in enumerate(value._asdict().items())
+            if (item != defaults[name] if name in defaults else item)
+            and (position, name) != (0, "kind")
+        ]
+        return f"{type(value).__name__}({', '.join(shown)})"
+    if isinstance(value, list | tuple):
+        return f"[{', '.join(map(describe, value))}]"
+    return repr(value)

@@ -1,0 +1,173 @@
+"""A bounded sample of ``scripts/swarm``, and proof that its generator and checks are complete enough to find bugs."""
+
+import inspect
+import textwrap
+from collections.abc import Iterator
+from types import CodeType
+from typing import Any, get_args, get_type_hints
+
+import pytest
+
+from raftq_cluster.core import events
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import leases, repeated_requests, unblocking
+from raftq_cluster.core.outcomes import Refused
+from raftq_cluster.core.snapshots.snapshot import RECORDS
+from raftq_cluster.core.state import State
+from raftq_cluster.core.tables.idempotency import IdempotencyTable
+from raftq_cluster.core.tables.queue import Queue
+from raftq_cluster.core.tables.rate_tokens import RateLimits
+from tests.swarm.episode import Episode
+from tests.swarm.generator import OPERATIONS, SETTINGS
+from tests.swarm.search import Failure, run_seed, shrink
+
+pytestmark = pytest.mark.slow
+
+
+def declared_fields(declared: Any) -> Iterator[str]:
+    """Yield "Class.field" for each field within a type, and "Class.field=value" for each value of an enumeration."""
+    for argument in get_args(declared):
+        yield from declared_fields(argument)
+    if isinstance(declared, type) and hasattr(declared, "_fields"):
+        yield declared.__name__
+        for position, (name, hint) in enumerate(
+            get_type_hints(declared, include_extras=True).items()
+        ):
+            if (position, name) != (0, "kind"):
+                yield f"{declared.__name__}.{name}"
+                yield from declared_fields(hint)
+            if type(values := getattr(hint, "__metadata__", [None])[0]) is tuple:
+                yield from (f"{declared.__name__}.{name}={value}" for value in values)
+
+
+def used_fields(value: Any) -> Iterator[str]:
+    """Yield the names of ``declared_fields`` that a value has, for fields that are neither empty nor at their default."""
+    if hasattr(value, "_fields"):
+        yield type(value).__name__
+        for name, item in value._asdict().items():
+            if item and item != value._field_defaults.get(name):
+                yield f"{type(value).__name__}.{name}"
+                yield f"{type(value).__name__}.{name}={item}" if type(item) is str else ""
+    if isinstance(value, list | tuple):
+        for item in value:
+            yield from used_fields(item)
+
+
+def test_swarm_sample_passes_and_exercises_every_declaration() -> None:
+    fields, event_kinds, record_kinds = set[str](), set[int](), set[int]()
+    for seed in range(1_000):
+        episode = Episode()
+        failure = run_seed(seed, episode)
+        assert failure is None, f"seed {seed}\n{shrink(failure).report()}"
+        record_kinds |= episode.record_kinds
+        for segments, applied in episode.applied:
+            event_kinds.update(event[0] for event in applied.events)
+            for segment, outcomes in zip(segments, applied.outcomes, strict=True):
+                accepted = [
+                    one
+                    for one, outcome in zip(segment, outcomes, strict=True)
+                    if type(outcome) is not Refused
+                ]
+                fields.update(used_fields(accepted))
+    declared = {name for operation in OPERATIONS for name in declared_fields(operation)}
+    assert {
+        "RareFields.keep_ms",
+        "Import.step=replace",
+        *[f"Configure.{name}" for name in SETTINGS],
+    } <= declared
+    assert declared - fields == set()
+    assert record_kinds == set(RECORDS)
+    assert event_kinds == set(range(events.RESUMED + 1))
+
+
+# Name -> a function, a part of its source, the bug to put there, and the check that must catch it.
+MUTANTS: dict[str, tuple[Any, str, str, str]] = {
+    "a new queue without a rate leaves its old tokens behind": (
+        RateLimits.resume_queue,
+        "    self._spent.remove(",
+        "    if queue.rate is not None: self._spent.remove(",
+        "recount differs: empty queues",
+    ),
+    "the fast path of a claim ignores throttled groups": (
+        leases.claim,
+        "not queue.claimable_count(state.now_ms):\n            return",
+        "not (queue.claimable_count(state.now_ms) or (queue.groups and not queue.is_limited)):\n            return",
+        "_next_group raises ValueError",
+    ),
+    "an import forgets refusals by blocks": (
+        IdempotencyTable.forget_refusals,
+        "in self._blocks]",
+        "in list(self._blocks)[: EXPIRED_MAX // BLOCK_RECORDS]]",
+        "a restored machine has",
+    ),
+    "abandoned signals are left for the next entry": (
+        unblocking.delete_abandoned_questions,
+        "while ids:",
+        "for _ in list(ids):",
+        "a restored machine has",
+    ),
+    "a claim ignores deadlines": (
+        Queue.claimable_count,
+        "self.deadlines.is_due(now_ms)",
+        "False",
+        "an expired task is delivered",
+    ),
+    "running_max is off by one": (
+        Queue.room,
+        "- self.held",
+        "- self.held + 1",
+        "too many tasks are held",
+    ),
+    "a claim uses no rate token": (
+        Queue.spend_token,
+        "self.rate is not None",
+        "False",
+        "a claim exceeds a rate",
+    ),
+    "an outage extends no lease": (
+        State._has_grace,
+        "return ",
+        "return False and ",
+        "a lease expires early",
+    ),
+    "a retry runs again": (
+        repeated_requests.run_once,
+        "> state.now_ms",
+        "< 0",
+        "a retry is executed",
+    ),
+}
+
+
+def first_failure(check: str) -> Failure:
+    failures = filter(None, map(run_seed, range(20_000)))
+    return next(failure for failure in failures if failure.check.startswith(check))
+
+
+def mutate(monkeypatch: pytest.MonkeyPatch, function: Any, old: str, new: str) -> None:
+    source = textwrap.dedent(inspect.getsource(function))
+    assert source.count(old) == 1
+    module = compile(source.replace(old, new), "<mutant>", "exec")
+    (code,) = [constant for constant in module.co_consts if isinstance(constant, CodeType)]
+    monkeypatch.setattr(function, "__code__", code)
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_swarm_catches_mutant(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    *mutation, check = MUTANTS[name]
+    mutate(monkeypatch, *mutation)
+    assert first_failure(check).steps
+
+
+def test_shrink_leaves_only_the_operations_that_a_failure_needs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    *mutation, check = MUTANTS["a retry runs again"]
+    mutate(monkeypatch, *mutation)
+    small = shrink(first_failure(check))
+    operations = [
+        one for step in small.steps for segment in getattr(step, "segments", ()) for one in segment
+    ]
+    assert len(operations) == 2
+    assert all(type(one) is not op.Tick for one in operations)
+    assert small.report().count("Entry(segments=") in (1, 2)
