@@ -14,14 +14,14 @@ from tests.chaos import disks, report
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.faults.schedule import NEEDS_DISKS, plan
 from tests.chaos.guarantees import Verdict, verdict_of
+from tests.chaos.mutants import MUTANTS
 from tests.chaos.networks import namespaces
 from tests.chaos.networks.api import Network
 from tests.chaos.networks.namespaces import Namespaces
 from tests.chaos.networks.proxies import Proxies
 from tests.chaos.options import Options, arguments
-from tests.chaos.planting import BUGS
 from tests.chaos.rounds import Result, Round
-from tests.judges.history import HARNESS_ERROR
+from tests.checkers.history import HARNESS_ERROR
 
 SPARES: Final = 2  # places for nodes that join
 USAGE_ERROR: Final = 2
@@ -70,7 +70,7 @@ class Run:
             say(f"leaving out {', '.join(sorted(skipped))}: mounting a tmpfs needs root")
             names = [name for name in names if name not in skipped]
             if not names:
-                self._blame(f"{HARNESS_ERROR}none of the selected faults is available")
+                self._report(f"{HARNESS_ERROR}none of the selected faults is available")
                 return
         cluster, is_complete = None, False
         try:
@@ -78,8 +78,8 @@ class Run:
             if isinstance(network, Namespaces):
                 network.enter()
             cluster = ChaosCluster(
-                self._folder, network, places, options.nodes, self._blame,
-                has_disks=has_disks, plant=options.plant,
+                self._folder, network, places, options.nodes, self._report,
+                has_disks=has_disks, mutant=options.mutant,
             )  # fmt: skip
             await cluster.start_all()
             watch = asyncio.create_task(cluster.watch())
@@ -93,7 +93,7 @@ class Run:
                 cluster.close(keep=options.keep or not is_complete or self._has_findings())
             await network.close()
         if names and not self._has_findings() and not any(it.faults for it in self.results):
-            self._blame(f"{HARNESS_ERROR}no fault was injected; give more --minutes")
+            self._report(f"{HARNESS_ERROR}no fault was injected; give more --minutes")
 
     def _has_findings(self) -> bool:
         return any(result.broken for result in self.results)
@@ -105,9 +105,9 @@ class Run:
             return Proxies(places)
         return Namespaces(places)
 
-    def _blame(self, sentence: str) -> None:
+    def _report(self, sentence: str) -> None:
         if self._round is not None:
-            self._round.blame(sentence)
+            self._round.report(sentence)
         else:  # no fault was injected yet, so the likely cause is this machine: a port in use, say
             self._setup.broken.append(HARNESS_ERROR + sentence.removeprefix(HARNESS_ERROR))
 
@@ -125,8 +125,8 @@ class Run:
 
 def _usage_error(options: Options) -> str:
     """Return what is wrong with the options that the parser cannot check; "" if nothing is."""
-    if options.plant and options.plant not in BUGS:
-        return f"--plant must be one of {', '.join(sorted(BUGS))}"
+    if options.mutant and options.mutant not in MUTANTS:
+        return f"--mutant must be one of {', '.join(sorted(MUTANTS))}"
     if options.out and any(Path(options.out).glob("*")):  # a run that passes deletes it
         return f"--out: {options.out} is not empty"
     return ""

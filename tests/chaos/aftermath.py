@@ -1,4 +1,4 @@
-"""What must be so once everything is mended: every node serves, every dialect gets something done, all states are equal."""
+"""What must be so once everything is healed: every node serves, every dialect gets something done, all states are equal."""
 
 import asyncio
 import subprocess
@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from tests.chaos.cluster import ChaosCluster
+from tests.checkers.history import DONE
 from tests.clients.http import EntroQ, V1Http
 from tests.clients.speaking import Address, Speaker, Told
 from tests.clients.text import TaskQ, V1Text
-from tests.judges.history import DONE
 from tests.support.processes.node import REPOSITORY, run_raftq
 
 # Several elections, nodes that start again, and one whose disk was full (half a minute).
@@ -22,18 +22,18 @@ _UNAVAILABLE: Final = 5  # the exit code of ``raftq cluster verify`` if a node c
 
 
 class Aftermath:
-    """One cluster without faults. ``blame`` takes what is not so; once ``is_broken`` nothing is waited for."""
+    """One cluster without faults. ``report`` takes what is not so; once ``is_broken`` nothing is waited for."""
 
     def __init__(
         self,
         cluster: ChaosCluster,
         address: Address,
-        blame: Callable[[str], None],
+        report: Callable[[str], None],
         is_broken: Callable[[], bool],
     ) -> None:
         self._cluster = cluster
         self._address = address
-        self._blame = blame
+        self._report = report
         self._is_broken = is_broken
 
     async def serve(self) -> None:
@@ -41,7 +41,7 @@ class Aftermath:
         began_s = time.monotonic()
         while not self._is_broken() and (unwell := await self._unwell()):
             if time.monotonic() - began_s > SERVE_S:
-                self._blame(f"no progress: after {SERVE_S:g} s without faults, {unwell}")
+                self._report(f"no progress: after {SERVE_S:g} s without faults, {unwell}")
                 break
             await asyncio.sleep(_PAUSE_S)
 
@@ -81,7 +81,7 @@ class Aftermath:
         deadline_s = time.monotonic() + WORK_S
         while not self._is_broken() and (await attempt(*given)).status != DONE:
             if time.monotonic() > deadline_s:
-                self._blame(f"no progress: no request with {what} succeeded in {WORK_S:g} s")
+                self._report(f"no progress: no request with {what} succeeded in {WORK_S:g} s")
                 return
             await asyncio.sleep(_PAUSE_S)
 
@@ -93,9 +93,9 @@ class Aftermath:
                 run_raftq, "--url", url, "cluster", "verify", cwd=REPOSITORY, timeout_s=_VERIFY_S
             )
         except subprocess.TimeoutExpired:
-            self._blame("no progress: raftq cluster verify timed out")
+            self._report("no progress: raftq cluster verify timed out")
             return
         if verified.returncode:
             said = (verified.stdout + verified.stderr)[-300:]
             kind = "no progress" if verified.returncode == _UNAVAILABLE else "replicas differ"
-            self._blame(f"{kind}: raftq cluster verify exited with {verified.returncode}: {said}")
+            self._report(f"{kind}: raftq cluster verify exited with {verified.returncode}: {said}")

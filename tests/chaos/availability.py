@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from tests.judges.history import DONE, History
+from tests.checkers.history import DONE, History
 
 GAP_S: Final = 1.0  # without an acknowledgement: unavailable
 WRITES: Final = frozenset({"modify", "claim", "renew", "enq", "deq", "ack"})

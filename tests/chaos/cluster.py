@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from tests.chaos.disks import FREE_BYTES_MIN, Disk
 from tests.chaos.networks.api import HTTP, TEXT, Network
-from tests.chaos.raftqd import CLOCK, HANGS, NAMESPACE, PLANT, WallClock
+from tests.chaos.raftqd import CLOCK, HANGS, MUTANT, NAMESPACE, WallClock
 from tests.support.auth.peer_certificates import Authority
 from tests.support.processes.node import NodeFailedError, NodeProcess
 
@@ -47,7 +47,7 @@ class Node:
 
 
 class ChaosCluster:
-    """``places`` beyond ``count`` are for nodes that come later. ``blame`` takes what must not happen."""
+    """``places`` beyond ``count`` are for nodes that come later. ``report`` takes what must not happen."""
 
     def __init__(
         self,
@@ -55,17 +55,17 @@ class ChaosCluster:
         network: Network,
         places: Collection[str],
         count: int,
-        blame: Callable[[str], None],
+        report: Callable[[str], None],
         *,
         has_disks: bool,
-        plant: str = "",
+        mutant: str = "",
     ) -> None:
         self._folder = folder
         self.network = network
         self.count = count
         self.has_disks = has_disks
-        self._plant = plant
-        self._blame = blame
+        self._mutant = mutant
+        self._report = report
         self._authority: Authority | None = None
         self._free = list(places)
         self._joined = 0
@@ -87,7 +87,7 @@ class ChaosCluster:
         clock = self._folder / f"{id_}.clock"
         namespace = self.network.namespace(place)
         hangs = self._folder / f"{id_}.hangs"
-        env = {CLOCK: str(clock), HANGS: str(hangs), PLANT: self._plant, NAMESPACE: namespace}
+        env = {CLOCK: str(clock), HANGS: str(hangs), MUTANT: self._mutant, NAMESPACE: namespace}
         own = (
             *self.network.flags(place), "--node-id", id_,
             "--snapshot-bytes", str(SNAPSHOT_BYTES), "--drain", "3s",
@@ -155,7 +155,7 @@ class ChaosCluster:
         self.nodes[id_].process.signal(signal.SIGCONT)
 
     async def stop(self, id_: str) -> int:
-        """SIGTERM, and its exit code. A node that does not end is killed, and that is a breach."""
+        """SIGTERM, and its exit code. A node that does not end is killed, and that is a violation."""
         node = self.nodes[id_]
         if not node.process.is_running:
             if node.is_meant:  # nobody has noticed yet
@@ -166,11 +166,11 @@ class ChaosCluster:
         try:
             code = await asyncio.to_thread(node.process.wait)
         except subprocess.TimeoutExpired:
-            self._blame(f"no progress: {id_} did not exit after SIGTERM")
+            self._report(f"no progress: {id_} did not exit after SIGTERM")
             node.process.kill()
             return -1
         if code and not (node.is_full or node.is_leaving):
-            self._blame(f"node crashed: {id_} exited with code {code} after SIGTERM")
+            self._report(f"node crashed: {id_} exited with code {code} after SIGTERM")
         return code
 
     async def watch(self) -> None:
@@ -193,11 +193,11 @@ class ChaosCluster:
             last = said[-1] if said else ""
             # A node that finds its state different from the majority's stops itself.
             kind = "replicas differ" if " differs from that of " in last else "node crashed"
-            self._blame(f"{kind}: {node.id} exited with code {code}: {last}")
+            self._report(f"{kind}: {node.id} exited with code {code}: {last}")
 
     def close(self, *, keep: bool) -> None:
-        """End all processes and disks, whatever is under way: how they end now is nobody's breach."""
-        self._blame = lambda _sentence: None
+        """End all processes and disks, whatever is under way: how they end now is nobody's violation."""
+        self._report = lambda _sentence: None
         for node in (*self.nodes.values(), *self.gone):
             node.process.kill()
             if keep:
@@ -290,7 +290,7 @@ class ChaosCluster:
         with suppress(OSError):  # it stays where it is then
             await asyncio.to_thread(node.disk.put_away)
 
-    async def begin_anew(self) -> None:
+    async def replace_all(self) -> None:
         """All nodes are lost with their disks, and an empty cluster is started at the same addresses."""
         lost = list(self.nodes.values())
         self.kill(*self.nodes)

@@ -1,8 +1,8 @@
 """Lose the whole cluster, and restore a backup at the same addresses while clients go on working.
 
 The clients of the round have finished before the backup. So all that they were told must hold in the restored cluster, and
-the round is judged there. Other clients live through the disaster. What they did after the backup is lost, so their history
-is not judged; but they get no task while the restored cluster is paused, and get tasks again when it is open.
+the round is checked there. Other clients live through the disaster. What they did after the backup is lost, so their history
+is not checked; but they get no task while the restored cluster is paused, and get tasks again when it is open.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ async def restore_under_clients(
     after: Aftermath,
     address: Address,
     backup: Path,
-    blame: Callable[[str], None],
+    report: Callable[[str], None],
 ) -> None:
     """Do what docs/backup.md says."""
 
@@ -38,30 +38,30 @@ async def restore_under_clients(
             run_raftq, "--url", url, *words, cwd=REPOSITORY, timeout_s=_COMMAND_S
         )
         if ran.returncode:
-            blame(
+            report(
                 f"restore failed: raftq {words[0]} exited with {ran.returncode}: {ran.stderr[-300:]}"
             )
 
     live = Load(
-        f"/{backup.stem}/", lambda: list(cluster.nodes), address, backup.stem, on_breach=blame
+        f"/{backup.stem}/", lambda: list(cluster.nodes), address, backup.stem, on_violation=report
     )
     await live.begin()
     await live.more(CALLS)
     await raftq("export", str(backup))
     await live.more(CALLS)
-    await cluster.begin_anew()
+    await cluster.replace_all()
     await after.serve()
     await live.more(CALLS)
     await raftq("import", str(backup), "--replace", "--yes", "--paused")
     restored_ns = time.monotonic_ns()
     await live.more(CALLS)
     if taken := _taken_since(live, restored_ns):
-        blame(f"restore failed: the paused cluster delivered {taken[:5]}")
+        report(f"restore failed: the paused cluster delivered {taken[:5]}")
     await raftq("queues", "set", "*", "--open")
     deadline_s = time.monotonic() + WORK_S
     while not (live.broken or _taken_since(live, restored_ns)):
         if time.monotonic() > deadline_s:
-            blame("restore failed: the restored cluster delivers no tasks")
+            report("restore failed: the restored cluster delivers no tasks")
             break
         await live.more(1)
     await live.finish()

@@ -2,7 +2,7 @@
 
 The node sees a directory; the ballast lies beside it on the same disk. Where nothing can be mounted there is an ordinary
 directory, and no fault that fills it. What a killed run has left is unmounted by the next one.
-Of a node that has gone for good an archive is kept, as its disk would take memory up to the end of the run.
+Of a node that has left permanently an archive is kept, as its disk would take memory up to the end of the run.
 """
 
 import errno

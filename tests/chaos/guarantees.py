@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Final, NamedTuple
 
 from tests.chaos.rounds import Result
-from tests.judges.history import HARNESS_ERROR
+from tests.checkers.history import HARNESS_ERROR
 
 
 class Guarantee(NamedTuple):

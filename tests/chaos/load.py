@@ -4,7 +4,7 @@ load = Load("/run/1/", lambda: ["n1", "n2"], address, "seed")
 await load.begin()
 await load.more(500)      # calls; meanwhile something happens to the nodes
 await load.finish()
-await load.judge()        # all nodes serve again
+await load.check()        # all nodes serve again
 assert load.broken == []
 """
 
@@ -16,14 +16,14 @@ from random import Random
 from typing import Final
 
 from raftq_cluster.core.outcomes import TaskRow
-from tests.clients.crew import DIALECTS, crew
+from tests.checkers.evidence import evidence
+from tests.checkers.history import DONE, HARNESS_ERROR, History
+from tests.checkers.queues import RUNNING_MAX, above_limit
+from tests.checkers.violations import violations
 from tests.clients.kinds import LIMITED, NUMBERED, QUEUES
+from tests.clients.pool import DIALECTS, client_pool
 from tests.clients.speaking import Address
 from tests.clients.text import Numbered, V1Text
-from tests.judges.breaches import breaches
-from tests.judges.evidence import evidence
-from tests.judges.history import DONE, HARNESS_ERROR, History
-from tests.judges.queues import RUNNING_MAX, above_limit
 
 LEASE_MS: Final = 2_000  # TaskQ's, which names none
 LISTING_MAX: Final = 10_000
@@ -48,19 +48,19 @@ class Load:
         seed: str,
         *,
         every: int = 1,
-        on_breach: Callable[[str], None] = lambda _sentence: None,
+        on_violation: Callable[[str], None] = lambda _sentence: None,
     ) -> None:
         self.history = History()
         self.prefix = prefix
         self.nodes = nodes
         self.broken: list[str] = []
         self.attempts: Counter[tuple[str, str, str]] = Counter()
-        # Small histories that were too hard to judge.
+        # Small histories that were too hard to check.
         self.undecided: list[str] = []
         self._address = address
-        self._on_breach = on_breach
+        self._on_violation = on_violation
         self._is_whole = every == 1
-        self._clients = crew(self, address, lambda name: Random(f"{seed}/{name}"))[::every]
+        self._clients = client_pool(self, address, lambda name: Random(f"{seed}/{name}"))[::every]
         self._work: list[asyncio.Task[None]] = []
 
     def count(self, dialect: str, verb: str, outcome: str) -> None:
@@ -71,10 +71,10 @@ class Load:
         """See ``Surroundings``."""
         return time.monotonic_ns()
 
-    def blame(self, sentence: str) -> None:
+    def report(self, sentence: str) -> None:
         """See ``Surroundings``."""
         self.broken.append(sentence)
-        self._on_breach(sentence)
+        self._on_violation(sentence)
 
     async def begin(self) -> None:
         """Set up the queues, and let all clients work. TaskQ's leases are those of its queue, and one queue has a limit."""
@@ -90,7 +90,7 @@ class Load:
                 and (await speaker.call(self.nodes()[0], "configure", settings)).status != DONE
             ):
                 if time.monotonic() > deadline_s:
-                    self.blame(
+                    self.report(
                         f"no progress: the queues could not be configured in {_SETTINGS_S:g} s"
                     )
                 await asyncio.sleep(_PAUSE_S)
@@ -113,13 +113,13 @@ class Load:
         outcomes = await asyncio.gather(*self._work, return_exceptions=True)
         for client, outcome in zip(self._clients, outcomes, strict=True):
             if isinstance(outcome, asyncio.CancelledError) and not self.broken:
-                self.blame(f"no progress: client {client.name} is still waiting for a response")
+                self.report(f"no progress: client {client.name} is still waiting for a response")
         # Faults that nobody was at work under prove nothing: each dialect has had something done.
         worked = {dialect for dialect, _, outcome in self.attempts if outcome == DONE}
         if self._is_whole and not self.broken and (idle := DIALECTS - worked):
-            self.blame(f"{HARNESS_ERROR}no request succeeded over {', '.join(sorted(idle))}")
+            self.report(f"{HARNESS_ERROR}no request succeeded over {', '.join(sorted(idle))}")
 
-    async def judge(self) -> None:
+    async def check(self) -> None:
         """Compare what all nodes list with what clients were told."""
         is_listed = False
         if not self.broken:
@@ -127,16 +127,16 @@ class Load:
             # An incomplete listing would make the missing tasks look lost.
             is_listed = not self.broken
             self.history.left = left if is_listed else {}
-        found = [*breaches(self.history, is_listed=is_listed, undecided=self.undecided)]
+        found = [*violations(self.history, is_listed=is_listed, undecided=self.undecided)]
         for sentence in [*found, *above_limit(self.of_rows(), self.prefix + LIMITED)]:
-            self.blame(sentence)
+            self.report(sentence)
 
     def evidence(self) -> Counter[str]:
         """Count the events that the checkers have examined."""
         return evidence(self.history, self.prefix + LIMITED, self.undecided)
 
     def summary(self) -> str:
-        """Say how much there was to be judged."""
+        """Say how much there was to be checked."""
         done = sum(call.status == DONE for call in self.history.calls)
         return (
             f"{done} of {len(self.history.calls)} calls done, {len(self.history.left)} tasks left,"
@@ -155,7 +155,7 @@ class Load:
         for other, there in rest:
             differ = {key for key in here.keys() | there.keys() if here.get(key) != there.get(key)}
             if differ:
-                self.blame(
+                self.report(
                     f"replicas differ: {one} and {other} list {sorted(differ)[:5]} differently"
                 )
         return here
@@ -167,10 +167,10 @@ class Load:
             document = {"queue": self.prefix + queue, "limit": LISTING_MAX}
             told = await speaker.call(id_, "tasks", document, wait_s=_LIST_S)
             if told.status != DONE:
-                self.blame(f"no progress: {id_} cannot list tasks: {told.code}")
+                self.report(f"no progress: {id_} cannot list tasks: {told.code}")
                 break
             if len(told.outcome) >= LISTING_MAX:
-                self.blame(f"{HARNESS_ERROR}{queue} has more tasks than one listing can return")
+                self.report(f"{HARNESS_ERROR}{queue} has more tasks than one listing can return")
             # An outage extends leases.
             found = [row._replace(at=0) if row.claimant else row for row in told.outcome]
             rows.update((row.id, row) for row in found)

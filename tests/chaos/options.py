@@ -88,7 +88,7 @@ class Options(NamedTuple):
     minutes: float = 1.0
     faults: tuple[str, ...] = ()  # names of faults or of groups; empty means all
     proxies: bool = False  # even where namespaces are available
-    plant: str = ""  # a bug to inject into the nodes
+    mutant: str = ""  # a bug to inject into the nodes
     only: int = 0  # run only this round, counted from 1
     keep: bool = False
     out: str = ""
@@ -115,8 +115,8 @@ class Options(NamedTuple):
             parts.append("--proxies")
         if self.alone:
             parts.append("--alone")
-        if self.plant:
-            parts.append(f"--plant {self.plant}")
+        if self.mutant:
+            parts.append(f"--mutant {self.mutant}")
         if number or self.only:
             parts.append(f"--round {number or self.only}")
         return " ".join(parts)
@@ -145,7 +145,7 @@ def _parser() -> argparse.ArgumentParser:
         help="inject one fault at a time, and check that the majority stays available")  # fmt: skip
     add("--proxies", action="store_true", help="use TCP proxies even as root")
     add("--round", type=int, default=0, metavar="N", help="run only round N of the schedule")
-    add("--plant", default="", metavar="BUG",
+    add("--mutant", default="", metavar="NAME",
         help="inject a bug, such as commit_alone, to see the checks catch it")  # fmt: skip
     add("--keep", action="store_true", help="keep the files even if the run passes")
     add("--out", default="", metavar="DIR", help="new or empty directory for the files")
@@ -159,7 +159,7 @@ def arguments() -> Options:
     if not 0 < given.minutes < math.inf:
         parser.error("--minutes must be a positive number")
     names = tuple(name for name in given.faults.split(",") if name)
-    options = Options(given.seed, given.nodes, given.minutes, names, given.proxies, given.plant,
+    options = Options(given.seed, given.nodes, given.minutes, names, given.proxies, given.mutant,
                       given.round, given.keep, given.out, given.alone)  # fmt: skip
     if not 0 <= options.only <= options.rounds:
         parser.error(f"--round: {given.minutes:g} minutes have rounds 1 to {options.rounds}")

@@ -2,7 +2,7 @@
 
 ``CHAOS_CLOCK`` names a file of eight bytes: nanoseconds by which this process's wall clock is off, read at every look.
 ``CHAOS_HANGS`` names a file: while it is there, no sync ends; if it holds a number, each sync takes that many seconds.
-``CHAOS_PLANT`` names a bug of ``tests.chaos.planting``, ``CHAOS_NAMESPACE`` the network namespace to be in. Nothing else
+``CHAOS_MUTANT`` names a bug of ``tests.chaos.mutants``, ``CHAOS_NAMESPACE`` the network namespace to be in. Nothing else
 differs: monotonic clocks are the machine's.
 """
 
@@ -22,7 +22,7 @@ from tests.chaos.networks.namespaces import enter
 
 CLOCK: Final = "CHAOS_CLOCK"
 HANGS: Final = "CHAOS_HANGS"
-PLANT: Final = "CHAOS_PLANT"
+MUTANT: Final = "CHAOS_MUTANT"
 NAMESPACE: Final = "CHAOS_NAMESPACE"
 _LOOK_S: Final = 1.0
 _PAUSE_S: Final = 0.05
@@ -100,12 +100,12 @@ def main() -> None:
         hang_while(Path(path))
     from raftq_cluster.process import cli
 
-    plant: object = nullcontext()
-    if bug := os.environ.get(PLANT):
-        from tests.chaos.planting import planted
+    mutation: object = nullcontext()
+    if bug := os.environ.get(MUTANT):
+        from tests.chaos.mutants import mutated
 
-        plant = planted(bug)
-    with plant:  # type: ignore[attr-defined]
+        mutation = mutated(bug)
+    with mutation:  # type: ignore[attr-defined]
         cli.raftqd()
 
 

@@ -1,10 +1,10 @@
-"""Histories as JSON lines, for whoever looks into a failed run."""
+"""Histories as JSON lines, for debugging a failed run."""
 
 import json
 from pathlib import Path
 from typing import Any
 
-from tests.judges.history import Call, History
+from tests.checkers.history import Call, History
 
 
 def write(history: History, path: Path) -> None:

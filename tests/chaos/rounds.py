@@ -1,4 +1,4 @@
-"""One round: clients on queues of their own, faults over them; then all is mended, and what is there is judged."""
+"""One round: clients on queues of their own, faults over them; then all is healed, and what is there is checked."""
 
 import asyncio
 import time
@@ -13,10 +13,10 @@ from tests.chaos.aftermath import Aftermath
 from tests.chaos.availability import Gap, Span, gaps
 from tests.chaos.cluster import ChaosCluster
 from tests.chaos.disaster import restore_under_clients
-from tests.chaos.faults.scene import NobodyError, Scene
+from tests.chaos.faults.context import FaultContext, NoTargetError
 from tests.chaos.faults.schedule import FAULTS, Planned, chance_of
 from tests.chaos.load import BROKEN_S, Load
-from tests.judges.history import HARNESS_ERROR
+from tests.checkers.history import HARNESS_ERROR
 
 FINISH_S: Final = 120.0  # for what a fault has begun, a change of members say
 BETWEEN_S: Final = 2.5  # two faults that come one at a time: all is well again
@@ -37,7 +37,7 @@ class Result:
     attempts: Counter[tuple[str, str, str]] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
     gaps: list[Gap] = field(default_factory=list)
-    # From when all was mended until what faults had begun was over and every node served.
+    # From when all was healed until what faults had begun was over and every node served.
     healed_s: float = 0.0
 
 
@@ -56,21 +56,21 @@ class Round:
         self._folder = folder
         self._say = say
         self._seed = seed
-        self._scene = Scene(cluster, self._note)
+        self._context = FaultContext(cluster, self._note)
         self._spans: list[Span] = []
         self._is_alone = False  # one fault at a time
         self._began_ns = time.monotonic_ns()
         of_round, nodes = f"{seed}/{number}", cluster.nodes
         self._load = Load(f"/chaos/{of_round}/", lambda: list(nodes), self._address, of_round,
-                          on_breach=self._on_breach)  # fmt: skip
-        self.blame = self._load.blame
+                          on_violation=self._on_violation)  # fmt: skip
+        self.report = self._load.report
         self.result = Result(number, self._load.broken, attempts=self._load.attempts)
         self._after = Aftermath(
-            cluster, self._address, self.blame, lambda: bool(self.result.broken)
+            cluster, self._address, self.report, lambda: bool(self.result.broken)
         )
 
-    def _on_breach(self, sentence: str) -> None:
-        self._scene.is_over.set()  # what comes after it proves nothing
+    def _on_violation(self, sentence: str) -> None:
+        self._context.is_over.set()  # what comes after it proves nothing
         label = "" if sentence.startswith(HARNESS_ERROR) else "VIOLATION: "
         self._note(label + sentence[:400])
 
@@ -83,7 +83,7 @@ class Round:
     # --- the phases -----------------------------------------------------------------------------
 
     async def run(self, planned: Sequence[Planned], round_s: float, *, alone: bool = False) -> None:
-        """Work under faults, mend all, and judge; in haste once a promise is broken."""
+        """Work under faults, heal all, and check the history; in haste once a promise is broken."""
         await self._load.begin()
         self._is_alone, counts = alone, self.result.counts
         if alone:
@@ -93,63 +93,63 @@ class Round:
                 asyncio.create_task(self._strike(fault), name=f"{fault.name} ({fault.number})")
                 for fault in planned
             ]
-        await self._scene.hold(round_s)
-        self._scene.is_over.set()
+        await self._context.hold(round_s)
+        self._context.is_over.set()
         self._note("healing all faults")
-        mended_s = time.monotonic()
+        healed_s = time.monotonic()
         await self._end(strikes)
         if not self.result.broken:
             for node in list(self._cluster.nodes.values()):
-                await self._scene.bring_back(node)
+                await self._context.bring_back(node)
             await self._after.serve()
-            self.result.healed_s = time.monotonic() - mended_s
+            self.result.healed_s = time.monotonic() - healed_s
         if not self.result.broken:
             await self._after.work(self._load.prefix + "probe")
             counts["recoveries"] = int(bool(self.result.faults) and not self.result.broken)
         await self._load.finish()
-        if self._scene.ends_in_disaster and not self.result.broken:
+        if self._context.ends_in_disaster and not self.result.broken:
             self._note("deleting all disks, and restoring a backup")
             backup = self._folder / f"round-{self.result.number}.export"
             await restore_under_clients(
-                self._cluster, self._after, self._address, backup, self.blame
+                self._cluster, self._after, self._address, backup, self.report
             )
             counts["restores"] = 1
         if not self.result.broken:
             await self._after.verify()
             counts["state comparisons"] = 1
-        await self._load.judge()
+        await self._load.check()
         self._sum_up()
 
     async def _end(self, strikes: Sequence[asyncio.Task[None]]) -> None:
-        """Faults come to their end, as they do once everything is mended."""
+        """Faults come to their end, as they do once everything is healed."""
         limit_s = BROKEN_S if self.result.broken else FINISH_S
         _, late = await asyncio.wait(strikes, timeout=limit_s) if strikes else (set(), set())
         for strike in late:
             if not self.result.broken:
-                self.blame(f"no progress: {strike.get_name()} did not finish after healing")
+                self.report(f"no progress: {strike.get_name()} did not finish after healing")
             strike.cancel()
         await asyncio.gather(*strikes, return_exceptions=True)
 
     async def _one_by_one(self, planned: Sequence[Planned]) -> None:
         """As many of them as there is time for."""
         for fault in planned:
-            await self._scene.hold(BETWEEN_S)
+            await self._context.hold(BETWEEN_S)
             await self._strike(fault._replace(at_s=0.0))
 
     async def _strike(self, fault: Planned) -> None:
-        await self._scene.hold(fault.at_s)
-        if self._scene.is_over.is_set():
+        await self._context.hold(fault.at_s)
+        if self._context.is_over.is_set():
             return
         self._note(f"fault {fault.number}: {fault.name}")
         began_ns = time.monotonic_ns()
         try:
-            await FAULTS[fault.name](self._scene, chance_of(self._seed, fault))
+            await FAULTS[fault.name](self._context, chance_of(self._seed, fault))
             self.result.faults[fault.name] += 1
-        except NobodyError as error:
+        except NoTargetError as error:
             self.result.skipped[fault.name] += 1
             self._note(f"fault {fault.number} skipped: {error}")
         except Exception as error:  # noqa: BLE001 - a fault that fails may stay unhealed, so end the round now
-            self.blame(f"{HARNESS_ERROR}fault {fault.number} ({fault.name}) raised {error!r}")
+            self.report(f"{HARNESS_ERROR}fault {fault.number} ({fault.name}) raised {error!r}")
         finally:
             self._spans.append(Span(began_ns, time.monotonic_ns(), fault.name))
             self._note(f"fault {fault.number} ended")
@@ -169,7 +169,7 @@ class Round:
             max_s = SLOW_AWAY_S if "all_disks_slow" in gap.faults else AWAY_S
             if self._is_alone and gap.seconds > max_s and NOBODY_LEFT.isdisjoint(gap.faults):
                 on = ", ".join(sorted(gap.faults))
-                self.blame(
+                self.report(
                     f"unavailable: no write was acknowledged for {gap.seconds:.1f} s during {on}"
                 )
         if result.broken:

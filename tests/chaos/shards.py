@@ -77,7 +77,7 @@ class Load:
         """How long the client has waited at most, also if it still does."""
         return max(self._longest_s, time.monotonic() - self._begin_s)
 
-    def measure_anew(self) -> None:
+    def reset_measurement(self) -> None:
         """Forget what was."""
         self._longest_s, self._begin_s, self.error = 0.0, time.monotonic(), ""
 
@@ -195,7 +195,7 @@ class Shards:
             await asyncio.sleep(PAUSE_S)
 
 
-class Judge:
+class Checker:
     """Says what was seen, and remembers whether all of it was good."""
 
     is_content = True
@@ -207,7 +207,7 @@ class Judge:
 
 async def trial(network: Namespaces, folder: Path) -> bool:
     """Run everything, and tell whether all went well."""
-    shards, judge = Shards(folder, network), Judge()
+    shards, checker = Shards(folder, network), Checker()
     url, other = (
         "raftq://" + ",".join(member.at(TEXT_PORT) for member in shards.of(name)) for name in SHARDS
     )
@@ -215,50 +215,50 @@ async def trial(network: Namespaces, folder: Path) -> bool:
     try:
         await shards.start(*shards.members)
         running = [asyncio.create_task(load.run()) for load in loads]
-        await break_leaders(shards, judge, loads)
-        await break_a_majority(shards, judge, loads)
+        await break_leaders(shards, checker, loads)
+        await break_a_majority(shards, checker, loads)
         for load in loads:
             load.is_ending = True
         await asyncio.gather(*running)
         for load in loads:
-            judge.says(await load.balance(), is_good=not load.wrong)
+            checker.says(await load.balance(), is_good=not load.wrong)
     finally:
         for process in shards.processes.values():
             process.kill()
-    return judge.is_content
+    return checker.is_content
 
 
-async def break_leaders(shards: Shards, judge: Judge, loads: Sequence[Load]) -> None:
+async def break_leaders(shards: Shards, checker: Checker, loads: Sequence[Load]) -> None:
     """Kill the leader of ``mail``, and once more while it gets a word."""
     shop, mail, *moving = loads
     async with observed(loads):
         pass
-    judge.says(f"all is well: /shop {shop}, /mail {mail}", is_good=True)
+    checker.says(f"all is well: /shop {shop}, /mail {mail}", is_good=True)
 
     leader = await shards.leader("mail")
     async with observed(loads):
         shards.processes[leader].kill()
     is_good = mail.longest_s < GAP_S and shop.longest_s < OTHERS_S
-    judge.says(f"the leader of mail is killed: /shop {shop}, /mail {mail}", is_good=is_good)
+    checker.says(f"the leader of mail is killed: /shop {shop}, /mail {mail}", is_good=is_good)
 
     async with observed(loads):
         await shards.replace(leader)
     is_good = mail.longest_s < GAP_S and shop.longest_s < OTHERS_S
-    judge.says(f"another node takes its place: /shop {shop}, /mail {mail}", is_good=is_good)
+    checker.says(f"another node takes its place: /shop {shop}, /mail {mail}", is_good=is_good)
 
     leader = await shards.leader("mail")
     async with observed(loads):
         shards.write_file('words = ["mail", "sms"]\nwas = { sms = "main" }')
         shards.processes[leader].kill()
     is_good = all(load.longest_s < GAP_S for load in moving)
-    judge.says(
+    checker.says(
         f"/sms moves to mail, whose leader is killed: {', '.join(map(str, moving))}",
         is_good=is_good,
     )
     await shards.start(leader)
 
 
-async def break_a_majority(shards: Shards, judge: Judge, loads: Sequence[Load]) -> None:
+async def break_a_majority(shards: Shards, checker: Checker, loads: Sequence[Load]) -> None:
     """Kill two of three nodes of ``mail``."""
     shop, mail, *_ = loads
     dead = [member.id for member in shards.of("mail")][:2]
@@ -269,13 +269,13 @@ async def break_a_majority(shards: Shards, judge: Judge, loads: Sequence[Load]) 
         called_s = time.monotonic()
         code = await mail.refusal()
         told_s = time.monotonic() - called_s
-    judge.says(
+    checker.says(
         f"two of three nodes of mail are dead: /shop {shop}, /mail {code} after {told_s:.2f} s",
         is_good=code == "unavailable" and told_s < REFUSED_S and shop.longest_s < OTHERS_S,
     )
     # A call that was on its way when they died may be done, so its outcome is unknown, as it is without shards.
     is_told = mail.error in {"unavailable", "outcome_unknown"} and mail.longest_s < REFUSED_S
-    judge.says(f"the call that was on its way: /mail {mail}", is_good=is_told)
+    checker.says(f"the call that was on its way: /mail {mail}", is_good=is_told)
     await shards.start(*dead)
 
 
@@ -283,7 +283,7 @@ async def break_a_majority(shards: Shards, judge: Judge, loads: Sequence[Load]) 
 async def observed(loads: Sequence[Load]) -> AsyncIterator[None]:
     """Measure how long the clients wait while something happens, and for a while after it."""
     for load in loads:
-        load.measure_anew()
+        load.reset_measurement()
     yield
     await asyncio.sleep(OBSERVED_S)
 

@@ -1,4 +1,4 @@
-"""The bounded part of chaos, for CI: short runs of real nodes that are clean, and planted bugs that are not.
+"""The bounded part of chaos, for CI: short runs of real nodes that are clean, and mutants that are not.
 
 ``scripts/chaos`` runs longer ones; ``docs/guarantees.md`` says how many have been run.
 """
@@ -72,24 +72,26 @@ def test_proxies_serve_where_namespaces_cannot_be_made(tmp_path: Path) -> None:
     [
         ("pass_over_keys", "none", "0.05", "VIOLATION: different response"),
         ("expire_early", "none", "0.05", "VIOLATION: overlapping leases"),
-        # These are over at the first breach: the odd node stops itself.
+        # These are over at the first violation: the odd node stops itself.
         ("expire_by_the_wall_clock", "none", "0.5", " differs from that of "),
         ("commit_alone", "isolate_leader", "0.5", "VIOLATION: "),
     ],
 )
-def test_a_planted_bug_is_caught(
+def test_chaos_catches_the_mutant(
     bug: str, faults: str, minutes: str, sentence: str, tmp_path: Path
 ) -> None:
     # A run lasts for a time, not for a number of calls. If the machine lets little happen in it, a longer one follows.
     for length in (minutes, "0.6"):
         out = tmp_path / length
-        ran = chaos("--plant", bug, "--faults", faults, "--minutes", length, "--seed", "1",
+        ran = chaos("--mutant", bug, "--faults", faults, "--minutes", length, "--seed", "1",
                     "--out", str(out))  # fmt: skip
         if sentence in ran.stdout:
             break
     assert ran.returncode == 1, ran.stdout + ran.stderr
     assert sentence in ran.stdout
-    command = f"scripts/chaos --seed 1 --nodes 3 --minutes {length} --faults {faults} --plant {bug}"
+    command = (
+        f"scripts/chaos --seed 1 --nodes 3 --minutes {length} --faults {faults} --mutant {bug}"
+    )
     assert f"repeat the run: {command}\n" in ran.stdout
     assert {path.name for path in out.iterdir()} >= {
         "history-1.jsonl", "n1.log", "n2.log", "n3.log", "n1-data", "n2-data", "n3-data",

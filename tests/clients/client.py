@@ -7,8 +7,8 @@ from random import Random
 from typing import Any, Final, Protocol
 
 from raftq_cluster.core.operations import TRANSACT, Change, DocParts, Insert, Target, Transact
+from tests.checkers.history import DONE, HARNESS_ERROR, REFUSED, UNKNOWN, Call, History
 from tests.clients.speaking import Speaker, SurpriseError, Told
-from tests.judges.history import DONE, HARNESS_ERROR, REFUSED, UNKNOWN, Call, History
 
 ATTEMPTS: Final = 8  # of a keyed call, over as many nodes as there are
 REPEAT_SHARE: Final = 0.06  # of keyed calls that are asked once more although they were answered
@@ -34,7 +34,7 @@ class Surroundings(Protocol):
         """An attempt has ended."""
         ...
 
-    def blame(self, sentence: str) -> None:
+    def report(self, sentence: str) -> None:
         """A promise was broken."""
         ...
 
@@ -68,9 +68,9 @@ class Client:
                 await asyncio.sleep(self.think_s * self.chance.random())
                 await self.step()
         except SurpriseError as surprise:
-            self.run_of.blame(f"unexpected response: client {self.name}: {surprise}")
+            self.run_of.report(f"unexpected response: client {self.name}: {surprise}")
         except Exception as error:  # noqa: BLE001 - a client that cannot go on must not be missed at the end only
-            self.run_of.blame(f"{HARNESS_ERROR}client {self.name} raised {error!r}")
+            self.run_of.report(f"{HARNESS_ERROR}client {self.name} raised {error!r}")
         finally:
             self.is_done = True
             await self.close()

@@ -10,11 +10,11 @@ from contextlib import suppress
 from random import Random
 from typing import Any, Final, Protocol
 
+from tests.checkers.history import DONE
 from tests.clients.client import Client, Surroundings
 from tests.clients.generator import CLAIMANT, RequestGenerator
 from tests.clients.speaking import InvalidRequestError, Speaker, Told
 from tests.clients.text import Numbered
-from tests.judges.history import DONE
 
 GENERATED: Final = "generated"  # the name under which reports count these requests
 _DRAIN_PROBABILITY: Final = 0.12

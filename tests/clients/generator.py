@@ -175,7 +175,7 @@ class RequestGenerator:
                 return base64.b64encode(chance.randbytes(3)).decode()
             case inspect.RawType():
                 return chance.choice(("text", {"n": 1}, None))
-        raise NotImplementedError(f"no generator for the field {name} of type {declared}")
+        raise TypeError(f"no generator for the field {name} of type {declared}")
 
     def _integer(self, name: str, declared: inspect.IntType) -> int:
         chance, lowest = self._chance, max(0, int(declared.ge or 0))

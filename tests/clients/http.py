@@ -9,6 +9,7 @@ import aiohttp
 
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
 from tests.chaos.networks.api import HTTP
+from tests.checkers.history import DONE, REFUSED, UNKNOWN
 from tests.clients.speaking import (
     BROKEN,
     NOBODY,
@@ -21,7 +22,6 @@ from tests.clients.speaking import (
     outcome_of,
     refusal,
 )
-from tests.judges.history import DONE, REFUSED, UNKNOWN
 
 _PATHS: Final = {
     "claim": "/v1/claim",

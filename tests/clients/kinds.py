@@ -11,11 +11,11 @@ from random import Random
 from typing import Any, Final
 
 from raftq_cluster.core.outcomes import Claimed, Renewed, TaskRow
+from tests.checkers.history import DONE
 from tests.clients.client import Client, DocumentClient, Surroundings
 from tests.clients.speaking import Refusal
 from tests.clients.text import Numbered, TaskQ
 from tests.clients.values import value_of
-from tests.judges.history import DONE
 
 SHARED: Final = "a"
 OTHER: Final = "b"

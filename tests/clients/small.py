@@ -1,17 +1,17 @@
 """Clients whose histories are small enough to be checked for linearizability whole: registers and small queues.
 
 A register is one task that nobody claims; its value is read, and changed by those who know its version. A small queue is
-a few tasks that are inserted and claimed for good. After some calls the group takes the next one.
+a few tasks that are inserted and claimed permanently. After some calls the group takes the next one.
 """
 
 from random import Random
 from typing import Any, Final
 
 from raftq_cluster.core.outcomes import Claimed, Modified, Transacted
+from tests.checkers.history import DONE, REFUSED
+from tests.checkers.linearizability import FOREVER_NS
 from tests.clients.client import DocumentClient, Surroundings
 from tests.clients.speaking import Speaker, Told
-from tests.judges.history import DONE, REFUSED
-from tests.judges.linearizability import FOREVER_NS
 
 LONG_MS: Final = 3_600_000
 CALLS_MAX: Final = 24  # of one history
@@ -115,7 +115,7 @@ class RegisterClient(Small):
 
 
 class SmallQueueClient(Small):
-    """Inserts into a small queue, and claims from it for good."""
+    """Inserts into a small queue, and claims from it permanently."""
 
     async def step(self) -> None:
         name = self.run_of.prefix + "small/" + self.shared.take()

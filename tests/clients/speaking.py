@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol
 
 from raftq_cluster.core.outcomes import Claimed, LostTask, Modified, Renewed, TaskRow
-from tests.judges.history import DONE, REFUSED, UNKNOWN
+from tests.checkers.history import DONE, REFUSED, UNKNOWN
 
 HASTY_S: Final = 4.0  # a client's patience: longer than an election, shorter than most faults
 PATIENT_S: Final = 7.0  # or longer than the five seconds in which a node says that it does not know

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from raftq.wire.text import CONNECTION_RID, Reply, ReplyParser, request, request_with_body
 from tests.chaos.networks.api import TEXT
+from tests.checkers.history import DONE
 from tests.clients.speaking import (
     BROKEN,
     HASTY_S,
@@ -20,7 +21,6 @@ from tests.clients.speaking import (
     outcome_of,
     refusal,
 )
-from tests.judges.history import DONE
 
 _CONNECT_S = 1.0
 _NOTHING = "taskq: no task in queue"

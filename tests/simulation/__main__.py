@@ -8,8 +8,8 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Final
 
+from tests.simulation.mutants import MUTANTS, mutated
 from tests.simulation.options import Options
-from tests.simulation.planting import BUGS, planted
 from tests.simulation.series import ROOT, Results, Series, version
 from tests.simulation.shrinking import Shrinker
 from tests.simulation.simulation import Result, simulate
@@ -36,7 +36,13 @@ def arguments() -> argparse.Namespace:
     add("--minutes", type=float, default=1.0, help="virtual time with faults (default 1)")
     add("--faults", type=numbers, help="only these of the seed's faults, or none")
     add("--clients", type=numbers, help="only these of the seed's clients, or none")
-    add("--plant", metavar="BUG", default="", choices=sorted(BUGS), help="with this bug planted")
+    add(
+        "--mutant",
+        metavar="NAME",
+        default="",
+        choices=sorted(MUTANTS),
+        help="inject this bug into all nodes",
+    )
     add("--results", type=Path, help="go on with the series in this file"
         f" (from {MANY} seeds on, build/simulation/NODES.results)")  # fmt: skip
     add("--no-shrink", action="store_true", help="leave a failing run as it is")
@@ -58,7 +64,7 @@ def interrupt(_number: int, _frame: object) -> None:
 
 
 def broken_lines(result: Result) -> list[str]:
-    lines = [f"BROKEN by seed {result.options.seed} ({result.temper}):"]
+    lines = [f"VIOLATION by seed {result.options.seed} ({result.profile}):"]
     lines += [f"  {sentence}" for sentence in result.broken[:10]]
     return [*lines, f"repeat it: {result.options.command()}"]
 
@@ -94,7 +100,7 @@ def results_of(options: argparse.Namespace) -> Results:
     if path is None and options.seeds >= MANY:
         path = ROOT / "build" / "simulation" / f"{options.nodes}.results"
     kind = (version(), options.nodes, f"{options.minutes:g}", options.faults, options.clients,
-            options.plant)  # fmt: skip
+            options.mutant)  # fmt: skip
     return Results(path, "/".join(str(part).replace(" ", "") for part in kind))
 
 
@@ -102,7 +108,7 @@ def todo_of(options: argparse.Namespace) -> list[Options]:
     """The runs that are asked for. Seconds are those of the run whose ``command`` has said so many minutes."""
     seconds = round(options.minutes * 60, 3)
     return [
-        Options(seed, options.nodes, seconds, options.faults, options.clients, options.plant)
+        Options(seed, options.nodes, seconds, options.faults, options.clients, options.mutant)
         for seed in range(options.seed, options.seed + options.seeds)
     ]
 
@@ -137,7 +143,7 @@ def run(options: argparse.Namespace) -> int:
 
 def main() -> int:
     options = arguments()
-    with planted(options.plant) if options.plant else nullcontext():
+    with mutated(options.mutant) if options.mutant else nullcontext():
         return run(options)
 
 

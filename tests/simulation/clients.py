@@ -11,6 +11,8 @@ from typing import Any, Final
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.outcomes import Claimed, TaskRow
 from raftq_cluster.service.protocol import numbered_tasks
+from tests.checkers.history import DONE
+from tests.checkers.queues import CLAIMS_MAX, RUNNING_MAX
 from tests.clients.client import Client, DocumentClient
 from tests.clients.features import FeatureClient, IntegerIdClient
 from tests.clients.generator import RequestGenerator
@@ -18,8 +20,6 @@ from tests.clients.kinds import LIMITED, QUEUES, Poller, Producer, Reader, Worke
 from tests.clients.small import RegisterClient, Shared, SmallQueueClient, Step
 from tests.clients.speaking import Told
 from tests.clients.values import value_of
-from tests.judges.history import DONE
-from tests.judges.queues import CLAIMS_MAX, RUNNING_MAX
 from tests.simulation.clock import EPOCH_NS
 from tests.simulation.gateway import Direct, DirectTaskQ, Gateway, Rendered
 from tests.simulation.world import NS_PER_S
@@ -46,7 +46,7 @@ class CrowdProducer(Producer):
 
 
 class Configurer(DocumentClient):
-    """Sets up queues anew, which no call may suffer from; what it pauses it lets go on."""
+    """Sets up queues again, which no call may suffer from; what it pauses it lets go on."""
 
     think_s = 3.0
 
@@ -142,7 +142,7 @@ class TaskqClient(Client):
         return call.outcome
 
 
-def crew(gateway: Gateway, stream: Callable[[str], Random]) -> list[Client]:
+def client_pool(gateway: Gateway, stream: Callable[[str], Random]) -> list[Client]:
     """Make the clients of a run. Their numbers are those of ``scripts/simulate --clients``."""
     return [make(f"c{number}") for number, make in enumerate(_makers(gateway, stream))]
 

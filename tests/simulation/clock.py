@@ -70,7 +70,7 @@ class ProcessClock:
         """By how much the wall clock is ahead of what is right."""
         return self.wall_ns() - EPOCH_NS - 5 * NS_PER_S - self._world.now_ns
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Be right: the rate and, in one step, the wall clock."""
         self._stalled_ns = None
         self.run_at(MILLION)

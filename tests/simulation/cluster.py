@@ -23,9 +23,9 @@ from raftq_cluster.backends.raft.membership.plans import InitialCluster, JoinClu
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
 from raftq_cluster.core.rules import NEWEST
 from raftq_cluster.service.limits import Limits
+from tests.simulation.checker import Checker
 from tests.simulation.clock import ProcessClock
 from tests.simulation.coverage import Coverage
-from tests.simulation.judge import Judge
 from tests.simulation.network import Fabric
 from tests.simulation.node import SimNode
 from tests.simulation.probes import Probes
@@ -35,7 +35,7 @@ from tests.simulation.world import World
 from tests.support.state_machine.later_version import LATER
 
 NODES_MAX: Final = 20  # machines, as long as there are faults
-# One that is damaged for good leaves a majority of three, and of no fewer.
+# One that is damaged permanently leaves a majority of three, and of no fewer.
 VOTERS_MIN: Final = 3
 LET_IN_TRIES: Final = 30
 OLD_SHARE: Final = 0.25
@@ -59,10 +59,10 @@ class Cluster:
 
     def __init__(self, world: World, count: int) -> None:
         self.world = world
-        self.judge = Judge(world.note)
+        self.checker = Checker(world.note)
         self.coverage = Coverage()
         self.fabric = Fabric(world)
-        self.raft = Raft(self.judge.blame)
+        self.raft = Raft(self.checker.report)
         self.probes = Probes(self.raft)
         self.raft.on_disk = lambda name, index, term: (
             name in self.probes.written and self.probes.written[name].has_on_disk(index, term)
@@ -70,7 +70,7 @@ class Cluster:
         self.graveyard: list[Any] = []
         self.nodes: dict[str, SimNode] = {}
         self.size = count
-        self.operator = ProcessLoop(world, ProcessClock(world), "operator", self.judge.blame)
+        self.operator = ProcessLoop(world, ProcessClock(world), "operator", self.checker.report)
         self.chance = world.random("operator")
         self.orders = 0
         self._going: set[str] = set()  # whose removal was ordered: it may take effect late
@@ -111,7 +111,7 @@ class Cluster:
         return max(leading, key=lambda node: node.engine.core.term, default=None)
 
     def members(self) -> list[Member]:
-        """The members in force at the leader, or at whoever knows the newest list; while nobody runs, as they were."""
+        """The members in force at the leader, or at the node that knows the newest list; while nobody runs, as they were."""
         leader = self.leader
         if leader is not None:
             self._members = list(leader.engine.members)
@@ -134,7 +134,7 @@ class Cluster:
         return sorted(staying)
 
     def may_damage(self) -> bool:
-        """Whether one member may be lost for good: one at a time, and never the quorum with it."""
+        """Whether one member may be lost permanently: one at a time, and never the quorum with it."""
         leader = self.leader
         if leader is None or leader.engine.config_index > leader.engine.core.commit_index:
             return False
@@ -147,7 +147,7 @@ class Cluster:
         """A node says that it was removed: then a committed list must be without it."""
         leader = self.leader
         if leader is not None and node.name in [m.id for m in leader.engine.members]:
-            self.judge.blame(f"{node.name} believes to be removed, and is a member: {sentence}")
+            self.checker.report(f"{node.name} believes to be removed, and is a member: {sentence}")
         node.is_removed = True
 
     def note_clocks(self) -> None:

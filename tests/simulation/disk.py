@@ -44,7 +44,7 @@ class SimDisk(VirtualDisk):
             self.on_cut()
             raise
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """No fault is left, and there is room."""
         self.faults.clear()
         self.capacity_bytes = None

@@ -22,10 +22,10 @@ from raftq_cluster.service import verbs
 from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import VERBS
+from tests.checkers.history import DONE, REFUSED, UNKNOWN, History
 from tests.clients.features import GENERATED
 from tests.clients.speaking import BROKEN, NOBODY, NOT_DONE, SILENT, Told, outcome_of, refusal
 from tests.clients.text import Numbered
-from tests.judges.history import DONE, REFUSED, UNKNOWN, History
 from tests.simulation.clock import ProcessClock
 from tests.simulation.cluster import Cluster
 from tests.simulation.node import SimNode
@@ -56,7 +56,7 @@ class Gateway:
         self.cluster = cluster
         self.world = cluster.world
         self.process = ProcessLoop(
-            cluster.world, ProcessClock(cluster.world), "clients", cluster.judge.blame
+            cluster.world, ProcessClock(cluster.world), "clients", cluster.checker.report
         )
         self._chance = cluster.world.random("gateway")
         self._open: dict[str, list[_Open]] = {}
@@ -76,9 +76,9 @@ class Gateway:
         if dialect == GENERATED and outcome == DONE:
             self.cluster.coverage.counts[f"generated requests done: {verb}"] += 1
 
-    def blame(self, sentence: str) -> None:
+    def report(self, sentence: str) -> None:
         """See ``Surroundings``."""
-        self.cluster.judge.blame(sentence)
+        self.cluster.checker.report(sentence)
 
     def now_ns(self) -> int:
         """See ``Surroundings``."""
@@ -126,7 +126,7 @@ class Gateway:
 
     def _tell(self, request: _Open, told: Told) -> None:
         if request.is_told:
-            self.cluster.judge.blame("a caller was told twice")
+            self.cluster.checker.report("a caller was told twice")
         request.is_told = True
         request.reply(told)
 
@@ -141,7 +141,7 @@ class Gateway:
             for request in requests:
                 waited_s = (self.world.now_ns - request.began_ns) / 1e9 - request.wait_ms / 1_000
                 if not request.is_told and waited_s > TOLD_S:
-                    self.cluster.judge.blame(
+                    self.cluster.checker.report(
                         f"a caller of {label} was told nothing for {waited_s:.1f} s"
                     )
 

@@ -33,12 +33,12 @@ RECENT: Final = 6  # packets of a broken connection that may come late
 
 
 class Path:
-    """One direction from machine to machine. Fields are set by faults and by ``mend``."""
+    """One direction from machine to machine. Fields are set by faults and by ``heal``."""
 
     def __init__(self) -> None:
-        self.mend()
+        self.heal()
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         self.is_cut = False  # nothing passes, and nobody is told
         self.is_held = False  # frames wait; connections stay
         self.delay_s = (0.0002, 0.0012)
@@ -109,9 +109,9 @@ class Fabric:
         while link is not None and link.waiting:
             self.carry(link, link.waiting.popleft())
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         for (source, target), path in self.paths():
-            path.mend()
+            path.heal()
             self.release(source, target)
 
     def break_link(self, link: Link, after_s: float = 0.0) -> None:

@@ -205,7 +205,7 @@ class SimNode:
             self.stop()
 
     def take_snapshot(self) -> None:
-        """Have it take a snapshot, and from now on keep no log behind snapshots, whoever lags."""
+        """Have it take a snapshot, and from now on keep no log behind snapshots, even if a follower lags."""
         running = self.running
         if running is None:
             return
@@ -268,7 +268,7 @@ class SimNode:
             pass  # without its files no node can start; one that runs waits for descriptors
         elif not (self.has_failing_disk or self.is_damaged or self.disk.faults
                   or self.disk.capacity_bytes is not None):  # fmt: skip
-            self.cluster.judge.blame(f"{self.name} stopped without a reason: {sentence}")
+            self.cluster.checker.report(f"{self.name} stopped without a reason: {sentence}")
         self.cluster.world.after_s(0.0, lambda: self._exit(process))
 
     def _exit(self, process: ProcessLoop) -> None:
@@ -280,4 +280,4 @@ class SimNode:
 
     def _complain(self, process: ProcessLoop, text: str) -> None:
         if process.is_alive:
-            self.cluster.judge.blame(f"{process.name}: {text}")
+            self.cluster.checker.report(f"{process.name}: {text}")

@@ -21,9 +21,9 @@ from typing import Final
 
 from raftq_cluster.backends.api import AddMember
 from raftq_cluster.backends.raft.snapshots.compaction import CompactionLimits
+from tests.simulation.mutants import MUTANTS, mutated
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
-from tests.simulation.planting import BUGS, planted
 from tests.simulation.simulation import Simulation, undisturbed
 from tests.support.virtual.disk import Loss
 
@@ -46,10 +46,10 @@ VARIANTS: Final = (*(loss.name for loss in Loss), "MIXED", "AGAIN")
 class Cut:
     """Where and how the power fails."""
 
-    def __init__(self, number: int, variant: str, plant: str = "") -> None:
+    def __init__(self, number: int, variant: str, mutant: str = "") -> None:
         self.number = number
         self.variant = variant
-        self._plant = plant  # a bug that the nodes have
+        self._mutant = mutant  # a bug that the nodes have
         self.is_over = False
         self._chance = Random(f"{number}/{variant}")
 
@@ -62,19 +62,19 @@ class Cut:
         return self._chance.randint(1, AGAIN_CALLS_MAX)
 
     def command(self) -> str:
-        planted = f" --plant {self._plant}" if self._plant else ""
-        return f"scripts/e2e powercuts --only {self.number} --variant {self.variant}{planted}"
+        mutated = f" --mutant {self._mutant}" if self._mutant else ""
+        return f"scripts/e2e powercuts --only {self.number} --variant {self.variant}{mutated}"
 
 
 class PowerCuts:
     """One scripted run, and what becomes of it at each call. ``chooses`` says which calls and variants are tried."""
 
     def __init__(
-        self, chooses: Callable[[int], list[str]], jobs: int, *, plant: str, is_traced: bool
+        self, chooses: Callable[[int], list[str]], jobs: int, *, mutant: str, is_traced: bool
     ) -> None:
         self._chooses = chooses
         self._jobs = jobs
-        self._plant = plant
+        self._mutant = mutant
         self._is_traced = is_traced
         self._children: set[int] = set()
         self.number = 0  # of file calls so far
@@ -104,8 +104,8 @@ class PowerCuts:
             self._leave(self.cut)
         self._is_written = True
         simulation.finish()
-        if simulation.cluster.judge.is_broken:
-            self._say("BROKEN without any power cut", simulation.cluster.judge.sentences)
+        if simulation.cluster.checker.is_broken:
+            self._say("VIOLATION without any power cut", simulation.cluster.checker.violations)
             self.broken += 1
         while self._children:
             self._reap()
@@ -181,7 +181,7 @@ class PowerCuts:
         self.calls[call] += 1
         for variant in self._chooses(self.number):
             if self._fork():
-                self.cut = Cut(self.number, variant, self._plant)
+                self.cut = Cut(self.number, variant, self._mutant)
                 self._simulation.world.note(f"the power fails in {call} of {node.name} ({variant})")
                 node.disk.on_cut = partial(self._fail, self.cut, node)
                 node.disk.cut_at = node.disk.calls + 1
@@ -229,13 +229,13 @@ class PowerCuts:
 
     def _leave(self, cut: Cut) -> None:
         """In a child: what must hold afterwards, and the end."""
-        judge, code = self._simulation.cluster.judge, 1
+        checker, code = self._simulation.cluster.checker, 1
         try:
             if cut.variant == "AGAIN":
                 self._simulation.until(self._simulation.world.now_s + 0.5)
             self._simulation.finish()
-            if judge.is_broken:
-                self._say(f"BROKEN: {cut.command()}", judge.sentences)
+            if checker.is_broken:
+                self._say(f"VIOLATION: {cut.command()}", checker.violations)
             else:
                 code = 0
         except BaseException:  # noqa: BLE001 - whatever it is, it is told
@@ -262,7 +262,7 @@ def arguments() -> argparse.Namespace:
     add("--one-variant", action="store_true", help="one variant for each call instead of all")
     add("--only", type=int, help="only this call")
     add("--variant", choices=VARIANTS, help="only this one")
-    add("--plant", default="", choices=sorted(BUGS), help="with this bug planted")
+    add("--mutant", default="", choices=sorted(MUTANTS), help="inject this bug into all nodes")
     add("--jobs", type=int, default=1, help="how many at a time (default 1)")
     add("--trace", action="store_true", help="print the end of each trace")
     return parser.parse_args()
@@ -286,9 +286,9 @@ def chooser(options: argparse.Namespace) -> Callable[[int], list[str]]:
 def main() -> int:
     options = arguments()
     gc.freeze()
-    with planted(options.plant) if options.plant else nullcontext(), undisturbed():
+    with mutated(options.mutant) if options.mutant else nullcontext(), undisturbed():
         cuts = PowerCuts(
-            chooser(options), options.jobs, plant=options.plant, is_traced=options.trace
+            chooser(options), options.jobs, mutant=options.mutant, is_traced=options.trace
         )
         broken = cuts.run()
     calls = ", ".join(f"{count} {call}" for call, count in sorted(cuts.calls.items()))

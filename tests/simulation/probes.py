@@ -1,7 +1,7 @@
 """What the simulation sees of a node from inside, without changing anything it does.
 
 A ``Probe`` watches one life: its log as it is written and synced, its terms, commits and applied entries. What it
-sees goes to the rules of ``checkers.raft_rules``. Durability is judged by the syncs of the virtual disk, not by
+sees goes to the rules of ``checkers.raft_rules``. Durability is checked by the syncs of the virtual disk, not by
 what the node believes.
 """
 
@@ -204,7 +204,7 @@ class Probes:
 
 @contextmanager
 def probing() -> Iterator[None]:
-    """Have a probe in each node that starts in this simulation. Saves looking at the library anew."""
+    """Have a probe in each node that starts in this simulation. Saves looking at the library again."""
     library = pysyncobj_overrides.installed_library()
     serve = RaftNode._start
 

@@ -15,10 +15,10 @@ DIGEST_EVERY: Final = 1_024  # entries between full digests, which take long
 
 
 class Raft:
-    """What is known of one cluster over all its lives. ``blame`` takes a sentence for each breach."""
+    """What is known of one cluster over all its lives. ``report`` takes a sentence for each violation."""
 
-    def __init__(self, blame: Callable[[str], None]) -> None:
-        self._blame = blame
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
         self._leaders: dict[int, str] = {}  # term -> life
         # From (index, term) to (term of the entry before, CRC).
         self._entries: dict[tuple[int, int], tuple[int, int]] = {}
@@ -34,14 +34,14 @@ class Raft:
 
     def in_term(self, life: str, before: int, term: int) -> None:
         if term < before:
-            self._blame(f"{life} went back from term {before} to {term}")
+            self._report(f"{life} went back from term {before} to {term}")
 
     def leads(self, node: str, life: str, term: int, log: Any) -> None:
         """A leadership begins, or is seen for the first time."""
         del node
         other = self._leaders.setdefault(term, life)
         if other != life:
-            self._blame(f"two leaders of term {term}: {other} and {life}")
+            self._report(f"two leaders of term {term}: {other} and {life}")
         # A delayed candidate may lawfully win an old term: entries of earlier commits only.
         known = [index for when, index in self._last_committed_in.items() if when < term]
         if not known:
@@ -49,27 +49,29 @@ class Raft:
         index = max(known)
         expected = self.committed[index][0]
         if index > log.last_index:
-            self._blame(f"{life} leads term {term} without entry {index}, which is committed")
+            self._report(f"{life} leads term {term} without entry {index}, which is committed")
         elif index >= log.base_index and log.term_at(index) != expected:
-            self._blame(f"{life} leads term {term} with another entry {index} than is committed")
+            self._report(f"{life} leads term {term} with another entry {index} than is committed")
 
     # --- the log ----------------------------------------------------------------------------------
 
     def written(self, life: str, index: int, term: int, prev_term: int, crc: int) -> None:
         known = self._entries.setdefault((index, term), (prev_term, crc))
         if known != (prev_term, crc):
-            self._blame(f"{life} has another entry {index} of term {term} than others had")
+            self._report(f"{life} has another entry {index} of term {term} than others had")
 
     def forgets(self, life: str, index: int, end: int) -> None:
-        self._blame(f"{life} starts without entry {index}, which was synced: its log ends at {end}")
+        self._report(
+            f"{life} starts without entry {index}, which was synced: its log ends at {end}"
+        )
 
     def truncates(self, life: str, index: int, log: Any, commit: int) -> None:
         if index <= commit:
-            self._blame(f"{life} truncates its log from {index}, and {commit} is committed there")
+            self._report(f"{life} truncates its log from {index}, and {commit} is committed there")
         for gone in range(index, log.last_index + 1):
             known = self.committed.get(gone)
             if known is not None and known[0] == log.term_at(gone):
-                self._blame(f"{life} truncates entry {gone}, which is committed")
+                self._report(f"{life} truncates entry {gone}, which is committed")
 
     def resets(self, life: str, index: int, term: int, log: Any) -> None:
         """A log is emptied, for a snapshot of an entry."""
@@ -78,12 +80,14 @@ class Raft:
         for gone in range(index + 1, log.last_index + 1):
             known = self.committed.get(gone)
             if known is not None and known[0] == log.term_at(gone):
-                self._blame(
+                self._report(
                     f"{life} drops entry {gone}, which is committed, for a snapshot of {index}"
                 )
 
     def goes_back(self, life: str, commit: int, index: int) -> None:
-        self._blame(f"{life} installs a snapshot of entry {index}, and {commit} is committed there")
+        self._report(
+            f"{life} installs a snapshot of entry {index}, and {commit} is committed there"
+        )
 
     def restored(self, life: str, index: int, members: Any) -> None:
         """A node goes on from a snapshot that has this member list."""
@@ -93,25 +97,25 @@ class Raft:
             return
         lists = [(at, known) for at, known in self._member_lists.items() if at <= index]
         if lists and max(lists, key=lambda item: item[0])[1] != members:
-            self._blame(f"{life} has a snapshot of entry {index} with other members than the log")
+            self._report(f"{life} has a snapshot of entry {index} with other members than the log")
 
     def commits(self, probe: Any, before: int, commit: int) -> None:
         """A node takes entries for committed: those behind ``before``."""
         life, log = probe._life, probe.journal.memory
         if commit < before:
-            self._blame(f"{life} takes back commits: {before} to {commit}")
+            self._report(f"{life} takes back commits: {before} to {commit}")
         for index in range(max(before, log.base_index) + 1, min(commit, log.last_index) + 1):
             term, data = log.entry(index)
             seen = (term, crc32(data))
             known = self.committed.setdefault(index, seen)
             if known != seen:
-                self._blame(f"{life} commits another entry {index} than others have")
+                self._report(f"{life} commits another entry {index} than others have")
             elif known is seen:
                 self._first_commit(probe, index, term)
                 if data[0] == CONFIG:
                     self._member_lists[index] = decode_members(data[1:])
         if commit > log.last_index:
-            self._blame(
+            self._report(
                 f"{life} takes {commit} for committed, and its log ends at {log.last_index}"
             )
 
@@ -121,24 +125,24 @@ class Raft:
         voters = [member.id for member in probe.engine.members if member.voter]
         holders = [voter for voter in voters if self.on_disk(voter, index, term)]
         if 2 * len(holders) <= len(voters):
-            self._blame(f"{probe._life} commits entry {index} of term {term},"
+            self._report(f"{probe._life} commits entry {index} of term {term},"
                         f" which is on the disks of {holders} only, of {voters}")  # fmt: skip
 
     # --- applying ---------------------------------------------------------------------------------
 
     def applies(self, life: str, before: int, index: int, crc: int) -> None:
         if index != before + 1:
-            self._blame(f"{life} applies entry {index} after {before}")
+            self._report(f"{life} applies entry {index} after {before}")
         known = self.committed.get(index)
         if known is not None and known[1] != crc:
-            self._blame(f"{life} applies another entry {index} than is committed")
+            self._report(f"{life} applies another entry {index} than is committed")
 
     def applied(self, life: str, index: int, machine: Any) -> None:
         look = (machine.seq, machine.now_ms, len(machine.tasks), machine.value_bytes,
                 len(machine.keys))  # fmt: skip
         known = self._states.setdefault(index, look)
         if known != look:
-            self._blame(
+            self._report(
                 f"{life} has another state at entry {index} than others: {look}, not {known}"
             )
         if index % DIGEST_EVERY == 0:
@@ -149,4 +153,4 @@ class Raft:
         known = self._digests.setdefault(index, found)
         self.digests_compared += 1
         if known != found:
-            self._blame(f"{life} has another digest at entry {index} than others")
+            self._report(f"{life} has another digest at entry {index} than others")

@@ -333,4 +333,4 @@ def _snapshot_of_a_leader_that_is_cut_off() -> list[str]:
     leader.kill("killed")
     leader.start()
     world.run_until(3.6)
-    return cluster.judge.sentences
+    return cluster.checker.violations

@@ -1,4 +1,4 @@
-"""One run: form a cluster, let clients and faults loose, heal everything, demand progress, and judge.
+"""One run: form a cluster, let clients and faults loose, heal everything, demand progress, and check the history.
 
 Safety phase: anything may fail, nothing acknowledged may be lost. Liveness phase: all is well again, and within bounds
 of virtual time every node must serve, every caller must be told, and all states must be equal.
@@ -19,15 +19,15 @@ from typing import Any, Final
 from raftq_cluster.core.outcomes import TaskRow
 from raftq_cluster.core.queries import Queues, Tasks
 from raftq_cluster.service.service import Service
+from tests.checkers import tasks
+from tests.checkers.history import DONE
+from tests.checkers.violations import violations
 from tests.clients.client import Client
-from tests.judges import tasks
-from tests.judges.breaches import breaches
-from tests.judges.history import DONE
-from tests.simulation.clients import crew
+from tests.simulation.clients import client_pool
 from tests.simulation.cluster import Cluster
 from tests.simulation.coverage import Coverage
 from tests.simulation.faults import store
-from tests.simulation.faults.scene import Scene
+from tests.simulation.faults.context import FaultContext
 from tests.simulation.faults.schedule import Planned, carry_out, plan
 from tests.simulation.gateway import Gateway
 from tests.simulation.node import SimNode
@@ -56,7 +56,7 @@ class Result:
     """What came of a run."""
 
     options: Options
-    temper: str
+    profile: str
     broken: list[str]
     trace_hash: str
     tail: list[str]
@@ -74,17 +74,17 @@ class Simulation:
         self.options = options
         self.world = World(f"{options.seed}/{options.nodes}/{options.seconds:g}")
         self.cluster = Cluster(self.world, options.nodes)
-        self.scene = Scene(self.cluster)
+        self.context = FaultContext(self.cluster)
         self.gateway = Gateway(self.cluster)
         self.history = self.gateway.history
         self.clients = self._make_clients()
         chance = self.world.random("plan")
         from_s = FORMING_FAULTS_AFTER_S if chance.random() < 0.25 else CLIENTS_AFTER_S + 1.0
-        self.temper, self.planned = plan(chance, from_s, options.seconds)
+        self.profile, self.planned = plan(chance, from_s, options.seconds)
 
     def _make_clients(self) -> list[Client]:
         pace = self.world.random("clients").choice((1.0, 2.0, 2.0, 4.0))
-        clients = crew(self.gateway, lambda name: self.world.random(f"client/{name}"))
+        clients = client_pool(self.gateway, lambda name: self.world.random(f"client/{name}"))
         for client in clients:
             client.think_s *= pace
         chosen = self.options.clients
@@ -113,11 +113,11 @@ class Simulation:
                 world.after_s(at_s + number, node.upgrade)
             world.after_s(at_s, lambda: cluster.order(cluster.upgrade))
         chosen = options.faults
-        carry_out(self.scene, [f for f in self.planned if chosen is None or f.number in chosen])
+        carry_out(self.context, [f for f in self.planned if chosen is None or f.number in chosen])
 
     def _note_load(self) -> None:
         """Each second: whether there was anybody to lead, without whom no work is done."""
-        if not self.scene.is_over:
+        if not self.context.is_over:
             self.cluster.coverage.counts["seconds before healing"] += 1
             self.cluster.coverage.counts["seconds of them with a leader"] += (
                 self.cluster.leader is not None
@@ -125,38 +125,38 @@ class Simulation:
             self.world.after_s(1.0, self._note_load)
 
     def finish(self) -> None:
-        """Mend everything and demand progress, up to the first broken promise."""
+        """Heal everything and demand progress, up to the first broken promise."""
         for phase in (self._heal, self._serve, self._quieten, self._equal, self._list, self._check):
-            if self.cluster.judge.is_broken:
+            if self.cluster.checker.is_broken:
                 break
             phase()
 
     def until(self, at_s: float, done: Callable[[], bool] | None = None) -> None:
         """Let time pass up to a moment, ``done``, or a broken promise."""
-        broken = self.cluster.judge.sentences.__len__  # asked after every event
+        broken = self.cluster.checker.violations.__len__  # asked after every event
         self.world.run_until(at_s, (lambda: broken() or done()) if done else broken)
 
     def _within(self, seconds: float, done: Callable[[], bool], what: Callable[[], str]) -> None:
         """Let time pass until something is so; it must be within so many seconds."""
         end_s = self.world.now_s + seconds
-        while not done() and not self.cluster.judge.is_broken:
+        while not done() and not self.cluster.checker.is_broken:
             if self.world.now_s >= end_s:
-                self.cluster.judge.blame(
+                self.cluster.checker.report(
                     f"no progress: after {seconds:g} s without faults {what()}"
                 )
                 return
             self.until(min(end_s, self.world.now_s + 0.25))
 
     def _heal(self) -> None:
-        """Everything that failed is mended at once."""
-        store.mend(self.scene)
-        self.scene.is_over = self.cluster.is_closing = True
+        """Everything that failed is healed at once."""
+        store.heal(self.context)
+        self.context.is_over = self.cluster.is_closing = True
         self.world.note("healed")
         self.cluster.note_clocks()
-        self.cluster.fabric.mend()
+        self.cluster.fabric.heal()
         for node in self.cluster.nodes.values():
-            node.disk.mend()
-            node.clock.mend()
+            node.disk.heal()
+            node.clock.heal()
             if node.lives:
                 node.process.resume()
             node.start_later(0.1)
@@ -167,7 +167,7 @@ class Simulation:
             if not (node.is_serving or node.is_first):
                 self.cluster.order(partial(self.cluster.let_in, node))
         self._within(SERVE_S, self._is_well, lambda: f"these do not serve: {self._unwell()}")
-        damaged = [n for n in self.scene.members() if n.is_damaged and not n.is_serving]
+        damaged = [n for n in self.context.members() if n.is_damaged and not n.is_serving]
         for node in damaged:
             self._replace(node)
         if damaged:
@@ -188,7 +188,7 @@ class Simulation:
         cluster.order(replace)
 
     def _unwell(self) -> list[str]:
-        expected = self.scene.members()
+        expected = self.context.members()
         return [node.name for node in expected if not node.is_damaged and not (
             node.is_alive and node.is_serving and node.engine.is_serving)]  # fmt: skip
 
@@ -200,8 +200,8 @@ class Simulation:
         before = self.gateway.written
         self.until(self.world.now_s + 3.0)
         is_whole = self.options.clients is None  # some kinds have nothing to write for longer
-        if is_whole and self.gateway.written == before and not self.cluster.judge.is_broken:
-            self.cluster.judge.blame("no progress: nothing was written in 3 s without faults")
+        if is_whole and self.gateway.written == before and not self.cluster.checker.is_broken:
+            self.cluster.checker.report("no progress: nothing was written in 3 s without faults")
         for client in self.clients:
             client.is_stopping = True
         self.until(self.world.now_s + QUIET_S, lambda: not self._busy())
@@ -231,14 +231,14 @@ class Simulation:
         for _ in range(LISTINGS_MAX):
             self._settle()
             before, listings = self._entries(), self._listings()
-            if self.cluster.judge.is_broken:
+            if self.cluster.checker.is_broken:
                 return
             if self._entries() == before and len(set(before.values())) == 1:
                 break
         else:
-            self.cluster.judge.blame("no progress: entries are applied without end")
+            self.cluster.checker.report("no progress: entries are applied without end")
         if len({tuple(sorted(rows.items())) for rows in listings.values()}) > 1:
-            self.cluster.judge.blame("members list different tasks")
+            self.cluster.checker.report("members list different tasks")
         self.history.left = next(iter(listings.values()), {})
 
     def _settle(self) -> None:
@@ -259,7 +259,7 @@ class Simulation:
         self._equal()
 
     def _serving(self) -> list[SimNode]:
-        return [node for node in self.scene.members() if node.is_serving]
+        return [node for node in self.context.members() if node.is_serving]
 
     def _entries(self) -> dict[str, int]:
         """Which entry each member has applied."""
@@ -289,13 +289,13 @@ class Simulation:
 
     def _check(self) -> None:
         self.history.clock_spread_ns = self.cluster.clock_spread_ns
-        blame, counts = self.cluster.judge.blame, self.cluster.coverage.counts
+        report, counts = self.cluster.checker.report, self.cluster.coverage.counts
         undecided: list[str] = []
-        for sentence in breaches(self.history, undecided=undecided):
-            blame(sentence)
-        judged = len(self.history.registers) + len(self.history.small_queues) - len(undecided)
+        for sentence in violations(self.history, undecided=undecided):
+            report(sentence)
+        checked = len(self.history.registers) + len(self.history.small_queues) - len(undecided)
         counts["histories without a verdict"] += len(undecided)
-        counts["linearizable histories"] += judged
+        counts["linearizable histories"] += checked
 
     def _services(self) -> list[Service]:
         """The services of all lives."""
@@ -320,7 +320,7 @@ class Simulation:
         counts.update(coverage.counts)
         counts["events"] = self.world.events
         return Result(
-            self.options, self.temper, cluster.judge.sentences, self.world.trace_hash(),
+            self.options, self.profile, cluster.checker.violations, self.world.trace_hash(),
             list(self.world.tail), self.world.now_s, self.planned, len(self.clients), coverage, counts,
         )  # fmt: skip
 

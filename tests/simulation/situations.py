@@ -1,4 +1,4 @@
-"""Short runs of a whole cluster, each with the one thing that a planted bug needs: the rest is all well.
+"""Short runs of a whole cluster, each with the one thing that a mutant needs: the rest is all well.
 
 Each gives what was broken, "" if nothing was.
 """
@@ -21,9 +21,9 @@ from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.rights import INSERT
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.protocol import requests
+from tests.checkers.history import DONE
 from tests.clients.kinds import LIMITED
 from tests.clients.speaking import Told
-from tests.judges.history import DONE
 from tests.simulation import cluster
 from tests.simulation.cluster import Cluster
 from tests.simulation.faults.clock import HOURS_MS, start_with_clock
@@ -67,16 +67,16 @@ def a_queue_has_a_limit() -> str:
 
 def the_store_is_full() -> str:
     """Workers go on while the store holds as much as it may."""
-    return _run(lambda simulation: full_store(simulation.scene, Random(1)))
+    return _run(lambda simulation: full_store(simulation.context, Random(1)))
 
 
 def no_file_can_be_opened() -> str:
     """A node has as many files open as it may, and needs another one for a snapshot."""
 
     def strike(simulation: Simulation) -> None:
-        scene, node = simulation.scene, simulation.cluster.nodes["n1"]
-        scene.take_aim(node)
-        few_descriptors(scene, Random(1))
+        context, node = simulation.context, simulation.cluster.nodes["n1"]
+        context.take_aim(node)
+        few_descriptors(context, Random(1))
         node.take_snapshot()
 
     return _run(strike)
@@ -201,7 +201,7 @@ def workers_ask_again_while_their_task_comes() -> str:
 
 
 def many_workers_wait() -> str:
-    """Workers wait at a follower while the leader is started anew. Then some tasks come, one after the other."""
+    """Workers wait at a follower while the leader is started again. Then some tasks come, one after the other."""
     got: list[tuple[str, int]] = []  # the worker, and the log index
 
     def note(index: int, outcomes: Any) -> None:
@@ -311,7 +311,7 @@ def _asks(act: Callable[[Simulation, Callable[..., Any]], Any], seconds: float) 
         simulation.world.after_s(STRIKE_S, lambda: gateway.process.spawn(run))
         simulation.until(seconds)
         return " ".join(
-            [*simulation.cluster.judge.sentences, *(said or ["it does not end"])]
+            [*simulation.cluster.checker.violations, *(said or ["it does not end"])]
         ).strip()
 
 

@@ -31,7 +31,7 @@ def _is_changing(node: "SimNode") -> bool:
     return bool(node.engine.config_index > node.engine.core.commit_index)
 
 
-# Of a node whose engine runs. The leader sends, transfers and changes; whoever follows installs and forwards.
+# Of a node whose engine runs. The leader sends, transfers and changes; a follower installs and forwards.
 _RUNNING: Final[dict[str, Callable[[Any], bool]]] = {
     "leader": _role("leader"),
     "follower": _role("follower"),
@@ -55,7 +55,7 @@ _ANY: Final[dict[str, Callable[[Any], bool]]] = {
 STATES: Final = (*_ANY, *_RUNNING)
 
 # Faults that cannot meet a node in a state: there is no process to be hit, or none that listens yet or still; and a member
-# can be spared for good only while the list of members is settled.
+# can be spared permanently only while the list of members is settled.
 IMPOSSIBLE: Final = frozenset(
     {
         (fault, "down")

@@ -20,7 +20,7 @@ class Summary:
 
     seed: int
     command: str
-    temper: str = ""
+    profile: str = ""
     broken: list[str] = field(default_factory=list)
     trace_hash: str = ""
     virtual_s: float = 0.0
@@ -46,7 +46,7 @@ def summary_of(result: Result) -> Summary:
     return Summary(
         seed=result.options.seed,
         command=result.options.command(),
-        temper=result.temper,
+        profile=result.profile,
         broken=list(result.broken),
         trace_hash=result.trace_hash,
         virtual_s=result.seconds,
@@ -63,7 +63,7 @@ class Total:
         self.seeds = 0
         self.virtual_s = self.cpu_s = self.wall_s = 0.0
         self.counts: Counter[str] = Counter()
-        self.tempers: Counter[str] = Counter()
+        self.profiles: Counter[str] = Counter()
         self.coverage = Coverage()
         self.broken: list[Summary] = []
         for summary in summaries:
@@ -75,7 +75,7 @@ class Total:
         self.cpu_s += summary.cpu_s
         self.wall_s += summary.wall_s
         self.counts.update(summary.counts)
-        self.tempers[summary.temper] += 1
+        self.profiles[summary.profile] += 1
         self.coverage.faults.update(summary.faults)
         for pair, count in summary.met.items():
             fault, _, state = pair.partition(_SEPARATOR)
@@ -88,7 +88,7 @@ class Total:
         lines = ["", *self.coverage.table().split("\n"), "", *self._operations(), ""]
         named = {f"{kind} {outcome}" for kind in OPERATIONS for outcome in OUTCOMES}
         rows = [(name, str(self.counts[name])) for name in sorted(self.counts) if name not in named]
-        rows += [(f"seeds of temper {name}", str(self.tempers[name])) for name in self.tempers]
+        rows += [(f"seeds of profile {name}", str(self.profiles[name])) for name in self.profiles]
         possible = self.coverage.possible()
         met = sum(self.coverage.met[cell] > 0 for cell in possible)
         rows += [("cells of the table met", f"{met} of {len(possible)}"),
@@ -107,7 +107,7 @@ class Total:
 
     def _failures(self) -> list[str]:
         if not self.broken:
-            return ["nothing was broken"]
+            return ["no violations"]
         lines = [f"{len(self.broken)} broken:"]
         for summary in sorted(self.broken, key=lambda item: item.seed):
             lines += [f"  {summary.command}", *(f"    {text}" for text in summary.broken[:3])]

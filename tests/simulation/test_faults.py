@@ -2,7 +2,7 @@
 
 from raftq_cluster.backends.raft.membership.plans import JoinCluster
 from tests.simulation.cluster import Cluster
-from tests.simulation.faults.scene import Scene
+from tests.simulation.faults.context import FaultContext
 from tests.simulation.node import SimNode
 from tests.simulation.world import World
 
@@ -14,5 +14,5 @@ def test_somebody_is_hit_while_nobody_runs_and_those_who_formed_the_cluster_were
     for node in cluster.nodes.values():
         node.is_removed = True
     cluster.nodes["n4"] = SimNode(cluster, "n4", JoinCluster(()))
-    scene = Scene(cluster)
-    assert scene.victim(cluster.world.random("any")).name == "n4"
+    context = FaultContext(cluster)
+    assert context.victim(cluster.world.random("any")).name == "n4"

@@ -1,6 +1,6 @@
 """A backup replaces the state of a simulated cluster while clients work and faults go on.
 
-What clients did after the backup is lost on purpose, so their history is not judged. Raft's rules are, and the import checks
+What clients did after the backup is lost on purpose, so their history is not checked. Raft's rules are, and the import checks
 the digest of the backup.
 """
 
@@ -42,7 +42,7 @@ class Restoring(Simulation):
         except BackendError as error:
             # An earlier attempt may have completed the import meanwhile, and clients have gone on.
             if error.code == "import_refused" and not self.is_restored():
-                self.cluster.judge.blame(error.detail)
+                self.cluster.checker.report(error.detail)
 
     def is_restored(self) -> bool:
         """Tell whether a node has completed the import."""
@@ -52,7 +52,7 @@ class Restoring(Simulation):
 
     def _check(self) -> None:
         if not self.is_restored():
-            self.cluster.judge.blame("no progress: the backup is not restored")
+            self.cluster.checker.report("no progress: the backup is not restored")
 
 
 @pytest.mark.slow

@@ -29,7 +29,7 @@ for summary in series.summaries:
     print(summary.seed, summary.broken)
 """
 
-# The second run ends its whole group, and whoever waits for it once more.
+# The second run ends its whole group, and the process that waits for it once more.
 ENDED = """
 import os, signal, sys
 from tests.simulation import __main__ as main
@@ -61,12 +61,12 @@ def test_runs_of_another_kind_do_not_count(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_series_with_a_broken_promise_fails_and_says_how_to_repeat_it(tmp_path: Path) -> None:
-    told = series("--minutes", "0.1", "--seeds", "2", "--plant", "apply_twice", "--no-shrink",
+    told = series("--minutes", "0.1", "--seeds", "2", "--mutant", "apply_twice", "--no-shrink",
                   "--results", tmp_path / "results")  # fmt: skip
     assert told.returncode == 1
     assert (
         "scripts/simulate --seed 1 --nodes 3 --minutes 0.1 --faults none --clients 0,4"
-        " --plant apply_twice" in told.stdout
+        " --mutant apply_twice" in told.stdout
     )
     assert "faults:" in told.stdout
 

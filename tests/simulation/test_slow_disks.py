@@ -10,7 +10,7 @@ import pytest
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.queries import Queues
-from tests.judges.history import DONE
+from tests.checkers.history import DONE
 from tests.simulation.faults.disk import all_disks_slow
 from tests.simulation.node import SimNode
 from tests.simulation.options import Options
@@ -62,7 +62,7 @@ class Run:
 
     def wait(self, seconds: float, done: Callable[[], Any] | None = None) -> None:
         self.simulation.until(self.simulation.world.now_s + seconds, done)
-        assert self.cluster.judge.sentences == []
+        assert self.cluster.checker.violations == []
 
     def term(self) -> int:
         return max(int(node.engine.core.term) for node in self.cluster.alive())
@@ -148,14 +148,14 @@ def test_cluster_replaces_a_leader_whose_disk_hangs_among_slow_ones(sync_s: floa
 def _strike_all_disks_slow() -> Run:
     run = Run(1).start_clients()
     run.wait(1.0)
-    all_disks_slow(run.simulation.scene, Random(0))  # 2 s per sync
-    run.simulation.until(80.0, lambda: not run.simulation.scene.are_disks_slow)
+    all_disks_slow(run.simulation.context, Random(0))  # 2 s per sync
+    run.simulation.until(80.0, lambda: not run.simulation.context.are_disks_slow)
     return run
 
 
 def test_all_disks_slow_sees_a_failover_and_no_violation() -> None:
     cluster = _strike_all_disks_slow().cluster
-    assert cluster.judge.sentences == []
+    assert cluster.checker.violations == []
     assert cluster.coverage.counts["failovers with all disks slow"] == 1
 
 
@@ -170,7 +170,7 @@ def test_all_disks_slow_catches_a_mutant(
     monkeypatch: pytest.MonkeyPatch, target: str, mutant: object, violation: str
 ) -> None:
     monkeypatch.setattr(f"raftq_cluster.backends.raft.{target}", mutant)
-    (sentence,) = _strike_all_disks_slow().cluster.judge.sentences
+    (sentence,) = _strike_all_disks_slow().cluster.checker.violations
     assert violation in sentence
 
 

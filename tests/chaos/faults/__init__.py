@@ -1,4 +1,4 @@
-"""Everything that is done to a cluster, by what it is done to. Each fault is a coroutine of the scene and of chance.
+"""Everything that is done to a cluster, by what it is done to. Each fault is a coroutine of the fault context and a random generator.
 
-A fault does its harm, holds it for a while (``scene.hold`` ends early once the round is over), and puts it right itself.
+A fault does its harm, holds it for a while (``context.hold`` ends early once the round is over), and puts it right itself.
 """

@@ -5,40 +5,40 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from tests.chaos.faults.scene import Scene, hold_s
+from tests.chaos.faults.context import FaultContext, hold_s
 
 _TOGETHER: Final = 20_000
 _PARTS_MAX: Final = 1_000
 _BURST: Final = "/burst/gc=0"  # the cluster deletes by itself what has arrived there
 
 
-async def due_together(scene: Scene, chance: Random) -> None:
+async def due_together(context: FaultContext, chance: Random) -> None:
     """Very many tasks arrive at one moment, while other clients work."""
     delay_ms = chance.randrange(1_000, 3_000)
     part = {"queue": _BURST, "delay_ms": delay_ms}
     inserted = 0
     for _ in range(_TOGETHER // _PARTS_MAX):
-        told = await scene.cluster.order("POST", "/v1/modify", {"inserts": [part] * _PARTS_MAX})
+        told = await context.cluster.order("POST", "/v1/modify", {"inserts": [part] * _PARTS_MAX})
         inserted += 0 if told is None else len(told["inserted"])
-        if scene.is_over.is_set():
+        if context.is_over.is_set():
             break
-    scene.note(f"{inserted} tasks become ready within {delay_ms} ms")
-    await scene.hold(hold_s(chance))
+    context.note(f"{inserted} tasks become ready within {delay_ms} ms")
+    await context.hold(hold_s(chance))
 
 
-async def few_descriptors(scene: Scene, chance: Random) -> None:
+async def few_descriptors(context: FaultContext, chance: Random) -> None:
     """A node may open a few files more and no connection beyond them. It may end of it, and others must not."""
-    async with scene.victim(chance) as node:
+    async with context.victim(chance) as node:
         before = resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE)
         opened = len(list(Path(f"/proc/{node.process.pid}/fd").iterdir()))
         spare = chance.choice((0, 2, 8))
-        scene.note(f"{spare} file descriptors are free")
+        context.note(f"{spare} file descriptors are free")
         node.is_full = True  # it may end because of it
         resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, (opened + spare, before[1]))
         try:
-            await scene.hold(hold_s(chance))
+            await context.hold(hold_s(chance))
         finally:
             if node.process.is_running:
                 resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, before)
-        await scene.bring_back(node)
+        await context.bring_back(node)
         node.is_full = False

@@ -9,10 +9,10 @@ from random import Random
 from typing import Final, NamedTuple
 
 from tests.chaos.faults import clock, disk, load, membership, network, process
-from tests.chaos.faults.scene import Scene
+from tests.chaos.faults.context import FaultContext
 from tests.chaos.options import ROUND_S
 
-Strike = Callable[[Scene, Random], Awaitable[None]]
+Strike = Callable[[FaultContext, Random], Awaitable[None]]
 
 FAULTS: Final[dict[str, Strike]] = {
     "split": network.split,

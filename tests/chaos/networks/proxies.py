@@ -2,7 +2,7 @@
 
 For machines where namespaces cannot be made. Nodes listen on loopback; what they advertise is the address of their
 proxy, which reads in the first frame of a connection who sends it. A cut direction is not read any more: senders
-notice nothing, as with a cable that was pulled, and what was under way comes once the direction is mended. The end of
+notice nothing, as with a cable that was pulled, and what was under way comes once the direction is healed. The end of
 a connection is passed on in the directions that are not cut, so a node that dies behind a cut leaves half-open
 connections.
 """
@@ -56,7 +56,7 @@ class Proxies:
         for server in self._servers:
             server.close()
         self._servers = []
-        await turns()  # whoever was let in a moment ago
+        await turns()  # a connection that was accepted a moment ago
         while tasks := list(self._tasks):
             for task in tasks:
                 task.cancel()
@@ -134,7 +134,7 @@ class Proxies:
         self, source: str, target: str, door: str, first: bytes,
         reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
     ) -> None:  # fmt: skip
-        await self._gate((source, target)).wait()  # whoever dials through a cut waits for ever
+        await self._gate((source, target)).wait()  # a connection through a cut waits forever
         far_reader, far_writer = await asyncio.open_connection(
             _LOOPBACK, self._behind[target, door]
         )

@@ -79,7 +79,7 @@ async def test_with_a_synchronous_standby_nothing_acknowledged_is_lost(tmp_path:
             async with asyncio.timeout(WAIT_S):
                 await load.more(CALLS)
             await load.finish()
-            await load.judge()
+            await load.check()
         finally:
             for node in nodes.values():
                 node.kill()

@@ -4,54 +4,54 @@ from random import Random
 from typing import Final
 
 from tests.simulation.clock import MILLION
-from tests.simulation.faults.scene import Scene
+from tests.simulation.faults.context import FaultContext
 from tests.simulation.node import SimNode
 
 HOURS_MS: Final = 7_200_000
 
 
-def jump(scene: Scene, chance: Random) -> None:
+def jump(context: FaultContext, chance: Random) -> None:
     """Somebody sets a wall clock, and sets it right later."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     ms = chance.choice((-3_000, -400, 400, 3_000))
     node.clock.jump(ms * 1_000_000)
-    scene.cluster.note_clocks()
-    scene.later(chance.uniform(1.0, 10.0), lambda: node.clock.jump(-ms * 1_000_000))
+    context.cluster.note_clocks()
+    context.later(chance.uniform(1.0, 10.0), lambda: node.clock.jump(-ms * 1_000_000))
 
 
-def wrong_start(scene: Scene, chance: Random) -> None:
+def wrong_start(context: FaultContext, chance: Random) -> None:
     """A machine starts with a wall clock that is minutes off, and corrects it when its network is there."""
-    node, ms = scene.victim(chance), chance.choice((-HOURS_MS, -100_000, 100_000))
+    node, ms = context.victim(chance), chance.choice((-HOURS_MS, -100_000, 100_000))
     start_with_clock(node, ms)
-    scene.later(chance.uniform(1.0, 8.0), lambda: node.clock.jump(-ms * 1_000_000))
+    context.later(chance.uniform(1.0, 8.0), lambda: node.clock.jump(-ms * 1_000_000))
 
 
 def start_with_clock(node: SimNode, ms: int) -> None:
-    """Start a node anew with a wall clock that is so far ahead."""
+    """Start a node again with a wall clock that is so far ahead."""
     node.kill("killed, and its clock will be wrong")
     node.clock.jump(ms * 1_000_000)  # which others notice only if it leads
     node.start_later(0.3)
 
 
-def drift(scene: Scene, chance: Random) -> None:
+def drift(context: FaultContext, chance: Random) -> None:
     """A machine's clocks run too fast or too slow, by two percent at most."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     node.clock.run_at(MILLION + chance.choice((-20_000, -2_000, 2_000, 20_000)))
 
     def right() -> None:
-        scene.cluster.note_clocks()
+        context.cluster.note_clocks()
         node.clock.run_at(MILLION)
 
-    scene.later(chance.uniform(2.0, 15.0), right)
+    context.later(chance.uniform(2.0, 15.0), right)
 
 
-def stall(scene: Scene, chance: Random) -> None:
+def stall(context: FaultContext, chance: Random) -> None:
     """A wall clock stands still for a while, and then is right again."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     node.clock.stall()
 
     def go_on() -> None:
-        scene.cluster.note_clocks()
-        node.clock.mend()
+        context.cluster.note_clocks()
+        node.clock.heal()
 
-    scene.later(chance.uniform(0.5, 3.0), go_on)
+    context.later(chance.uniform(0.5, 3.0), go_on)

@@ -7,7 +7,7 @@ from typing import Final
 
 from raftq_cluster.core.operations import Tick
 from raftq_cluster.core.outcomes import Done
-from tests.simulation.faults.scene import Scene
+from tests.simulation.faults.context import FaultContext
 from tests.simulation.node import SimNode
 from tests.support.state_machine.later_version import LATER
 from tests.support.virtual.disk import Fault
@@ -15,28 +15,28 @@ from tests.support.virtual.disk import Fault
 _USUAL_S: Final = (0.0002, 0.002)
 
 
-def slow_disk(scene: Scene, chance: Random) -> None:
+def slow_disk(context: FaultContext, chance: Random) -> None:
     """Syncs take long, for a while."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     most = chance.choice((0.02, 0.1, 0.6, 2.0))
     node.disk.sync_s = (most / 3, most)
 
     def fast() -> None:
         node.disk.sync_s = _USUAL_S
 
-    scene.later(chance.uniform(0.5, 4.0), fast)
+    context.later(chance.uniform(0.5, 4.0), fast)
 
 
-def all_disks_slow(scene: Scene, chance: Random) -> None:
+def all_disks_slow(context: FaultContext, chance: Random) -> None:
     """Every sync on every node takes longer than the election timeout, and the leader is killed meanwhile.
 
     As long as this is the only kind of fault in the run, it also checks liveness: see ``_check_liveness``.
     """
-    nodes = scene.members()
-    if scene.are_disks_slow:
+    nodes = context.members()
+    if context.are_disks_slow:
         return
-    scene.victim(chance)  # for the coverage table
-    scene.are_disks_slow = True
+    context.victim(chance)  # for the coverage table
+    context.are_disks_slow = True
     sync_s = chance.choice((0.7, 2.0))
     for node in nodes:
         node.disk.sync_s = (0.8 * sync_s, 1.2 * sync_s)
@@ -45,119 +45,123 @@ def all_disks_slow(scene: Scene, chance: Random) -> None:
         is_healthy = all(
             node.is_serving and node.engine and node.engine.is_serving for node in nodes
         )
-        if is_healthy and _is_only_fault(scene):
-            violation = await _check_liveness(scene, nodes, sync_s)
-            if violation and _is_only_fault(scene):
-                scene.cluster.judge.blame(f"no progress: with {sync_s:g} s per sync {violation}")
+        if is_healthy and _is_only_fault(context):
+            violation = await _check_liveness(context, nodes, sync_s)
+            if violation and _is_only_fault(context):
+                context.cluster.checker.report(
+                    f"no progress: with {sync_s:g} s per sync {violation}"
+                )
         else:
             await asyncio.sleep(chance.uniform(2.0, 8.0))
         for node in nodes:
             node.disk.sync_s = _USUAL_S
         await asyncio.sleep(5.0)  # for the cluster to recover before the next check
-        scene.are_disks_slow = False
+        context.are_disks_slow = False
 
-    scene.cluster.order(run)
+    context.cluster.order(run)
 
 
-def _is_only_fault(scene: Scene) -> bool:
+def _is_only_fault(context: FaultContext) -> bool:
     """Return whether nothing but slow disks has disturbed the cluster, not even the restarts of an upgrade."""
-    cluster = scene.cluster
+    cluster = context.cluster
     is_upgraded = cluster.new_log_format < LATER
-    return not (scene.is_over or is_upgraded) and set(cluster.coverage.faults) <= {"all_disks_slow"}
+    return not (context.is_over or is_upgraded) and set(cluster.coverage.faults) <= {
+        "all_disks_slow"
+    }
 
 
-async def _check_liveness(scene: Scene, nodes: list[SimNode], sync_s: float) -> str:
+async def _check_liveness(context: FaultContext, nodes: list[SimNode], sync_s: float) -> str:
     """Check that each node completes a write, the leader stays, and a killed leader is replaced. Return a violation."""
-    leader = scene.cluster.leader
+    leader = context.cluster.leader
     assert leader is not None
     term = leader.engine.core.term
     for node in nodes:
-        if not await _write(scene, node, 1 + 5 * sync_s):
+        if not await _write(context, node, 1 + 5 * sync_s):
             return f"a write at {node.name} has failed"
-        if not _is_only_fault(scene):
+        if not _is_only_fault(context):
             return ""
-    if scene.cluster.leader is not leader or leader.engine.core.term != term:
+    if context.cluster.leader is not leader or leader.engine.core.term != term:
         return "the leader has changed"
     if len(nodes) < 3:
         return ""
-    survivor, limit_s = scene.others(leader)[0], 5 + 20 * sync_s
-    deadline_s = scene.world.now_s + limit_s
+    survivor, limit_s = context.others(leader)[0], 5 + 20 * sync_s
+    deadline_s = context.world.now_s + limit_s
     leader.kill("killed while all disks are slow")
     try:
-        while _is_only_fault(scene) and not await _write(scene, survivor, 1 + 5 * sync_s):
-            if scene.world.now_s > deadline_s:
+        while _is_only_fault(context) and not await _write(context, survivor, 1 + 5 * sync_s):
+            if context.world.now_s > deadline_s:
                 return f"the killed leader was not replaced within {limit_s:g} s"
     finally:
         leader.start_later()
-    scene.cluster.coverage.counts["failovers with all disks slow"] += _is_only_fault(scene)
+    context.cluster.coverage.counts["failovers with all disks slow"] += _is_only_fault(context)
     return ""
 
 
-async def _write(scene: Scene, node: SimNode, limit_s: float) -> bool:
+async def _write(context: FaultContext, node: SimNode, limit_s: float) -> bool:
     """Log an entry through this node, and return whether it was acknowledged within ``limit_s``."""
     outcomes: list[object] = []
-    deadline_s = scene.world.now_s + limit_s
+    deadline_s = context.world.now_s + limit_s
     backend = node.backend
     node.process.deliver(
         lambda: backend.submit([Tick()], lambda _index, told: outcomes.extend(told))
     )
-    while not outcomes and scene.world.now_s < deadline_s:
+    while not outcomes and context.world.now_s < deadline_s:
         await asyncio.sleep(0.1)
     return any(isinstance(outcome, Done) for outcome in outcomes)
 
 
-def hanging_disk(scene: Scene, chance: Random) -> None:
+def hanging_disk(context: FaultContext, chance: Random) -> None:
     """No sync ends for longer than an election takes, nor for longer than most leases."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     node.disk.sync_s = (3.0, 8.0)
 
     def go_on() -> None:
         node.disk.sync_s = _USUAL_S
 
-    scene.later(chance.uniform(0.5, 4.0), go_on)
+    context.later(chance.uniform(0.5, 4.0), go_on)
 
 
-def full_disk(scene: Scene, chance: Random) -> None:
+def full_disk(context: FaultContext, chance: Random) -> None:
     """There is no more space, for a while."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     node.disk.capacity_bytes = node.disk.used_bytes() + chance.choice((0, 4096, 40_000))
 
     def room() -> None:
         node.disk.capacity_bytes = None
 
-    scene.later(chance.uniform(0.5, 6.0), room)
+    context.later(chance.uniform(0.5, 6.0), room)
 
 
-def few_descriptors(scene: Scene, chance: Random) -> None:
+def few_descriptors(context: FaultContext, chance: Random) -> None:
     """The process has as many files and connections open as it may, for a while: it must not take its disk for broken."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     node.disk.has_descriptors = False
 
     def free() -> None:
         node.disk.has_descriptors = True
 
-    scene.later(chance.uniform(0.5, 6.0), free)
+    context.later(chance.uniform(0.5, 6.0), free)
 
 
-def failing_sync(scene: Scene, chance: Random) -> None:
+def failing_sync(context: FaultContext, chance: Random) -> None:
     """A sync fails: the node must stop, for nobody knows what is on the disk."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     call = chance.choice(("sync_data", "sync_data", "sync", "sync_directory"))
     node.disk.faults.append(Fault(call, errno.EIO, after=chance.randint(0, 3)))
     node.has_failing_disk = True
 
 
-def failing_write(scene: Scene, chance: Random) -> None:
+def failing_write(context: FaultContext, chance: Random) -> None:
     """A write fails half-way."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     error = chance.choice((errno.EIO, errno.ENOSPC))
     node.disk.faults.append(Fault("write", error, after=chance.randint(0, 10)))
     node.has_failing_disk = True
 
 
-def failing_read(scene: Scene, chance: Random) -> None:
+def failing_read(context: FaultContext, chance: Random) -> None:
     """A node restarts, and cannot read what it has: it must not start without it."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     node.kill("killed, and its disk cannot be read")
     call = chance.choice(("read", "read", "open", "names"))
     node.disk.faults.append(Fault(call, errno.EIO, after=chance.randint(0, 30)))

@@ -2,36 +2,36 @@
 
 from random import Random
 
-from tests.simulation.faults.scene import Scene
+from tests.simulation.faults.context import FaultContext
 
 
-def add(scene: Scene, chance: Random) -> None:
+def add(context: FaultContext, chance: Random) -> None:
     """A new node joins."""
-    cluster = scene.cluster
-    scene.victim(chance)
+    cluster = context.cluster
+    context.victim(chance)
     if len(cluster.member_ids()) >= cluster.size + 2:
-        scene.spare()
+        context.spare()
         return
     cluster.order(cluster.add)
 
 
-def remove(scene: Scene, chance: Random) -> None:
+def remove(context: FaultContext, chance: Random) -> None:
     """A member goes, perhaps the leader."""
-    node = scene.victim(chance)
-    scene.cluster.order(lambda: scene.cluster.remove(node.name))
+    node = context.victim(chance)
+    context.cluster.order(lambda: context.cluster.remove(node.name))
 
 
-def replace(scene: Scene, chance: Random) -> None:
+def replace(context: FaultContext, chance: Random) -> None:
     """A new node takes a member's place."""
-    node = scene.victim(chance)
-    scene.cluster.order(lambda: scene.cluster.replace(node.name))
+    node = context.victim(chance)
+    context.cluster.order(lambda: context.cluster.replace(node.name))
 
 
-def transfer(scene: Scene, chance: Random) -> None:
+def transfer(context: FaultContext, chance: Random) -> None:
     """The leadership moves on purpose."""
-    scene.victim(chance)
+    context.victim(chance)
     transferees = [
-        node for node in scene.members() if node is not scene.cluster.leader and node.is_serving
+        node for node in context.members() if node is not context.cluster.leader and node.is_serving
     ]
-    name = chance.choice(("", chance.choice(transferees or scene.members()).name))
-    scene.cluster.order(lambda: scene.cluster.transfer(name))
+    name = chance.choice(("", chance.choice(transferees or context.members()).name))
+    context.cluster.order(lambda: context.cluster.transfer(name))

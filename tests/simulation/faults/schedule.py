@@ -1,7 +1,7 @@
 """Which faults happen when: a list that a seed gives, of which any part can be left out.
 
 Each fault has a stream of chance of its own, by its number: the others do the same with and without it, as far as the
-run itself lets them. Whole runs are of a temper: some have all kinds of faults, some few, some none but heavy load.
+run itself lets them. Each run has a profile: some have all kinds of faults, some few, some none but heavy load.
 """
 
 from collections.abc import Callable, Sequence
@@ -10,12 +10,12 @@ from random import Random
 from typing import Final, NamedTuple
 
 from tests.simulation.faults import clock, damage, disk, membership, network, process, store
-from tests.simulation.faults.scene import Scene
+from tests.simulation.faults.context import FaultContext
 from tests.simulation.hunting import Hunt
 from tests.simulation.node import SimNode
 from tests.simulation.states import IMPOSSIBLE
 
-Strike = Callable[[Scene, Random], None]
+Strike = Callable[[FaultContext, Random], None]
 
 FAULTS: Final[dict[str, tuple[Strike, float]]] = {
     "isolate": (network.isolate, 2.0),
@@ -117,11 +117,11 @@ class Planned(NamedTuple):
 
 
 def plan(chance: Random, from_s: float, until_s: float) -> tuple[str, list[Planned]]:
-    """The temper of a run, and its faults in order."""
-    temper, _, names = chance.choices(GROUPS, [weight for _, weight, _ in GROUPS])[0]
+    """The profile of a run, and its faults in order."""
+    profile, _, names = chance.choices(GROUPS, [weight for _, weight, _ in GROUPS])[0]
     planned: list[Planned] = []
     if not names:
-        return temper, planned
+        return profile, planned
     every_s, at_s = chance.choice(EVERY_S), from_s
     weights = [FAULTS[name][1] for name in names]
     burst_ends_s = at_s + BURST_S
@@ -131,7 +131,7 @@ def plan(chance: Random, from_s: float, until_s: float) -> tuple[str, list[Plann
             at_s += LULL_S
             burst_ends_s = at_s + BURST_S
         if at_s >= until_s:
-            return temper, planned
+            return profile, planned
         name = chance.choices(names, weights)[0]
         state, bringing = _hunted(chance, name, names)
         planned.append(Planned(len(planned), at_s, name, state, bringing))
@@ -148,41 +148,43 @@ def _hunted(chance: Random, name: str, names: Sequence[str]) -> tuple[str, str]:
     return state, chance.choice(bringing) if bringing and chance.random() < BRINGING_SHARE else ""
 
 
-def carry_out(scene: Scene, planned: Sequence[Planned]) -> None:
+def carry_out(context: FaultContext, planned: Sequence[Planned]) -> None:
     """Let planned faults happen when it is their time."""
     for fault in planned:
-        scene.world.after_s(fault.at_s - scene.world.now_s, partial(_begin, scene, fault))
+        context.world.after_s(fault.at_s - context.world.now_s, partial(_begin, context, fault))
 
 
-def _begin(scene: Scene, fault: Planned, attempt: int = 0) -> None:
-    if scene.is_over:
+def _begin(context: FaultContext, fault: Planned, attempt: int = 0) -> None:
+    if context.is_over:
         return
-    chance = scene.world.random(f"fault/{fault.number}{'+' * attempt}")
+    chance = context.world.random(f"fault/{fault.number}{'+' * attempt}")
 
     def strike(aim: SimNode | None) -> None:
-        if not _strike(scene, fault, fault.name, chance, aim) and attempt < AGAIN_MAX:
-            scene.later(AGAIN_S, lambda: _begin(scene, fault, attempt + 1))
+        if not _strike(context, fault, fault.name, chance, aim) and attempt < AGAIN_MAX:
+            context.later(AGAIN_S, lambda: _begin(context, fault, attempt + 1))
 
     def bring() -> None:
         if fault.bringing:
-            _strike(scene, fault, fault.bringing, chance, None)
+            _strike(context, fault, fault.bringing, chance, None)
 
     if fault.state:
-        scene.world.note(f"fault {fault.number} waits: {fault}")
-        Hunt(scene.cluster, fault.state, chance, strike, bring)
+        context.world.note(f"fault {fault.number} waits: {fault}")
+        Hunt(context.cluster, fault.state, chance, strike, bring)
     else:
         strike(None)
 
 
-def _strike(scene: Scene, fault: Planned, name: str, chance: Random, aim: SimNode | None) -> bool:
+def _strike(
+    context: FaultContext, fault: Planned, name: str, chance: Random, aim: SimNode | None
+) -> bool:
     """Let it happen. Whether it could."""
-    if scene.is_over or (name in _AMONG_SEVERAL and len(scene.members()) < 2):
+    if context.is_over or (name in _AMONG_SEVERAL and len(context.members()) < 2):
         return True
-    cluster = scene.cluster
+    cluster = context.cluster
     cluster.world.note(f"fault {fault.number}: {name}{f' of {aim.name}' if aim else ''}")
-    scene.take_aim(aim)
-    FAULTS[name][0](scene, chance)
-    met = scene.hit()
+    context.take_aim(aim)
+    FAULTS[name][0](context, chance)
+    met = context.hit()
     if met is None:
         return False
     cluster.coverage.note(name, met)

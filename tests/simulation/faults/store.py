@@ -4,23 +4,23 @@ from dataclasses import replace
 from random import Random
 
 from raftq_cluster.service.limits import Limits
-from tests.simulation.faults.scene import Scene
+from tests.simulation.faults.context import FaultContext
 
 
-def full_store(scene: Scene, chance: Random) -> None:
+def full_store(context: FaultContext, chance: Random) -> None:
     """All nodes have a lower limit for a while, so that the store is full, is drained, and fills up again."""
-    node = scene.victim(chance)
+    node = context.victim(chance)
     held = 0 if node.running is None else node.service.load().value_bytes
-    _limit(scene, held * chance.choice((0, 50, 90)) // 100 + 1)
-    scene.later(chance.uniform(1.0, 6.0), lambda: mend(scene))
+    _limit(context, held * chance.choice((0, 50, 90)) // 100 + 1)
+    context.later(chance.uniform(1.0, 6.0), lambda: heal(context))
 
 
-def mend(scene: Scene) -> None:
+def heal(context: FaultContext) -> None:
     """Give all nodes the usual limit."""
-    _limit(scene, Limits().bytes_held_max)
+    _limit(context, Limits().bytes_held_max)
 
 
-def _limit(scene: Scene, bytes_held_max: int) -> None:
-    scene.cluster.limits = limits = replace(scene.cluster.limits, bytes_held_max=bytes_held_max)
-    for node in scene.cluster.alive():
+def _limit(context: FaultContext, bytes_held_max: int) -> None:
+    context.cluster.limits = limits = replace(context.cluster.limits, bytes_held_max=bytes_held_max)
+    for node in context.cluster.alive():
         node.service.limits = limits

@@ -47,7 +47,7 @@ class ClusterRounds:
             # What clients have sent last may be under way for seconds. A node that ends well has finished it.
             gone = await asyncio.to_thread(self._stop_all)
             await asyncio.to_thread(self._cluster.start, *gone)
-            await self.load.judge()
+            await self.load.check()
         finally:
             self._cluster.kill()
         return self.load

@@ -26,14 +26,14 @@ class Network:
 
 
 @pytest.fixture
-def blamed() -> list[str]:
+def reported() -> list[str]:
     return []
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, blamed: list[str]) -> ChaosCluster:
+def cluster(tmp_path: Path, reported: list[str]) -> ChaosCluster:
     places = ["p1", "p2", "p3", "spare"]
-    return ChaosCluster(tmp_path, Network(), places, 3, blamed.append, has_disks=False)  # type: ignore[arg-type]
+    return ChaosCluster(tmp_path, Network(), places, 3, reported.append, has_disks=False)  # type: ignore[arg-type]
 
 
 @pytest.mark.asyncio
@@ -85,23 +85,23 @@ class _Child:
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize(("code", "is_blamed"), [(1, True), (None, False)])
+@pytest.mark.parametrize(("code", "is_reported"), [(1, True), (None, False)])
 async def test_a_node_that_ends_as_it_starts_has_ended_by_itself(
-    cluster: ChaosCluster, blamed: list[str], code: int | None, is_blamed: bool
+    cluster: ChaosCluster, reported: list[str], code: int | None, is_reported: bool
 ) -> None:
     cluster.nodes["p1"].process = _Child(code)  # type: ignore[assignment]
     with pytest.raises(NodeFailedError):
         await cluster.start("p1")
     told = ["node crashed: p1 exited with code 1: raftqd: the log is damaged"]
-    assert blamed == (told if is_blamed else [])
+    assert reported == (told if is_reported else [])
 
 
 @pytest.mark.asyncio
 async def test_a_node_may_end_as_it_starts_while_its_disk_is_full(
-    cluster: ChaosCluster, blamed: list[str]
+    cluster: ChaosCluster, reported: list[str]
 ) -> None:
     cluster.nodes["p1"].process = _Child(1)  # type: ignore[assignment]
     cluster.nodes["p1"].is_full = True
     with pytest.raises(NodeFailedError):
         await cluster.start("p1")
-    assert blamed == []
+    assert reported == []

@@ -1,4 +1,4 @@
-"""The network of proxies: what is cut is not delivered, in that direction alone, silently, and comes once it is mended."""
+"""The network of proxies: what is cut is not delivered, in that direction alone, silently, and comes once it is healed."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
@@ -60,7 +60,7 @@ class Net:
         await self.network.close()
         for server in self._servers:
             server.close()
-        await turns()  # whoever was let in a moment ago
+        await turns()  # a connection that was accepted a moment ago
         for writer in (*self._writers, *(w for p in self.places.values() for w in p.writers)):
             writer.transport.abort()
         await turns()  # the transports' own callbacks close the sockets
@@ -114,7 +114,7 @@ async def test_bytes_go_both_ways(net: Net) -> None:
     assert await soon(near_reader.readexactly(4)) == b"pong"
 
 
-async def test_a_cut_direction_delivers_nothing_until_it_is_mended(net: Net) -> None:
+async def test_a_cut_direction_delivers_nothing_until_it_is_healed(net: Net) -> None:
     near_reader, near_writer = await net.dial("n1")
     near_writer.write(b"a")
     far_reader, far_writer = await net.accept("n1")
@@ -131,7 +131,7 @@ async def test_a_cut_direction_delivers_nothing_until_it_is_mended(net: Net) -> 
     assert await soon(waiting) == b"answer"
 
 
-async def test_whoever_dials_through_a_cut_is_told_nothing(net: Net) -> None:
+async def test_proxies_keep_a_connection_through_a_cut_silent(net: Net) -> None:
     await net.network.set_cuts([(CLIENTS, "n1")])
     reader, writer = await net.dial("n1")
     writer.write(b"late")

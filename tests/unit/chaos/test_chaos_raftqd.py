@@ -1,10 +1,10 @@
-"""What is planted in the nodes of a run, and the clocks that they see."""
+"""The mutants in the nodes of a run, and the clocks that they see."""
 
 import time
 from pathlib import Path
 
 import pytest
-from tests.chaos.planting import BUGS, planted
+from tests.chaos.mutants import MUTANTS, mutated
 from tests.chaos.raftqd import WallClock
 
 from raftq_cluster.backends.raft.consensus.member import Consensus
@@ -26,9 +26,9 @@ def test_a_clock_keeps_its_error_over_a_restart(tmp_path: Path) -> None:
     assert WallClock(tmp_path / "clock").offset_ns() == 77
 
 
-@pytest.mark.parametrize("bug", sorted(BUGS))
-def test_a_bug_is_there_while_it_is_planted_and_no_longer(bug: str) -> None:
+@pytest.mark.parametrize("bug", sorted(MUTANTS))
+def test_mutated_applies_the_mutant_only_inside_its_block(bug: str) -> None:
     before = Consensus.send_round
-    with planted(bug):
+    with mutated(bug):
         assert (Consensus.send_round is not before) == (bug == "commit_alone")
     assert Consensus.send_round is before

@@ -9,9 +9,9 @@ from tests.chaos.availability import Gap, Span, gaps
 from tests.chaos.guarantees import GUARANTEES, Verdict, verdict_of
 from tests.chaos.options import Options
 from tests.chaos.rounds import Result
-from tests.judges import tasks
-from tests.judges.evidence import evidence
-from tests.judges.history import DONE, HARNESS_ERROR, REFUSED, UNKNOWN, Call, History
+from tests.checkers import tasks
+from tests.checkers.evidence import evidence
+from tests.checkers.history import DONE, HARNESS_ERROR, REFUSED, UNKNOWN, Call, History
 
 from raftq_cluster.core.outcomes import Modified
 

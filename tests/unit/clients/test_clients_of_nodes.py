@@ -6,9 +6,10 @@ from random import Random
 from typing import Any
 
 import pytest
+from tests.checkers.history import DONE, REFUSED, UNKNOWN, History
 from tests.clients.client import ATTEMPTS, DocumentClient
-from tests.clients.crew import crew
 from tests.clients.http import EntroQ
+from tests.clients.pool import client_pool
 from tests.clients.speaking import (
     NOBODY,
     SILENT,
@@ -19,7 +20,6 @@ from tests.clients.speaking import (
     refusal,
     row_of,
 )
-from tests.judges.history import DONE, REFUSED, UNKNOWN, History
 
 from raftq_cluster.core.outcomes import Claimed, Modified, Renewed
 
@@ -48,7 +48,7 @@ class Surroundings:
     def now_ns(self) -> int:
         return 7
 
-    def blame(self, sentence: str) -> None:
+    def report(self, sentence: str) -> None:
         self.broken.append(sentence)
 
 
@@ -133,7 +133,7 @@ async def test_what_entroq_answers_may_be_a_repetition() -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_answer_that_no_client_should_get_is_a_breach() -> None:
+async def test_client_reports_an_unexpected_response() -> None:
     run = Surroundings()
 
     class Confused(DocumentClient):
@@ -196,8 +196,8 @@ async def test_entroq_speaks_of_nobody_when_nobody_listens() -> None:
     await speaker.close()
 
 
-def test_a_crew_speaks_every_dialect_in_every_kind_that_it_can() -> None:
-    clients = crew(Surroundings(), lambda _node, _door: ("127.0.0.1", 1), Random)
+def test_client_pool_uses_every_protocol() -> None:
+    clients = client_pool(Surroundings(), lambda _node, _door: ("127.0.0.1", 1), Random)
     kinds = {(type(c).__name__, c.speaker.dialect) for c in clients}  # type: ignore[attr-defined]
     assert kinds >= {
         ("Producer", "v1 http"), ("Producer", "v1 text"), ("Producer", "entroq"),

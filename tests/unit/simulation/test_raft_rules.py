@@ -1,4 +1,4 @@
-"""Raft's invariants as the simulation checks them: each breach is told."""
+"""Raft's invariants as the simulation checks them: each violation is told."""
 
 from types import SimpleNamespace
 

@@ -19,7 +19,7 @@ def test_each_fault_waits_for_each_state_that_it_can_meet(plans):
     assert possible - waiting == set()
 
 
-def test_every_fault_of_a_temper_is_known_and_happens(plans):
+def test_every_fault_of_a_profile_is_known_and_happens(plans):
     assert {name for _, _, names in GROUPS for name in names} == set(FAULTS)
     counts = Counter(fault.name for planned in plans for fault in planned)
     assert min(counts[name] for name in FAULTS) > 50

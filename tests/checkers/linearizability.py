@@ -73,7 +73,7 @@ def register(state: Any, step: Any) -> Iterable[Hashable]:
 
 
 def small_queue(state: Any, step: Any) -> Iterable[Hashable]:
-    """Tasks that are inserted, and claimed for good. State: the frozen set of those that can be."""
+    """Tasks that are inserted, and claimed permanently. State: the frozen set of those that can be."""
     kind, id_ = step
     if kind == "insert":
         return [state | {id_}]

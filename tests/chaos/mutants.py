@@ -1,6 +1,6 @@
-"""Bugs for real nodes: those of the simulation, and some that only real processes have.
+"""Mutants for real nodes: those of the simulation, and some that only real processes have.
 
-``scripts/chaos --plant NAME`` has them in all nodes of a run. ``docs/guarantees.md`` says which faults catch which.
+``scripts/chaos --mutant NAME`` has them in all nodes of a run.
 """
 
 import time
@@ -11,7 +11,7 @@ from unittest import mock
 
 from raftq_cluster.backends.raft.consensus.member import Consensus
 from raftq_cluster.core.machine import Machine
-from tests.simulation import planting as simulated
+from tests.simulation import mutants as simulated
 
 # These need what only a simulated process has: its clock, or its node.
 _SIMULATED_ONLY: Final = frozenset({"expire_by_the_local_clock", "members_of_now_in_snapshots"})
@@ -39,20 +39,20 @@ def expire_by_the_wall_clock(patch: Any) -> None:
     patch(Machine, "apply_without_hash", by_clock)
 
 
-BUGS: Final[dict[str, Callable[[Any], None]]] = {
+MUTANTS: Final[dict[str, Callable[[Any], None]]] = {
     "commit_alone": commit_alone,
     "expire_by_the_wall_clock": expire_by_the_wall_clock,
-    **{name: bug.plant for name, bug in simulated.BUGS.items() if name not in _SIMULATED_ONLY},
+    **{name: bug.apply for name, bug in simulated.MUTANTS.items() if name not in _SIMULATED_ONLY},
 }
 
 
 @contextmanager
-def planted(name: str) -> Iterator[None]:
+def mutated(name: str) -> Iterator[None]:
     """Have the bug of this name in this process."""
     with ExitStack() as stack:
 
         def patch(target: Any, attribute: str, value: Any) -> None:
             stack.enter_context(mock.patch.object(target, attribute, value))
 
-        BUGS[name](patch)
+        MUTANTS[name](patch)
         yield

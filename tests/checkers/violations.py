@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from raftq_cluster.core.operations import MODIFY, Modify, Target
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
+from tests.checkers import linearizability, queues, tasks
+from tests.checkers.history import DONE, Call, History
 from tests.clients.text import Numbered
 from tests.clients.values import is_whole, tag_of
-from tests.judges import linearizability, queues, tasks
-from tests.judges.history import DONE, Call, History
 
 _OF_ALL: Final = (tasks.total_queue, tasks.refused, tasks.done_once)
 _OF_ROWS: Final = (
@@ -26,10 +26,10 @@ _OF_ROWS: Final = (
 _TASKQ: Final = frozenset({"enq", "deq", "ack"})
 
 
-def breaches(
+def violations(
     history: History, *, is_listed: bool = True, undecided: list[str] | None = None
 ) -> Iterator[str]:
-    """One sentence for each breach. Where nobody listed what was left, nothing can be lost.
+    """One sentence for each violation. Where nobody listed what was left, nothing can be lost.
 
     ``undecided`` takes the names of small histories in which the search for an order was given up.
     """

@@ -1,6 +1,6 @@
 """What must hold of queues and of links between tasks: limits, an order of work, and a full store that can be drained.
 
-Each check takes a ``History`` and gives a sentence for each breach.
+Each check takes a ``History`` and gives a sentence for each violation.
 """
 
 from collections.abc import Iterator, Sequence
@@ -8,8 +8,8 @@ from typing import Final
 
 from raftq_cluster.core.operations import TRANSACT, unwrap
 from raftq_cluster.core.outcomes import TaskRow
-from tests.judges.history import REFUSED, Call, History
-from tests.judges.tasks import deleted, is_made, made
+from tests.checkers.history import REFUSED, Call, History
+from tests.checkers.tasks import deleted, is_made, made
 
 LIMITED: Final = "/few"  # the queue that has a limit on its held tasks, once it was configured
 RUNNING_MAX: Final = 2

@@ -15,11 +15,11 @@ HOLD_S: Final = (2.5, 6.0)  # several elections, and longer than most leases
 _STARTS: Final = 3  # a node whose disk was full may not start before it is drained
 
 
-class NobodyError(Exception):
+class NoTargetError(Exception):
     """There is nobody whom the fault could hit at the moment."""
 
 
-class Scene:
+class FaultContext:
     """One round under faults. Several may be on at once: cuts add up, a node is in one fault's hands only."""
 
     def __init__(self, cluster: ChaosCluster, note: Callable[[str], None]) -> None:
@@ -44,11 +44,11 @@ class Scene:
         """Where the leader is.
 
         Raises:
-            NobodyError: nobody leads.
+            NoTargetError: nobody leads.
         """
         leader = await self.cluster.leader()
         if not leader:
-            raise NobodyError("there is no leader")
+            raise NoTargetError("there is no leader")
         return self.cluster.place_of(leader)
 
     async def victim_place(self, chance: Random) -> str:
@@ -63,12 +63,12 @@ class Scene:
         """Somebody who runs and is in no other fault's hands.
 
         Raises:
-            NobodyError: there is nobody.
+            NoTargetError: there is nobody.
         """
         leader = await self.cluster.leader()
         free = [node for node in self.members() if node.is_meant and not node.is_busy]
         if not free:
-            raise NobodyError("every node is down or affected by another fault")
+            raise NoTargetError("every node is down or affected by another fault")
         leading = [node for node in free if node.id == leader]
         node = leading[0] if leading and chance.random() < 0.5 else chance.choice(free)
         node.is_busy = True
@@ -83,11 +83,11 @@ class Scene:
         """All who run and are in no other fault's hands.
 
         Raises:
-            NobodyError: there is nobody.
+            NoTargetError: there is nobody.
         """
         nodes = [node for node in self.members() if node.is_meant and not node.is_busy]
         if not nodes:
-            raise NobodyError("every node is down or affected by another fault")
+            raise NoTargetError("every node is down or affected by another fault")
         for node in nodes:
             node.is_busy = True
         try:

@@ -2,7 +2,7 @@
 
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.judges.linearizability import (
+from tests.checkers.linearizability import (
     FOREVER_NS,
     is_linearizable,
     register,

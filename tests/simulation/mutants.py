@@ -1,4 +1,4 @@
-"""Bugs, each planted by changing a line or two of the node, and the run that catches it.
+"""Mutants: bugs that are injected by changing a line or two of the node, each with the run that catches it.
 
 A checker that was never seen failing proves nothing. A test executes the table below: with
 the bug the run breaks a promise, and without it the same run is clean.
@@ -53,7 +53,7 @@ from tests.simulation.options import Options
 from tests.simulation.scripts import Script
 from tests.support.state_machine.later_version import LATER
 
-Plant = Callable[[Callable[[Any, str, Any], None]], None]
+Mutation = Callable[[Callable[[Any, str, Any], None]], None]
 """Takes ``(object, attribute, value)``-wise patching."""
 
 
@@ -77,10 +77,10 @@ def forget_the_vote(patch: Any) -> None:
 
 
 def truncate_without_conflict(patch: Any) -> None:
-    judge = log_matching.check_append
+    original = log_matching.check_append
 
     def trusting(log: Any, commit: int, append: Any) -> Any:
-        verdict = judge(log, commit, append)
+        verdict = original(log, commit, append)
         if verdict.next or not append.rows or append.prev_index < log.base_index:
             return verdict
         return verdict._replace(prev_index=append.prev_index, rows=append.rows)
@@ -94,8 +94,8 @@ def count_acks_of_older_terms(patch: Any) -> None:
 
 
 def verify_what_was_not_compared(patch: Any) -> None:
-    judge = log_matching.check_append
-    patch(member, "check_append", lambda log, commit, append: judge(
+    original = log_matching.check_append
+    patch(member, "check_append", lambda log, commit, append: original(
         log, commit, append)._replace(verified=log.last_index, next=0))  # fmt: skip
 
 
@@ -387,11 +387,11 @@ def allow_rules_that_a_member_does_not_know(patch: Any) -> None:
     patch(FormatUpgrade, "checked_target", lambda self: LATER)
 
 
-class Bug(NamedTuple):
+class Mutant(NamedTuple):
     """``caught`` is the run or, where chance meets it too seldom, the script that catches it."""
 
     what: str
-    plant: Callable[[Any], None]
+    apply: Callable[[Any], None]
     caught: Options | Script
 
 
@@ -487,16 +487,16 @@ _ROWS: Final[tuple[tuple[str, Callable[[Any], None], Options | Script], ...]] = 
     ("new rules are allowed while a node runs an earlier version",
      allow_rules_that_a_member_does_not_know, situations.an_operator_allows_new_rules_too_early),
 )  # fmt: skip
-BUGS: Final = {plant.__name__: Bug(what, plant, caught) for what, plant, caught in _ROWS}
+MUTANTS: Final = {mutant.__name__: Mutant(what, mutant, caught) for what, mutant, caught in _ROWS}
 
 
 @contextmanager
-def planted(name: str) -> Iterator[None]:
+def mutated(name: str) -> Iterator[None]:
     """Have the bug of this name in all nodes."""
     with ExitStack() as stack:
 
         def patch(target: Any, attribute: str, value: Any) -> None:
             stack.enter_context(mock.patch.object(target, attribute, value))
 
-        BUGS[name].plant(patch)
+        MUTANTS[name].apply(patch)
         yield

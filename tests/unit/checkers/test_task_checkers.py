@@ -2,10 +2,8 @@
 
 from dataclasses import replace
 
-from tests.clients.values import value_of
-from tests.judges.breaches import breaches
-from tests.judges.history import DONE, REFUSED, UNKNOWN, Call, History
-from tests.judges.tasks import (
+from tests.checkers.history import DONE, REFUSED, UNKNOWN, Call, History
+from tests.checkers.tasks import (
     completed,
     done_once,
     in_order,
@@ -15,6 +13,8 @@ from tests.judges.tasks import (
     total_queue,
     versions,
 )
+from tests.checkers.violations import violations
+from tests.clients.values import value_of
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, Modified, Settled, TaskRow
@@ -64,7 +64,7 @@ def numbered(serial, id_="a", queue="/n"):
 
 def test_a_good_history_passes_every_check():
     calls = (insert(), claim(), delete(), read([]))
-    assert found(breaches, *calls) == []
+    assert found(violations, *calls) == []
 
 
 def test_an_acknowledged_task_that_is_gone_is_lost():
@@ -183,6 +183,6 @@ def test_two_answers_can_come_at_the_same_time():
     assert found(in_order, insert(began=1, index=7), read([], began=5, index=7)) == []
 
 
-def test_calls_that_were_not_answered_are_judged_by_nothing():
+def test_violations_ignores_calls_without_a_response():
     call = replace(claim(), status=UNKNOWN, outcome=None)
-    assert found(breaches, call) == []
+    assert found(violations, call) == []

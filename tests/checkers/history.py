@@ -1,4 +1,4 @@
-"""What clients asked and were told: the records that checkers judge."""
+"""What clients asked and were told: the records that checkers examine."""
 
 from dataclasses import dataclass, field
 from typing import Any, Final

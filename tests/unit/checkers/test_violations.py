@@ -4,12 +4,12 @@ from itertools import count
 from typing import Any
 
 import pytest
+from tests.checkers.history import DONE, REFUSED, UNKNOWN, Call, History
+from tests.checkers.linearizability import FOREVER_NS
+from tests.checkers.violations import violations
 from tests.clients.speaking import Refusal
 from tests.clients.text import Numbered
 from tests.clients.values import is_whole, tag_of, value_of
-from tests.judges.breaches import breaches
-from tests.judges.history import DONE, REFUSED, UNKNOWN, Call, History
-from tests.judges.linearizability import FOREVER_NS
 
 from raftq_cluster.core.operations import MODIFY, Modify, Target
 from raftq_cluster.core.outcomes import Claimed, Modified, TaskRow
@@ -68,7 +68,7 @@ class Story:
         self.history.left = {row.id: row for row in rows}
 
     def broken(self) -> list[str]:
-        return [sentence.partition(":")[0] for sentence in breaches(self.history)]
+        return [sentence.partition(":")[0] for sentence in violations(self.history)]
 
 
 def deleting(*targets: tuple[str, int]) -> Modify:
@@ -120,7 +120,7 @@ def test_nothing_is_lost_that_may_have_been_deleted(story: Story) -> None:
 
 def test_nothing_can_be_lost_where_nobody_listed_what_was_left(story: Story) -> None:
     story.insert("i1", "a")
-    assert list(breaches(story.history, is_listed=False)) == []
+    assert list(violations(story.history, is_listed=False)) == []
 
 
 def test_a_task_that_nobody_inserted_is_unexpected(story: Story) -> None:

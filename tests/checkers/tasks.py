@@ -1,7 +1,7 @@
 """What must hold of tasks, whatever clients were told: nothing lost, nothing made up, one holder, versions that rise.
 
-Each check takes a ``History`` and gives a sentence for each breach. The words of the total-queue check are
-Jepsen's: lost and unexpected are breaches, recovered and duplicated deliveries are not, they are counted.
+Each check takes a ``History`` and gives a sentence for each violation. The words of the total-queue check are
+Jepsen's: lost and unexpected are violations, recovered and duplicated deliveries are not, they are counted.
 """
 
 from collections import Counter
@@ -18,8 +18,8 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
     Transacted,
 )
+from tests.checkers.history import DONE, REFUSED, UNKNOWN, Call, History
 from tests.clients import values
-from tests.judges.history import DONE, REFUSED, UNKNOWN, Call, History
 
 NS_PER_MS: Final = 1_000_000
 # Log time may run a hundredth too fast or slow (``log_clock``); clocks may drift by as much in a run.

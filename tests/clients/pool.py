@@ -37,7 +37,9 @@ _GENERATED: Final[tuple[tuple[type[Any], type[Any]], ...]] = (
 DIALECTS: Final = frozenset(dialect.dialect for _, dialects in _DOCUMENTS for dialect in dialects)
 
 
-def crew(run: Surroundings, address: Address, chance_of: Callable[[str], Random]) -> list[Client]:
+def client_pool(
+    run: Surroundings, address: Address, chance_of: Callable[[str], Random]
+) -> list[Client]:
     """Make them. ``chance_of`` gives the stream of a client by its name."""
     generator = RequestGenerator(run.prefix, chance_of("generator"))
     return [

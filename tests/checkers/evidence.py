@@ -3,10 +3,10 @@
 from collections import Counter
 from collections.abc import Collection
 
+from tests.checkers.history import DONE, REFUSED, History
+from tests.checkers.queues import links_of
+from tests.checkers.tasks import deleted, is_made, made
 from tests.clients.text import Numbered
-from tests.judges.history import DONE, REFUSED, History
-from tests.judges.queues import links_of
-from tests.judges.tasks import deleted, is_made, made
 
 
 def evidence(history: History, limited_queue: str, undecided: Collection[str]) -> Counter[str]:

@@ -8,8 +8,8 @@ from tests.simulation.node import SimNode
 from tests.simulation.states import states_of
 
 
-class Scene:
-    """One cluster under faults. Once ``is_over``, nothing begins any more, and ``mend`` makes all well."""
+class FaultContext:
+    """One cluster under faults. Once ``is_over``, nothing begins any more, and ``heal`` makes all well."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -65,7 +65,7 @@ class Scene:
         return nodes
 
     def later(self, seconds: float, action: Callable[[], None]) -> None:
-        """Let something happen after a while, unless all was mended before."""
+        """Let something happen after a while, unless all was healed before."""
         self.world.after_s(seconds, lambda: None if self.is_over else action())
 
     def others(self, node: SimNode) -> list[SimNode]:
