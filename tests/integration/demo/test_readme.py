@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.support.cluster_process import ClusterProcess
-from tests.support.node_process import REPOSITORY, RUN_S
+from tests.support.processes.cluster import ClusterProcess
+from tests.support.processes.node import REPOSITORY, RUN_S
 
 from raftq import Client
 
