@@ -185,11 +185,7 @@ def pass_over_keys(patch: Any) -> None:
 
 
 def share_keys_between_tokens(patch: Any) -> None:
-    def find(self: Any, asked: str, _mark: bytes) -> Any:
-        key = asked.partition(" ")[0]
-        return key, b"", self.get(key)
-
-    patch(IdempotencyTable, "find", find)
+    patch(repeated_requests, "record_key", lambda full_key: full_key.partition(" ")[0])
 
 
 def members_of_now_in_snapshots(patch: Any) -> None:

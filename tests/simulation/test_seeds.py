@@ -10,8 +10,9 @@ import sys
 
 import pytest
 
+from raftq_cluster.core.tables.rate_tokens import RateLimits
 from tests.simulation.__main__ import arguments, todo_of
-from tests.simulation.clients import CrowdProducer
+from tests.simulation.clients import RECORDED_CLIENTS, CrowdProducer
 from tests.simulation.coverage import Coverage
 from tests.simulation.faults.schedule import Planned
 from tests.simulation.options import Options
@@ -78,6 +79,18 @@ def test_faults_can_be_left_out() -> None:
 def test_clients_of_any_kind_alone_make_progress() -> None:
     for clients in ((13, 14, 15, 16), (19, 20, 21, 16), (8, 9, 10, 11)):
         assert simulate(Options(1, 3, 4.0, faults=(), clients=clients)).broken == []
+
+
+@pytest.mark.slow
+def test_feature_clients_catch_a_snapshot_without_used_rate_tokens(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(RateLimits, "items", lambda _self: iter(()))
+    clients = tuple(range(len(RECORDED_CLIENTS), len(RECORDED_CLIENTS) + 4))
+    # A new field changes the generated requests, and with them the first seed that catches the bug.
+    runs = (simulate(Options(seed, 3, 15.0, clients=clients)) for seed in range(2, 60))
+    violation = next(violation for run in runs for violation in run.broken)
+    assert "digest" in violation or "differs" in violation
 
 
 @pytest.mark.slow
