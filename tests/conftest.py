@@ -27,7 +27,7 @@ MEASURED: Final = {UNIT / name for name in ("codec", "core", "text", "wire")}
 # Long searches, which reach nothing that the tests beside them do not.
 SEARCHES: Final = {
     "test_determinism.py",
-    "test_docs_at_random.py",
+    "test_docs_randomized.py",
     "test_forged_imports.py",
     "test_machine_against_model.py",
 }

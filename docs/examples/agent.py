@@ -26,7 +26,7 @@ async def answer(question: str) -> str | None:
     return text if await job.await_for("approval", timeout="1d") else None
 
 
-def test_a_person_approves_the_answer():
+def test_answer_finishes_after_approval():
     with AppInMemory(app) as jobs:
         job = answer.enqueue("Where is my parcel?")
         jobs.advance("1h")

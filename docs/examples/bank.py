@@ -26,7 +26,7 @@ def balances() -> dict[str, int]:
     return {account.id: account.value for account in app.client.docs(ACCOUNTS)}
 
 
-def test_an_order_is_paid_once():
+def test_transfer_pays_an_order_once():
     with AppInMemory(app) as jobs:
         open_account("ada", 5_000)
         open_account("bob", 0)

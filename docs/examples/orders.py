@@ -25,7 +25,7 @@ def push_all(customer: str, orders: range) -> None:
             push.options(group=customer, key=f"{customer}-{order}").enqueue(customer, order)
 
 
-def test_a_customer_with_many_orders_does_not_delay_the_others():
+def test_push_all_does_not_starve_small_customers():
     with AppInMemory(app) as jobs:
         push_all("ada", range(100))
         push_all("bob", range(1))

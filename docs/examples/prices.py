@@ -26,6 +26,6 @@ def load_all() -> int:
     return sum(raftq.current_job().map(load, range(0, 10_000, 500)))
 
 
-def test_all_rows_are_loaded():
+def test_load_all_loads_every_row():
     with app.inline():
         assert load_all.enqueue().result() == 10_000

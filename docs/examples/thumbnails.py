@@ -23,7 +23,7 @@ def thumbnail(picture: Path, width: int = 320) -> Path:
     return small
 
 
-def test_a_picture_gets_smaller():
+def test_thumbnail_shrinks_picture():
     with tempfile.TemporaryDirectory() as folder, app.inline():
         picture = Path(folder, "harbour.png")
         Image.new("RGB", (1200, 800)).save(picture)

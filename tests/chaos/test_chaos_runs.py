@@ -48,7 +48,7 @@ def why_no_namespaces() -> str:
         ("5", "split,half_open,kill_minority,bridge,transfer,restart_all,flapping"),
     ][: bounded(1, 2)],
 )
-def test_nodes_under_faults_break_no_promise(
+def test_chaos_run_finds_no_violation(
     nodes: str, faults: str, why_no_namespaces: str, tmp_path: Path
 ) -> None:
     ran = chaos("--nodes", nodes, "--minutes", bounded("0.15", "0.25"), "--seed", "4", "--faults", faults,
@@ -60,7 +60,7 @@ def test_nodes_under_faults_break_no_promise(
     assert not (tmp_path / "out").exists()  # a good run leaves nothing
 
 
-def test_proxies_serve_where_namespaces_cannot_be_made(tmp_path: Path) -> None:
+def test_chaos_run_works_with_proxies_instead_of_namespaces(tmp_path: Path) -> None:
     ran = chaos("--proxies", "--minutes", bounded("0.1", "0.15"), "--seed", "2", "--faults",
                 "isolate_leader,one_way,slow,half_open", "--out", str(tmp_path / "out"))  # fmt: skip
     assert CLEAN in ran.stdout, ran.stdout + ran.stderr
@@ -120,7 +120,7 @@ def test_chaos_refuses_an_output_directory_that_has_files(tmp_path: Path) -> Non
     assert (tmp_path / "file").exists()
 
 
-def test_a_run_that_is_ended_leaves_no_node_network_or_disk_behind(tmp_path: Path) -> None:
+def test_terminated_chaos_run_leaves_no_node_network_or_disk(tmp_path: Path) -> None:
     out = tmp_path / "out"
     command = [sys.executable, "-m", "tests.chaos", "--faults", "none", "--out", str(out)]
     with ForkedProcess(
@@ -148,7 +148,7 @@ def processes_in(folder: Path) -> list[Path]:
     return found
 
 
-def test_disks_of_a_run_that_was_killed_are_removed_by_the_next(tmp_path: Path) -> None:
+def test_remove_left_unmounts_disks_of_killed_run(tmp_path: Path) -> None:
     if not disks.can_be_mounted(tmp_path):
         return  # that it can be where it should is the test below
     leave = (
@@ -163,7 +163,7 @@ def test_disks_of_a_run_that_was_killed_are_removed_by_the_next(tmp_path: Path) 
     assert not os.path.ismount(tmp_path / "a disk")
 
 
-def test_a_full_disk_has_room_again_once_it_is_drained(tmp_path: Path) -> None:
+def test_disk_has_space_again_after_drain(tmp_path: Path) -> None:
     is_mounted = disks.can_be_mounted(tmp_path)
     assert is_mounted or os.geteuid() != 0 or why_not_mounted(tmp_path)
     if not is_mounted:
@@ -183,7 +183,7 @@ def test_a_full_disk_has_room_again_once_it_is_drained(tmp_path: Path) -> None:
     assert not (tmp_path / "mount").exists()
 
 
-def test_a_disk_is_unmounted_when_its_files_are_put_away(tmp_path: Path) -> None:
+def test_disk_is_unmounted_when_archived(tmp_path: Path) -> None:
     if not disks.can_be_mounted(tmp_path):
         return
     disk = disks.Disk(tmp_path / "mount", tmp_path / "data", is_mounted=True)

@@ -19,54 +19,54 @@ OVER_EACH_STORE = {
 OVER_TWO_STORES = {"http", "text"}
 # These run once more with all queues in another shard than the node that is asked. The suites of the client and the
 # worker have a deployment for that. Those that start processes, and the fuzzer, do it only in a long run.
-ALSO_ELSEWHERE = {"entroq", "http", "taskq_http", "text", "test_a_token_gets_what_the_rule_says"}
+ALSO_ELSEWHERE = {"entroq", "http", "taskq_http", "text", "test_verb_enforces_its_permission_rule"}
 # These look at what each shard has for itself, by design: see "What is different" in docs/shards.md.
 _FILES = "export and import are those of the shard that is asked"
 _METRICS = "metrics are those of the shard that is asked"
 _INDEX = "each shard has its own log index"
 OF_ONE_SHARD = {
-    "test_a_backup_is_a_whole_file_that_another_node_takes_in": _FILES,
-    "test_a_backup_with_the_same_idempotency_key_of_two_tokens_is_taken_in": _FILES,
-    "test_a_backup_with_the_used_rate_tokens_of_a_group_is_taken_in": _FILES,
-    "test_a_reader_that_stands_still_is_hung_up_on": _FILES,
-    "test_a_stopping_node_takes_in_no_more": _FILES,
-    "test_a_store_that_is_full_takes_no_more_and_goes_on_with_more_room": _FILES,
-    "test_more_exports_than_a_node_bears_are_refused": _FILES,
-    "test_whoever_hangs_up_ends_its_backup": _FILES,
-    "test_a_fault_of_the_node_is_500_logged_once_and_told_without_its_details": _METRICS,
-    "test_a_scrape_shows_how_full_the_node_is": _METRICS,
-    "test_many_small_queues_hide_no_large_one_from_a_scrape": _METRICS,
-    "test_every_answer_names_the_node_and_the_log_index_it_reflects": _INDEX,
-    "test_every_query_answers": _INDEX,
-    "test_a_node_that_cannot_serve_is_live_and_not_ready": "a node is ready if its own shard is",
+    "test_backup_is_complete_and_importable": _FILES,
+    "test_import_accepts_same_idempotency_key_of_two_tokens": _FILES,
+    "test_import_accepts_spent_rate_tokens_of_group": _FILES,
+    "test_backup_disconnects_stalled_reader": _FILES,
+    "test_import_is_rejected_by_stopping_node": _FILES,
+    "test_import_stops_at_full_store_and_resumes_with_space": _FILES,
+    "test_backup_over_export_limit_is_rejected": _FILES,
+    "test_backup_ends_on_disconnect": _FILES,
+    "test_internal_error_is_500_logged_once_without_details": _METRICS,
+    "test_metrics_show_node_usage": _METRICS,
+    "test_metrics_show_large_queue_among_many_small": _METRICS,
+    "test_every_response_names_node_and_log_index": _INDEX,
+    "test_call_supports_every_query": _INDEX,
+    "test_probes_report_non_serving_node_live_but_not_ready": "a node is ready if its own shard is",
 }
 # What is refused before a store is asked, and how a dialect names rights.
 OVER_MEMORY = {
     "entroq/test_entroq_over_grpc.py",
-    "entroq/test_entroq_rights.py",
+    "entroq/test_entroq_permissions.py",
     "entroq/test_entroq_wire.py",
     "http/test_http_fuzz.py",
     "http/test_http_openapi.py",
-    "http/test_http_refusals.py",
+    "http/test_http_errors.py",
 }
 # These say which log index an answer has, what only nodes with a log tell, what is so at once where nothing is awaited, or
 # what no store is asked for.
 OF_MEMORY = {
-    "test_a_bad_document_fails_with_its_code_and_field",
-    "test_a_dry_run_tells_what_would_happen_and_writes_nothing",
-    "test_a_line_that_means_nothing_is_refused_in_one_line",
-    "test_a_removed_token_loses_its_rights_and_its_waits",
-    "test_a_scrape_shows_how_full_the_node_is",
-    "test_a_waiting_claim_ends_empty",
-    "test_an_idempotency_key_gives_the_same_answer_again",
-    "test_another_method_or_address_is_404_in_plain_text",
-    "test_changed_rights_count_for_waits_and_open_connections",
-    "test_every_answer_names_the_node_and_the_log_index_it_reflects",
-    "test_every_exchange_that_is_shown_happens_so",
-    "test_every_query_answers",
-    "test_states_are_compared",
+    "test_call_rejects_invalid_document_with_code_and_field",
+    "test_modify_dry_run_predicts_and_writes_nothing",
+    "test_invalid_line_gets_one_line_error",
+    "test_removed_token_loses_permissions_and_waits",
+    "test_metrics_show_node_usage",
+    "test_call_claim_with_wait_times_out_empty",
+    "test_call_with_idempotency_key_replays_response",
+    "test_unknown_method_or_path_is_plain_text_404",
+    "test_changed_permissions_apply_to_waits_and_open_connections",
+    "test_every_response_names_node_and_log_index",
+    "test_documented_exchange_matches_node",
+    "test_call_supports_every_query",
+    "test_verify_compares_states",
     "test_the_examples_do_what_is_said_of_them_one_after_the_other",
-    "test_what_a_protocol_does_not_allow_is_refused",
+    "test_modify_rejects_parts_unsupported_by_protocol",
 }
 
 

@@ -19,7 +19,7 @@ CRASH = Path("crashes/votes-crash-1")
         (0, [], 0, False, "it did not come to its end (exit code 0)"),
     ],
 )
-def test_a_search_that_ended_early_is_not_clean(
+def test_search_that_ended_early_is_not_clean(
     executions: int, crashes: list[Path], code: int, is_clean: bool, told: str
 ) -> None:
     done = Search("votes", 1.0, executions, 3, 40, crashes, code)

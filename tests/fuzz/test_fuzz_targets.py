@@ -41,13 +41,13 @@ def changed(draw: st.DrawFn, inputs: list[bytes]) -> bytes:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_what_is_kept_breaks_no_property(name: str) -> None:
+def test_fuzz_target_passes_on_corpus(name: str) -> None:
     for data in kept(name).values():
         target(name).fuzz(data)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_what_is_near_it_breaks_none_either(name: str) -> None:
+def test_fuzz_target_passes_on_mutated_corpus(name: str) -> None:
     fuzz, inputs = target(name).fuzz, [*kept(name).values(), b""]
 
     @settings(max_examples=SLOW.get(name, EXAMPLES))
@@ -59,5 +59,5 @@ def test_what_is_near_it_breaks_none_either(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_seeds_that_are_kept_are_those_of_the_target(name: str) -> None:
+def test_fuzz_seeds_are_up_to_date(name: str) -> None:
     assert kept(name) == seeded(name), "run scripts/fuzz seeds"

@@ -197,7 +197,7 @@ CASES: Final = [
 
 
 @pytest.mark.parametrize(("read", "data"), CASES)
-def test_a_large_input_takes_time_and_memory_in_proportion(
+def test_parser_cpu_time_is_bounded_on_large_hostile_input(
     read: Callable[[bytes], Any], data: bytes
 ) -> None:
     began_s = time.process_time()
@@ -207,7 +207,9 @@ def test_a_large_input_takes_time_and_memory_in_proportion(
 
 
 @pytest.mark.parametrize(("read", "data"), CASES)
-def test_what_is_held_of_it_is_bounded(read: Callable[[bytes], Any], data: bytes) -> None:
+def test_parser_memory_is_linear_on_large_hostile_input(
+    read: Callable[[bytes], Any], data: bytes
+) -> None:
     part = data[: SIZE // 8]
     tracemalloc.start()
     try:

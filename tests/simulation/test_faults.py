@@ -7,9 +7,7 @@ from tests.simulation.node import SimNode
 from tests.simulation.world import World
 
 
-def test_somebody_is_hit_while_nobody_runs_and_those_who_formed_the_cluster_were_all_removed() -> (
-    None
-):
+def test_victim_is_found_when_no_node_runs_and_founders_were_removed() -> None:
     cluster = Cluster(World("any"), 3)
     for node in cluster.nodes.values():
         node.is_removed = True

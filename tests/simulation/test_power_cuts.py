@@ -18,7 +18,7 @@ def power_cuts(*options: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_nothing_acknowledged_is_lost_when_the_power_of_all_nodes_fails_at_a_file_call() -> None:
+def test_powercuts_loses_no_acknowledged_write() -> None:
     offset = int(version(), 16) % EVERY
     told = power_cuts("--every", f"{EVERY}", "--offset", f"{offset}", "--one-variant")
     assert told.returncode == 0, told.stdout + told.stderr
@@ -34,14 +34,14 @@ def test_nothing_acknowledged_is_lost_when_the_power_of_all_nodes_fails_at_a_fil
     assert int(last.split()[0]) >= sum(calls.values()) // EVERY >= bounded(5, 25)
 
 
-def test_the_command_that_repeats_a_cut_has_its_bug() -> None:
+def test_cut_command_includes_mutant() -> None:
     assert Cut(3, "AGAIN").command() == "scripts/e2e powercuts --only 3 --variant AGAIN"
     command = "scripts/e2e powercuts --only 3 --variant AGAIN --mutant apply_twice"
     assert Cut(3, "AGAIN", "apply_twice").command() == command
 
 
 @pytest.mark.slow
-def test_a_snapshot_that_is_published_before_it_is_on_disk_is_caught() -> None:
+def test_powercuts_catches_snapshot_published_before_sync() -> None:
     told = power_cuts("--mutant", "publish_a_snapshot_unsynced", "--every", "100", "--variant", "EVERYTHING")  # fmt: skip
     assert told.returncode == 1, told.stdout
     assert "--mutant publish_a_snapshot_unsynced" in told.stdout

@@ -30,16 +30,16 @@ def three_synced_and_one_not() -> Written:
     return written
 
 
-def test_what_was_not_synced_may_be_gone() -> None:
+def test_lacks_allows_missing_unsynced_entry() -> None:
     assert three_synced_and_one_not().lacks(Journal(0, (1, 1, 1))) == 0
     assert three_synced_and_one_not().lacks(Journal(0, (1, 1, 1, 1))) == 0
 
 
-def test_what_was_synced_may_not_be_gone_nor_another_entry() -> None:
+def test_lacks_reports_missing_or_changed_synced_entry() -> None:
     assert three_synced_and_one_not().lacks(Journal(0, (1, 1))) == 3
     assert three_synced_and_one_not().lacks(Journal(0, (1, 2, 1))) == 2
 
 
-def test_what_a_snapshot_stands_for_may_be_gone() -> None:
+def test_lacks_allows_entries_covered_by_snapshot() -> None:
     assert three_synced_and_one_not().lacks(Journal(3, ())) == 0
     assert three_synced_and_one_not().lacks(Journal(2, ())) == 3

@@ -57,7 +57,7 @@ class Restoring(Simulation):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", bounded([5], range(1, 21)))
-def test_a_backup_is_restored_under_faults_while_clients_work(seed: int) -> None:
+def test_backup_is_restored_under_faults_and_load(seed: int) -> None:
     with undisturbed():
         run = Restoring(Options(seed, 3, END_S))
         run.cluster.new_log_format = LATER

@@ -35,27 +35,27 @@ print(simulate(Options({seed}, 3, {seconds})).trace_hash)
     "nodes", bounded([5], [3, 5])
 )  # test_simulated_mutants.py has clean runs of 3
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_seed_breaks_no_promise(seed: int, nodes: int) -> None:
+def test_simulate_finds_no_violation(seed: int, nodes: int) -> None:
     result = simulate(Options(seed, nodes, SECONDS))
     assert result.broken == [], result.options.command()
 
 
 @pytest.mark.slow
-def test_a_node_alone_breaks_no_promise() -> None:
+def test_simulate_finds_no_violation_on_single_node() -> None:
     for seed in SEEDS:
         result = simulate(Options(seed, 1, SECONDS))
         assert result.broken == [], result.options.command()
 
 
 @pytest.mark.slow
-def test_an_old_cluster_whose_operator_allows_the_newest_rules_breaks_no_promise() -> None:
+def test_simulate_finds_no_violation_across_rules_upgrade() -> None:
     result = simulate(Options(33, 3, 8.0))
     assert result.broken == []
     assert result.counts["raised log formats"] == 1
 
 
 @pytest.mark.slow
-def test_the_same_seed_is_the_same_run_whatever_the_hash_seed() -> None:
+def test_simulate_is_deterministic_under_any_hash_seed() -> None:
     other = "1" if os.environ.get("PYTHONHASHSEED") != "1" else "2"
     told = subprocess.run(
         [sys.executable, "-c", ONE_HASH.format(seed=5, seconds=3.0)],
@@ -68,7 +68,7 @@ def test_the_same_seed_is_the_same_run_whatever_the_hash_seed() -> None:
 
 
 @pytest.mark.slow
-def test_faults_can_be_left_out() -> None:
+def test_simulate_can_run_without_faults() -> None:
     result = simulate(Options(6, 3, 8.0, faults=(), clients=(0, 4)))  # 5 upgrades its nodes
     assert result.broken == []
     assert result.counts["faults"] == 0
@@ -76,7 +76,7 @@ def test_faults_can_be_left_out() -> None:
 
 
 @pytest.mark.slow
-def test_clients_of_any_kind_alone_make_progress() -> None:
+def test_simulate_progresses_with_each_client_kind_alone() -> None:
     for clients in ((13, 14, 15, 16), (19, 20, 21, 16), (8, 9, 10, 11)):
         assert simulate(Options(1, 3, 4.0, faults=(), clients=clients)).broken == []
 
@@ -94,7 +94,7 @@ def test_feature_clients_catch_a_snapshot_without_used_rate_tokens(
 
 
 @pytest.mark.slow
-def test_a_client_that_is_never_told_is_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulate_reports_client_that_never_gets_response(monkeypatch: pytest.MonkeyPatch) -> None:
     async def wait_for_ever(_client: CrowdProducer) -> None:
         await asyncio.get_running_loop().create_future()
 
@@ -103,7 +103,7 @@ def test_a_client_that_is_never_told_is_missed(monkeypatch: pytest.MonkeyPatch) 
     assert "['c0', 'c1', 'c2', 'c3'] are still at a call" in sentence
 
 
-def test_a_lost_task_is_not_made_smaller_to_a_cluster_that_stands_still() -> None:
+def test_shrink_does_not_turn_lost_task_into_stall() -> None:
     def run(options: Options) -> Result:
         """Lost with fault 3; without it there is just no progress."""
         chosen = range(10) if options.faults is None else options.faults
@@ -115,14 +115,14 @@ def test_a_lost_task_is_not_made_smaller_to_a_cluster_that_stands_still() -> Non
     assert smaller.options.faults == (3,)
 
 
-def test_the_command_of_a_run_gives_the_same_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_options_command_reproduces_run(monkeypatch: pytest.MonkeyPatch) -> None:
     for seconds in (14.0, 8.0, 20.0, 60.0, 100.0):
         options = Options(7, 5, seconds, (1, 2), ())
         monkeypatch.setattr("sys.argv", options.command().split())
         assert todo_of(arguments()) == [options]
 
 
-def test_a_failing_run_is_made_smaller() -> None:
+def test_shrink_minimizes_failing_run() -> None:
     def run(options: Options) -> Result:
         """Broken as long as faults 3 and 7 and client 2 are there."""
         chosen = range(10) if options.faults is None else options.faults

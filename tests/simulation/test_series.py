@@ -52,7 +52,7 @@ def series(*options: str | Path) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_runs_of_another_kind_do_not_count(tmp_path: Path) -> None:
+def test_series_ignores_results_of_other_options(tmp_path: Path) -> None:
     file = tmp_path / "results"
     assert series("--seeds", "1", "--results", file).returncode == 0
     other = series("--seeds", "1", "--results", file, "--clients", "0,5")
@@ -60,7 +60,7 @@ def test_runs_of_another_kind_do_not_count(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_series_with_a_broken_promise_fails_and_says_how_to_repeat_it(tmp_path: Path) -> None:
+def test_series_with_violation_fails_and_prints_repro_command(tmp_path: Path) -> None:
     told = series("--minutes", "0.1", "--seeds", "2", "--mutant", "apply_twice", "--no-shrink",
                   "--results", tmp_path / "results")  # fmt: skip
     assert told.returncode == 1
@@ -71,7 +71,7 @@ def test_a_series_with_a_broken_promise_fails_and_says_how_to_repeat_it(tmp_path
     assert "faults:" in told.stdout
 
 
-def test_a_seed_that_two_series_have_run_counts_once(tmp_path: Path) -> None:
+def test_results_count_seed_of_two_series_once(tmp_path: Path) -> None:
     results = Results(tmp_path / "results", "a-kind")
     for seed, broken in ((1, []), (1, ["lost"]), (2, []), (1, []), (2, [])):
         results.append(Summary(seed, "", broken=broken))
@@ -80,7 +80,7 @@ def test_a_seed_that_two_series_have_run_counts_once(tmp_path: Path) -> None:
     assert [(one.seed, one.broken) for one in whole.summaries] == [(1, ["lost"]), (2, [])]
 
 
-def test_a_series_that_is_ended_says_how_far_it_got() -> None:
+def test_terminated_series_reports_progress() -> None:
     told = subprocess.run(
         [sys.executable, "-c", ENDED],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
@@ -96,7 +96,7 @@ def test_a_series_that_is_ended_says_how_far_it_got() -> None:
     assert "cut off: 3 seeds were not run" in told.stdout
 
 
-def test_a_run_that_ends_without_a_result_is_a_failure() -> None:
+def test_series_treats_run_without_result_as_failure() -> None:
     told = subprocess.run(
         [sys.executable, "-c", FAILING],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},

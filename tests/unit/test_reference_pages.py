@@ -8,5 +8,5 @@ PAGES = dict(pages())
 
 
 @pytest.mark.parametrize(("path", "text"), list(PAGES.items()), ids=PAGES)
-def test_a_committed_page_is_what_the_code_gives(path: str, text: str) -> None:
+def test_reference_page_is_up_to_date(path: str, text: str) -> None:
     assert (DOCS / path).read_text("utf-8") == text, "run scripts/generate reference"

@@ -28,7 +28,7 @@ async def insert(
     await subject.do(modify(inserts=[op.Insert(queue, id_, arrival, ms, b"v") for id_ in ids]))
 
 
-async def test_due_queues_are_emptied_and_all_others_kept(subject: Subject) -> None:
+async def test_sweep_empties_only_due_queues(subject: Subject) -> None:
     await insert(subject, DUE, "a", "b", "c")
     await insert(subject, LATER, "later")
     await insert(subject, MALFORMED, "never")
@@ -46,7 +46,7 @@ async def test_due_queues_are_emptied_and_all_others_kept(subject: Subject) -> N
     assert load.value_bytes == 2
 
 
-async def test_claimed_and_delayed_tasks_are_collected_when_they_are_ready(
+async def test_sweep_collects_claimed_and_delayed_tasks_once_ready(
     subject: Subject,
 ) -> None:
     await insert(subject, DUE, "claimed")
@@ -68,7 +68,7 @@ async def test_claimed_and_delayed_tasks_are_collected_when_they_are_ready(
 
 
 @pytest.mark.parametrize("order", ["random", "fifo", "priority"])
-async def test_a_large_queue_is_emptied_piece_by_piece(subject: Subject, order: str) -> None:
+async def test_sweep_empties_large_queue_in_batches(subject: Subject, order: str) -> None:
     await subject.do(configure("*", order=order))
     count = 2 * PIECE + 50
     await insert(subject, DUE, *[f"t{number}" for number in range(count)])
@@ -79,7 +79,7 @@ async def test_a_large_queue_is_emptied_piece_by_piece(subject: Subject, order: 
     assert await subject.ask(Queues((), (), 100)) == []
 
 
-async def test_a_paused_queue_is_kept(subject: Subject) -> None:
+async def test_sweep_skips_paused_queue(subject: Subject) -> None:
     await insert(subject, DUE, "a")
     await subject.do(configure("/t*", paused=True))
     collecting = Collector(subject.backend)
@@ -90,14 +90,14 @@ async def test_a_paused_queue_is_kept(subject: Subject) -> None:
     assert await tasks_in(subject, DUE) == []
 
 
-async def test_numbers_do_not_repeat_after_a_collection(subject: Subject) -> None:
+async def test_integer_ids_are_not_reused_after_sweep(subject: Subject) -> None:
     enq = op.Insert(DUE, "a", serial=True)
     assert (await subject.do(modify(inserts=[enq]))).inserted[0].serial == 1
     await Collector(subject.backend).sweep()
     assert (await subject.do(modify(inserts=[enq._replace(id="b")]))).inserted[0].serial == 2
 
 
-async def test_what_was_collected_stays_so(durable: Subject) -> None:
+async def test_sweep_survives_restart(durable: Subject) -> None:
     await insert(durable, DUE, "a")
     await insert(durable, LATER, "b")
     await Collector(durable.backend).sweep()
@@ -108,7 +108,7 @@ async def test_what_was_collected_stays_so(durable: Subject) -> None:
     assert await tasks_in(durable, LATER) == []
 
 
-async def test_bounds_of_leases_hold_over_a_restart(durable: Subject) -> None:
+async def test_lease_bounds_survive_restart(durable: Subject) -> None:
     bounded = op.Configure(op.CONFIGURE, "k", b"m", "/q*", "fifo", None, None, 5_000, 9_000, 7)
     await durable.do(bounded)
     await durable.restart()
@@ -126,14 +126,14 @@ async def test_bounds_of_leases_hold_over_a_restart(durable: Subject) -> None:
     assert row.at - row.modified == 1
 
 
-async def test_bounds_are_set_in_the_middle_of_a_batch(subject: Subject) -> None:
+async def test_lease_bounds_apply_from_middle_of_batch(subject: Subject) -> None:
     await insert(subject, "/q", "a", "b")
     bounded = op.Configure(op.CONFIGURE, "", b"", "/q", None, None, None, 5_000, None)
     before, _, after = await subject.run(claim("/q", lease_ms=1), bounded, claim("/q", lease_ms=1))
     assert [row.at - row.modified for told in (before, after) for row in told.tasks] == [1, 5_000]
 
 
-async def test_a_signed_insert_is_held_by_nobody(subject: Subject) -> None:
+async def test_attributed_insert_holds_no_lease(subject: Subject) -> None:
     inserts = [op.Insert("/q", "a", op.LEASE, 5_000), op.Insert("/q", "b", dialect.HOLD_UNTIL, 0)]
     done = await subject.do(transact(claimant="maker", inserts=inserts))
     assert [row.claimant for row in done.inserted] == ["maker", "maker"]
@@ -149,7 +149,7 @@ async def test_a_signed_insert_is_held_by_nobody(subject: Subject) -> None:
     assert (claimed.id, claimed.claimant) == ("b", "taker")
 
 
-async def test_sets_of_docs_are_collected_as_a_whole(subject: Subject) -> None:
+async def test_sweep_collects_whole_doc_sets(subject: Subject) -> None:
     due, later = "/d/sess=t;gc=0", f"/d/gc={START_MS // 1_000 + 60}"
     docs = [doc("a", "free", namespace=due), doc("b", "free", namespace=due), doc("c", "held", namespace=due),
             doc("d", "k", namespace=later), doc("e", "/gc=0", namespace="/plain")]  # fmt: skip
@@ -165,7 +165,7 @@ async def test_sets_of_docs_are_collected_as_a_whole(subject: Subject) -> None:
     assert collecting.docs == 4
 
 
-async def test_a_large_set_of_docs_is_collected_piece_by_piece(subject: Subject) -> None:
+async def test_sweep_collects_large_doc_set_in_batches(subject: Subject) -> None:
     due = "/d/gc="
     ids = [f"d{number}" for number in range(2 * PIECE + 3)]
     for start in range(0, len(ids), 100):
@@ -177,7 +177,7 @@ async def test_a_large_set_of_docs_is_collected_piece_by_piece(subject: Subject)
     assert await subject.ask(Namespaces((), (), 100)) == []
 
 
-async def test_many_sets_of_docs_are_collected(subject: Subject) -> None:
+async def test_sweep_collects_many_doc_sets(subject: Subject) -> None:
     docs = [doc(f"d{number}", f"k{number}", namespace="/d/gc=") for number in range(PIECE + 5)]
     await subject.do(transact(doc_inserts=docs))
     await subject.do(transact(doc_inserts=[doc("bad", namespace="/d/gc=x")]))

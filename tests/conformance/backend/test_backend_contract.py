@@ -59,7 +59,7 @@ async def ids_in(subject: Subject, queue: str = "/a") -> list[str]:
 # --- submit -----------------------------------------------------------------------------------------
 
 
-async def test_each_operation_has_one_outcome_in_its_place(subject: Subject) -> None:
+async def test_submit_returns_one_outcome_per_operation_in_order(subject: Subject) -> None:
     inserted, refused, claimed, done = await subject.run(
         insert("x"), modify(deletes=[op.Target("none", 0)]), claim("/a"), op.Tick()
     )
@@ -71,7 +71,7 @@ async def test_each_operation_has_one_outcome_in_its_place(subject: Subject) -> 
     assert done == Done()
 
 
-async def test_a_claim_finds_another_task_than_the_one_that_was_settled_just_before(
+async def test_claim_after_settle_in_same_batch_finds_other_task(
     subject: Subject,
 ) -> None:
     await subject.do(configure("q", order="fifo"))
@@ -86,7 +86,7 @@ async def test_a_claim_finds_another_task_than_the_one_that_was_settled_just_bef
     assert [row.id for row in claimed.tasks] == ["y"]
 
 
-async def test_operations_of_an_earlier_call_come_before_those_of_a_later_one(
+async def test_submit_keeps_order_across_calls(
     subject: Subject,
 ) -> None:
     """Although nobody waits for the earlier one's outcome."""
@@ -110,7 +110,7 @@ async def test_operations_of_an_earlier_call_come_before_those_of_a_later_one(
     assert sorted(index for _, index in told) == [index for _, index in told]
 
 
-async def test_a_sink_is_called_once(subject: Subject) -> None:
+async def test_submit_calls_sink_once(subject: Subject) -> None:
     calls = 0
 
     def sink(_index: int, _outcomes: Sequence[Outcome]) -> None:
@@ -123,11 +123,11 @@ async def test_a_sink_is_called_once(subject: Subject) -> None:
     assert calls == 2
 
 
-async def test_no_operations_have_no_outcomes(subject: Subject) -> None:
+async def test_submit_of_empty_batch_has_no_outcomes(subject: Subject) -> None:
     assert await subject.run() == []
 
 
-async def test_the_index_of_an_answer_never_falls(subject: Subject) -> None:
+async def test_response_index_is_monotonic(subject: Subject) -> None:
     indexes: list[int] = []
     for operation in (insert("x"), claim("/none"), claim("/a"), op.Tick(), claim("/none")):
         indexes.append((await submitted(subject.backend.submit, [operation]))[0])
@@ -136,7 +136,7 @@ async def test_the_index_of_an_answer_never_falls(subject: Subject) -> None:
     assert indexes[0] > 0
 
 
-async def test_a_large_batch_is_done_whole_and_in_order(subject: Subject) -> None:
+async def test_submit_applies_large_batch_completely_and_in_order(subject: Subject) -> None:
     inserts = [insert(f"x{number:04}") for number in range(2_000)]
     outcomes = await subject.run(*inserts, claim("/a", limit=1_000))
     assert [outcome.inserted[0].id for outcome in outcomes[:-1]] == [
@@ -145,18 +145,18 @@ async def test_a_large_batch_is_done_whole_and_in_order(subject: Subject) -> Non
     assert len(outcomes[-1].tasks) == 1_000
 
 
-async def test_a_claim_that_finds_nothing_is_answered_empty(subject: Subject) -> None:
+async def test_claim_without_ready_task_returns_empty(subject: Subject) -> None:
     await subject.do(insert("later", delay_ms=5_000))
     assert await subject.run(claim("/a"), claim("/none")) == [Claimed(()), Claimed(())]
 
 
-async def test_a_claim_finds_the_only_task_of_a_thousand_queues(subject: Subject) -> None:
+async def test_claim_finds_only_task_among_1000_queues(subject: Subject) -> None:
     names = [f"/app/job{number}" for number in range(1_000)]
     await subject.do(insert("x", queue=names[-1]))
     assert [row.id for row in (await subject.do(claim(*names))).tasks] == ["x"]
 
 
-async def test_a_repeated_claim_gets_its_first_answer_although_nothing_is_left(
+async def test_claim_retry_gets_first_response_from_empty_queue(
     subject: Subject,
 ) -> None:
     await subject.do(insert("x"))
@@ -167,7 +167,7 @@ async def test_a_repeated_claim_gets_its_first_answer_although_nothing_is_left(
     assert (first_again, empty) == (first, Claimed(()))
 
 
-async def test_a_repeated_claim_says_that_it_is_one_and_whether_anything_is_left(
+async def test_claim_retry_is_marked_as_replay(
     subject: Subject,
 ) -> None:
     await subject.do(insert("x"))
@@ -181,7 +181,7 @@ async def test_a_repeated_claim_says_that_it_is_one_and_whether_anything_is_left
     assert (again, gone) == (first, Claimed(()))
 
 
-async def test_a_key_used_for_another_request_is_refused_although_nothing_is_left(
+async def test_key_reuse_is_rejected_on_empty_queue(
     subject: Subject,
 ) -> None:
     await subject.do(insert("x", key="k"))
@@ -190,7 +190,7 @@ async def test_a_key_used_for_another_request_is_refused_although_nothing_is_lef
     assert refused.code == "idempotency_key_reused"
 
 
-async def test_an_empty_claim_with_a_key_may_find_a_task_when_it_is_repeated(
+async def test_empty_claim_retry_may_find_task(
     subject: Subject,
 ) -> None:
     assert await subject.do(claim("/a", key="k")) == Claimed(())
@@ -198,7 +198,7 @@ async def test_an_empty_claim_with_a_key_may_find_a_task_when_it_is_repeated(
     assert len((await subject.do(claim("/a", key="k"))).tasks) == 1
 
 
-async def test_a_repeated_modification_is_done_once(subject: Subject) -> None:
+async def test_modify_retry_is_applied_once(subject: Subject) -> None:
     first = await subject.do(insert("x", key="k"))
     held = (await subject.do(claim("/a"))).tasks[0]
     await subject.do(modify(deletes=[target(held)]))
@@ -209,7 +209,7 @@ async def test_a_repeated_modification_is_done_once(subject: Subject) -> None:
 # --- time -------------------------------------------------------------------------------------------
 
 
-async def test_a_full_store_takes_what_does_not_make_it_grow(subject: Subject) -> None:
+async def test_full_store_accepts_operations_without_growth(subject: Subject) -> None:
     await subject.do(insert("page", value=b"x" * 50))
     for size, code in ((51, "store_full"), (50, "")):
         inserts = [op.Insert("/sums", "sum", value=b"x" * size)]
@@ -220,7 +220,7 @@ async def test_a_full_store_takes_what_does_not_make_it_grow(subject: Subject) -
     assert (await ids_in(subject), await ids_in(subject, "/sums")) == ([], ["sum"])
 
 
-async def test_a_delayed_task_can_be_claimed_when_its_time_has_come(subject: Subject) -> None:
+async def test_claim_takes_delayed_task_at_arrival_time(subject: Subject) -> None:
     await subject.do(insert("x", delay_ms=5_000))
     subject.pass_ms(4_999)
     assert await subject.do(claim("/a")) == Claimed(())
@@ -228,7 +228,7 @@ async def test_a_delayed_task_can_be_claimed_when_its_time_has_come(subject: Sub
     assert len((await subject.do(claim("/a"))).tasks) == 1
 
 
-async def test_tasks_that_are_due_together_all_arrive_after_one_entry(
+async def test_simultaneously_due_tasks_all_arrive_after_one_entry(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state, "ARRIVALS_MAX", 5)
@@ -242,7 +242,7 @@ async def test_tasks_that_are_due_together_all_arrive_after_one_entry(
             await asyncio.sleep(0)
 
 
-async def test_a_lease_that_ran_out_lets_another_claim(subject: Subject) -> None:
+async def test_claim_takes_task_after_lease_expiry(subject: Subject) -> None:
     await subject.do(insert("x"))
     await subject.do(claim("/a", lease_ms=1_000))
     subject.pass_ms(1_000)
@@ -250,7 +250,7 @@ async def test_a_lease_that_ran_out_lets_another_claim(subject: Subject) -> None
     assert (row.claimant, row.claims) == ("w2", 2)
 
 
-async def test_a_fresh_read_sees_what_has_arrived_and_a_stale_one_need_not(
+async def test_fresh_read_sees_arrivals_and_stale_read_need_not(
     subject: Subject,
 ) -> None:
     await subject.do(insert("x"))
@@ -262,7 +262,7 @@ async def test_a_fresh_read_sees_what_has_arrived_and_a_stale_one_need_not(
     assert await subject.ask(tasks_of(claimant="w1"), stale=True) == []
 
 
-async def test_time_is_the_clocks_and_never_goes_back(subject: Subject) -> None:
+async def test_time_follows_clock_and_is_monotonic(subject: Subject) -> None:
     assert abs(await subject.ask(queries.Time()) - START_MS) < 1_000
     subject.pass_ms(60_000)
     before = await subject.ask(queries.Time())
@@ -271,7 +271,7 @@ async def test_time_is_the_clocks_and_never_goes_back(subject: Subject) -> None:
     assert subject.backend.now_ms() >= before
 
 
-async def test_when_the_next_task_arrives_is_known(subject: Subject) -> None:
+async def test_next_due_ms_tracks_next_arrival(subject: Subject) -> None:
     assert subject.backend.next_due_ms() is None
     await subject.do(insert("x", delay_ms=50_000))
     due_ms = subject.backend.next_due_ms()
@@ -285,7 +285,7 @@ async def test_when_the_next_task_arrives_is_known(subject: Subject) -> None:
 # --- read -------------------------------------------------------------------------------------------
 
 
-async def test_a_read_reflects_what_was_answered_before_it(subject: Subject) -> None:
+async def test_read_reflects_acknowledged_writes(subject: Subject) -> None:
     for number in range(5):
         index, _ = await submitted(subject.backend.submit, [insert(f"x{number}")])
         answer = await subject.backend.read(tasks_of())
@@ -293,7 +293,7 @@ async def test_a_read_reflects_what_was_answered_before_it(subject: Subject) -> 
         assert len(answer.value) == number + 1
 
 
-async def test_every_query_is_answered(subject: Subject) -> None:
+async def test_read_supports_every_query(subject: Subject) -> None:
     await subject.do(insert("x", value=b"1"))
     await subject.do(configure("/b*", order="fifo"))
     await subject.do(change_settings("/b*", paused=True))
@@ -312,7 +312,7 @@ async def test_every_query_is_answered(subject: Subject) -> None:
 # --- effects, load, status --------------------------------------------------------------------------
 
 
-async def test_tasks_are_listed_by_state(subject: Subject) -> None:
+async def test_tasks_query_filters_by_state(subject: Subject) -> None:
     await subject.run(
         insert("claimed"), claim("/a"), insert("ready"), insert("later", delay_ms=9_000)
     )
@@ -330,7 +330,7 @@ async def test_tasks_are_listed_by_state(subject: Subject) -> None:
     }  # fmt: skip
 
 
-async def test_the_listener_is_told_what_became_claimable(subject: Subject) -> None:
+async def test_on_ready_reports_newly_claimable_tasks(subject: Subject) -> None:
     ready: dict[str, int] = {}
 
     def listener(told: Ready) -> None:
@@ -346,7 +346,7 @@ async def test_the_listener_is_told_what_became_claimable(subject: Subject) -> N
     assert ready == {"/a": 3, "/b": 1}
 
 
-async def test_the_listener_is_told_of_an_entry_that_brings_the_next_arrival_nearer(
+async def test_on_ready_fires_when_next_arrival_moves_earlier(
     subject: Subject,
 ) -> None:
     due: list[int | None] = []
@@ -355,7 +355,7 @@ async def test_the_listener_is_told_of_an_entry_that_brings_the_next_arrival_nea
     assert due[-1] is not None
 
 
-async def test_the_listener_is_told_of_a_queue_that_goes_on(subject: Subject) -> None:
+async def test_on_ready_reports_resumed_queue(subject: Subject) -> None:
     await subject.run(configure("/a", paused=True), insert("x"))
     told: list[Ready] = []
     subject.backend.on_ready(told.append)
@@ -363,7 +363,7 @@ async def test_the_listener_is_told_of_a_queue_that_goes_on(subject: Subject) ->
     assert {"/a": 1} in [dict(ready) for ready in told]
 
 
-async def test_load_tells_how_full_the_state_is(subject: Subject) -> None:
+async def test_load_reports_state_size(subject: Subject) -> None:
     assert subject.backend.load()[:4] == (0, 0, 0, 0)
     await subject.do(insert("x", value=b"12345", key="k"))
     load = subject.backend.load()
@@ -373,7 +373,7 @@ async def test_load_tells_how_full_the_state_is(subject: Subject) -> None:
     assert subject.backend.load()[:4] == (1, 5, 0, 0)
 
 
-async def test_status_tells_who_leads_and_how_far_the_log_is_applied(subject: Subject) -> None:
+async def test_status_reports_leader_and_applied_index(subject: Subject) -> None:
     await subject.do(insert("x"))
     status = subject.backend.status()
     assert status.ready
@@ -383,7 +383,7 @@ async def test_status_tells_who_leads_and_how_far_the_log_is_applied(subject: Su
     assert (member.id, member.role, member.applied) == (status.node, "leader", status.index)
 
 
-async def test_a_node_alone_has_the_state_that_all_have(subject: Subject) -> None:
+async def test_verify_reports_single_node_as_same(subject: Subject) -> None:
     await subject.do(insert("x"))
     found = await subject.backend.verify(0)
     (member,) = found.members
@@ -391,7 +391,7 @@ async def test_a_node_alone_has_the_state_that_all_have(subject: Subject) -> Non
     assert found.entry <= subject.backend.status().index
 
 
-async def test_stopping_twice_is_stopping_once(subject: Subject) -> None:
+async def test_stop_is_idempotent(subject: Subject) -> None:
     await subject.do(insert("x"))
     await subject.backend.stop()
     await subject.backend.stop()
@@ -401,9 +401,7 @@ async def test_stopping_twice_is_stopping_once(subject: Subject) -> None:
 
 
 @pytest.mark.parametrize("seed", range(bounded(1, 3)))
-async def test_a_long_history_has_the_outcomes_that_the_model_allows(
-    subject: Subject, seed: int
-) -> None:
+async def test_backend_matches_model_over_long_history(subject: Subject, seed: int) -> None:
     random = Random(seed)
     model = Model()
     maker = Maker(model, random.choice, [f"t{number}" for number in range(12)])
@@ -423,7 +421,7 @@ async def test_a_long_history_has_the_outcomes_that_the_model_allows(
 # --- what outlives the process ----------------------------------------------------------------------
 
 
-async def test_what_was_answered_is_there_after_a_restart(durable: Subject) -> None:
+async def test_acknowledged_writes_survive_restart(durable: Subject) -> None:
     await durable.run(insert("x", value=b"1"), insert("y", key="k"), configure("/a", order="fifo"))
     (held,) = (await durable.do(claim("/a"))).tasks
     await durable.restart()
@@ -433,7 +431,7 @@ async def test_what_was_answered_is_there_after_a_restart(durable: Subject) -> N
     assert [row.id for row in renewed.renewed] == ["x"]
 
 
-async def test_what_was_answered_is_there_after_a_power_cut(durable: Subject) -> None:
+async def test_acknowledged_writes_survive_power_cut(durable: Subject) -> None:
     for number in range(20):
         await durable.do(insert(f"x{number:02}"))
     (held,) = (await durable.do(claim("/a"))).tasks
@@ -443,7 +441,7 @@ async def test_what_was_answered_is_there_after_a_power_cut(durable: Subject) ->
     assert await ids_in(durable) == left
 
 
-async def test_integer_ids_do_not_repeat_after_a_restart(durable: Subject) -> None:
+async def test_integer_ids_are_not_reused_after_restart(durable: Subject) -> None:
     serial = op.Insert("q", "x", serial=True)
     (row,) = (await durable.do(modify(inserts=[serial]))).inserted
     assert len((await durable.do(claim("q", lease_ms=0, serial=True))).tasks) == 1
@@ -456,7 +454,7 @@ async def test_integer_ids_do_not_repeat_after_a_restart(durable: Subject) -> No
 # --- ids that are used again -------------------------------------------------------------------------
 
 
-async def test_a_task_of_a_used_id_begins_above_the_versions_of_the_earlier_one(
+async def test_reused_id_starts_above_earlier_versions(
     subject: Subject,
 ) -> None:
     await subject.do(insert("user-42", value=b"old"))

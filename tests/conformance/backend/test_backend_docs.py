@@ -32,7 +32,7 @@ async def done(subject: Subject, operation: Any) -> Any:
     return outcome
 
 
-async def test_docs_are_inserted_changed_and_deleted_beside_tasks(subject: Subject) -> None:
+async def test_transact_inserts_changes_and_deletes_docs_with_tasks(subject: Subject) -> None:
     made = await done(
         subject,
         transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d", "k", "s", value=b"1")]),
@@ -50,7 +50,7 @@ async def test_docs_are_inserted_changed_and_deleted_beside_tasks(subject: Subje
     assert await subject.ask(ALL_DOCS) == []
 
 
-async def test_what_does_not_hold_is_told_for_tasks_and_docs_at_once_and_nothing_is_done(
+async def test_transact_reports_all_failed_parts_and_changes_nothing(
     subject: Subject,
 ) -> None:
     await done(subject, transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d")]))
@@ -75,7 +75,7 @@ async def test_what_does_not_hold_is_told_for_tasks_and_docs_at_once_and_nothing
     assert [row.id for row in await subject.ask(ALL_DOCS)] == ["d"]
 
 
-async def test_sets_are_held_together_for_as_long_as_a_task(subject: Subject) -> None:
+async def test_claim_docs_holds_sets_for_lease_of_task(subject: Subject) -> None:
     await done(subject, transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d")]))
     (task,) = (await done(subject, claim("/q", lease_ms=5_000))).tasks
     claimed = await done(
@@ -94,14 +94,14 @@ async def test_sets_are_held_together_for_as_long_as_a_task(subject: Subject) ->
     assert isinstance(await subject.do(claim_docs(held("empty"), claimant="w2")), DocsClaimed)
 
 
-async def test_a_repeated_transaction_is_done_once(subject: Subject) -> None:
+async def test_transact_retry_is_applied_once(subject: Subject) -> None:
     operation = transact(key="k", mark=b"m", doc_inserts=[doc("d")])
     first = await subject.do(operation)
     assert await subject.do(operation) == first
     assert isinstance(first, Transacted)
 
 
-async def test_the_claims_of_a_task_can_begin_again(subject: Subject) -> None:
+async def test_transact_resets_claim_count(subject: Subject) -> None:
     await done(subject, transact(inserts=[op.Insert("/q", "t")]))
     await done(subject, claim("/q"))
     change = op.Change("t", 1, arrival=op.DELAY)
@@ -123,7 +123,9 @@ async def test_the_claims_of_a_task_can_begin_again(subject: Subject) -> None:
         ({"ids": ("w", "none", "x")}, "wx"),
     ],
 )
-async def test_docs_are_listed_in_order(subject: Subject, narrow: dict[str, Any], ids: str) -> None:
+async def test_docs_query_returns_sorted_docs(
+    subject: Subject, narrow: dict[str, Any], ids: str
+) -> None:
     keys = [("x", "b", "2"), ("y", "b", "1"), ("z", "a", ""), ("w", "c", "")]
     await done(subject, transact(doc_inserts=[doc(*names, value=b"1") for names in keys]))
     found = await subject.ask(ALL_DOCS._replace(omit_values=True, **narrow))
@@ -131,7 +133,7 @@ async def test_docs_are_listed_in_order(subject: Subject, narrow: dict[str, Any]
     assert {row.value for row in found} == {b""}
 
 
-async def test_counters_that_many_writers_increase_lose_nothing(subject: Subject) -> None:
+async def test_concurrent_doc_increments_lose_no_update(subject: Subject) -> None:
     """20 writers on ten docs of ten sets."""
     turns = bounded(5, 50)
     await done(subject, transact(doc_inserts=[doc(str(n), str(n), value=b"0") for n in range(10)]))

@@ -12,7 +12,7 @@ from raftq_cluster.core.rights import READ
 pytestmark = pytest.mark.asyncio
 
 
-async def test_failed_tasks_are_counted_by_error(subject: Subject) -> None:
+async def test_failures_query_counts_tasks_by_error(subject: Subject) -> None:
     errors = {"a": "order 7: é\nat line 1", "b": "order 8: é", "c": "full"}
     for id_, err in errors.items():
         await subject.do(modify(inserts=[op.Insert("/q", id_)]))

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.asyncio
 LIMIT = op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, running_max=3)
 
 
-async def test_no_more_tasks_are_held_than_the_queue_allows(subject: Subject) -> None:
+async def test_max_running_caps_claimed_tasks(subject: Subject) -> None:
     await subject.do(LIMIT)
     await subject.do(modify(inserts=[op.Insert("/a", f"t{number}") for number in range(10)]))
     claims = [claim("/a", claimant=f"w{number}", limit=2, lease_ms=1_000) for number in range(5)]
@@ -29,7 +29,7 @@ async def test_no_more_tasks_are_held_than_the_queue_allows(subject: Subject) ->
     assert len((await subject.do(claim("/a", limit=9))).tasks) == 2
 
 
-async def test_a_held_task_cannot_join_a_queue_that_is_full(subject: Subject) -> None:
+async def test_max_running_rejects_claimed_task_moved_in(subject: Subject) -> None:
     await subject.do(LIMIT)
     inserts = [
         op.Insert(queue, f"{queue}{number}") for queue in ("/a", "/b") for number in range(3)
@@ -40,7 +40,7 @@ async def test_a_held_task_cannot_join_a_queue_that_is_full(subject: Subject) ->
     assert isinstance(await subject.do(modify(changes=[change(held, queue="/a")])), Refused)
 
 
-async def test_a_full_queue_takes_no_inserts_until_one_of_its_tasks_has_left(
+async def test_max_tasks_rejects_inserts_until_a_task_leaves(
     subject: Subject,
 ) -> None:
     await subject.do(LIMIT._replace(running_max=None, tasks_max=3))
@@ -63,7 +63,7 @@ async def test_a_full_queue_takes_no_inserts_until_one_of_its_tasks_has_left(
     assert (queue.tasks, queue.tasks_max) == (3, 3)
 
 
-async def test_a_dry_run_tells_of_a_full_queue(subject: Subject) -> None:
+async def test_dry_run_reports_full_queue(subject: Subject) -> None:
     await subject.do(LIMIT._replace(running_max=None, tasks_max=1))
     one = modify(inserts=[op.Insert("/a", "x")])
     assert [row.id for row in (await subject.ask(DryRun(one))).inserted] == ["x"]
@@ -77,7 +77,7 @@ async def count(subject: Subject, **fields: int) -> int:
     return len((await subject.do(claim("/a", limit=9, **fields))).tasks)
 
 
-async def test_a_queue_hands_out_no_more_in_a_time_than_its_rate_says(subject: Subject) -> None:
+async def test_rate_caps_claims_over_time(subject: Subject) -> None:
     await subject.do(LIMIT._replace(running_max=None, rate="2/s"))
     await subject.do(modify(inserts=[op.Insert("/a", f"t{number}") for number in range(9)]))
     assert [await count(subject), await count(subject)] == [2, 0]
@@ -89,7 +89,7 @@ async def test_a_queue_hands_out_no_more_in_a_time_than_its_rate_says(subject: S
     assert (queue.rate, queue.next_claim_at) == ("2/s", subject.backend.now_ms() + 500)
 
 
-async def test_a_waiting_claim_hears_of_the_next_token(subject: Subject) -> None:
+async def test_rate_announces_next_token(subject: Subject) -> None:
     await subject.do(LIMIT._replace(running_max=None, rate="2/s"))
     await subject.do(modify(inserts=[op.Insert("/a", f"t{number}") for number in range(9)]))
     assert [await count(subject), await count(subject)] == [2, 0]
@@ -101,7 +101,7 @@ async def test_a_waiting_claim_hears_of_the_next_token(subject: Subject) -> None
     assert woken[-1] == {"/a": 1}
 
 
-async def test_an_emptied_queue_and_a_restarted_node_begin_with_no_new_tokens(
+async def test_rate_is_not_reset_by_empty_queue_or_restart(
     durable: Subject,
 ) -> None:
     await durable.do(LIMIT._replace(running_max=None, rate="1/h"))
@@ -128,7 +128,7 @@ async def groups_of(subject: Subject, claims: int, limit: int = 1) -> str:
     return "".join(row.group or "-" for rows in claimed for row in rows)
 
 
-async def test_groups_take_turns(subject: Subject) -> None:
+async def test_claim_serves_groups_round_robin(subject: Subject) -> None:
     await subject.do(modify(inserts=[op.Insert("/a", f"t{number}") for number in range(2)]))
     await subject.do(grouped(*"xxxxxyyz"))
     assert await groups_of(subject, 6) == "-xyz-x"
@@ -137,7 +137,7 @@ async def test_groups_take_turns(subject: Subject) -> None:
     assert await groups_of(subject, 1) == ""
 
 
-async def test_no_more_tasks_of_a_group_are_held_than_may_be(subject: Subject) -> None:
+async def test_max_running_per_group_caps_claimed_tasks(subject: Subject) -> None:
     await subject.do(LIMIT._replace(running_max=None, running_max_per_group=2))
     await subject.do(grouped(*"xxxxy"))
     rows = (await subject.do(claim("/a", limit=9, lease_ms=1_000))).tasks
@@ -151,7 +151,7 @@ async def test_no_more_tasks_of_a_group_are_held_than_may_be(subject: Subject) -
     assert await groups_of(subject, 2) == "x"
 
 
-async def test_groups_keep_their_turns_in_another_queue_and_after_a_restart(
+async def test_group_rotation_survives_move_and_restart(
     durable: Subject,
 ) -> None:
     await durable.do(grouped(*"xxxy"))
@@ -163,7 +163,7 @@ async def test_groups_keep_their_turns_in_another_queue_and_after_a_restart(
     assert claimed == ["x", "y", "x", "x"]
 
 
-async def test_a_task_whose_leases_expire_again_and_again_moves_to_the_error_queue(
+async def test_max_expired_leases_dead_letters_task_after_repeated_lease_expiry(
     subject: Subject,
 ) -> None:
     await subject.do(LIMIT._replace(running_max=None, claims_max=2))
@@ -185,7 +185,7 @@ async def test_a_task_whose_leases_expire_again_and_again_moves_to_the_error_que
     assert (queue.claimed, queue.claims_max) == (1, None)
 
 
-async def test_a_lease_outlasts_the_time_in_which_the_node_was_away(durable: Subject) -> None:
+async def test_lease_outlasts_node_downtime(durable: Subject) -> None:
     await durable.do(LIMIT._replace(running_max=None, claims_max=1))
     await durable.do(modify(inserts=[op.Insert("/a", "t")]))
     (row,) = (await durable.do(claim("/a", lease_ms=10_000))).tasks
@@ -194,7 +194,7 @@ async def test_a_lease_outlasts_the_time_in_which_the_node_was_away(durable: Sub
     assert (await durable.do(renew(target(row)))).renewed
 
 
-async def test_releases_and_renewals_do_not_count_as_expired_leases(subject: Subject) -> None:
+async def test_max_expired_leases_ignores_releases_and_renewals(subject: Subject) -> None:
     await subject.do(LIMIT._replace(running_max=None, claims_max=2))
     await subject.do(modify(inserts=[op.Insert("/a", "slow")]))
     for _ in range(3):
@@ -207,7 +207,7 @@ async def test_releases_and_renewals_do_not_count_as_expired_leases(subject: Sub
         await subject.do(modify(changes=[change(held, arrival=op.DELAY)]))
 
 
-async def test_each_group_of_a_queue_has_its_own_rate(subject: Subject) -> None:
+async def test_rate_per_group_limits_each_group(subject: Subject) -> None:
     await subject.do(LIMIT._replace(running_max=None, rate_per_group="2/s"))
     groups = ["x"] * 5 + ["y"] * 3 + [""]
     inserts = [op.Insert("/a", f"{group}{n}", group=group) for n, group in enumerate(groups)]

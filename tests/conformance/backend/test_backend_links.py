@@ -27,7 +27,7 @@ async def task(subject: Subject, id_: str) -> TaskRow:
     return row
 
 
-async def test_a_task_is_claimed_when_all_others_have_ended_however_they_did(
+async def test_dependent_is_claimable_after_dependencies_end_in_any_way(
     subject: Subject,
 ) -> None:
     inserts = [
@@ -51,7 +51,7 @@ async def test_a_task_is_claimed_when_all_others_have_ended_however_they_did(
     assert (released.id, released.after) == ("child", "")
 
 
-async def test_the_tasks_that_wait_for_one_are_on_pages(subject: Subject) -> None:
+async def test_task_page_lists_dependents(subject: Subject) -> None:
     await subject.do(modify(inserts=[op.Insert("/a", "parent"), op.Insert("/a", "other")]))
     children = [f"child{number}" for number in range(5)]
     for id_ in children:
@@ -66,7 +66,7 @@ async def test_the_tasks_that_wait_for_one_are_on_pages(subject: Subject) -> Non
     assert await subject.ask(TaskPage(everything, "0", "child0")) == ([], "")
 
 
-async def test_links_are_dropped_with_the_task_that_waits(subject: Subject) -> None:
+async def test_links_are_dropped_with_dependent(subject: Subject) -> None:
     parent = (await subject.do(modify(inserts=[op.Insert("/a", "parent")]))).inserted[0]
     child = await insert_after(subject, "child", "parent")
     await subject.do(modify(deletes=[target(child)]))
@@ -80,7 +80,7 @@ async def test_links_are_dropped_with_the_task_that_waits(subject: Subject) -> N
     assert subject.backend.load().value_bytes == 0
 
 
-async def test_a_chain_goes_on_within_one_call(subject: Subject) -> None:
+async def test_dependency_chain_advances_within_one_batch(subject: Subject) -> None:
     inserts = [op.Insert("/b", "one"), op.Insert("/b", "two"), op.Insert("/b", "three")]
     rows = (
         await subject.do(transact(inserts=inserts, links=[(1, ("one",)), (2, ("two",))]))

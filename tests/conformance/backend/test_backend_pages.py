@@ -23,7 +23,7 @@ async def fill(subject: Subject, count: int, queue: str = "/a") -> list[str]:
     return ids
 
 
-async def test_pages_have_all_tasks_in_the_order_of_insertion(subject: Subject) -> None:
+async def test_task_pages_list_all_tasks_in_insertion_order(subject: Subject) -> None:
     ids = await fill(subject, 7)
     await fill(subject, 2, "/b")
     found, cursor = [], "0"
@@ -34,7 +34,7 @@ async def test_pages_have_all_tasks_in_the_order_of_insertion(subject: Subject) 
     assert await subject.ask(page_of("/none")) == ([], "")
 
 
-async def test_a_task_that_is_claimed_given_back_or_changed_between_two_pages_is_not_missed(
+async def test_task_pages_miss_no_task_changed_between_pages(
     subject: Subject,
 ) -> None:
     ids = await fill(subject, 9)
@@ -49,7 +49,7 @@ async def test_a_task_that_is_claimed_given_back_or_changed_between_two_pages_is
     assert seen >= set(ids)
 
 
-async def test_a_page_can_be_of_one_state(subject: Subject) -> None:
+async def test_task_page_filters_by_state(subject: Subject) -> None:
     await fill(subject, 5)
     held = {row.id for row in (await subject.do(claim("/a", limit=2))).tasks}
     rows, cursor = await subject.ask(page_of(limit=9, state="claimed"))
@@ -58,7 +58,7 @@ async def test_a_page_can_be_of_one_state(subject: Subject) -> None:
     assert len(rows) == 3
 
 
-async def test_a_cursor_of_another_kind_of_backend_begins_anew(subject: Subject) -> None:
+async def test_task_page_restarts_on_cursor_of_other_backend(subject: Subject) -> None:
     ids = await fill(subject, 5)
     _, mine = await subject.ask(page_of())
     other = "3-1" if mine.startswith("=") else "=a03"
@@ -66,7 +66,7 @@ async def test_a_cursor_of_another_kind_of_backend_begins_anew(subject: Subject)
     assert [row.id for row in rows] == ids[:3]
 
 
-async def test_a_long_queue_is_looked_through_in_several_turns(
+async def test_task_page_scans_long_queue_incrementally(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 4)
@@ -83,7 +83,7 @@ async def test_a_long_queue_is_looked_through_in_several_turns(
     assert seen == [id_ for id_ in ids[1:] if id_ != ids[10]]
 
 
-async def test_a_task_that_joined_a_queue_after_an_older_listing_is_in_the_next_one(
+async def test_task_pages_include_task_moved_in_after_earlier_listing(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 4)
@@ -100,7 +100,7 @@ async def test_a_task_that_joined_a_queue_after_an_older_listing_is_in_the_next_
     assert seen == {moved, *ids}
 
 
-async def test_a_task_that_begins_to_wait_for_another_does_not_hide_the_rest_of_a_long_queue(
+async def test_task_pages_continue_past_task_that_becomes_blocked(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_pages, "TASKS_PER_STEP", 4)

@@ -24,7 +24,7 @@ def insert(id_: str, queue: str = "/a", *, delay_ms: int = 0) -> op.Modify:
     return modify(inserts=[op.Insert(queue, id_, arrival, delay_ms)])
 
 
-async def test_queues_whose_tasks_wait_for_long_are_found_and_paused_ones_come_last(
+async def test_stuck_queues_lists_late_queues_before_paused(
     subject: Subject,
 ) -> None:
     await subject.run(insert("x", "/paused"), configure("/paused", paused=True))
@@ -37,7 +37,7 @@ async def test_queues_whose_tasks_wait_for_long_are_found_and_paused_ones_come_l
     assert await subject.ask(queries.StuckQueues(START_MS, 1)) == stuck[2:]
 
 
-async def test_the_largest_queues_come_with_a_count_of_all_tasks(subject: Subject) -> None:
+async def test_largest_queues_includes_totals(subject: Subject) -> None:
     await subject.run(insert("old", "/paused"), configure("/paused", paused=True))
     subject.pass_ms(5_000)
     await subject.run(insert("x"), insert("y"), insert("z"), claim("/a"), insert("bad", "/a/err"))
@@ -52,7 +52,7 @@ async def test_the_largest_queues_come_with_a_count_of_all_tasks(subject: Subjec
     assert (await subject.ask(queries.LargestQueues(("/a",), (), 9)))[0].queues == 2
 
 
-async def test_a_name_with_a_nul_is_looked_for_and_not_found(subject: Subject) -> None:
+async def test_queries_find_nothing_for_name_with_nul(subject: Subject) -> None:
     await subject.run(insert("x"), insert("y"))
     assert await subject.ask(queries.Queues(("\0",), ("/\0",), 9)) == []
     assert len(await subject.ask(queries.Queues(("\0", "/"), (), 9))) == 1

@@ -29,7 +29,7 @@ class Handed:
         self.indexes.append(index)
 
 
-async def test_a_waiting_claim_gets_its_task_with_the_entry_that_inserts_it(subject):
+async def test_wait_gets_task_in_entry_that_inserts_it(subject):
     handed = Handed(subject)
     for number in (1, 2, 3):
         subject.backend.wait(number, claim("/a", "/b", claimant=f"w{number}"))
@@ -41,7 +41,7 @@ async def test_a_waiting_claim_gets_its_task_with_the_entry_that_inserts_it(subj
     assert handed.ids == {2: ["x"], 3: ["v"]}
 
 
-async def test_one_waiting_claim_takes_as_many_new_tasks_as_it_can(subject):
+async def test_wait_takes_new_tasks_up_to_its_limit(subject):
     handed = Handed(subject)
     subject.backend.wait(1, claim("/a", claimant="w1", limit=2))
     subject.backend.wait(2, claim("/a", claimant="w2"))
@@ -50,7 +50,7 @@ async def test_one_waiting_claim_takes_as_many_new_tasks_as_it_can(subject):
     assert {number: len(ids) for number, ids in handed.ids.items()} == {1: 2, 2: 1}
 
 
-async def test_a_waiting_claim_heeds_the_settings_of_the_queue(subject):
+async def test_wait_respects_queue_settings(subject):
     handed = Handed(subject)
     await subject.run(change_settings("/a", running_max=1), insert("held"), claim("/a"))
     subject.backend.wait(1, claim("/a", claimant="w1"))

@@ -73,7 +73,7 @@ def wait_for_runs(client: raftq.Client, count: int = 1) -> set[str]:
     return names
 
 
-def test_results_come_from_retries_chains_groups_and_chords(
+def test_celery_returns_results_of_retries_chains_groups_and_chords(
     shop: ModuleType, worker: CeleryWorker
 ) -> None:
     add, total = shop.add, shop.total
@@ -99,7 +99,7 @@ def test_results_come_from_retries_chains_groups_and_chords(
         (shop.fail.si() | group(add.si(1, 1), add.si(2, 2))).delay().get(timeout=SOON_S)
 
 
-def test_the_two_settings_of_the_guide_are_enough(node: NodeProcess, worker: CeleryWorker) -> None:
+def test_celery_works_with_two_settings_from_guide(node: NodeProcess, worker: CeleryWorker) -> None:
     guide = (REPOSITORY / "docs" / "migrating.md").read_text("utf-8")
     example = re.findall(r"^```python\n(.*?)^```", guide, re.MULTILINE | re.DOTALL)[0]
     settings: dict[str, str] = {}
@@ -110,7 +110,7 @@ def test_the_two_settings_of_the_guide_are_enough(node: NodeProcess, worker: Cel
     assert app.send_task("tests.support.apps.celery_shop.add", (1, 2)).get(timeout=SOON_S) == 3
 
 
-def test_a_busy_worker_answers_and_a_running_task_can_be_ended(
+def test_celery_busy_worker_responds_and_task_can_be_terminated(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     running = {name: shop.stay.delay(name) for name in ("one", "two")}
@@ -127,7 +127,7 @@ def test_a_busy_worker_answers_and_a_running_task_can_be_ended(
     assert running["two"].get(timeout=SOON_S) == "two"
 
 
-def test_a_task_that_runs_longer_than_its_lease_stays_with_its_worker(
+def test_celery_worker_keeps_task_beyond_lease(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     # With this rate, a worker that stands still for longer than the lease does not get the task a second time.
@@ -144,7 +144,7 @@ def test_a_task_that_runs_longer_than_its_lease_stays_with_its_worker(
     client.configure("/celery/celery")
 
 
-def test_a_chord_is_right_although_a_part_comes_twice(
+def test_celery_chord_tolerates_duplicate_part(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     client.configure("/celery/celery", paused=True)
@@ -158,7 +158,7 @@ def test_a_chord_is_right_although_a_part_comes_twice(
     assert bodies == 1
 
 
-def test_rejected_and_unknown_tasks_are_kept_beside_their_queue(
+def test_celery_dead_letters_rejected_and_unknown_tasks(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     sent = {shop.refuse.delay().id, shop.app.send_task("nobody.knows").id}
@@ -168,7 +168,7 @@ def test_rejected_and_unknown_tasks_are_kept_beside_their_queue(
     assert {task.err for task in aside} == {"rejected by the worker"}
 
 
-def test_future_tasks_wait_in_the_cluster_and_can_be_purged(
+def test_celery_eta_tasks_wait_in_cluster_and_can_be_purged(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     shop.add.apply_async((1, 2), countdown=3_600)
@@ -177,7 +177,7 @@ def test_future_tasks_wait_in_the_cluster_and_can_be_purged(
     assert shop.app.control.purge() == 1
 
 
-def test_waiting_tasks_move_to_another_broker_once(node: NodeProcess, client: raftq.Client) -> None:
+def test_celery_migrate_moves_waiting_tasks_once(node: NodeProcess, client: raftq.Client) -> None:
     old, new = (f"{node.text_url}/{path}" for path in ("old", "new"))
     app = Celery("old", broker=old, set_as_current=False)
     for number in range(3):
@@ -194,7 +194,7 @@ def test_waiting_tasks_move_to_another_broker_once(node: NodeProcess, client: ra
     assert (queue.ready, queue.delayed) == (1, 0)
 
 
-def test_events_tell_what_a_worker_does(shop: ModuleType, worker: CeleryWorker) -> None:
+def test_celery_events_report_worker_activity(shop: ModuleType, worker: CeleryWorker) -> None:
     seen: list[str] = []
     with shop.app.connection() as connection:
         receiver = shop.app.events.Receiver(
@@ -208,7 +208,7 @@ def test_events_tell_what_a_worker_does(shop: ModuleType, worker: CeleryWorker) 
     assert "task-succeeded" in seen
 
 
-def test_a_killed_worker_leaves_its_task_to_another_one(
+def test_celery_task_of_killed_worker_goes_to_another(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client, node: NodeProcess, tmp_path: Path
 ) -> None:
     flags = ("--queues", "doomed", "--pool", "threads", "--concurrency", "1")
@@ -223,7 +223,7 @@ def test_a_killed_worker_leaves_its_task_to_another_one(
     shop.app.control.cancel_consumer("doomed", destination=[worker.name])
 
 
-def test_a_worker_that_is_asked_to_stop_ends_its_task_and_begins_no_other(
+def test_celery_warm_shutdown_finishes_task_and_starts_no_other(
     shop: ModuleType, client: raftq.Client, node: NodeProcess, tmp_path: Path
 ) -> None:
     flags = ("--queues", "closing", "--concurrency", "1")
@@ -243,7 +243,7 @@ def test_a_worker_that_is_asked_to_stop_ends_its_task_and_begins_no_other(
     assert client.claim("/runs") == []
 
 
-def test_no_message_stops_a_worker(
+def test_celery_worker_survives_malformed_messages(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     """Each field of a real message gets values of wrong types. What Celery cannot run is in the error queue then."""

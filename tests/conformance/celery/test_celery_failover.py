@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow]
 TASKS = 120
 
 
-def test_each_task_runs_once_while_the_leader_is_killed(tmp_path: Path) -> None:
+def test_celery_runs_each_task_once_across_leader_kill(tmp_path: Path) -> None:
     with ClusterProcess(tmp_path, 3) as cluster:
         url = "raftq://" + ",".join(node.facts["text"] for node in cluster.nodes.values())
         flags = ("--concurrency", "1", "--pool", "threads")

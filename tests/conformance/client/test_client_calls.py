@@ -28,7 +28,7 @@ async def reasons(call: object) -> list[tuple[str, int, str, str]]:
 
 
 @pytest.mark.asyncio
-async def test_put_gives_the_task_with_its_value(client, cluster):
+async def test_put_returns_task_with_value(client, cluster):
     task = await client.put("/mail/out", {"to": "ada"})
     now = cluster.clock.time_ms()
     assert (task.queue, task.version, task.at, task.created) == ("/mail/out", 0, now, now)
@@ -41,7 +41,7 @@ async def test_put_gives_the_task_with_its_value(client, cluster):
     [None, True, 0, 2**53 + 1, -(2**70), 1.5, "", "ü\x00\n", [], {"a": [1, {"b": None}]}, b"", b"\x00\n\xff"],
 )  # fmt: skip
 @pytest.mark.asyncio
-async def test_a_value_comes_back_as_it_was_put(client, value):
+async def test_put_round_trips_value(client, value):
     task = await client.put("q", value)
     (claimed,) = await client.claim("q")
     (listed,) = await client.tasks("q")
@@ -51,7 +51,7 @@ async def test_a_value_comes_back_as_it_was_put(client, value):
 
 
 @pytest.mark.asyncio
-async def test_a_delayed_task_arrives_later(client, cluster):
+async def test_put_with_delay_arrives_later(client, cluster):
     await client.put("q", 1, delay=2)
     at = await client.put("q", 2, at=cluster.clock.time_ms() + 3_000)
     assert at.at - cluster.clock.time_ms() == 3_000
@@ -64,7 +64,7 @@ async def test_a_delayed_task_arrives_later(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_no_node_differs_from_the_others(client):
+async def test_verify_reports_all_nodes_same(client):
     await client.put("q", 1)
     found = await client.verify()
     assert {member.state for member in found.members} <= {"same"}
@@ -72,12 +72,12 @@ async def test_no_node_differs_from_the_others(client):
 
 
 @pytest.mark.asyncio
-async def test_an_arrival_in_the_past_is_now(client, cluster):
+async def test_put_clamps_past_arrival_time_to_now(client, cluster):
     assert (await client.put("q", at=5)).at == cluster.clock.time_ms()
 
 
 @pytest.mark.asyncio
-async def test_an_id_of_the_callers_own_is_taken_once(client):
+async def test_put_rejects_duplicate_id(client):
     await client.put("q", 1, id="mine")
     assert await reasons(client.put("other", 2, id="mine")) == [("insert", 0, "mine", "exists")]
     assert (await client.task("mine")).value == 1
@@ -94,7 +94,7 @@ async def test_insert_keeps_priority_attempt_and_error(client):
 
 
 @pytest.mark.asyncio
-async def test_put_many_keeps_the_order(client):
+async def test_put_many_keeps_order(client):
     tasks = await client.put_many(Insert("q", number) for number in range(2_500))
     assert [task.value for task in tasks] == list(range(2_500))
     assert len({task.id for task in tasks}) == 2_500
@@ -102,7 +102,7 @@ async def test_put_many_keeps_the_order(client):
 
 
 @pytest.mark.asyncio
-async def test_put_many_with_an_id_twice_names_it_and_inserts_nothing(client):
+async def test_put_many_names_duplicate_id_and_inserts_nothing(client):
     inserts = [Insert("q", id=f"t{number}") for number in range(1_500)]
     with pytest.raises(InvalidRequest, match="two of the new tasks have the id t7"):
         await client.put_many([*inserts, Insert("q", id="t7")])
@@ -110,7 +110,7 @@ async def test_put_many_with_an_id_twice_names_it_and_inserts_nothing(client):
 
 
 @pytest.mark.asyncio
-async def test_put_many_splits_what_is_too_large_for_one_request(client):
+async def test_put_many_splits_oversized_batch(client):
     big = b"x" * 1_000_000
     assert len(await client.put_many(Insert("q", big) for _ in range(7))) == 7
 
@@ -119,12 +119,12 @@ async def test_put_many_splits_what_is_too_large_for_one_request(client):
 
 
 @pytest.mark.asyncio
-async def test_claim_finds_nothing_in_an_empty_queue(client):
+async def test_claim_of_empty_queue_returns_nothing(client):
     assert await client.claim("q") == []
 
 
 @pytest.mark.asyncio
-async def test_claim_holds_the_task_for_its_lease(client, cluster):
+async def test_claim_holds_task_for_lease(client, cluster):
     await client.put("q", 1)
     (task,) = await client.claim("q", lease=LEASE_MS / 1_000)
     assert (task.version, task.claims, task.claimant) == (1, 1, "me")
@@ -137,13 +137,13 @@ async def test_claim_holds_the_task_for_its_lease(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_claim_takes_up_to_its_limit_from_all_queues(client):
+async def test_claim_takes_up_to_limit_from_all_queues(client):
     await client.put_many([Insert("a", 1), Insert("b", 2), Insert("c", 3)])
     assert sorted(task.value for task in await client.claim("a", "b", limit=5)) == [1, 2]
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_gets_a_task_as_soon_as_it_is_put(client):
+async def test_claim_with_wait_gets_task_when_put(client):
     waiting = asyncio.create_task(client.claim("q", wait="1m"))
     await client.time()  # the claim is on its way by now
     await client.put("q", 1)
@@ -152,7 +152,7 @@ async def test_a_waiting_claim_gets_a_task_as_soon_as_it_is_put(client):
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_gets_a_task_when_it_arrives(client, cluster):
+async def test_claim_with_wait_gets_delayed_task_on_arrival(client, cluster):
     await client.put("q", 1, delay=5)
     waiting = asyncio.create_task(client.claim("q", wait=15))
     await client.time()
@@ -164,7 +164,7 @@ async def test_a_waiting_claim_gets_a_task_when_it_arrives(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_gets_a_task_when_the_rate_of_the_queue_allows_it(client, cluster):
+async def test_claim_with_wait_gets_task_when_rate_allows(client, cluster):
     await client.configure("q", rate="20/m")
     await client.put_many([Insert("q", 1), Insert("q", 2)])
     assert len(await client.claim("q", limit=2)) == 1
@@ -179,7 +179,7 @@ async def test_a_waiting_claim_gets_a_task_when_the_rate_of_the_queue_allows_it(
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_ends_with_nothing(client, cluster):
+async def test_claim_with_wait_times_out_empty(client, cluster):
     waiting = asyncio.create_task(client.claim("q", wait=0.03))
     await cluster.pass_time(30)
     async with asyncio.timeout(30):
@@ -187,7 +187,7 @@ async def test_a_waiting_claim_ends_with_nothing(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_what_a_cancelled_claim_gets_is_given_back(client, cluster):
+async def test_cancelled_claim_releases_its_task(client, cluster):
     waiting = asyncio.create_task(client.claim("q", wait=15))
     await client.time()
     waiting.cancel()
@@ -201,7 +201,7 @@ async def test_what_a_cancelled_claim_gets_is_given_back(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_a_claim_that_was_cancelled_takes_no_later_task(client, cluster):
+async def test_cancelled_claim_takes_no_later_task(client, cluster):
     waiting = asyncio.create_task(client.claim("q", wait=15))
     await client.time()
     waiting.cancel()
@@ -214,7 +214,7 @@ async def test_a_claim_that_was_cancelled_takes_no_later_task(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_leases_that_run_out_are_counted_until_a_holder_changes_the_task(client, cluster):
+async def test_expired_leases_counts_until_holder_changes_task(client, cluster):
     await client.put("q", 1)
     for expired in range(3):
         (task,) = await client.claim("q", lease=0.1)
@@ -229,14 +229,14 @@ async def test_leases_that_run_out_are_counted_until_a_holder_changes_the_task(c
 
 
 @pytest.mark.asyncio
-async def test_a_quarantined_task_knows_where_it_failed(client):
+async def test_dead_letter_records_origin_queue(client):
     task = await client.quarantine(await client.put("q", 1), "boom")
     assert (task.queue, task.origin, task.err) == ("q/err", "q", "boom")
     assert (await client.move(task, "q")).origin == ""
 
 
 @pytest.mark.asyncio
-async def test_all_failed_tasks_come_back_to_where_they_failed_as_new_ones(client, cluster):
+async def test_requeue_returns_all_failed_tasks_to_origin_as_new(client, cluster):
     tasks = await client.put_many(Insert(f"q{n % 2}", n) for n in range(1_100))
     await client.modify(
         changes=[
@@ -260,7 +260,7 @@ async def test_all_failed_tasks_come_back_to_where_they_failed_as_new_ones(clien
 
 
 @pytest.mark.asyncio
-async def test_single_tasks_are_requeued_by_id(client):
+async def test_requeue_by_id_moves_single_task(client):
     failed = [await client.quarantine(await client.put("q", n), "boom") for n in range(3)]
     assert await client.requeue(id=[failed[0].id]) == 1
     assert await client.requeue(id=failed[1].id, to="slow") == 1
@@ -273,7 +273,7 @@ async def test_single_tasks_are_requeued_by_id(client):
 
 
 @pytest.mark.asyncio
-async def test_the_error_queue_of_a_very_long_name_has_room_for_it(client):
+async def test_dead_letter_queue_name_fits_for_very_long_queue(client):
     name = "/" + "ä" * 127
     task = await client.quarantine(await client.put(name, 1))
     assert task.queue.endswith("ä/err")
@@ -282,7 +282,7 @@ async def test_the_error_queue_of_a_very_long_name_has_room_for_it(client):
 
 
 @pytest.mark.asyncio
-async def test_priority_and_fifo_decide_the_order(client):
+async def test_claim_follows_priority_and_fifo_order(client):
     await client.configure("p*", order="priority")
     await client.configure("f*", order="fifo")
     await client.put_many(
@@ -293,7 +293,7 @@ async def test_priority_and_fifo_decide_the_order(client):
 
 
 @pytest.mark.asyncio
-async def test_a_paused_queue_gives_nothing_until_it_goes_on(client):
+async def test_claim_gets_nothing_from_paused_queue_until_resumed(client):
     await client.put("q", 1)
     await client.configure("q", paused=True)
     assert await client.claim("q") == []
@@ -308,7 +308,7 @@ async def test_a_paused_queue_gives_nothing_until_it_goes_on(client):
 
 
 @pytest.mark.asyncio
-async def test_modify_does_all_of_it(client):
+async def test_modify_applies_all_parts(client):
     kept, gone, changed = await client.put_many(Insert("q", n) for n in range(3))
     modified = await client.modify(
         inserts=[Insert("new", "fresh")],
@@ -331,7 +331,7 @@ async def test_modify_does_all_of_it(client):
 
 
 @pytest.mark.asyncio
-async def test_a_change_keeps_what_it_does_not_name(client):
+async def test_change_keeps_unnamed_fields(client):
     await client.put("q", {"keep": "me"}, priority=7)
     (task,) = await client.claim("q")
     (changed,) = (await client.modify(changes=[task.change(err="only this")])).changed
@@ -341,7 +341,7 @@ async def test_a_change_keeps_what_it_does_not_name(client):
 
 
 @pytest.mark.asyncio
-async def test_every_failing_part_is_reported_and_nothing_is_done(client, cluster):
+async def test_modify_reports_every_failed_part_and_changes_nothing(client, cluster):
     await client.put("q", id="held")
     (held,) = await client.claim("q")
     await client.put("free", id="free")
@@ -369,7 +369,7 @@ async def test_every_failing_part_is_reported_and_nothing_is_done(client, cluste
 
 
 @pytest.mark.asyncio
-async def test_a_claimed_part_names_who_holds_it_and_until_when(client, cluster):
+async def test_dependency_error_names_holder_and_lease_expiry(client, cluster):
     await client.put("q")
     (held,) = await client.claim("q")
     with pytest.raises(DependencyError) as refused:
@@ -379,7 +379,7 @@ async def test_a_claimed_part_names_who_holds_it_and_until_when(client, cluster)
 
 
 @pytest.mark.asyncio
-async def test_after_the_lease_others_may_change_the_task(client, cluster):
+async def test_delete_by_other_client_succeeds_after_lease_expiry(client, cluster):
     await client.put("q")
     (held,) = await client.claim("q", lease=1)
     await cluster.pass_time(1_000)
@@ -388,7 +388,7 @@ async def test_after_the_lease_others_may_change_the_task(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_arrival_times_decide_who_holds_a_changed_task(client, cluster):
+async def test_change_arrival_time_decides_holder(client, cluster):
     await client.put("q")
     (task,) = await client.claim("q")
     (held,) = (await client.modify(changes=[task.change(lease=9)])).changed
@@ -400,7 +400,7 @@ async def test_arrival_times_decide_who_holds_a_changed_task(client, cluster):
 
 
 @pytest.mark.asyncio
-async def test_a_dry_run_tells_and_does_nothing(client):
+async def test_modify_dry_run_reports_without_applying(client):
     task = await client.put("q", 1)
     told = await client.modify(
         inserts=[Insert("new", 2)], changes=[task.change(queue="other")], dry_run=True
@@ -414,20 +414,20 @@ async def test_a_dry_run_tells_and_does_nothing(client):
 
 
 @pytest.mark.asyncio
-async def test_an_id_in_two_parts_is_refused(client):
+async def test_modify_rejects_id_in_two_parts(client):
     task = await client.put("q")
     with pytest.raises(InvalidRequest):
         await client.modify(deletes=[task], depends=[task])
 
 
 @pytest.mark.asyncio
-async def test_an_empty_modification_is_refused(client):
+async def test_modify_rejects_empty_request(client):
     with pytest.raises(InvalidRequest):
         await client.modify()
 
 
 @pytest.mark.asyncio
-async def test_too_many_parts_are_refused(client):
+async def test_modify_rejects_too_many_parts(client):
     with pytest.raises(TooLarge):
         await client.modify(inserts=[Insert("q") for _ in range(1_001)])
 
@@ -437,14 +437,14 @@ async def test_too_many_parts_are_refused(client):
     [("", ""), ("a b", ""), ("a\x00", ""), ("x" * 257, "queue_name_bytes_max")],
 )
 @pytest.mark.asyncio
-async def test_a_bad_queue_name_is_refused(client, queue, limit_name):
+async def test_put_rejects_invalid_queue_name(client, queue, limit_name):
     with pytest.raises(TooLarge if limit_name else InvalidRequest) as refused:
         await client.put(queue)
     assert refused.value.limit_name == limit_name
 
 
 @pytest.mark.asyncio
-async def test_a_number_out_of_range_is_refused_with_its_field(client):
+async def test_claim_and_put_reject_out_of_range_number_by_field(client):
     with pytest.raises(InvalidRequest) as refused:
         await client.claim("q", lease=0)
     assert "lease_ms" in refused.value.field
@@ -456,7 +456,7 @@ async def test_a_number_out_of_range_is_refused_with_its_field(client):
 
 
 @pytest.mark.asyncio
-async def test_claimants_share_a_queue_without_a_task_worked_twice(cluster):
+async def test_concurrent_claimants_never_get_same_task(cluster):
     clients = [cluster.client() for _ in range(4)]
     await clients[0].put_many(Insert("q", n) for n in range(200))
     worked: list[object] = []
@@ -471,7 +471,7 @@ async def test_claimants_share_a_queue_without_a_task_worked_twice(cluster):
 
 
 @pytest.mark.asyncio
-async def test_the_synchronous_face_does_the_same(cluster):
+async def test_sync_client_puts_and_claims(cluster):
     client = cluster.blocking_client("me")
 
     def work() -> tuple[Task, list[Task]]:
@@ -489,7 +489,7 @@ async def test_the_synchronous_face_does_the_same(cluster):
 
 
 @pytest.mark.asyncio
-async def test_claims_can_be_counted_from_the_beginning_again(client):
+async def test_change_can_reset_claims(client):
     await client.put("q", 1)
     (claimed,) = await client.claim("q")
     assert claimed.claims == 1

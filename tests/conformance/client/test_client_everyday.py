@@ -8,7 +8,7 @@ from raftq import DependencyError
 
 
 @pytest.mark.asyncio
-async def test_a_late_completion_harms_no_newer_task_of_the_same_id(client, cluster):
+async def test_late_done_does_not_delete_newer_task_with_same_id(client, cluster):
     await client.put("/a", "old", id="user-42")
     (stale,) = await client.claim("/a", lease=1)
     await cluster.pass_time(1_000)
@@ -21,14 +21,14 @@ async def test_a_late_completion_harms_no_newer_task_of_the_same_id(client, clus
 
 
 @pytest.mark.asyncio
-async def test_nothing_to_finish_or_give_back_is_no_error(client):
+async def test_done_delete_and_release_accept_no_tasks(client):
     await client.delete(*await client.claim("/none"))
     await client.delete()
     assert await client.release() == []
 
 
 @pytest.mark.asyncio
-async def test_a_task_can_be_written_as_json_by_any_framework(client):
+async def test_task_to_dict_is_json_serializable(client):
     task = await client.put("/a", {"to": ["ada"]})
     document = json.loads(json.dumps(task.to_dict()))
     assert (document["id"], document["queue"], document["value"]) == (

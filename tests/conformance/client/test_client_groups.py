@@ -6,7 +6,7 @@ from raftq import Insert, InvalidRequest
 
 
 @pytest.mark.asyncio
-async def test_groups_take_turns_and_have_a_limit(client):
+async def test_claim_serves_groups_round_robin_within_limit(client):
     await client.configure("q", order="fifo", running_max_per_group=2)
     await client.put_many([Insert("q", number, group="aaab"[number]) for number in range(4)])
     put = await client.put("q", 4)

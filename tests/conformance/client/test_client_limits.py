@@ -6,7 +6,7 @@ import raftq
 
 
 @pytest.mark.asyncio
-async def test_a_task_moves_to_the_error_queue_if_its_leases_expire_too_often(client, cluster):
+async def test_max_expired_leases_dead_letters_task_after_repeated_lease_expiry(client, cluster):
     await client.configure("q", claims_max=2)
     await client.put("q", 1)
     for _ in range(3):
@@ -24,7 +24,7 @@ async def test_a_task_moves_to_the_error_queue_if_its_leases_expire_too_often(cl
 
 
 @pytest.mark.asyncio
-async def test_each_group_of_a_queue_has_its_own_rate(client, cluster):
+async def test_rate_per_group_limits_each_group(client, cluster):
     await client.configure("q", rate_per_group="2/m")
     await client.put_many([raftq.Insert("q", group=group) for group in ("x", "x", "y", "")])
     assert sorted(task.group for task in await client.claim("q", limit=9, lease=90)) == [

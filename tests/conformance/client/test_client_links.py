@@ -6,7 +6,7 @@ from raftq import Insert, InvalidRequest
 
 
 @pytest.mark.asyncio
-async def test_a_task_waits_for_the_end_of_others(client):
+async def test_insert_after_waits_for_dependencies(client):
     first, second = await client.put("q", 1), await client.put("q", 2)
     modified = await client.modify(
         inserts=[
@@ -25,7 +25,7 @@ async def test_a_task_waits_for_the_end_of_others(client):
 
 
 @pytest.mark.asyncio
-async def test_the_tasks_that_wait_for_one_are_listed_page_by_page(client):
+async def test_page_after_lists_dependents(client):
     parent, other = await client.put("q"), await client.put("q")
     waiting = [
         (await client.modify(inserts=[Insert(queue, after=[parent.id])])).inserted[0].id
@@ -45,7 +45,7 @@ async def test_the_tasks_that_wait_for_one_are_listed_page_by_page(client):
 
 
 @pytest.mark.asyncio
-async def test_a_time_of_its_own_lets_a_waiting_task_go(client):
+async def test_change_with_delay_unblocks_dependent(client):
     parent = await client.put("q")
     modified = await client.modify(inserts=[Insert("r", after=[parent.id])])
     (blocked,) = await client.tasks("r")
@@ -55,7 +55,7 @@ async def test_a_time_of_its_own_lets_a_waiting_task_go(client):
 
 
 @pytest.mark.asyncio
-async def test_a_task_can_wait_for_others_when_it_is_released(client):
+async def test_change_after_blocks_released_task(client):
     parent = await client.put("q", 1)
     await client.put("r", 2)
     (task,) = await client.claim("r")

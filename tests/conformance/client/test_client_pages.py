@@ -6,7 +6,7 @@ from raftq import Insert, TooLarge
 
 
 @pytest.mark.asyncio
-async def test_a_queue_is_read_page_by_page_while_its_tasks_move_on(client, cluster):
+async def test_page_reads_whole_queue_while_tasks_change(client, cluster):
     put = [task.id for task in await client.put_many(Insert("/a", number) for number in range(25))]
     (held,) = await client.claim("/a")
     read, cursor = [], "0"
@@ -23,7 +23,7 @@ async def test_a_queue_is_read_page_by_page_while_its_tasks_move_on(client, clus
 
 
 @pytest.mark.asyncio
-async def test_values_that_are_too_large_for_one_answer_make_pages_shorter(client, monkeypatch):
+async def test_page_shrinks_when_values_exceed_response_limit(client, monkeypatch):
     await client.put_many(Insert("/a", number) for number in range(9))
     ask = client._calls.ask
 

@@ -17,7 +17,7 @@ async def until_listed(client: AsyncClient, *, has_ended: bool) -> None:
             await asyncio.sleep(0)
 
 
-async def test_a_claim_with_the_limit_0_gets_no_task(client):
+async def test_claim_with_limit_0_takes_no_task(client):
     put = await client.put("q", 1)
     assert await client.claim("q", limit=0) == []
     assert await client.task(put.id) == put
@@ -25,7 +25,7 @@ async def test_a_claim_with_the_limit_0_gets_no_task(client):
 
 # If there are shards, "asked" is in another one than "q".
 @pytest.mark.parametrize("queues", [["q"], ["q", "asked"]])
-async def test_a_busy_worker_is_listed_until_it_withdraws_its_claim(client, cluster, queues):
+async def test_workers_lists_busy_worker_until_claim_is_withdrawn(client, cluster, queues):
     waiting = asyncio.create_task(cluster.client("busy").claim(*queues, limit=0, wait="5m"))
     await until_listed(client, has_ended=False)
     await client.put("q", 1)

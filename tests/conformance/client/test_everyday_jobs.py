@@ -54,26 +54,26 @@ async def days_later(cluster: Cluster, days: int) -> None:
     await cluster.pass_time(0)
 
 
-async def test_a_request_enqueues_a_mail() -> None:
+async def test_enqueue_works_from_web_request() -> None:
     assert await run(hotel.book_on_the_web, "ada") == 201
     await hotel.book_in_an_event_loop("bob")
     await until(lambda: len(told) == 2)
     assert set(told) == {("ada", "Your room is booked."), ("bob", "See you soon!")}
 
 
-async def test_a_mail_is_written_later_and_once(cluster: Cluster) -> None:
+async def test_enqueue_with_delay_and_key_runs_later_and_once(cluster: Cluster) -> None:
     assert await run(hotel.write_later, "ada") == [True, False]
     await until(lambda: told == [("ada", "Welcome!")])
     await cluster.pass_time(3_600_000)
     await until(lambda: told[1:] == [("ada", "Breakfast is ready.")])
 
 
-async def test_many_are_written_to() -> None:
+async def test_enqueue_of_many_jobs_runs_them_all() -> None:
     await run(hotel.write_to_all, [str(number) for number in range(300)])
     await until(lambda: len(told) == 300)
 
 
-async def test_a_job_fails_runs_again_and_is_mended(cluster: Cluster) -> None:
+async def test_failing_job_is_retried_and_requeued(cluster: Cluster) -> None:
     job, refused = await hotel.charge.aenqueue("visa"), await hotel.charge.aenqueue("stolen")
     with pytest.raises(JobFailed, match="does not know this card"):
         await refused.aresult()
@@ -84,7 +84,7 @@ async def test_a_job_fails_runs_again_and_is_mended(cluster: Cluster) -> None:
     assert await run(hotel.try_failed_ones_again) == 1
 
 
-async def test_a_schedule_runs_each_night_and_on_demand(cluster: Cluster) -> None:
+async def test_schedule_runs_nightly_and_on_demand(cluster: Cluster) -> None:
     client = cluster.client()
     while not await client.tasks("/hotel/schedules"):  # the worker writes it when it starts
         await asyncio.sleep(0)
@@ -93,7 +93,7 @@ async def test_a_schedule_runs_each_night_and_on_demand(cluster: Cluster) -> Non
     assert str(await run(hotel.ask_for_the_books)) == "2030-01-02"
 
 
-async def test_a_reminder_comes_unless_it_is_cancelled(cluster: Cluster) -> None:
+async def test_delayed_job_runs_unless_cancelled(cluster: Cluster) -> None:
     for guest in ("ada", "bob"):
         await run(hotel.check_out, Stay(guest, 7))
     assert await run(hotel.pay, Stay("ada", 7))
@@ -102,7 +102,7 @@ async def test_a_reminder_comes_unless_it_is_cancelled(cluster: Cluster) -> None
     assert "ada has to pay" not in told
 
 
-async def test_a_job_waits_for_something_outside(cluster: Cluster) -> None:
+async def test_snoozed_job_polls_for_external_condition(cluster: Cluster) -> None:
     job = await hotel.meet.aenqueue("RJ 42")
     await is_in(job, "scheduled")
     told.append("RJ 42")
@@ -110,30 +110,30 @@ async def test_a_job_waits_for_something_outside(cluster: Cluster) -> None:
     await until(lambda: "met RJ 42" in told)
 
 
-async def test_jobs_fan_out_and_in() -> None:
+async def test_jobs_fan_out_and_fan_in() -> None:
     assert await run(hotel.open_floors) == 3
     await until(lambda: told == [("first", 36), "3 rooms are open"])
 
 
-async def test_a_job_enqueues_what_it_finds() -> None:
+async def test_job_enqueues_follow_up_jobs() -> None:
     await hotel.inspect.aenqueue(4)
     await until(lambda: told == [("found", 123)])
 
 
-async def test_a_step_that_fails_undoes_the_one_before() -> None:
+async def test_failed_step_triggers_compensation() -> None:
     await hotel.reserve.aenqueue(Stay("ada", 7))
     await hotel.reserve.aenqueue(Stay("nobody", 8))
     await until(lambda: set(told) == {"ada flies", "room 8 is free"})
 
 
-async def test_a_person_decides() -> None:
+async def test_external_job_is_finished_by_person() -> None:
     await run(hotel.ask_for_dog, "ada")
     assert (await hotel.allow_dog.job("ada").astatus()).state == "waiting"
     await run(hotel.press_button, "ada", True)
     await until(lambda: told == [("ada", True)])
 
 
-async def test_a_long_job_goes_on_where_it_was(cluster: Cluster) -> None:
+async def test_long_job_resumes_from_progress_note(cluster: Cluster) -> None:
     job = await hotel.paint.aenqueue(6)
     await is_in(job, "scheduled")
     assert await run(hotel.show, job) == "scheduled: 4"
@@ -142,7 +142,7 @@ async def test_a_long_job_goes_on_where_it_was(cluster: Cluster) -> None:
     assert await run(hotel.show, job) == "finished: 6"
 
 
-async def test_runs_share_a_resource_and_are_counted() -> None:
+async def test_runs_share_resource_and_are_counted_by_middleware() -> None:
     before = hotel.minibar().bottles
     for _ in range(2):
         await hotel.drink.aenqueue()
@@ -150,13 +150,13 @@ async def test_runs_share_a_resource_and_are_counted() -> None:
     assert hotel.minibar().bottles == before - 2
 
 
-async def test_a_request_says_so_if_no_node_answers(cluster: Cluster) -> None:
+async def test_web_request_returns_503_without_reachable_node(cluster: Cluster) -> None:
     app.client = raftq.Client("raftq://127.0.0.1:1", timeout=0.1)
     assert await run(hotel.book_on_the_web, "ada") == 503
     await run(app.client.close)
 
 
-async def test_functions_run_at_once_in_tests() -> None:
+async def test_inline_runs_jobs_immediately() -> None:
     with app.inline():
         assert await run(hotel.open_floors) == 3
         assert hotel.close_the_books().year == 2030

@@ -57,7 +57,7 @@ async def claimed(client: AsyncClient, limit: int = 1) -> list[str]:
 # --- PerfectQueue ---------------------------------------------------------------------------------
 
 
-async def test_a_key_is_taken_as_long_as_its_job_is_kept(cluster: Cluster) -> None:
+async def test_job_key_is_taken_while_job_is_retained(cluster: Cluster) -> None:
     await enqueue("k")
     job = count.job("k")
     for end in (None, job.afinish):
@@ -70,7 +70,7 @@ async def test_a_key_is_taken_as_long_as_its_job_is_kept(cluster: Cluster) -> No
     assert kept.at == cluster.clock.time_ms() - 1_000 + 10_000
 
 
-async def test_jobs_are_claimed_in_order_and_come_back_unless_they_are_renewed(
+async def test_jobs_are_claimed_in_order_and_return_unless_renewed(
     cluster: Cluster, client: AsyncClient
 ) -> None:
     await enqueue("a", "b", "c")
@@ -92,7 +92,7 @@ async def test_jobs_are_claimed_in_order_and_come_back_unless_they_are_renewed(
     assert await claimed(client, 9) == ["a"]
 
 
-async def test_a_job_is_finished_from_outside_and_its_worker_hears_of_it(
+async def test_finish_from_outside_is_noticed_by_worker(
     client: AsyncClient,
 ) -> None:
     await enqueue("k")
@@ -108,7 +108,7 @@ async def test_a_job_is_finished_from_outside_and_its_worker_hears_of_it(
         await count.job("unknown").astatus()
 
 
-async def test_the_next_worker_gets_changed_data_and_bytes_stay_as_they_are(
+async def test_changed_value_reaches_next_worker_and_bytes_stay_intact(
     client: AsyncClient,
 ) -> None:
     packed = gzip.compress(json.dumps({"number": 1}).encode())
@@ -120,7 +120,7 @@ async def test_the_next_worker_gets_changed_data_and_bytes_stay_as_they_are(
     assert [task.value for task in await client.claim(count.queue)] == [{"number": 2}]
 
 
-async def test_users_take_turns_and_have_a_limit(client: AsyncClient) -> None:
+async def test_groups_are_served_round_robin_within_limit(client: AsyncClient) -> None:
     await client.configure(count.queue, order="fifo", running_max_per_group=2)
     await enqueue("a1", "a2", "a3", group="u1")
     await enqueue("b1", group="u2")
@@ -132,7 +132,7 @@ async def test_users_take_turns_and_have_a_limit(client: AsyncClient) -> None:
 # --- Taskmaster -----------------------------------------------------------------------------------
 
 
-async def test_rejected_jobs_stay_apart_until_they_are_requeued(
+async def test_rejected_jobs_stay_dead_lettered_until_requeued(
     client: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -152,7 +152,7 @@ async def test_rejected_jobs_stay_apart_until_they_are_requeued(
     assert len([job async for job in app.ajobs("failed")]) == 3
 
 
-async def test_each_job_runs_once_in_the_function_that_it_is_for(cluster: Cluster) -> None:
+async def test_worker_runs_each_job_once_in_its_function(cluster: Cluster) -> None:
     async with app.batch():
         for number in range(50):
             await count.aenqueue(2 * number)

@@ -34,7 +34,7 @@ def lease(set_: dict[str, object], by_ms: int) -> dict[str, object]:
 
 
 @PROTOCOLS
-async def test_38_the_life_of_a_doc(protocol: int) -> None:
+async def test_38_doc_is_inserted_changed_and_deleted(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         made = await put_doc(eq, id="d", content={"a": 1}, secondaryKey="s")
         assert made == {
@@ -51,7 +51,7 @@ async def test_38_the_life_of_a_doc(protocol: int) -> None:
 
 
 @PROTOCOLS
-async def test_39_to_41_a_future_arrival_holds_and_another_releases(protocol: int) -> None:
+async def test_39_to_41_doc_is_held_by_future_arrival_and_released_otherwise(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         held = await put_doc(eq, in_ms=5_000)
         assert (held["claimant"], held["atMs"]) == ("me", str(START_MS + 5_000))
@@ -62,7 +62,7 @@ async def test_39_to_41_a_future_arrival_holds_and_another_releases(protocol: in
 
 
 @PROTOCOLS
-async def test_42_tasks_and_docs_are_changed_together_or_not_at_all(protocol: int) -> None:
+async def test_42_modify_changes_tasks_and_docs_atomically(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         made = await eq.modify(inserts=[eq.insert("/q")], docInserts=[eq.doc(content="a")])
         (task,), (doc,) = made["inserted"], made["insertedDocs"]
@@ -77,7 +77,7 @@ async def test_42_tasks_and_docs_are_changed_together_or_not_at_all(protocol: in
 
 
 @PROTOCOLS
-async def test_43_and_44_docs_are_listed_by_range_key_and_id(protocol: int) -> None:
+async def test_43_and_44_docs_lists_by_range_key_and_id(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         keys = [("a", "1"), ("b", "2"), ("b", "1"), ("c", "1")]
         made = [await put_doc(eq, key, secondaryKey=sub, content=sub) for key, sub in keys]
@@ -93,7 +93,7 @@ async def test_43_and_44_docs_are_listed_by_range_key_and_id(protocol: int) -> N
         assert {doc["content"] for doc in await eq.docs(omitValues="true")} == {None}
 
 
-async def test_45_a_key_is_claimed_by_one_at_a_time_in_protocol_1() -> None:
+async def test_45_claim_docs_is_exclusive_per_key_in_protocol_1() -> None:
     async with serving() as node, entroq(node, 1) as eq, entroq(node, 1, "you") as you:
         docs = [await put_doc(eq), await put_doc(eq)]
         claimed = (await claim_key(eq)).document()
@@ -110,7 +110,7 @@ async def test_45_a_key_is_claimed_by_one_at_a_time_in_protocol_1() -> None:
 
 
 @PROTOCOLS
-async def test_46_an_explicit_id_collides_and_changes_nothing(protocol: int) -> None:
+async def test_46_doc_insert_with_taken_id_changes_nothing(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         await put_doc(eq, id="d", content="kept")
         details = await eq.refused(docInserts=[eq.doc("other", id="d", content="no")])
@@ -118,7 +118,7 @@ async def test_46_an_explicit_id_collides_and_changes_nothing(protocol: int) -> 
         assert (await eq.docs())[0]["content"] == "kept"
 
 
-async def test_48_combined_increments_lose_nothing() -> None:
+async def test_48_concurrent_task_and_doc_increments_lose_no_update() -> None:
     """Ten workers each increment a task's value and the content of one of a few docs at once."""
     increments = bounded(3, 30)
     have_read = asyncio.Barrier(10)
@@ -153,7 +153,7 @@ async def test_48_combined_increments_lose_nothing() -> None:
         assert [doc["content"] for doc in await eq.docs()] == [10 * increments // 3] * 3
 
 
-async def test_49_sets_are_claimed_together_with_a_task_or_not_at_all() -> None:
+async def test_49_claim_docs_takes_sets_with_task_atomically() -> None:
     async with serving() as node, entroq(node) as eq, entroq(node, 2, "you") as you:
         await eq.modify(docInserts=[eq.doc("a"), eq.doc("b", secondaryKey="2"),
                                     eq.doc("b", secondaryKey="1")])  # fmt: skip
@@ -180,7 +180,7 @@ async def test_49_sets_are_claimed_together_with_a_task_or_not_at_all() -> None:
             assert (await claim_sets(eq, "y", **bad)).status == 400
 
 
-async def test_50_an_empty_set_is_renewed_and_released() -> None:
+async def test_50_empty_set_is_renewed_and_released() -> None:
     async with serving() as node, entroq(node) as eq:
         (held,) = (await claim_sets(eq, "empty", durationMs=60_000)).document()["sets"]
         (renewed,) = (await eq.modify(docChanges=[lease(held, 120_000)]))["changedDocs"]
@@ -195,7 +195,7 @@ async def test_50_an_empty_set_is_renewed_and_released() -> None:
 
 
 @PROTOCOLS
-async def test_51_and_37_docs_need_a_namespace_and_namespaces_are_counted(protocol: int) -> None:
+async def test_51_and_37_docs_require_namespace_and_namespaces_are_counted(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         for path in ("/docs", "/docs?query.namespace="):
             answer = await eq.ask("GET", path)
@@ -213,7 +213,7 @@ async def test_51_and_37_docs_need_a_namespace_and_namespaces_are_counted(protoc
         assert stats["numClaimed"] == 0
 
 
-async def test_27_a_lease_carries_its_arrival_alone_and_claims_can_begin_again() -> None:
+async def test_27_lease_change_sets_only_arrival_and_claims_can_be_reset() -> None:
     async with serving() as node, entroq(node) as eq:
         await put(eq, value="v", err="e")
         task = await eq.try_claim("/q")
@@ -259,7 +259,7 @@ S = {"namespace": "/ns", "key": "k", "version": 0}
         (2, {"deletes": [{"id": "x"}], "depends": [{"id": "x"}]}, 400),
     ],
 )  # fmt: skip
-async def test_what_a_protocol_does_not_allow_is_refused(
+async def test_modify_rejects_parts_unsupported_by_protocol(
     protocol: int, parts: dict[str, object], status: int
 ) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
@@ -276,13 +276,13 @@ async def test_what_a_protocol_does_not_allow_is_refused(
         (2, None),
     ],
 )
-async def test_a_claim_of_docs_that_makes_no_sense_is_refused(protocol: int, query: object) -> None:
+async def test_claim_docs_rejects_invalid_query(protocol: int, query: object) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         answer = await eq.ask("POST", "/docs/claim", {"claimQuery": query})
         assert answer.status == 400
 
 
-async def test_docs_of_a_claim_can_be_left_out_and_a_set_depended_on() -> None:
+async def test_claim_docs_can_omit_docs_and_set_can_be_depended_on() -> None:
     async with serving() as node, entroq(node) as eq:
         await put_doc(eq)
         sets = [{"set": {"namespace": "/ns", "key": "k"}, "omitMembers": True}]

@@ -19,7 +19,7 @@ async def stats_of(eq: Entroq, queue: str) -> dict[str, Any]:
     return dict(stats)
 
 
-async def test_05_nothing_is_claimed_while_all_is_claimed_or_to_come(protocol: int) -> None:
+async def test_05_claim_gets_nothing_while_tasks_are_claimed_or_delayed(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         await put(eq)
         await put(eq, in_ms=5_000)
@@ -31,7 +31,7 @@ async def test_05_nothing_is_claimed_while_all_is_claimed_or_to_come(protocol: i
         assert await eq.try_claim("/q") is not None
 
 
-async def test_09_a_blocked_claim_is_woken_when_a_lease_ends(protocol: int) -> None:
+async def test_09_blocked_claim_wakes_on_lease_expiry(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq, entroq(node, 2, "you") as you:
         made = await put(eq)
         await you.try_claim("/q", lease_ms=20_000)
@@ -42,7 +42,7 @@ async def test_09_a_blocked_claim_is_woken_when_a_lease_ends(protocol: int) -> N
         assert (task["id"], task["claims"], task["claimantId"]) == (made["id"], 2, "me")
 
 
-async def test_07_and_11_a_moved_task_is_the_same_and_a_queue_lists_all(protocol: int) -> None:
+async def test_07_and_11_move_keeps_task_and_tasks_lists_whole_queue(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         made = [await put(eq, value=n) for n in range(3)]
         assert {task["id"] for task in await eq.tasks(queue="/q")} == {task["id"] for task in made}
@@ -53,7 +53,7 @@ async def test_07_and_11_a_moved_task_is_the_same_and_a_queue_lists_all(protocol
         assert moved["id"] not in {task["id"] for task in await eq.tasks(queue="/q")}
 
 
-async def test_20_no_part_is_done_if_any_fails(protocol: int) -> None:
+async def test_20_modify_applies_no_part_if_any_fails(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         one, two = await put(eq, id="one", value="kept"), await put(eq, id="two")
         before = await eq.tasks(queue="/q")
@@ -66,7 +66,7 @@ async def test_20_no_part_is_done_if_any_fails(protocol: int) -> None:
         assert await eq.docs() == []
 
 
-async def test_21_after_its_lease_a_task_may_be_changed_by_others(protocol: int) -> None:
+async def test_21_modify_by_other_claimant_succeeds_after_lease_expiry(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq, entroq(node, 2, "you") as you:
         await put(eq)
         held = await you.try_claim("/q")
@@ -78,7 +78,7 @@ async def test_21_after_its_lease_a_task_may_be_changed_by_others(protocol: int)
         assert (changed["claimantId"], changed["version"]) == ("me", 2)
 
 
-async def test_24_and_25_without_an_arrival_or_with_a_past_one_it_is_now(protocol: int) -> None:
+async def test_24_and_25_absent_or_past_arrival_means_now(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         task = await put(eq)
         past = [{}] + [
@@ -101,7 +101,7 @@ async def test_24_and_25_without_an_arrival_or_with_a_past_one_it_is_now(protoco
 @pytest.mark.parametrize(
     ("length", "is_taken"), [(64, True), (65, False)], ids=["longest", "too long"]
 )
-async def test_28_claimants_and_ids_have_64_bytes(
+async def test_28_claimants_and_ids_are_limited_to_64_bytes(
     protocol: int, length: int, is_taken: bool
 ) -> None:
     text = "é" * (length // 2) + "x" * (length % 2)
@@ -121,16 +121,14 @@ async def test_28_claimants_and_ids_have_64_bytes(
 @pytest.mark.parametrize(
     ("field", "length"), [("namespace", 1_024), ("key", 256), ("secondaryKey", 256)]
 )
-async def test_28_names_of_docs_are_limited_in_bytes(
-    protocol: int, field: str, length: int
-) -> None:
+async def test_28_doc_names_are_limited_in_bytes(protocol: int, field: str, length: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         longest = "é" * (length // 2)
         await eq.modify(docInserts=[eq.doc(**{"id": "d", field: longest})])
         assert str(length) in await eq.invalid(docInserts=[eq.doc(**{field: longest + "x"})])
 
 
-async def test_30_with_five_workers_on_three_queues_the_small_ones_are_empty_first(
+async def test_30_claim_drains_small_queues_first_with_five_workers(
     protocol: int,
 ) -> None:
     sizes = {"/large": 300, "/medium": 60, "/small": 20}
@@ -155,7 +153,7 @@ async def test_30_with_five_workers_on_three_queues_the_small_ones_are_empty_fir
         assert emptied["/medium"] < total * 3 / 4
 
 
-async def test_33_34_and_36_counts_of_queues_at_every_stage(protocol: int) -> None:
+async def test_33_34_and_36_queue_stats_are_correct_at_every_stage(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         for queue, size in (("/p/a", 2), ("/p/b", 3), ("/other", 1)):
             await eq.modify(inserts=[eq.insert(queue) for _ in range(size)])
@@ -178,7 +176,7 @@ async def test_33_34_and_36_counts_of_queues_at_every_stage(protocol: int) -> No
         assert await counted() == [3, 0, 3, 0, 1]
 
 
-async def test_37_namespaces_by_prefix_and_limit_and_what_is_released(protocol: int) -> None:
+async def test_37_namespace_stats_honor_prefix_limit_and_release(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         docs = [eq.doc(key, namespace=name) for name in ("/n/a", "/n/b", "/x") for key in "kl"]
         await eq.modify(docInserts=docs)
@@ -196,7 +194,7 @@ async def test_37_namespaces_by_prefix_and_limit_and_what_is_released(protocol: 
         assert stats["numClaimed"] == 0
 
 
-async def test_42_and_46_a_doc_that_collides_keeps_everything_else_from_being_done(
+async def test_42_and_46_doc_collision_aborts_whole_modify(
     protocol: int,
 ) -> None:
     async with serving() as node, entroq(node, protocol) as eq:

@@ -29,8 +29,8 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 
 NOT_OVER_GRPC = {
-    "test_a_blocked_claim_ends_with_its_caller_and_takes_nothing",  # it cuts an HTTP connection
-    "test_30_with_five_workers_on_three_queues_the_small_ones_are_empty_first",  # it takes seconds
+    "test_blocked_claim_ends_with_caller_and_takes_nothing",  # it cuts an HTTP connection
+    "test_30_claim_drains_small_queues_first_with_five_workers",  # it takes seconds
 }
 CASES = {
     name: (module, case)
@@ -44,7 +44,7 @@ HEALTH = "/grpc.health.v1.Health/Check"
 
 @pytest.mark.parametrize("name", sorted(CASES.keys() - NOT_OVER_GRPC))
 @pytest.mark.asyncio
-async def test_a_case_holds_over_grpc(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_grpc_passes_conformance_case(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     module, case = CASES[name]
     monkeypatch.setattr(module, "entroq", grpc_entroq)
     await case(protocol=1)
@@ -75,7 +75,7 @@ async def claims_of_the_next_task(node: Node, channel: grpc.aio.Channel) -> int:
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_ends_with_its_call_and_takes_nothing() -> None:
+async def test_grpc_claim_ends_with_cancelled_call_and_takes_nothing() -> None:
     async with serving() as node, connected(node) as channel:
         waiting = call(channel, "Claim", claim())
         await node.until_waiting()
@@ -85,7 +85,7 @@ async def test_a_waiting_claim_ends_with_its_call_and_takes_nothing() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_ends_with_its_connection_and_takes_nothing() -> None:
+async def test_grpc_claim_ends_with_connection_and_takes_nothing() -> None:
     async with serving() as node, connected(node) as channel:
         async with connected(node) as other:
             waiting = call(other, "Claim", claim())
@@ -96,14 +96,14 @@ async def test_a_waiting_claim_ends_with_its_connection_and_takes_nothing() -> N
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_ends_with_its_deadline() -> None:
+async def test_grpc_claim_ends_at_deadline() -> None:
     async with serving() as node, connected(node) as channel:
         assert await code_of(call(channel, "Claim", claim(), timeout=0.01)) == "DEADLINE_EXCEEDED"
         await node.until_waiting(0)
 
 
 @pytest.mark.asyncio
-async def test_a_claim_that_waits_long_hears_of_the_node_before_a_proxy_ends_it() -> None:
+async def test_grpc_long_claim_gets_keepalive_before_proxy_timeout() -> None:
     async with serving() as node, connected(node) as channel:
         # Asked as a stream, because this library keeps the headers of other answers until their end.
         waiting = channel.unary_stream("/api.EntroQ/Claim")(claim().SerializeToString())
@@ -117,7 +117,7 @@ async def test_a_claim_that_waits_long_hears_of_the_node_before_a_proxy_ends_it(
 
 
 @pytest.mark.asyncio
-async def test_a_call_that_ends_in_the_moment_of_a_ping_disturbs_no_other() -> None:
+async def test_grpc_call_ending_during_ping_does_not_affect_others() -> None:
     async with serving() as node, connected(node) as channel:
         gone = call(channel, "Claim", claim())
         await node.until_waiting()
@@ -133,7 +133,7 @@ async def test_a_call_that_ends_in_the_moment_of_a_ping_disturbs_no_other() -> N
 
 
 @pytest.mark.asyncio
-async def test_a_client_that_leaves_before_its_answer_is_no_error(
+async def test_grpc_disconnect_before_response_is_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     client = H2Connection()
@@ -155,7 +155,7 @@ async def test_a_client_that_leaves_before_its_answer_is_no_error(
 
 
 @pytest.mark.asyncio
-async def test_a_stopping_node_has_clients_ask_again() -> None:
+async def test_grpc_stop_makes_waiting_clients_retry() -> None:
     async with serving() as node, connected(node) as channel:
         waiting = call(channel, "Claim", claim())
         await node.until_waiting()
@@ -165,7 +165,7 @@ async def test_a_stopping_node_has_clients_ask_again() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_long_list_comes_in_order_however_little_the_client_takes_at_a_time() -> None:
+async def test_grpc_long_listing_is_complete_under_flow_control() -> None:
     values = [f"{number}{'x' * 50_000}" for number in range(20)]
     async with serving() as node, connected(node) as channel:
         await call(channel, "Modify", inserts(*values))
@@ -179,7 +179,7 @@ async def test_a_long_list_comes_in_order_however_little_the_client_takes_at_a_t
 
 
 @pytest.mark.asyncio
-async def test_what_is_not_served_is_told() -> None:
+async def test_grpc_reports_unsupported_requests() -> None:
     async with serving(limits=Limits(body_bytes_max=1_000)) as node, connected(node) as channel:
         time = message("TimeRequest")
         ask = channel.unary_unary("/api.EntroQ/Nothing", lambda _: b"")
@@ -193,7 +193,7 @@ async def test_what_is_not_served_is_told() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_token_has_its_rights_and_only_health_needs_none(tmp_path: Path) -> None:
+async def test_grpc_enforces_token_permissions_except_health(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, reader=["read:/q"])
     async with serving(tokens=tokens.store) as node, connected(node) as channel:
         assert await channel.unary_unary(HEALTH)(b"") == b"\x08\x01"
@@ -207,7 +207,7 @@ async def test_a_token_has_its_rights_and_only_health_needs_none(tmp_path: Path)
 
 
 @pytest.mark.asyncio
-async def test_a_connection_that_shows_no_token_is_closed(tmp_path: Path) -> None:
+async def test_grpc_closes_connection_without_token(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, reader=["read:/q"])
     async with serving(tokens=tokens.store) as node, node.peer() as peer:
         await peer.send(PREFACE)
@@ -222,7 +222,7 @@ async def test_a_connection_that_shows_no_token_is_closed(tmp_path: Path) -> Non
 
 
 @pytest.mark.asyncio
-async def test_without_the_extra_a_client_is_told_what_is_missing(
+async def test_grpc_names_missing_extra(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     module = "raftq_cluster.dialects.entroq.grpc_connection"
@@ -245,7 +245,7 @@ JSON = st.recursive(
 
 @given(JSON)
 @settings(max_examples=50)
-def test_values_are_read_and_written_as_protobuf_does(value: Any) -> None:
+def test_protobuf_values_match_reference_implementation(value: Any) -> None:
     written = protobuf.write("TaskData", {"value": value})
     data = message("TaskData").FromString(written)
     assert json_format.MessageToDict(data) == ({} if value is None else {"value": value})
@@ -254,7 +254,7 @@ def test_values_are_read_and_written_as_protobuf_does(value: Any) -> None:
 
 
 @pytest.mark.parametrize("digits", [b"1e999", b"9" * 5_000, b"-1e999"])
-def test_a_number_beyond_all_doubles_becomes_the_largest(digits: bytes) -> None:
+def test_protobuf_clamps_number_to_largest_double(digits: bytes) -> None:
     """JSON has no word for infinity, so a client could not read the task, and nor could the next one."""
     written = protobuf.write("TaskData", {"value": json.loads(digits, parse_int=float)})
     assert isfinite(message("TaskData").FromString(written).value.number_value)

@@ -19,12 +19,12 @@ async def put(eq: Entroq, queue: str = "/q", **fields: object) -> dict[str, obje
     return dict(task)
 
 
-async def test_01_an_empty_queue_gives_no_task_and_no_error(protocol: int) -> None:
+async def test_01_claim_of_empty_queue_returns_no_task_and_no_error(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         assert await eq.try_claim("/q") is None
 
 
-async def test_02_to_06_two_tasks_now_and_later(protocol: int) -> None:
+async def test_02_to_06_claim_takes_ready_task_then_delayed_task(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         parts = [eq.insert("/p/q", value={"n": 1}), eq.insert("/p/q", 2_000, value=[2])]
         made = await eq.modify(inserts=parts)
@@ -46,7 +46,7 @@ async def test_02_to_06_two_tasks_now_and_later(protocol: int) -> None:
         assert int(late["atMs"]) >= int(later["atMs"])
 
 
-async def test_an_inserted_task_shows_its_inserter_until_it_is_claimed_or_changed(
+async def test_insert_shows_inserter_until_claimed_or_changed(
     protocol: int,
 ) -> None:
     async with serving() as node, entroq(node, protocol) as eq, entroq(node, 2, "you") as you:
@@ -62,7 +62,7 @@ async def test_an_inserted_task_shows_its_inserter_until_it_is_claimed_or_change
         await you.modify(deletes=[task_id(later)])  # nobody holds what has not arrived
 
 
-async def test_07_a_change_of_queue_moves_and_releases(protocol: int) -> None:
+async def test_07_change_of_queue_moves_and_releases_task(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         await put(eq, value=1)
         claimed = await eq.try_claim("/q")
@@ -72,7 +72,7 @@ async def test_07_a_change_of_queue_moves_and_releases(protocol: int) -> None:
         assert await eq.tasks(queue="/r") == [moved]
 
 
-async def test_08_and_09_a_blocked_claim_is_woken_by_an_insert_and_by_time(protocol: int) -> None:
+async def test_08_and_09_blocked_claim_wakes_on_insert_and_arrival(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq, entroq(node) as other:
         for queue, in_ms in (("/now", 0), ("/later", 60_000)):
             waiting = asyncio.create_task(eq.try_claim(queue, path="/claim/wait"))
@@ -82,7 +82,7 @@ async def test_08_and_09_a_blocked_claim_is_woken_by_an_insert_and_by_time(proto
             assert (await waiting)["id"] == made["inserted"][0]["id"]
 
 
-async def test_a_blocked_claim_ends_with_its_caller_and_takes_nothing(protocol: int) -> None:
+async def test_blocked_claim_ends_with_caller_and_takes_nothing(protocol: int) -> None:
     async with serving() as node, entroq(node) as eq:
         async with entroq(node, protocol) as gone:
             waiting = asyncio.create_task(gone.try_claim("/q", path="/claim/wait"))
@@ -95,7 +95,7 @@ async def test_a_blocked_claim_ends_with_its_caller_and_takes_nothing(protocol: 
         assert (await eq.try_claim("/q"))["claims"] == 1
 
 
-async def test_10_to_12_listings_by_queue_and_id_with_and_without_values(protocol: int) -> None:
+async def test_10_to_12_tasks_lists_by_queue_and_id_with_optional_values(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         tasks = [await put(eq, queue, value=n) for n, queue in enumerate(("/a", "/b", "/a"))]
         assert await eq.tasks(queue="/b", omitValues="true") == [tasks[1] | {"value": None}]
@@ -106,7 +106,7 @@ async def test_10_to_12_listings_by_queue_and_id_with_and_without_values(protoco
         assert await eq.tasks() == []
 
 
-async def test_13_to_15_an_explicit_id_is_honoured_and_collides_in_any_queue(protocol: int) -> None:
+async def test_13_to_15_insert_honors_explicit_id_and_collides_across_queues(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         await put(eq, id="mine")
         assert (await eq.try_claim("/q"))["id"] == "mine"
@@ -116,7 +116,7 @@ async def test_13_to_15_an_explicit_id_is_honoured_and_collides_in_any_queue(pro
             ]
 
 
-async def test_16_and_17_nothing_but_collisions_can_be_told_from_the_error(protocol: int) -> None:
+async def test_16_and_17_error_details_identify_collisions(protocol: int) -> None:
     """Skipping collisions is the client's: it drops what the details name, and asks again."""
     async with serving() as node, entroq(node, protocol) as eq:
         await put(eq, id="mine", value="kept")
@@ -128,7 +128,7 @@ async def test_16_and_17_nothing_but_collisions_can_be_told_from_the_error(proto
         assert [task["value"] for task in await eq.tasks(queue="/q")] == ["kept"]
 
 
-async def test_18_to_20_a_failing_part_fails_alone_in_the_details_and_nothing_is_done(
+async def test_18_to_20_modify_names_only_failed_part_and_applies_nothing(
     protocol: int,
 ) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
@@ -139,7 +139,7 @@ async def test_18_to_20_a_failing_part_fails_alone_in_the_details_and_nothing_is
         assert len(await eq.tasks(queue="/q")) == 1
 
 
-async def test_21_a_held_task_is_another_claimants_until_its_lease_ends(protocol: int) -> None:
+async def test_21_modify_rejects_other_claimant_until_lease_expiry(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq, entroq(node, 2, "you") as you:
         await put(eq)
         held = await you.try_claim("/q")
@@ -148,7 +148,7 @@ async def test_21_a_held_task_is_another_claimants_until_its_lease_ends(protocol
         await eq.modify(deletes=[task_id(held)])
 
 
-async def test_22_all_classes_of_failures_are_told_together(protocol: int) -> None:
+async def test_22_modify_reports_all_failure_classes_together(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq, entroq(node, 2, "you") as you:
         await put(eq, id="there")
         await put(eq, "/held", id="held")
@@ -167,7 +167,7 @@ async def test_22_all_classes_of_failures_are_told_together(protocol: int) -> No
         ]  # fmt: skip
 
 
-async def test_23_the_named_queue_is_part_of_what_must_hold(protocol: int) -> None:
+async def test_23_modify_requires_named_queue_to_match(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         task = await put(eq)
         wrong = task_id(task) | {"queue": "/elsewhere"}
@@ -179,7 +179,9 @@ async def test_23_the_named_queue_is_part_of_what_must_hold(protocol: int) -> No
         await eq.invalid(docInserts=[{"namespace": "", "key": "k"}])
 
 
-async def test_24_and_25_a_future_arrival_claims_and_any_past_one_releases(protocol: int) -> None:
+async def test_24_and_25_change_claims_on_future_arrival_and_releases_on_past(
+    protocol: int,
+) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         task = await put(eq)
         (held,) = (await eq.modify(changes=[eq.change(task, 5_000)]))["changed"]
@@ -192,7 +194,7 @@ async def test_24_and_25_a_future_arrival_claims_and_any_past_one_releases(proto
         assert (free["value"], free["err"], free["version"]) == (None, "", 2)
 
 
-async def test_26_a_change_keeps_claims_and_creation_and_an_insert_keeps_attempt_and_err(
+async def test_26_change_keeps_claims_and_creation_and_insert_keeps_attempt_and_err(
     protocol: int,
 ) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
@@ -208,7 +210,7 @@ async def test_26_a_change_keeps_claims_and_creation_and_an_insert_keeps_attempt
         assert int(changed["modifiedMs"]) == START_MS + 10
 
 
-async def test_28_lengths_are_counted_in_bytes(protocol: int) -> None:
+async def test_28_length_limits_count_bytes(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         await put(eq, id="é" * 32)
         assert "64" in await eq.invalid(inserts=[eq.insert("/q", id="é" * 33)])
@@ -217,7 +219,7 @@ async def test_28_lengths_are_counted_in_bytes(protocol: int) -> None:
         assert (await eq.ask("POST", "/claim", claim)).status == 400
 
 
-async def test_29_claims_are_random_among_ready_tasks(protocol: int) -> None:
+async def test_29_claim_is_random_among_ready_tasks(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         for n in range(40):
             await put(eq, value=n)
@@ -226,7 +228,7 @@ async def test_29_claims_are_random_among_ready_tasks(protocol: int) -> None:
         assert order != sorted(order)
 
 
-async def test_31_to_36_queues_and_their_statistics(protocol: int) -> None:
+async def test_31_to_36_queues_lists_names_and_statistics(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         names = ["/s/a", "/s/b=1", "/s/c", "/t"]
         for name in names:
@@ -247,7 +249,7 @@ async def test_31_to_36_queues_and_their_statistics(protocol: int) -> None:
         }  # fmt: skip
 
 
-async def test_52_a_modification_of_nothing_is_refused_in_protocol_2(protocol: int) -> None:
+async def test_52_modify_rejects_empty_request_in_protocol_2(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         for parts in ({}, {"inserts": [], "deletes": [], "docChanges": []}):
             if protocol == 1:
@@ -262,7 +264,7 @@ async def test_52_a_modification_of_nothing_is_refused_in_protocol_2(protocol: i
                 await eq.invalid(**parts)
 
 
-async def test_a_claimant_lists_what_it_holds_and_what_nobody_does(protocol: int) -> None:
+async def test_tasks_by_claimant_lists_own_and_unclaimed_tasks(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq, entroq(node, 2, "you") as you:
         for _ in range(3):
             await put(eq)
@@ -274,7 +276,7 @@ async def test_a_claimant_lists_what_it_holds_and_what_nobody_does(protocol: int
         assert len(await eq.tasks(queue="/q", claimantId="me", limit=1)) == 1
 
 
-async def test_a_lease_has_a_floor_a_ceiling_and_a_default(protocol: int) -> None:
+async def test_claim_lease_has_minimum_maximum_and_default(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         for asked, granted in ((0, 30_000), (5, 1_000), (10**12, 7 * 86_400_000), (45_000, 45_000)):
             await put(eq)
@@ -282,7 +284,7 @@ async def test_a_lease_has_a_floor_a_ceiling_and_a_default(protocol: int) -> Non
             assert int(task["atMs"]) - int(task["modifiedMs"]) == granted
 
 
-async def test_settings_bound_leases(protocol: int) -> None:
+async def test_claim_lease_obeys_configured_bounds(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         bounds = {"pattern": "/q", "lease_ms_min": 200, "lease_ms_max": 60_000}
         assert (await eq.peer.ask("PUT", "/v1/settings", document=bounds)).status == 200
@@ -293,14 +295,14 @@ async def test_settings_bound_leases(protocol: int) -> None:
 
 
 @pytest.mark.parametrize("queues", [[], ["a b"], ["/q"] * 2 + [str(n) for n in range(64)]])
-async def test_a_claim_of_impossible_queues_is_refused(protocol: int, queues: list[str]) -> None:
+async def test_claim_rejects_invalid_queues(protocol: int, queues: list[str]) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         for path in ("/claim", "/claim/wait"):
             answer = await eq.ask("POST", path, {"claimantId": "me", "queues": queues})
             assert (answer.status, answer.document()["code"]) == (400, 3)
 
 
-async def test_a_depend_holds_or_fails_and_changes_nothing(protocol: int) -> None:
+async def test_depend_succeeds_or_fails_without_changing_task(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
         task = await put(eq)
         await eq.modify(depends=[task_id(task)], inserts=[eq.insert("/r")])

@@ -27,7 +27,7 @@ async def wait(peer: Peer, path: str) -> Any:
 
 
 @WAYS
-async def test_no_wait_is_cut_short_and_the_connection_is_kept(
+async def test_claim_wait_outlasts_internal_waits_and_keeps_connection(
     path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(retries, "WAIT_MS", 1)  # a thousand waits a second, one after the other
@@ -44,7 +44,7 @@ async def test_no_wait_is_cut_short_and_the_connection_is_kept(
 
 
 @WAYS
-async def test_a_caller_that_leaves_is_forgotten_at_once_and_gets_nothing(path: str) -> None:
+async def test_claim_wait_is_dropped_immediately_on_disconnect(path: str) -> None:
     async with serving() as node, entroq(node) as eq:
         for _ in range(3):
             async with node.peer() as gone, node.peer() as stays:
@@ -62,7 +62,7 @@ async def test_a_caller_that_leaves_is_forgotten_at_once_and_gets_nothing(path: 
 
 
 @WAYS
-async def test_a_task_that_arrives_while_its_caller_leaves_is_given_back(path: str) -> None:
+async def test_claim_wait_releases_task_racing_disconnect(path: str) -> None:
     async with serving() as node, entroq(node) as eq:
         for _ in range(20):
             async with node.peer() as gone:
@@ -102,7 +102,7 @@ async def claimed_by(service: ScriptedService) -> Any:
     return await handlers.claim(handlers.Call(retries.RetryingCaller(), service, 2, None), message)  # type: ignore[arg-type]
 
 
-async def test_a_change_of_leader_ends_no_wait_and_a_claim_in_doubt_keeps_its_key(
+async def test_claim_wait_survives_leader_change_and_keeps_key_when_in_doubt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(retries, "RETRY_PAUSE_S", 0.0)
@@ -120,7 +120,7 @@ async def test_a_change_of_leader_ends_no_wait_and_a_claim_in_doubt_keeps_its_ke
     assert service.waits_ms == [long, short, long, short, short]
 
 
-async def test_a_wait_goes_on_though_what_its_claim_got_unnoticed_is_gone(
+async def test_claim_wait_continues_if_task_of_lost_response_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The answer was lost, the lease ended, others did the task: the key remembers a claim of nothing."""
@@ -147,7 +147,7 @@ async def test_a_wait_goes_on_though_what_its_claim_got_unnoticed_is_gone(
         assert (await asyncio.wait_for(waiting, 30))["task"]["id"] == id_
 
 
-async def test_a_cluster_without_a_leader_ends_a_wait_when_patience_ends(
+async def test_claim_wait_fails_after_retry_timeout_without_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(retries, "RETRY_TIMEOUT_S", 0.0)
@@ -155,6 +155,6 @@ async def test_a_cluster_without_a_leader_ends_a_wait_when_patience_ends(
         await claimed_by(ScriptedService(NotDone("unavailable", "nobody leads")))
 
 
-async def test_a_node_that_stops_ends_its_waits_at_once() -> None:
+async def test_claim_wait_ends_immediately_on_node_stop() -> None:
     with pytest.raises(Refusal, match="stopping"):
         await claimed_by(ScriptedService(Claimed(()), STOPPING))

@@ -28,12 +28,12 @@ def frames(body: bytes) -> list[tuple[int, Any]]:
     return found
 
 
-async def test_the_time_is_text_in_milliseconds() -> None:
+async def test_time_is_milliseconds_as_string() -> None:
     async with serving() as node, entroq(node) as eq:
         assert await eq.done("GET", "/time") == {"timeMs": str(START_MS)}
 
 
-async def test_names_may_be_camel_or_snake_case_and_integers_text() -> None:
+async def test_request_accepts_camel_or_snake_case_and_string_integers() -> None:
     async with serving() as node, entroq(node, 1) as eq:
         at = START_MS + 5
         for part in (
@@ -45,7 +45,7 @@ async def test_names_may_be_camel_or_snake_case_and_integers_text() -> None:
             assert made["inserted"][0]["atMs"] == str(at)
 
 
-async def test_integers_above_2_to_the_53_and_the_text_of_values_survive() -> None:
+async def test_large_integers_and_value_text_round_trip() -> None:
     async with serving() as node, node.peer() as peer:
         raw = b'{"inserts":[{"queue":"/q","value":{"n":%d,"f":1.10}}],"docInserts":null}' % LARGE
         await peer.ask("POST", "/api/v0/modify", JSON, body=raw)
@@ -64,7 +64,7 @@ async def test_integers_above_2_to_the_53_and_the_text_of_values_survive() -> No
         b'{"changes":[{"oldId":"x"}]}',
     ],
 )  # fmt: skip
-async def test_a_malformed_request_is_refused_with_a_status(body: bytes) -> None:
+async def test_malformed_request_returns_status_document(body: bytes) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("POST", "/api/v0/modify", JSON, body=body)
         assert answer.status == 400, answer
@@ -88,16 +88,14 @@ async def test_a_malformed_request_is_refused_with_a_status(body: bytes) -> None
         ("/modify", 501, 12),
     ],
 )
-async def test_what_is_not_there_is_told_in_the_dialects_errors(
-    path: str, status: int, code: int
-) -> None:
+async def test_unknown_route_returns_dialect_error(path: str, status: int, code: int) -> None:
     async with serving() as node, entroq(node) as eq:
         answer = await eq.ask("GET", path)
         assert (answer.status, answer.document()["code"]) == (status, code)
 
 
 @pytest.mark.parametrize("said", ["3", "x", "-1", "1,2"])
-async def test_a_protocol_that_is_not_served_is_unimplemented(said: str) -> None:
+async def test_unsupported_protocol_is_unimplemented(said: str) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/api/v0/time", ("entroq-protocol", said))
         assert (answer.status, answer.document()["code"]) == (501, 12)
@@ -134,7 +132,7 @@ async def test_connect_serves_docs() -> None:
         assert packed == b"\x08\x01\x22\x07\x0a\x02/n\x12\x01d"
 
 
-async def test_connect_says_errors_in_its_own_way_with_details_in_protobuf() -> None:
+async def test_connect_errors_carry_protobuf_details() -> None:
     async with serving() as node, node.peer() as peer:
         wrong = {"id": "x" * 40, "version": 300, "queue": "/q"}
         answer = await connect(peer, "Modify", {"deletes": [wrong]})
@@ -157,7 +155,7 @@ async def test_connect_says_errors_in_its_own_way_with_details_in_protobuf() -> 
         assert text.status == 400
 
 
-async def test_a_version_below_0_is_a_wrong_one_over_connect_too() -> None:
+async def test_connect_reports_negative_version_as_mismatch() -> None:
     async with serving() as node, node.peer() as peer:
         wrong = {"id": "x", "version": -1, "queue": "/q"}
         answer = await connect(peer, "Modify", {"deletes": [wrong]})
@@ -167,7 +165,7 @@ async def test_a_version_below_0_is_a_wrong_one_over_connect_too() -> None:
         assert packed == b"\x08\x01\x12\x12\x0a\x01x\x10" + b"\xff" * 9 + b"\x01\x1a\x02/q"
 
 
-async def test_tasks_are_streamed_one_a_message() -> None:
+async def test_task_stream_sends_one_task_per_message() -> None:
     async with serving() as node, node.peer() as peer:
         await connect(peer, "Modify", {"inserts": [{"queue": "/q", "value": n} for n in range(3)]})
         body = json.dumps({"queue": "/q"}).encode()
@@ -184,7 +182,7 @@ async def test_tasks_are_streamed_one_a_message() -> None:
 @pytest.mark.parametrize(
     "body", [b"", b"\0\0\0\0\x09{}", b"\x01\0\0\0\x02{}", b'\0\0\0\0\x09{"bad":1}']
 )
-async def test_a_stream_that_cannot_be_ends_with_its_error(body: bytes) -> None:
+async def test_task_stream_ends_with_error_for_invalid_request(body: bytes) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("POST", "/api.EntroQ/StreamTasks", STREAM, body=body)
         assert answer.status == 200
@@ -192,7 +190,7 @@ async def test_a_stream_that_cannot_be_ends_with_its_error(body: bytes) -> None:
         assert (flags, end["error"]["code"]) == (2, "invalid_argument")
 
 
-async def test_a_stream_of_an_unknown_protocol_ends_with_its_error() -> None:
+async def test_task_stream_ends_with_error_for_unknown_protocol() -> None:
     async with serving() as node, node.peer() as peer:
         headers = STREAM, ("entroq-protocol", "3")
         answer = await peer.ask("POST", "/api.EntroQ/StreamTasks", *headers, body=b"\0\0\0\0\2{}")
@@ -201,14 +199,14 @@ async def test_a_stream_of_an_unknown_protocol_ends_with_its_error() -> None:
         assert (flags, end["error"]["code"]) == (2, "unimplemented")
 
 
-async def test_bytes_of_other_dialects_are_shown_as_base64() -> None:
+async def test_tasks_shows_bytes_of_other_dialects_as_base64() -> None:
     async with serving() as node, node.peer() as peer:
         await peer.ask("POST", "/apps/taskq/q/tasks", body=b"\xff\x00")
         (task,) = (await peer.ask("GET", "/api/v0/tasks?queue=q")).document()["tasks"]
         assert task["value"] == "/wA="
 
 
-async def test_a_body_that_is_cut_off_is_refused() -> None:
+async def test_truncated_body_is_rejected() -> None:
     async with serving() as node, node.peer() as peer:
         head = b"POST /api/v0/modify HTTP/1.1\r\nHost: n\r\nTransfer-Encoding: chunked\r\n\r\n"
         await peer.send(head + b"zz\r\n")
@@ -221,7 +219,7 @@ async def test_a_body_that_is_cut_off_is_refused() -> None:
     [("Modify", '{"inserts":[%s]}', "{}"), ("TryClaim", '{"queues":[%s]}', '""'),
      ("Queues", '{"matchPrefix":[%s]}', '"a"'), ("Tasks", '{"taskId":[%s]}', '"a"'), ("Docs", '{"query":{"ids":[%s]}}', '"a"')],
 )  # fmt: skip
-async def test_a_list_without_end_is_refused_before_it_is_read(
+async def test_oversized_list_is_rejected_before_parsing(
     method: str, item: str, items: str
 ) -> None:
     async with serving() as node, node.peer() as peer:
@@ -231,7 +229,7 @@ async def test_a_list_without_end_is_refused_before_it_is_read(
         assert "20000 items: the limit items_max is " in answer.document()["message"]
 
 
-async def test_a_long_listing_is_whole_however_it_is_asked_for() -> None:
+async def test_long_listing_is_complete_in_every_form() -> None:
     async with serving() as node, node.peer() as peer:
         for _ in range(2):
             inserts = [{"queue": "/q"}] * 600

@@ -9,7 +9,7 @@ pytestmark = pytest.mark.asyncio
 
 
 @FORMATS
-async def test_docs_live_beside_tasks_in_one_modification(fmt: Header) -> None:
+async def test_modify_combines_docs_and_tasks(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         document = {
             "inserts": [{"queue": "/q", "id": "t"}],
@@ -37,7 +37,7 @@ async def test_docs_live_beside_tasks_in_one_modification(fmt: Header) -> None:
     assert counted.document()["namespaces"] == [{"name": "/ns", "docs": 1, "claimed": 0, "sets": 1}]
 
 
-async def test_sets_are_claimed_renewed_and_given_back() -> None:
+async def test_doc_sets_are_claimed_renewed_and_released() -> None:
     async with serving() as node, node.peer() as peer:
         claim = {"sets": [{"namespace": "/ns", "key": "k"}], "claimant": "w1", "lease_ms": 5_000}
         claimed = (await peer.ask("POST", "/v1/docs/claim", document=claim)).document()
@@ -72,7 +72,7 @@ async def test_sets_are_claimed_renewed_and_given_back() -> None:
     assert (back["version"], back["claimant"]) == (2, "")
 
 
-async def test_a_repeated_claim_with_a_key_is_done_once() -> None:
+async def test_claim_docs_retry_with_key_is_applied_once() -> None:
     async with serving() as node, node.peer() as peer:
         document = {"sets": [{"namespace": "/ns", "key": "k"}]}
         key = ("Idempotency-Key", "k1")
@@ -81,7 +81,7 @@ async def test_a_repeated_claim_with_a_key_is_done_once() -> None:
     assert first.document() == again.document()
 
 
-async def test_a_trial_of_a_modification_with_docs_changes_nothing() -> None:
+async def test_modify_dry_run_with_docs_changes_nothing() -> None:
     async with serving() as node, node.peer() as peer:
         document = {"dry_run": True, "doc_inserts": [{"namespace": "/ns", "key": "k"}]}
         foretold = await peer.ask("POST", "/v1/modify", document=document)
@@ -93,7 +93,7 @@ async def test_a_trial_of_a_modification_with_docs_changes_nothing() -> None:
 @pytest.mark.parametrize(
     "query", ["", "?namespace=", "?namespace=a%20b", "?namespace=/n&limit=0", "?namespace=/n&x=1"]
 )
-async def test_a_listing_that_makes_no_sense_is_refused(query: str) -> None:
+async def test_docs_rejects_invalid_query(query: str) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", f"/v1/docs{query}")
     assert (answer.status, answer.code) == (400, "invalid")

@@ -40,7 +40,7 @@ async def have_tasks_fail(node: Node, peer: Peer) -> None:
     assert len(ended.document()["events"]) == 5
 
 
-async def test_an_error_is_explained_by_what_its_tasks_share_and_what_changed_before() -> None:
+async def test_failure_reports_shared_traits_and_prior_changes() -> None:
     async with serving() as node, node.peer() as peer:
         for pattern in ("/mail*", "/other"):
             settings = {"pattern": pattern, "order": "fifo", "claimant": "ada"}
@@ -67,7 +67,7 @@ async def test_an_error_is_explained_by_what_its_tasks_share_and_what_changed_be
     assert (gone.status, gone.code) == (404, "task_not_found")
 
 
-async def test_a_token_is_told_only_of_queues_that_it_may_read(tmp_path: Path) -> None:
+async def test_failure_reveals_only_readable_queues(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, ada=["all:*"], eve=["read:/mail/err"], bob=["read:/mail"])
     async with serving(tokens=tokens.store) as node, node.peer() as peer:
         ask = peer.ask

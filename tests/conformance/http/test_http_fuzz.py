@@ -128,7 +128,7 @@ def schema(request: pytest.FixtureRequest) -> schemathesis.BaseSchema:
 @pytest.mark.slow
 @settings(max_examples=EXAMPLES)
 @schemathesis.pytest.from_fixture("schema").parametrize()
-def test_the_node_does_what_its_document_says(
+def test_node_conforms_to_openapi_document(
     case: schemathesis.Case, base_url: str, session: requests.Session
 ) -> None:
     heed_what_no_schema_says(case)

@@ -41,7 +41,7 @@ def read_command(command: str, task: str) -> tuple[str, str, list[Header], bytes
     return method, target, headers, body
 
 
-def test_the_times_that_are_told_are_the_servers() -> None:
+def test_http_guide_states_actual_timeouts_and_limits() -> None:
     timeouts = http_limits.Timeouts()
     text = " ".join(GUIDE.split())
     assert f"within {timeouts.head_s:g} seconds and its body within {timeouts.body_s:g}" in text
@@ -50,7 +50,7 @@ def test_the_times_that_are_told_are_the_servers() -> None:
 
 
 @pytest.mark.asyncio
-async def test_the_examples_do_what_is_said_of_them_also_the_second_time() -> None:
+async def test_http_guide_examples_work_twice() -> None:
     found = re.search(r"task=\$\(grep -o '(.+)' answer\)", GUIDE)
     assert found
     async with serving() as node, node.peer() as peer:

@@ -6,7 +6,7 @@ from tests.support.in_process.http_node import serving
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_node_tells_what_happened_to_a_task_and_how_much_work_there_was() -> None:
+async def test_history_and_series_report_task_events_and_work() -> None:
     async with serving() as node, node.peer() as peer:
         task = {"queue": "/a", "id": "t"}
         await peer.ask("POST", "/v1/modify", document={"claimant": "w", "inserts": [task]})

@@ -10,7 +10,7 @@ INSERT: dict[str, Any] = {"inserts": [{"queue": "/a", "value": 1}]}
 
 
 @pytest.mark.asyncio
-async def test_a_retry_gets_the_first_answer_and_does_nothing_again() -> None:
+async def test_modify_retry_gets_first_response_and_applies_nothing() -> None:
     async with serving() as node:
         async with node.peer() as peer:
             first = await peer.ask("POST", "/v1/modify", KEY, document=INSERT)
@@ -22,7 +22,7 @@ async def test_a_retry_gets_the_first_answer_and_does_nothing_again() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_repeated_claim_gives_the_same_task() -> None:
+async def test_claim_retry_returns_same_task() -> None:
     document = {"queues": ["/a"]}
     async with serving() as node, node.peer() as peer:
         await peer.ask("POST", "/v1/modify", document={"inserts": [{"queue": "/a"}] * 2})
@@ -34,7 +34,7 @@ async def test_a_repeated_claim_gives_the_same_task() -> None:
 
 
 @pytest.mark.asyncio
-async def test_the_header_and_the_document_name_the_same_key() -> None:
+async def test_idempotency_key_header_and_field_are_equivalent() -> None:
     in_document = {**INSERT, "idempotency_key": "key-1"}
     async with serving() as node, node.peer() as peer:
         by_header = await peer.ask("POST", "/v1/modify", KEY, document=INSERT)
@@ -45,7 +45,7 @@ async def test_the_header_and_the_document_name_the_same_key() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_key_that_was_used_for_another_request_is_refused() -> None:
+async def test_idempotency_key_reuse_for_other_request_is_rejected() -> None:
     other = {"inserts": [{"queue": "/b"}]}
     async with serving() as node, node.peer() as peer:
         await peer.ask("POST", "/v1/modify", KEY, document=INSERT)
@@ -56,7 +56,7 @@ async def test_a_key_that_was_used_for_another_request_is_refused() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_refusal_is_repeated_too() -> None:
+async def test_modify_retry_replays_rejection() -> None:
     absent = {"deletes": [{"id": "t", "version": 0}]}
     async with serving() as node, node.peer() as peer:
         first = await peer.ask("POST", "/v1/modify", KEY, document=absent)
@@ -80,7 +80,7 @@ async def test_a_refusal_is_repeated_too() -> None:
     ids=["differ", "empty", "space", "not ASCII", "long", "long in document", "space in document"],
 )
 @pytest.mark.asyncio
-async def test_a_key_that_cannot_be_one_is_refused(
+async def test_invalid_idempotency_key_is_rejected(
     headers: tuple[tuple[str, str], ...], own: str, code: str
 ) -> None:
     async with serving() as node, node.peer() as peer:
@@ -92,7 +92,7 @@ async def test_a_key_that_cannot_be_one_is_refused(
 
 
 @pytest.mark.asyncio
-async def test_a_key_given_twice_is_refused() -> None:
+async def test_duplicate_idempotency_key_header_is_rejected() -> None:
     raw = (
         b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\n"
         b"Idempotency-Key: a\r\nIdempotency-Key: a\r\nContent-Length: 17\r\n\r\n"

@@ -7,7 +7,7 @@ from raftq_cluster.service.limits import Limits
 
 
 @pytest.mark.asyncio
-async def test_a_full_node_refuses_inserts_and_still_lets_itself_be_drained() -> None:
+async def test_full_store_rejects_inserts_and_can_be_drained() -> None:
     insert = {"inserts": [{"queue": "/a", "id": "t", "value": "x" * 100}]}
     async with serving(limits=Limits(bytes_held_max=100)) as node, node.peer() as peer:
         await peer.ask("POST", "/v1/modify", document=insert)
@@ -26,7 +26,7 @@ async def test_a_full_node_refuses_inserts_and_still_lets_itself_be_drained() ->
 
 
 @pytest.mark.asyncio
-async def test_one_waiter_too_many_is_refused() -> None:
+async def test_claim_over_waiter_limit_is_rejected() -> None:
     claim = {"queues": ["/a"], "wait_ms": 60_000}
     limits = Limits(waiters_max=1)
     async with serving(limits=limits) as node, node.peer() as waiting, node.peer() as peer:
@@ -40,7 +40,7 @@ async def test_one_waiter_too_many_is_refused() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_body_may_be_as_long_as_the_limit_says() -> None:
+async def test_body_limit_is_inclusive() -> None:
     body = b'{"queues":["/a"]}'
     json = ("Content-Type", "application/json")
     async with serving(limits=Limits(body_bytes_max=len(body))) as node, node.peer() as peer:
@@ -51,7 +51,7 @@ async def test_a_body_may_be_as_long_as_the_limit_says() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_modification_may_have_as_many_parts_as_the_limit_says() -> None:
+async def test_operation_limit_is_inclusive() -> None:
     async with serving(limits=Limits(operations_max=3)) as node, node.peer() as peer:
         inserts = [{"queue": "/a"}] * 4
         allowed = await peer.ask("POST", "/v1/modify", document={"inserts": inserts[:3]})
@@ -61,7 +61,7 @@ async def test_a_modification_may_have_as_many_parts_as_the_limit_says() -> None
 
 
 @pytest.mark.asyncio
-async def test_a_value_may_be_as_large_as_the_limit_says() -> None:
+async def test_value_limit_is_inclusive() -> None:
     async with serving(limits=Limits(value_bytes_max=10)) as node, node.peer() as peer:
         answers = [
             await peer.ask("POST", "/v1/modify", document={"inserts": [{"queue": "/a", **value}]})
@@ -76,7 +76,7 @@ async def test_a_value_may_be_as_large_as_the_limit_says() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_listing_by_a_thousand_ids_fits_into_a_request() -> None:
+async def test_tasks_accepts_1000_ids_in_one_request() -> None:
     ids = [f"{number:064}" for number in range(1_000)]
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/v1/tasks?" + "&".join(f"id={id_}" for id_ in ids))

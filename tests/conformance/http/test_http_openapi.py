@@ -19,23 +19,23 @@ def document() -> Any:
     return msgspec.json.decode(openapi_text())
 
 
-def test_the_document_is_valid() -> None:
+def test_openapi_document_is_valid() -> None:
     validate(document())
 
 
 @pytest.mark.asyncio
-async def test_the_node_serves_the_document() -> None:
+async def test_openapi_document_is_served() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/openapi.json")
     assert answer.headers["content-type"] == "application/json"
     assert answer.document() == document()
 
 
-def test_every_verb_has_an_address() -> None:
+def test_verb_routes_cover_every_verb() -> None:
     assert {route.verb for route in VERB_ROUTES} == VERBS.keys()
 
 
-def test_every_route_is_described() -> None:
+def test_openapi_describes_every_route() -> None:
     described = {
         (method.upper(), path)
         for path, methods in document()["paths"].items()
@@ -44,17 +44,17 @@ def test_every_route_is_described() -> None:
     assert described == {(route.method, route.path) for route in ROUTES}
 
 
-def test_every_refusal_of_a_route_is_a_known_code() -> None:
+def test_routes_declare_only_known_error_codes() -> None:
     assert {code for route in ROUTES for code in route.refuses} <= CODES.keys()
 
 
-def test_every_code_that_a_node_uses_is_described_somewhere() -> None:
+def test_openapi_describes_every_error_code() -> None:
     described = {code for route in ROUTES for code in route.refuses} | {"internal"}
     elsewhere = {"not_found", "method_not_allowed"}  # of addresses that the document does not have
     assert CODES.keys() - described == elsewhere
 
 
-def test_a_route_that_takes_a_token_can_say_that_the_token_has_too_many_connections() -> None:
+def test_authenticated_routes_declare_too_busy() -> None:
     silent = {
         route.path
         for route in ROUTES
@@ -64,20 +64,20 @@ def test_a_route_that_takes_a_token_can_say_that_the_token_has_too_many_connecti
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_an_example_is_a_valid_request_and_a_valid_answer(verb: str) -> None:
+def test_openapi_examples_are_valid(verb: str) -> None:
     example = EXAMPLES[verb]
     decode(msgspec.json.encode(example.request), VERBS[verb].request, "json")
     reply = decode(msgspec.json.encode(example.reply), VERBS[verb].reply, "json")
     assert msgspec.json.decode(msgspec.json.encode(reply)) == example.reply
 
 
-def test_making_the_document_twice_gives_the_same_one() -> None:
+def test_openapi_document_is_deterministic() -> None:
     assert msgspec.json.encode(openapi_document()) == msgspec.json.encode(
         openapi_document.__wrapped__()
     )
 
 
-def test_no_two_schemas_have_the_same_title() -> None:
+def test_openapi_schema_titles_are_unique() -> None:
     """Generators name classes by it, and leave out the second one."""
     schemas = document()["components"]["schemas"]
     assert {name: schema["title"] for name, schema in schemas.items()} == {
@@ -85,14 +85,14 @@ def test_no_two_schemas_have_the_same_title() -> None:
     }
 
 
-def test_every_schema_is_one_object() -> None:
+def test_openapi_schemas_are_plain_objects() -> None:
     """From alternatives, generators make a union in which no field has its type."""
     for name, schema in document()["components"]["schemas"].items():
         assert schema["type"] == "object"
         assert not schema.keys() & {"allOf", "anyOf", "oneOf"}, name
 
 
-def test_a_field_that_can_be_left_out_has_no_default() -> None:
+def test_openapi_optional_fields_have_no_default() -> None:
     """openapi-typescript takes a field with a default for one that is always there."""
     schemas = document()["components"]["schemas"]
     for name in ("ClaimRequest", "ModifyRequest", "Insert", "ConfigureRequest", "Event"):
@@ -101,7 +101,7 @@ def test_a_field_that_can_be_left_out_has_no_default() -> None:
     assert schemas["ClaimRequest"]["properties"]["lease_ms"]["description"] == "Default: 30000"
 
 
-def test_no_response_names_a_code_twice() -> None:
+def test_openapi_responses_list_no_code_twice() -> None:
     for name in document()["components"]["responses"]:
         codes = name.split(".")
         assert len(codes) == len(set(codes))

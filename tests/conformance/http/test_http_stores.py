@@ -4,7 +4,7 @@ import pytest
 from tests.support.in_process.node import current_store
 
 
-def test_a_node_keeps_its_tasks_where_the_id_of_the_test_says(
+def test_store_fixture_matches_parameter_id(
     request: pytest.FixtureRequest,
 ) -> None:
     assert current_store() == request.node.callspec.params["store"]

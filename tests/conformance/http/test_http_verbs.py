@@ -23,7 +23,7 @@ async def claim(peer: Peer, *queues: str, fmt: Header = JSON, **fields: Any) -> 
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_an_inserted_task_is_claimed_with_its_value(fmt: Header) -> None:
+async def test_claim_returns_inserted_task_with_value(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         (inserted,) = await insert(
             peer, {"queue": "/a", "value": {"n": [1, None, "é"]}, "priority": 3}, fmt=fmt
@@ -53,7 +53,7 @@ async def test_an_inserted_task_is_claimed_with_its_value(fmt: Header) -> None:
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_bytes_come_back_as_bytes(fmt: Header) -> None:
+async def test_claim_returns_bytes_as_bytes(fmt: Header) -> None:
     written: Any = "AP8K" if fmt == JSON else b"\x00\xff\n"
     async with serving() as node, node.peer() as peer:
         await insert(peer, {"queue": "/a", "value_b64": written}, fmt=fmt)
@@ -66,7 +66,7 @@ async def test_bytes_come_back_as_bytes(fmt: Header) -> None:
     ("said", "accepted"), [(JSON, MSGPACK), (MSGPACK, JSON)], ids=["json-in", "msgpack-in"]
 )
 @pytest.mark.asyncio
-async def test_an_answer_has_the_format_that_is_accepted_not_the_one_that_was_sent(
+async def test_response_format_follows_accept_not_content_type(
     said: Header, accepted: Header
 ) -> None:
     accept = ("Accept", accepted[1])
@@ -85,7 +85,7 @@ async def test_an_answer_has_the_format_that_is_accepted_not_the_one_that_was_se
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_a_modification_changes_deletes_and_depends_at_once(fmt: Header) -> None:
+async def test_modify_combines_change_delete_and_depend(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         await insert(peer, *({"queue": "/a", "id": id_} for id_ in ("c", "d", "p")), fmt=fmt)
         document = {
@@ -107,7 +107,7 @@ async def test_a_modification_changes_deletes_and_depends_at_once(fmt: Header) -
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_a_refused_modification_names_every_failing_part_and_changes_nothing(
+async def test_modify_names_every_failed_part_and_changes_nothing(
     fmt: Header,
 ) -> None:
     async with serving() as node, node.peer() as peer:
@@ -143,7 +143,7 @@ async def test_a_refused_modification_names_every_failing_part_and_changes_nothi
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_a_renewal_tells_what_is_held_on_and_what_is_lost(fmt: Header) -> None:
+async def test_renew_reports_renewed_and_lost_tasks(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         await insert(peer, {"queue": "/a", "id": "t"})
         await claim(peer, "/a", claimant="w1", lease_ms=1_000)
@@ -160,7 +160,7 @@ async def test_a_renewal_tells_what_is_held_on_and_what_is_lost(fmt: Header) -> 
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_queues_are_found_by_prefix_and_by_name(fmt: Header) -> None:
+async def test_queues_filters_by_prefix_and_name(fmt: Header) -> None:
     accept = ("Accept", fmt[1])
     async with serving() as node, node.peer() as peer:
         await insert(peer, *({"queue": name} for name in ("/a/1", "/a/2", "/b", "/c")))
@@ -176,7 +176,7 @@ async def test_queues_are_found_by_prefix_and_by_name(fmt: Header) -> None:
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_tasks_are_listed_without_values_when_those_are_not_wanted(fmt: Header) -> None:
+async def test_tasks_can_omit_values(fmt: Header) -> None:
     accept = ("Accept", fmt[1])
     async with serving() as node, node.peer() as peer:
         await insert(peer, {"queue": "/a", "id": "t", "value": 1})
@@ -188,7 +188,7 @@ async def test_tasks_are_listed_without_values_when_those_are_not_wanted(fmt: He
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_one_task_is_found_by_its_id_whatever_characters_it_has(fmt: Header) -> None:
+async def test_task_accepts_any_characters_in_id(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         await insert(peer, {"queue": "/a", "id": "a/{b}?é%", "value": None})
         answer = await peer.ask("GET", "/v1/tasks/a%2F%7Bb%7D%3F%C3%A9%25", ("Accept", fmt[1]))
@@ -214,7 +214,7 @@ async def test_settings_are_put_listed_and_removed(fmt: Header) -> None:
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_the_time_is_the_logs(fmt: Header) -> None:
+async def test_time_returns_log_time(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/v1/time", ("Accept", fmt[1]))
     assert answer.document() == {"now": START_MS}
@@ -222,7 +222,7 @@ async def test_the_time_is_the_logs(fmt: Header) -> None:
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_the_cluster_is_this_node(fmt: Header) -> None:
+async def test_cluster_describes_this_node(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("GET", "/v1/cluster", ("Accept", fmt[1]))
     cluster = answer.document()
@@ -232,7 +232,7 @@ async def test_the_cluster_is_this_node(fmt: Header) -> None:
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_states_are_compared(fmt: Header) -> None:
+async def test_verify_compares_states(fmt: Header) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("POST", "/v1/cluster/verify", fmt, document={})
     (member,) = answer.document()["members"]
@@ -241,7 +241,7 @@ async def test_states_are_compared(fmt: Header) -> None:
 
 @FORMATS
 @pytest.mark.asyncio
-async def test_a_forgotten_key_may_name_another_request(fmt: Header) -> None:
+async def test_forget_frees_key_for_other_request(fmt: Header) -> None:
     key = ("Idempotency-Key", "k")
     async with serving() as node, node.peer() as peer:
         await peer.ask("POST", "/v1/modify", key, document={"inserts": [{"queue": "/a"}]})
@@ -252,7 +252,7 @@ async def test_a_forgotten_key_may_name_another_request(fmt: Header) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_dry_run_tells_what_would_happen_and_writes_nothing() -> None:
+async def test_modify_dry_run_predicts_and_writes_nothing() -> None:
     document = {"inserts": [{"queue": "/a", "id": "t"}], "dry_run": True}
     async with serving() as node, node.peer() as peer:
         would = await peer.ask("POST", "/v1/modify", document=document)
@@ -267,7 +267,7 @@ async def test_a_dry_run_tells_what_would_happen_and_writes_nothing() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_large_number_in_a_value_keeps_every_digit() -> None:
+async def test_value_keeps_every_digit_of_large_number() -> None:
     digits = b"123456789012345678901234567890.10"
     body = b'{"inserts":[{"queue":"/a","value":{"n":' + digits + b"}}]}"
     async with serving() as node, node.peer() as peer:
@@ -277,7 +277,7 @@ async def test_a_large_number_in_a_value_keeps_every_digit() -> None:
 
 
 @pytest.mark.asyncio
-async def test_every_answer_names_the_node_and_the_log_index_it_reflects() -> None:
+async def test_every_response_names_node_and_log_index() -> None:
     async with serving() as node, node.peer() as peer:
         await insert(peer, {"queue": "/a"})
         answers = [
@@ -295,7 +295,7 @@ async def test_every_answer_names_the_node_and_the_log_index_it_reflects() -> No
 
 
 @pytest.mark.asyncio
-async def test_no_answer_tells_which_software_wrote_it() -> None:
+async def test_server_header_hides_underlying_software() -> None:
     async with serving() as node, node.peer() as peer:
         answers = [await peer.ask("GET", path) for path in ("/livez", "/nowhere", "/v1/time")]
         await peer.send(b"garbage\r\n\r\n")
@@ -305,7 +305,7 @@ async def test_no_answer_tells_which_software_wrote_it() -> None:
 
 @pytest.mark.parametrize("path", ["/v1/time", "/v1/tasks/none", "/livez", "/metrics"])
 @pytest.mark.asyncio
-async def test_head_answers_as_get_does_without_the_body(path: str) -> None:
+async def test_head_matches_get_without_body(path: str) -> None:
     async with serving() as node, node.peer() as peer:
         got = await peer.ask("GET", path)
         headed = await peer.ask("HEAD", path)
@@ -317,7 +317,7 @@ async def test_head_answers_as_get_does_without_the_body(path: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_options_tells_the_methods_of_an_address() -> None:
+async def test_options_lists_allowed_methods() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("OPTIONS", "/v1/settings")
     assert answer.status == 204
@@ -328,7 +328,7 @@ async def test_options_tells_the_methods_of_an_address() -> None:
     "path", ["/v1/queues", "/v1/tasks?queue=q", "/v1/tasks/xxx", "/v1/settings"]
 )
 @pytest.mark.asyncio
-async def test_an_answer_that_may_be_of_the_past_says_so(path: str) -> None:
+async def test_stale_response_has_consistency_header(path: str) -> None:
     async with serving() as node, node.peer() as peer:
         await insert(peer, {"queue": "q", "id": "xxx"})
         fresh = await peer.ask("GET", path)

@@ -15,7 +15,7 @@ async def insert(peer: Peer, **fields: Any) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_gets_the_task_that_is_inserted() -> None:
+async def test_long_poll_gets_inserted_task() -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as peer:
         await waiting.send(request("POST", "/v1/claim", document=WAIT))
         await node.until_waiting()
@@ -25,7 +25,7 @@ async def test_a_waiting_claim_gets_the_task_that_is_inserted() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_gets_the_task_that_arrives() -> None:
+async def test_long_poll_gets_delayed_task_on_arrival() -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as peer:
         await insert(peer, id="t", delay_ms=5_000)
         await waiting.send(request("POST", "/v1/claim", document=WAIT))
@@ -36,7 +36,7 @@ async def test_a_waiting_claim_gets_the_task_that_arrives() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_gets_the_task_whose_lease_ran_out() -> None:
+async def test_long_poll_gets_task_after_lease_expiry() -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as peer:
         await insert(peer, id="t")
         await peer.ask("POST", "/v1/claim", document={"queues": ["/a"], "lease_ms": 3_000})
@@ -49,14 +49,14 @@ async def test_a_waiting_claim_gets_the_task_whose_lease_ran_out() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_claim_that_finds_nothing_in_time_is_answered_with_nothing() -> None:
+async def test_long_poll_times_out_empty() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("POST", "/v1/claim", document={**WAIT, "wait_ms": 1})
     assert answer.document() == {"tasks": []}
 
 
 @pytest.mark.asyncio
-async def test_a_wait_under_a_key_whose_tasks_are_gone_is_answered_at_once_and_says_so() -> None:
+async def test_long_poll_retry_returns_gone_if_its_tasks_are_gone() -> None:
     keyed = {**WAIT, "idempotency_key": "k"}
     async with serving() as node, node.peer() as peer:
         await insert(peer, id="t")
@@ -71,7 +71,7 @@ async def test_a_wait_under_a_key_whose_tasks_are_gone_is_answered_at_once_and_s
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_hangs_up_waits_no_more_and_takes_no_task() -> None:
+async def test_long_poll_ends_on_disconnect_and_takes_no_task() -> None:
     async with serving() as node, node.peer() as gone, node.peer() as peer:
         await gone.send(request("POST", "/v1/claim", document=WAIT))
         await node.until_waiting()
@@ -83,7 +83,7 @@ async def test_a_peer_that_hangs_up_waits_no_more_and_takes_no_task() -> None:
 
 
 @pytest.mark.asyncio
-async def test_other_requests_are_answered_while_a_hundred_claims_wait() -> None:
+async def test_requests_are_served_beside_100_long_polls() -> None:
     async with serving() as node, node.peer() as peer:
         peers = [node.peer() for _ in range(100)]
         for waiting in peers:
@@ -100,7 +100,7 @@ async def test_other_requests_are_answered_while_a_hundred_claims_wait() -> None
 
 
 @pytest.mark.asyncio
-async def test_a_task_is_told_when_it_changes_and_when_it_is_gone(store: str) -> None:
+async def test_task_watch_reports_change_and_deletion(store: str) -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as peer:
         await insert(peer, id="t")
         version = (await peer.ask("GET", "/v1/tasks/t")).document()["version"]
@@ -121,7 +121,7 @@ async def test_a_task_is_told_when_it_changes_and_when_it_is_gone(store: str) ->
 
 
 @pytest.mark.asyncio
-async def test_who_waits_for_a_change_is_sent_to_another_node_when_this_one_stops() -> None:
+async def test_task_watch_returns_unavailable_on_node_stop() -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as peer:
         await insert(peer, id="t")
         await waiting.send(request("GET", "/v1/tasks/t?newer_than=0&wait_ms=60000"))
@@ -131,7 +131,7 @@ async def test_who_waits_for_a_change_is_sent_to_another_node_when_this_one_stop
 
 
 @pytest.mark.asyncio
-async def test_a_busy_worker_has_ended_when_the_connection_of_its_claim_breaks() -> None:
+async def test_busy_worker_is_marked_ended_on_disconnect() -> None:
     async with serving() as node, node.peer() as busy, node.peer() as peer:
         await busy.send(request("POST", "/v1/claim", document={**WAIT, "limit": 0}))
         await node.until_waiting()

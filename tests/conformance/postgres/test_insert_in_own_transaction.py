@@ -61,7 +61,7 @@ async def claimed(
     return sorted((row.id, row.value, row.kind) for row in outcome.tasks)
 
 
-async def test_a_task_is_there_exactly_if_the_transaction_commits(person, database, backend):
+async def test_insert_creates_task_only_if_transaction_commits(person, database, backend):
     insert(person, "/a", {"n": 1}, id="x", schema=database.schema)
     assert await claimed(backend) == []
     person.rollback()
@@ -72,7 +72,7 @@ async def test_a_task_is_there_exactly_if_the_transaction_commits(person, databa
     assert await claimed(backend) == [("y", b'{"n":2}', op.JSON), ("z", b"\x00\xff", op.BYTES)]
 
 
-async def test_groups_take_turns_also_in_a_queue_that_never_had_one(person, database, backend):
+async def test_insert_with_group_enables_round_robin_in_ungrouped_queue(person, database, backend):
     for number, group in enumerate(("big", "big", "big", "big", "small")):
         insert(person, "/a", number, id=f"{group}-{number}", group=group, schema=database.schema)
     person.commit()
@@ -83,7 +83,7 @@ async def test_groups_take_turns_also_in_a_queue_that_never_had_one(person, data
 
 
 @pytest.mark.parametrize("queue", [None, "/b"])
-async def test_a_delayed_task_with_a_group_can_be_claimed_once_a_change_lets_it_go(
+async def test_insert_with_delay_and_group_is_claimable_after_change(
     person, database, backend, queue
 ):
     insert(person, "/a", 1, id="x", group="big", delay=3_600, schema=database.schema)
@@ -93,7 +93,7 @@ async def test_a_delayed_task_with_a_group_can_be_claimed_once_a_change_lets_it_
     assert await claimed(backend, queue or "/a") == [("x", b"1", op.JSON)]
 
 
-async def test_asyncpg_and_psycopgs_async_connection_are_awaited(database, backend):
+async def test_insert_is_awaitable_with_asyncpg_and_async_psycopg(database, backend):
     connection = await asyncpg.connect(database.dsn)
     async with connection.transaction():
         first = await insert(connection, "/a", [1], priority=3, schema=database.schema)
@@ -106,7 +106,7 @@ async def test_asyncpg_and_psycopgs_async_connection_are_awaited(database, backe
     )
 
 
-async def test_the_connections_own_codecs_and_rows_do_not_matter(database, backend):
+async def test_insert_ignores_connection_codecs_and_row_factory(database, backend):
     connection = await asyncpg.connect(database.dsn)
     await connection.set_type_codec(
         "json", encoder=json.dumps, decoder=json.loads, schema="pg_catalog"
@@ -122,7 +122,7 @@ async def test_the_connections_own_codecs_and_rows_do_not_matter(database, backe
     assert await claimed(backend) == sorted((id_, b'{"n":1}', op.JSON) for id_ in ids)
 
 
-async def test_a_commit_notifies_nobody_unless_it_is_asked_to(person, database):
+async def test_insert_notifies_only_when_asked(person, database):
     heard: asyncio.Queue[str] = asyncio.Queue()
     listening = await asyncpg.connect(database.dsn)
     await listening.add_listener(
@@ -138,7 +138,7 @@ async def test_a_commit_notifies_nobody_unless_it_is_asked_to(person, database):
 
 
 @pytest.mark.parametrize("wake", [False, True])
-async def test_a_waiting_node_hears_of_it(person, database, backend, wake):
+async def test_insert_wakes_waiting_node(person, database, backend, wake):
     ready = asyncio.Event()
     backend.on_ready(lambda told: ready.set() if "/a" in told else None)
     insert(person, "/a", 1, wake=wake, schema=database.schema)
@@ -147,7 +147,7 @@ async def test_a_waiting_node_hears_of_it(person, database, backend, wake):
     assert len(await claimed(backend)) == 1
 
 
-async def test_it_arrives_when_it_is_told_to_and_in_its_queues_order(person, database):
+async def test_insert_honors_arrival_time_and_queue_order(person, database):
     node = NodeOverPostgres(shared_server(), database, START_MS)
     await node.backend.start()
     subject = Subject(node)
@@ -163,7 +163,7 @@ async def test_it_arrives_when_it_is_told_to_and_in_its_queues_order(person, dat
     await node.backend.stop()
 
 
-async def test_it_is_counted_within_a_second(person, database, backend):
+async def test_insert_is_counted_within_a_second(person, database, backend):
     counted = asyncio.Event()
     backend.on_ready(
         lambda _ready: counted.set() if backend.load()[:2] == (1, 7) else None,
@@ -186,7 +186,7 @@ async def test_it_is_counted_within_a_second(person, database, backend):
         ("/a", {"at": 1, "delay": 1}),
     ],
 )
-async def test_what_a_node_would_refuse_is_refused_here_too(person, database, queue, fields):
+async def test_insert_rejects_what_node_would_reject(person, database, queue, fields):
     with pytest.raises(psycopg.DataError, match="raftq: "):
         insert(person, queue, 1, schema=database.schema, **fields)
 
@@ -200,7 +200,7 @@ async def test_what_a_node_would_refuse_is_refused_here_too(person, database, qu
         (r'{"\uDE00": 1}', False),
     ],
 )
-async def test_a_json_value_with_half_of_a_character_is_refused(person, database, value, is_taken):
+async def test_insert_function_rejects_lone_surrogate(person, database, value, is_taken):
     """PostgreSQL takes it for JSON, but the clients that claim the task could not read it, nor the tasks beside it."""
     call = f"SELECT {database.schema}.insert('/a', %s)"
     if is_taken:
@@ -210,7 +210,7 @@ async def test_a_json_value_with_half_of_a_character_is_refused(person, database
         person.execute(call, (value,))
 
 
-async def test_what_cannot_be_sent_is_refused_before_it_is(person, database):
+async def test_insert_rejects_invalid_input_before_sending(person, database):
     with pytest.raises(TooLarge):
         insert(person, "/a", b"123", value_bytes_max=2, schema=database.schema)
     with pytest.raises(InvalidRequest):
@@ -219,7 +219,7 @@ async def test_what_cannot_be_sent_is_refused_before_it_is(person, database):
         insert(person, "/a", 1, schema="a; drop")
 
 
-async def test_an_id_that_exists_costs_nothing_but_the_task(person, database, backend):
+async def test_insert_with_existing_id_drops_only_that_task(person, database, backend):
     for value in (1, 2):
         insert(person, "/a", value, id="x", schema=database.schema)
         person.commit()
@@ -229,7 +229,7 @@ async def test_an_id_that_exists_costs_nothing_but_the_task(person, database, ba
     assert await claimed(backend) == [("x", b"1", op.JSON), ("y", b"3", op.JSON)]
 
 
-async def test_a_role_with_no_right_but_the_use_of_the_schema_may_insert(person, database, backend):
+async def test_insert_needs_only_schema_usage_privilege(person, database, backend):
     role = f"{database.schema}_app"
     person.execute(f"CREATE ROLE {role}")
     person.execute(f"GRANT USAGE ON SCHEMA {database.schema} TO {role}")
@@ -346,7 +346,7 @@ DRIVERS = {
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
-async def test_every_driver_inserts_in_the_transaction_it_is_in(database, backend, driver):
+async def test_insert_joins_current_transaction_with_every_driver(database, backend, driver):
     inserting = DRIVERS[driver]
     for ids, commits in ((["x", "y"], False), (["v", "w"], True)):
         done = inserting(database, ids, commits=commits)
@@ -358,7 +358,7 @@ async def test_every_driver_inserts_in_the_transaction_it_is_in(database, backen
     ]
 
 
-async def test_a_job_can_be_part_of_a_transaction(person, database, backend, monkeypatch):
+async def test_enqueue_can_join_transaction(person, database, backend, monkeypatch):
     monkeypatch.setattr(functions, "insert_in_transaction", partial(insert, schema=database.schema))
     app = App("/shop")
 
@@ -377,9 +377,7 @@ async def test_a_job_can_be_part_of_a_transaction(person, database, backend, mon
 
 
 @pytest.mark.filterwarnings("ignore:coroutine 'AsyncCursor.execute' was never awaited")
-async def test_enqueue_refuses_an_asynchronous_connection_because_nobody_would_await_the_insert(
-    database, monkeypatch
-):
+async def test_enqueue_rejects_async_connection(database, monkeypatch):
     monkeypatch.setattr(functions, "insert_in_transaction", partial(insert, schema=database.schema))
     ship = App("/shop").job(name="ship")(lambda order: None)
     async with await psycopg.AsyncConnection.connect(database.dsn) as connection:
@@ -392,7 +390,7 @@ async def test_enqueue_refuses_an_asynchronous_connection_because_nobody_would_a
 def confirm(order: int) -> None: ...
 
 
-async def test_a_task_of_django_can_be_part_of_its_transaction(database, backend, monkeypatch):
+async def test_django_task_can_join_transaction(database, backend, monkeypatch):
     if not settings.configured:
         settings.configure()
     from django_tasks import task  # needs the settings
@@ -418,7 +416,7 @@ async def test_a_task_of_django_can_be_part_of_its_transaction(database, backend
     assert [row[0] for row in await claimed(backend, "/shop/default")] == [id_]
 
 
-async def test_a_key_that_is_in_use_leaves_the_transaction_as_it_is(
+async def test_enqueue_with_taken_key_leaves_transaction_usable(
     person, database, backend, monkeypatch
 ):
     monkeypatch.setattr(functions, "insert_in_transaction", partial(insert, schema=database.schema))
@@ -432,7 +430,7 @@ async def test_a_key_that_is_in_use_leaves_the_transaction_as_it_is(
     assert await claimed(backend, ship.queue) == [(first.id, b'{"order":10}', op.JSON)]
 
 
-async def test_a_large_transaction_becomes_several_entries(person, database, backend):
+async def test_large_transaction_becomes_several_log_entries(person, database, backend):
     tasks = 2_500
     sql = f"SELECT count({database.schema}.insert('/a', '1', id => 't' || n)) FROM generate_series(1, {tasks}) n"
     person.execute(sql)
@@ -443,7 +441,7 @@ async def test_a_large_transaction_becomes_several_entries(person, database, bac
     assert rows[0] >= 3
 
 
-async def test_a_transaction_that_stays_open_holds_up_no_other_one(person, database, backend):
+async def test_open_transaction_does_not_block_others(person, database, backend):
     insert(person, "/a", 1, id="late", schema=database.schema)
     with psycopg.connect(database.dsn) as other:
         for number in range(3):
@@ -464,9 +462,7 @@ async def test_a_transaction_that_stays_open_holds_up_no_other_one(person, datab
         "id => U&'a\\00A0b\\200D'",
     ],
 )
-async def test_what_the_function_stores_passes_the_checks_of_an_import(
-    person, database, backend, argument
-):
+async def test_inserted_task_passes_import_checks(person, database, backend, argument):
     call = f"{database.schema}.insert_bytes('/a', '1', task_group => 'g', {argument})"
     person.execute(f"SELECT {call}")
     person.commit()

@@ -10,14 +10,14 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.mark.parametrize("password", ["s3cret/x", "s3cret#x", "s3cret?x", "x@s3cret", "s3cret:x"])
-async def test_a_dsn_that_cannot_be_used_is_refused_without_its_password(password: str) -> None:
+async def test_connect_rejects_invalid_dsn_without_password(password: str) -> None:
     with pytest.raises(StartError) as refused:
         await connect(Database(f"postgresql://u:{password}@127.0.0.1:1/db"))
     assert str(refused.value).startswith("--postgres-dsn")
     assert "s3cret" not in str(refused.value)
 
 
-async def test_a_server_that_takes_no_writes_is_told_of_as_such() -> None:
+async def test_connect_reports_read_only_server() -> None:
     read_only = "options=-c%20default_transaction_read_only%3Don"
     dsn = shared_server().dsn
     with pytest.raises(StartError, match="none of its servers accepts writes"):

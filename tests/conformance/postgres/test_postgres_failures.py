@@ -48,7 +48,7 @@ async def have_equal_states(*subjects: Subject) -> bool:
     return len({subject.backend._machine.digest() for subject in subjects}) == 1
 
 
-async def test_server_processes_that_end_in_mid_append_cost_nothing(database: Database) -> None:
+async def test_append_loses_nothing_when_server_process_is_terminated(database: Database) -> None:
     async with (
         node_over(database) as one,
         node_over(database) as two,
@@ -89,7 +89,7 @@ def behind(database: Database, proxy: CuttingProxy) -> Database:
     return database._replace(dsn=f"postgresql://raftq@127.0.0.1:{proxy.port}/postgres")
 
 
-async def test_an_entry_whose_answer_is_lost_is_in_the_log_once(
+async def test_append_with_lost_response_is_logged_once(
     database: Database, proxy: CuttingProxy
 ) -> None:
     async with node_over(behind(database, proxy)) as subject:
@@ -99,7 +99,7 @@ async def test_an_entry_whose_answer_is_lost_is_in_the_log_once(
         assert await ids_in(subject) == ["the-task"]
 
 
-async def test_an_entry_that_nobody_can_look_up_is_of_unknown_outcome(
+async def test_append_that_cannot_be_looked_up_is_outcome_unknown(
     database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with node_over(behind(database, proxy)) as subject:
@@ -124,7 +124,7 @@ async def test_an_entry_that_nobody_can_look_up_is_of_unknown_outcome(
         assert await ids_in(subject) == ["the-task"]
 
 
-async def test_a_node_that_does_not_know_an_outcome_stops_without_the_database(
+async def test_stop_with_unknown_outcome_needs_no_database(
     database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with node_over(behind(database, proxy)) as subject:
@@ -136,7 +136,7 @@ async def test_a_node_that_does_not_know_an_outcome_stops_without_the_database(
         await asyncio.wait_for(subject.backend.stop(), ANSWER_S)
 
 
-async def test_a_node_stops_although_the_driver_takes_its_cancellation_for_a_broken_connection(
+async def test_stop_succeeds_when_driver_turns_cancellation_into_error(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = asyncio.Event()
@@ -155,9 +155,7 @@ async def test_a_node_stops_although_the_driver_takes_its_cancellation_for_a_bro
         await asyncio.wait_for(subject.backend.stop(), ANSWER_S)
 
 
-async def test_a_connection_that_falls_silent_is_left_for_a_new_one(
-    database: Database, proxy: CuttingProxy
-) -> None:
+async def test_silent_connection_is_replaced(database: Database, proxy: CuttingProxy) -> None:
     async with node_over(behind(database, proxy)._replace(statement_s=2.0)) as subject:
         await subject.do(insert("x"))
         proxy.fall_silent()
@@ -165,7 +163,7 @@ async def test_a_connection_that_falls_silent_is_left_for_a_new_one(
         assert await ids_in(subject) == ["x", "y"]
 
 
-async def test_a_claim_whose_caller_was_told_that_the_database_is_silent_is_not_answered_again(
+async def test_claim_failed_for_silent_database_gets_no_second_response(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a connection would count one request less than it has, and a waiting claim would give its place back twice."""
@@ -182,7 +180,7 @@ async def test_a_claim_whose_caller_was_told_that_the_database_is_silent_is_not_
         assert [outcome.code for outcome in told] == ["unavailable"]
 
 
-async def test_a_node_that_slept_while_the_log_was_cut_begins_anew(
+async def test_node_reloads_after_log_was_compacted_past_it(
     database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
@@ -207,7 +205,7 @@ async def test_a_node_that_slept_while_the_log_was_cut_begins_anew(
         assert await have_equal_states(awake, asleep)
 
 
-async def test_an_entry_that_is_sent_again_after_commits_were_lost_is_not_done_twice(
+async def test_append_resent_after_lost_commits_is_not_applied_twice(
     database: Database, proxy: CuttingProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The second time, it gets an index below the one behind which it was sent first."""
@@ -238,7 +236,7 @@ async def test_an_entry_that_is_sent_again_after_commits_were_lost_is_not_done_t
         assert (await sent).code == "outcome_unknown"
 
 
-async def test_a_node_that_nobody_asks_is_ready_exactly_while_it_reaches_the_database(
+async def test_idle_node_readiness_tracks_database_reachability(
     database: Database, proxy: CuttingProxy
 ) -> None:
     """A load balancer sends no request to a node that is not ready. So the node must find back without one."""
@@ -251,7 +249,7 @@ async def test_a_node_that_nobody_asks_is_ready_exactly_while_it_reaches_the_dat
             await until(lambda: subject.backend.status().ready)
 
 
-async def test_snapshots_that_nodes_write_while_others_write_too_make_equal_states(
+async def test_snapshots_under_concurrent_writes_give_equal_states(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "REPLAY_S", 0.0)
@@ -267,7 +265,7 @@ async def test_snapshots_that_nodes_write_while_others_write_too_make_equal_stat
             assert await have_equal_states(one, two, late)
 
 
-async def test_a_server_that_is_killed_is_waited_for(database: Database) -> None:
+async def test_node_waits_for_killed_server(database: Database) -> None:
     server = shared_server()
     assert isinstance(server, PostgresServer)
     async with node_over(database) as subject:
@@ -282,7 +280,7 @@ async def test_a_server_that_is_killed_is_waited_for(database: Database) -> None
             assert await ids_in(subject) == ["x", "y"]
 
 
-async def test_a_snapshot_that_is_left_to_another_node_does_not_count_as_a_quick_one(
+async def test_snapshot_left_to_other_node_keeps_last_write_duration(
     database: Database,
 ) -> None:
     writer = snapshots.SnapshotWriter(database)

@@ -33,7 +33,7 @@ async def append_over_new_connection(database: Database) -> list[bytes]:
     return entries[:-1]
 
 
-async def test_a_node_that_is_far_behind_does_not_take_an_old_marker_for_its_own(
+async def test_lagging_node_does_not_mistake_old_marker_for_its_own(
     database: Database,
 ) -> None:
     assert await append_over_new_connection(database) == [AFTER_GAP]

@@ -30,7 +30,7 @@ async def refusal(database: Database) -> str:
     return str(caught.value)
 
 
-async def test_a_node_says_in_one_sentence_what_its_schema_lacks() -> None:
+async def test_start_reports_what_schema_lacks() -> None:
     database = Database(shared_server().dsn, NAME)
     connection = await emptied()
     assert "create it with raftqd pg init" in await refusal(database)
@@ -83,7 +83,7 @@ def next_version(monkeypatch: pytest.MonkeyPatch) -> int:
     return version
 
 
-async def test_an_upgrade_keeps_what_is_in_the_schema(next_version: int) -> None:
+async def test_schema_upgrade_keeps_data(next_version: int) -> None:
     connection = await emptied()
     await connection.execute(f"CREATE SCHEMA {NAME}")
     for version, _, sql in schema.migrations(NAME)[:-1]:
@@ -99,7 +99,7 @@ async def test_an_upgrade_keeps_what_is_in_the_schema(next_version: int) -> None
     await connection.close()
 
 
-async def test_several_that_make_the_schema_at_once_make_one() -> None:
+async def test_concurrent_init_creates_one_schema() -> None:
     connection = await emptied()
     others = [await connect(Database(shared_server().dsn)) for _ in range(4)]
     done = await asyncio.gather(*[schema.migrate(other, NAME, init=True) for other in others])
@@ -110,7 +110,7 @@ async def test_several_that_make_the_schema_at_once_make_one() -> None:
         await opened.close()
 
 
-async def test_the_printed_script_makes_what_init_makes() -> None:
+async def test_schema_script_matches_init() -> None:
     connection = await emptied()
     await connection.execute(schema.script(NAME))
     async with fresh_schema(shared_server()) as database:
@@ -126,12 +126,12 @@ async def test_the_printed_script_makes_what_init_makes() -> None:
 
 
 @pytest.mark.parametrize("name", ["a b", "Raftq", "x;y", "", "1a"])
-async def test_a_schema_of_an_odd_name_is_refused(name: str) -> None:
+async def test_check_name_rejects_unsafe_schema_name(name: str) -> None:
     with pytest.raises(StartError, match="--postgres-schema"):
         schema.check_name(name)
 
 
-async def test_a_password_is_not_in_the_sentence_of_a_database_that_cannot_be_reached() -> None:
+async def test_connect_error_hides_password() -> None:
     with pytest.raises(StartError) as caught:
         await connect(Database("postgresql://u:s3cret@127.0.0.1:1/d"))
     assert "s3cret" not in str(caught.value)
@@ -145,7 +145,7 @@ async def test_a_password_is_not_in_the_sentence_of_a_database_that_cannot_be_re
         ("default_transaction_isolation=serializable", "raftq needs 'read committed'"),
     ],
 )
-async def test_a_server_with_settings_that_spoil_appends_is_refused(
+async def test_start_rejects_unsafe_server_settings(
     database: Database, setting: str, says: str
 ) -> None:
     sign = "&" if "?" in database.dsn else "?"

@@ -41,7 +41,7 @@ async def is_saved(person: asyncpg.Connection, database: Database) -> bool:
     return found
 
 
-async def test_a_publication_for_all_tables_changes_nothing(
+async def test_node_tolerates_publication_for_all_tables(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "ENTRIES_KEPT", 0)
@@ -63,7 +63,7 @@ async def test_a_publication_for_all_tables_changes_nothing(
             await person.execute(f"DROP PUBLICATION {name}")
 
 
-async def test_an_open_transaction_with_the_same_id_holds_up_nobody(database: Database) -> None:
+async def test_open_transaction_with_same_id_does_not_block_node(database: Database) -> None:
     async with node_over(database) as node, person_at(database) as person:
         transaction = person.transaction()
         await transaction.start()
@@ -76,7 +76,7 @@ async def test_an_open_transaction_with_the_same_id_holds_up_nobody(database: Da
         assert [row.value for row in taken.tasks] == [b""]
 
 
-async def test_a_copy_on_another_server_goes_on_and_takes_each_inserted_task_once(
+async def test_restored_database_continues_and_takes_each_insert_once(
     database: Database,
 ) -> None:
     async with person_at(database) as person:
@@ -94,7 +94,7 @@ async def test_a_copy_on_another_server_goes_on_and_takes_each_inserted_task_onc
             assert await ids_in(node) == ["later", "new", "not-taken", "x"]
 
 
-async def test_the_last_entries_that_somebody_deletes_are_undone_at_all_nodes(
+async def test_deleted_log_tail_is_rolled_back_on_all_nodes(
     database: Database,
 ) -> None:
     limit = op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, running_max=2, tasks_max=4)
@@ -118,7 +118,7 @@ async def test_the_last_entries_that_somebody_deletes_are_undone_at_all_nodes(
         assert isinstance(await two.do(insert("f")), Refused)
 
 
-async def test_a_node_does_not_start_over_a_log_with_a_gap(database: Database) -> None:
+async def test_start_rejects_log_with_gap(database: Database) -> None:
     async with node_over(database) as node:
         for id_ in "abc":
             await node.do(insert(id_))
@@ -129,7 +129,7 @@ async def test_a_node_does_not_start_over_a_log_with_a_gap(database: Database) -
         await PostgresBackend(database).start()
 
 
-async def test_tables_that_somebody_empties_are_an_empty_store(database: Database) -> None:
+async def test_truncated_tables_become_empty_store(database: Database) -> None:
     async with node_over(database) as node, person_at(database) as person:
         await node.do(insert("x"))
         await person.execute(f"TRUNCATE {database.schema}.log, {database.schema}.snapshot")

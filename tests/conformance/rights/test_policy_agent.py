@@ -63,7 +63,7 @@ async def room_with(folder: Path, url: str) -> AsyncIterator[Room]:
     await room.agent.close()
 
 
-async def test_the_policies_of_entroq_decide(tmp_path: Path) -> None:
+async def test_policy_agent_applies_entroq_policies(tmp_path: Path) -> None:
     async with example_agent() as url, room_with(tmp_path, url) as room:
         insert = {"inserts": [{"queue": "/shared/inbox", "id": "T"}]}
         no = "403 this needs the right {} on queue {}"
@@ -79,7 +79,7 @@ async def test_the_policies_of_entroq_decide(tmp_path: Path) -> None:
         assert await room.ask("alice", "configure", pattern="/shared/inbox") != "ok"
 
 
-async def test_the_path_of_an_app_lists_the_queues_that_are_allowed_below_it(
+async def test_queues_under_app_prefix_lists_allowed_queues(
     tmp_path: Path,
 ) -> None:
     async with example_agent() as url, room_with(tmp_path, url) as room:
@@ -101,7 +101,7 @@ async def test_the_path_of_an_app_lists_the_queues_that_are_allowed_below_it(
         ("alice", warn_if_unknown_queue, "/shared/none", False),
     ],
 )
-async def test_the_command_does_not_call_a_queue_unknown_that_only_the_agent_allows(
+async def test_cli_does_not_report_agent_allowed_queue_as_unknown(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     name: str,
@@ -126,7 +126,7 @@ async def test_the_command_does_not_call_a_queue_unknown_that_only_the_agent_all
         assert ("no queue called" not in "".join(said)) == is_known
 
 
-async def test_nobody_can_use_the_name_of_another_client(tmp_path: Path) -> None:
+async def test_policy_rejects_claimant_of_other_client(tmp_path: Path) -> None:
     async with example_agent() as url, room_with(tmp_path, url) as room:
         insert = {"inserts": [{"queue": "/shared/inbox"}]}
         assert await room.ask("alice", "modify", **insert, claimant="alice#1") == "ok"
@@ -135,7 +135,7 @@ async def test_nobody_can_use_the_name_of_another_client(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("paging", [{}, {"cursor": "0"}])
-async def test_a_listing_may_filter_by_the_name_of_another_client(
+async def test_policy_allows_listing_filtered_by_other_claimant(
     tmp_path: Path, paging: dict[str, str]
 ) -> None:
     async with example_agent() as url, room_with(tmp_path, url) as room:
@@ -143,7 +143,7 @@ async def test_a_listing_may_filter_by_the_name_of_another_client(
         assert await room.ask("alice", "tasks", **fields) == "ok"
 
 
-async def test_the_agent_is_told_the_claimant_although_keys_are_deleted_first(
+async def test_policy_agent_gets_claimant_despite_leading_forget(
     tmp_path: Path,
 ) -> None:
     claim = op.Claim(op.CLAIM, "", b"", "alice#1", ("/a",), 1_000, 1, serial=False)
@@ -163,7 +163,7 @@ async def test_the_agent_is_told_the_claimant_although_keys_are_deleted_first(
     [{"status": 500}, {"text": "allow"}, {"status": 302, "headers": {"Location": "/"}}],
     ids=["failed", "unreadable", "elsewhere"],
 )
-async def test_without_an_answer_nothing_is_allowed_or_forbidden(
+async def test_policy_agent_failure_is_neither_allow_nor_deny(
     tmp_path: Path, response: dict[str, Any]
 ) -> None:
     async with answering(**response) as url, room_with(tmp_path, url) as room:
@@ -179,13 +179,13 @@ async def test_without_an_answer_nothing_is_allowed_or_forbidden(
         assert await room.ask("ops", "tasks", queue="/shared/x") == "ok"
 
 
-async def test_an_agent_without_policies_allows_nothing_and_is_told_of(tmp_path: Path) -> None:
+async def test_policy_agent_without_policies_denies_and_warns(tmp_path: Path) -> None:
     async with answering(text="{}") as url, room_with(tmp_path, url) as room:
         assert (await room.ask("alice", "tasks", queue="/shared/x")).startswith("403 ")
         assert "no policy" in next(room.agent.warnings())
 
 
-async def test_operations_are_done_in_the_order_of_their_coming(tmp_path: Path) -> None:
+async def test_policy_checks_keep_operation_order(tmp_path: Path) -> None:
     first = asyncio.Event()
 
     class Slow(PolicyAgent):
@@ -208,9 +208,7 @@ async def test_operations_are_done_in_the_order_of_their_coming(tmp_path: Path) 
     await room.service.stop()
 
 
-async def test_a_claim_that_waits_must_be_allowed_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_long_poll_is_reauthorized(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(opa, "WAIT_MS", 1)
     asked = []
 
@@ -226,7 +224,7 @@ async def test_a_claim_that_waits_must_be_allowed_again(
     await room.service.stop()
 
 
-async def test_a_combination_that_is_refused_stays_so(tmp_path: Path) -> None:
+async def test_policy_denial_of_queue_combination_holds(tmp_path: Path) -> None:
     def one_by_one(question: dict[str, Any]) -> dict[str, Any]:
         return {"allow": len(question["queues"]) == 1}
 
@@ -235,7 +233,7 @@ async def test_a_combination_that_is_refused_stays_so(tmp_path: Path) -> None:
         assert await room.ask("alice", "claim", queues=["/a", "/b"]) != "ok"
 
 
-async def test_a_refused_combination_stays_so_beside_a_queue_that_is_refused_alone(
+async def test_policy_denial_of_combination_holds_beside_denied_queue(
     tmp_path: Path,
 ) -> None:
     def a_or_b(question: dict[str, Any]) -> dict[str, Any]:
@@ -247,7 +245,7 @@ async def test_a_refused_combination_stays_so_beside_a_queue_that_is_refused_alo
         assert not (await room.enter("alice").read(listing)).value
 
 
-async def test_the_same_question_is_asked_once_a_second(tmp_path: Path) -> None:
+async def test_policy_decisions_are_cached_for_a_second(tmp_path: Path) -> None:
     asked = []
 
     def remember(question: dict[str, Any]) -> dict[str, Any]:
@@ -268,7 +266,7 @@ async def test_the_same_question_is_asked_once_a_second(tmp_path: Path) -> None:
         await room.service.stop()
 
 
-async def test_a_list_with_too_many_refused_prefixes_is_refused_and_not_empty(
+async def test_listing_with_too_many_denied_prefixes_is_forbidden_not_empty(
     tmp_path: Path,
 ) -> None:
     async with example_agent() as url, room_with(tmp_path, url) as room:

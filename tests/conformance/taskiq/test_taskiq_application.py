@@ -22,7 +22,7 @@ GUIDE = (REPOSITORY / "docs" / "migrating.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("place", PLACES)
-async def test_the_application_of_the_guide_runs(
+async def test_taskiq_application_from_guide_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     code = next(

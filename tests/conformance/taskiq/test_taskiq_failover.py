@@ -19,7 +19,7 @@ SCHEDULED = [f"scheduled {number}" for number in range(30)]
 SHOP = "tests.support.apps.taskiq_shop"
 
 
-async def test_each_task_and_each_schedule_runs_once_while_the_leader_is_killed(
+async def test_taskiq_runs_each_task_and_schedule_once_across_leader_kill(
     tmp_path: Path,
 ) -> None:
     with ClusterProcess(tmp_path, 3) as cluster, ExitStack() as commands:

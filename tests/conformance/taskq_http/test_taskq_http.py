@@ -40,7 +40,7 @@ def said(answer: Answer) -> tuple[int, bytes]:
 
 
 @pytest.mark.asyncio
-async def test_t7_each_queue_counts_its_ids_from_1() -> None:
+async def test_t7_enqueue_numbers_tasks_from_1_per_queue() -> None:
     async with serving() as node, node.peer() as peer:
         answers = [await enqueue(peer, b"x", queue) for queue in ("a", "a", "b", "a")]
     assert [said(answer) for answer in answers] == [
@@ -53,7 +53,7 @@ async def test_t7_each_queue_counts_its_ids_from_1() -> None:
 
 
 @pytest.mark.asyncio
-async def test_t8_tasks_leave_in_the_order_they_came() -> None:
+async def test_t8_dequeue_is_fifo() -> None:
     async with serving() as node, node.peer() as peer:
         for number in range(20):
             await enqueue(peer, b"%d" % number)
@@ -63,7 +63,7 @@ async def test_t8_tasks_leave_in_the_order_they_came() -> None:
 
 @pytest.mark.parametrize("body", [b"", b"a\n\0 b\n", bytes(range(256)), b"x" * 2**20])
 @pytest.mark.asyncio
-async def test_t9_a_body_survives_byte_for_byte(body: bytes) -> None:
+async def test_t9_dequeue_returns_body_byte_for_byte(body: bytes) -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, body)
         answer = await dequeue(peer)
@@ -71,7 +71,7 @@ async def test_t9_a_body_survives_byte_for_byte(body: bytes) -> None:
 
 
 @pytest.mark.asyncio
-async def test_t12_an_empty_queue_is_an_error_that_leaves_the_connection_usable() -> None:
+async def test_t12_dequeue_of_empty_queue_fails_and_keeps_connection() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await dequeue(peer)
         after = await enqueue(peer, b"x")
@@ -82,7 +82,7 @@ async def test_t12_an_empty_queue_is_an_error_that_leaves_the_connection_usable(
 
 
 @pytest.mark.asyncio
-async def test_t12_only_a_dequeued_task_can_be_acknowledged() -> None:
+async def test_t12_acknowledge_requires_dequeued_task() -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, b"x")
         never_dequeued = await acknowledge(peer, 1)
@@ -98,7 +98,7 @@ async def test_t12_only_a_dequeued_task_can_be_acknowledged() -> None:
 
 
 @pytest.mark.asyncio
-async def test_t15_a_task_that_is_not_acknowledged_comes_back_ahead_of_newer_ones() -> None:
+async def test_t15_unacknowledged_task_returns_before_newer_ones() -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, b"old")
         await dequeue(peer)
@@ -109,7 +109,7 @@ async def test_t15_a_task_that_is_not_acknowledged_comes_back_ahead_of_newer_one
 
 
 @pytest.mark.asyncio
-async def test_t15_a_task_does_not_come_back_before_its_time() -> None:
+async def test_t15_unacknowledged_task_does_not_return_early() -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, b"x")
         await dequeue(peer)
@@ -119,7 +119,7 @@ async def test_t15_a_task_does_not_come_back_before_its_time() -> None:
 
 
 @pytest.mark.asyncio
-async def test_t16_an_expired_task_can_be_acknowledged_and_never_comes_back() -> None:
+async def test_t16_acknowledge_deletes_expired_task() -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, b"x")
         serial = serial_of(await dequeue(peer))
@@ -131,7 +131,7 @@ async def test_t16_an_expired_task_can_be_acknowledged_and_never_comes_back() ->
 
 
 @pytest.mark.asyncio
-async def test_t18_a_dequeued_task_has_its_id_its_queue_and_its_body_in_base64() -> None:
+async def test_t18_dequeue_returns_id_queue_and_base64_body() -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, b"TASKQBODY", "queue1")
         answer = await dequeue(peer, "queue1")
@@ -140,7 +140,7 @@ async def test_t18_a_dequeued_task_has_its_id_its_queue_and_its_body_in_base64()
 
 
 @pytest.mark.asyncio
-async def test_t19_deleting_twice_succeeds_and_then_fails() -> None:
+async def test_t19_acknowledge_fails_second_time() -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, b"x")
         await dequeue(peer)
@@ -149,7 +149,7 @@ async def test_t19_deleting_twice_succeeds_and_then_fails() -> None:
 
 
 @pytest.mark.asyncio
-async def test_both_dialects_see_the_same_queue() -> None:
+async def test_taskq_and_v1_share_queues() -> None:
     async with serving() as node, node.peer() as peer:
         inserts = [{"queue": "q", "value": {"a": [1]}}]
         await peer.ask("POST", "/v1/modify", document={"inserts": inserts})
@@ -162,7 +162,7 @@ async def test_both_dialects_see_the_same_queue() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_body_is_taken_whatever_its_content_type() -> None:
+async def test_enqueue_accepts_any_content_type() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask(
             "POST", "/apps/taskq/q/tasks", ("Content-Type", "image/png"), body=b"x"
@@ -171,7 +171,7 @@ async def test_a_body_is_taken_whatever_its_content_type() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_queues_name_is_percent_decoded() -> None:
+async def test_queue_name_is_percent_decoded() -> None:
     async with serving() as node, node.peer() as peer:
         await enqueue(peer, b"x", "%2Fmail%2F%C3%A9")
         answer = await dequeue(peer, "%2fmail%2f%c3%a9")
@@ -200,7 +200,7 @@ async def test_a_queues_name_is_percent_decoded() -> None:
     ],
 )
 @pytest.mark.asyncio
-async def test_another_method_or_address_is_404_in_plain_text(method: str, path: str) -> None:
+async def test_unknown_method_or_path_is_plain_text_404(method: str, path: str) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask(method, path)
     assert said(answer) == (404, b"404 page not found\n")
@@ -217,7 +217,7 @@ async def test_another_method_or_address_is_404_in_plain_text(method: str, path:
     ],
 )
 @pytest.mark.asyncio
-async def test_a_path_that_is_not_clean_is_sent_to_the_clean_one(path: str, clean: str) -> None:
+async def test_unclean_path_redirects_to_clean_path(path: str, clean: str) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("POST", path)
     assert said(answer) == (301, b"")
@@ -225,7 +225,7 @@ async def test_a_path_that_is_not_clean_is_sent_to_the_clean_one(path: str, clea
 
 
 @pytest.mark.asyncio
-async def test_an_id_beyond_64_bits_is_refused() -> None:
+async def test_acknowledge_rejects_id_over_64_bits() -> None:
     async with serving() as node, node.peer() as peer:
         largest = await acknowledge(peer, 2**64 - 1)
         beyond = await acknowledge(peer, 2**64)
@@ -238,7 +238,7 @@ async def test_an_id_beyond_64_bits_is_refused() -> None:
     ("queue", "status"), [("a%20b", 400), ("a%00b", 400), ("%ff", 400), ("x" * 257, 413)]
 )
 @pytest.mark.asyncio
-async def test_a_name_that_no_protocol_could_echo_is_refused(queue: str, status: int) -> None:
+async def test_enqueue_rejects_unprintable_queue_name(queue: str, status: int) -> None:
     async with serving() as node, node.peer() as peer:
         answer = await enqueue(peer, b"x", queue)
     assert answer.status == status
@@ -247,7 +247,7 @@ async def test_a_name_that_no_protocol_could_echo_is_refused(queue: str, status:
 
 
 @pytest.mark.asyncio
-async def test_a_body_beyond_the_limit_of_values_is_refused() -> None:
+async def test_enqueue_rejects_oversized_body() -> None:
     async with serving() as node, node.peer() as peer:
         value = await enqueue(peer, b"x" * (2**20 + 1))
         body = await enqueue(peer, b"x" * (2**22 + 1))
@@ -259,7 +259,7 @@ async def test_a_body_beyond_the_limit_of_values_is_refused() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_cannot_serve_says_so_with_a_status_of_its_own() -> None:
+async def test_stopping_node_returns_503() -> None:
     async with serving() as node, node.peer() as peer:
         node.service.drain()
         answers = [await enqueue(peer, b"x"), await dequeue(peer), await acknowledge(peer, 1)]
@@ -267,7 +267,7 @@ async def test_a_node_that_cannot_serve_says_so_with_a_status_of_its_own() -> No
 
 
 @pytest.mark.asyncio
-async def test_a_body_that_cannot_be_read_is_said_to_be_so() -> None:
+async def test_enqueue_reports_unreadable_body() -> None:
     head = b"POST /apps/taskq/q/tasks HTTP/1.1\r\nHost: n\r\nTransfer-Encoding: chunked\r\n"
     async with serving() as node, node.peer() as peer:
         await peer.send(head + b"Expect: 100-continue\r\n\r\n")
@@ -284,7 +284,7 @@ async def expire(node: Node) -> None:
 
 
 @pytest.mark.asyncio
-async def test_t17_http_and_tcp_see_the_same_queue() -> None:
+async def test_t17_http_and_tcp_share_queues() -> None:
     async with serving() as node, node.peer() as peer:
         text = TextServer(Authenticator(node.service), "127.0.0.1", 0)
         await text.start()

@@ -18,7 +18,7 @@ EXCHANGES = re.findall(r"^```\n(C> .*?)^```$", DOCUMENT + FOR_TASKQ, flags=re.MU
 
 
 @pytest.mark.asyncio
-async def test_every_exchange_that_is_shown_happens_so() -> None:
+async def test_documented_exchange_matches_node() -> None:
     numbers = count(1)
     async with serving(ids=lambda: f"task{next(numbers)}") as node:
         for exchange in EXCHANGES:
@@ -27,13 +27,13 @@ async def test_every_exchange_that_is_shown_happens_so() -> None:
                     assert await peer.ask(step.sent, len(step.answered)) == step.answered
 
 
-def test_no_exchange_is_left_out() -> None:
+def test_documented_exchanges_are_all_collected() -> None:
     assert len(EXCHANGES) == DOCUMENT.count("```") // 2 + 1
     shown = DOCUMENT.count("\nS> ") + FOR_TASKQ.count("\nS> ")
     assert sum(exchange.count("\nS> ") for exchange in EXCHANGES) == shown
 
 
-def test_every_verb_is_described() -> None:
+def test_documentation_describes_every_verb() -> None:
     verbs = {verb.decode() for verb in batch.HANDLERS} - {
         parser.BROKEN.decode(), parser.TOO_LARGE.decode(),
     }  # fmt: skip
@@ -52,11 +52,11 @@ def test_every_verb_is_described() -> None:
         f"{limits.Timeouts().unsent_s:.0f} s",
     ],
 )
-def test_a_limit_that_is_shown_is_the_limit(shown: str) -> None:
+def test_documented_limit_matches_code(shown: str) -> None:
     assert f"| {shown} |" in DOCUMENT
 
 
-def test_a_connection_is_closed_after_the_time_that_is_shown() -> None:
+def test_documented_timeouts_match_code() -> None:
     timeouts = limits.Timeouts()
     assert f"After {timeouts.unread_s:.0f} s without a read" in DOCUMENT
     assert f"connection {timeouts.token_s:.0f} seconds after it was" in DOCUMENT

@@ -18,7 +18,7 @@ Loop = Callable[[], asyncio.AbstractEventLoop]
 
 
 @pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_the_recorded_exchanges_are_answered_byte_for_byte(loop: Loop) -> None:
+def test_recorded_taskq_exchanges_match_byte_for_byte(loop: Loop) -> None:
     async def play() -> None:
         async with serving() as node:
             for exchange in EXCHANGES:
@@ -35,7 +35,7 @@ async def play_exchange(peer: Peer, exchange: str) -> None:
     assert await peer.ask(b"0 ping\n", len(b"0 pong\n")) == b"0 pong\n"
 
 
-def test_all_recorded_exchanges_are_there() -> None:
+def test_recorded_taskq_exchanges_are_complete() -> None:
     assert [exchange.split()[0] for exchange in EXCHANGES] == [*"1234567", "12", "8"]
 
 
@@ -45,7 +45,7 @@ async def ask(peer: Peer, line: bytes) -> bytes:
 
 
 @pytest.mark.asyncio
-async def test_ids_count_from_1_in_each_queue() -> None:
+async def test_enq_numbers_tasks_from_1_per_queue() -> None:
     async with serving() as node, node.peer() as peer:
         assert await ask(peer, b"1 enq a 1 x\n") == b"1 enqed a 1\n"
         assert await ask(peer, b"2 enq a 1 x\n") == b"2 enqed a 2\n"
@@ -54,7 +54,7 @@ async def test_ids_count_from_1_in_each_queue() -> None:
 
 
 @pytest.mark.asyncio
-async def test_dequeue_is_first_in_first_out() -> None:
+async def test_deq_is_fifo() -> None:
     async with serving() as node, node.peer() as peer:
         for number in range(20):
             await ask(peer, b"1 enq q 2 %02d\n" % number)
@@ -65,7 +65,7 @@ async def test_dequeue_is_first_in_first_out() -> None:
 
 @pytest.mark.parametrize("body", [b"\x00", b"\n", b" ", b"\r\n", b"a b\nc\x00\xff\r", b"", b"0"])
 @pytest.mark.asyncio
-async def test_a_body_survives_byte_for_byte(body: bytes) -> None:
+async def test_deq_returns_body_byte_for_byte(body: bytes) -> None:
     async with serving() as node, node.peer() as peer:
         assert await ask(peer, b"1 enq q %d %b\n" % (len(body), body)) == b"1 enqed q 1\n"
         reply = b"2 deqed q 1 %d %b\n" % (len(body), body)
@@ -73,14 +73,14 @@ async def test_a_body_survives_byte_for_byte(body: bytes) -> None:
 
 
 @pytest.mark.asyncio
-async def test_with_len_0_the_rest_of_the_line_is_the_body() -> None:
+async def test_enq_with_len_0_takes_rest_of_line() -> None:
     async with serving() as node, node.peer() as peer:
         await ask(peer, b"1 enq q 0 hello world\r\n")
         assert await ask(peer, b"2 deq q\n") == b"2 deqed q 1 11 hello world\n"
 
 
 @pytest.mark.asyncio
-async def test_a_refused_request_leaves_the_connection_usable() -> None:
+async def test_rejected_request_keeps_connection_usable() -> None:
     async with serving() as node, node.peer() as peer:
         assert await ask(peer, b"1 deq q\n") == b"1 error taskq: no task in queue\n"
         assert await ask(peer, b"2 ack q 1\n") == b"2 error taskq: no such task\n"
@@ -107,7 +107,7 @@ async def test_a_refused_request_leaves_the_connection_usable() -> None:
     ],
 )
 @pytest.mark.asyncio
-async def test_a_malformed_request_ends_its_connection_with_an_error_and_no_other(
+async def test_malformed_request_ends_only_its_connection_with_error(
     malformed: bytes, answer: bytes
 ) -> None:
     async with serving() as node, node.peer() as peer, node.peer() as other:
@@ -117,7 +117,7 @@ async def test_a_malformed_request_ends_its_connection_with_an_error_and_no_othe
 
 
 @pytest.mark.asyncio
-async def test_every_pipelined_request_has_one_reply_and_those_of_a_queue_are_in_order() -> None:
+async def test_pipelined_requests_each_get_one_reply_in_queue_order() -> None:
     async with serving() as node, node.peer() as peer:
         count = 5_000
         requests = []
@@ -134,7 +134,7 @@ async def test_every_pipelined_request_has_one_reply_and_those_of_a_queue_are_in
 
 
 @pytest.mark.asyncio
-async def test_an_unacked_task_comes_back_after_its_lease_before_newer_ones() -> None:
+async def test_deq_redelivers_unacked_task_before_newer_ones() -> None:
     async with serving() as node, node.peer() as peer:
         await ask(peer, b"1 enq q 5 older\n")
         assert await ask(peer, b"2 deq q\n") == b"2 deqed q 1 5 older\n"
@@ -147,7 +147,7 @@ async def test_an_unacked_task_comes_back_after_its_lease_before_newer_ones() ->
 
 
 @pytest.mark.asyncio
-async def test_an_expired_task_that_nobody_took_can_still_be_acked_and_is_gone() -> None:
+async def test_ack_deletes_expired_task_not_yet_redelivered() -> None:
     async with serving() as node, node.peer() as peer:
         await ask(peer, b"1 enq q 1 x\n")
         await ask(peer, b"2 deq q\n")
@@ -157,7 +157,7 @@ async def test_an_expired_task_that_nobody_took_can_still_be_acked_and_is_gone()
 
 
 @pytest.mark.asyncio
-async def test_a_slow_worker_can_ack_what_another_one_is_working_on() -> None:
+async def test_ack_by_slow_worker_deletes_redelivered_task() -> None:
     async with serving() as node, node.peer() as slow, node.peer() as other:
         await ask(slow, b"1 enq q 1 x\n")
         await ask(slow, b"2 deq q\n")
@@ -167,7 +167,7 @@ async def test_a_slow_worker_can_ack_what_another_one_is_working_on() -> None:
 
 
 @pytest.mark.asyncio
-async def test_acked_ends_as_this_connection_wants_it() -> None:
+async def test_acked_terminator_adapts_to_connection() -> None:
     async with serving() as node, node.peer() as go, node.peer() as plain:
         await ask(plain, b"1 enq q 1 a\n2 enq q 1 b\n3 deq q\n4 deq q\n")
         await plain.lines(3)
@@ -180,7 +180,7 @@ async def test_acked_ends_as_this_connection_wants_it() -> None:
 )
 @pytest.mark.parametrize("nul", [b"", b"\x00"])
 @pytest.mark.asyncio
-async def test_the_end_of_acked_can_be_forced(acked_ends: str, reply: bytes, nul: bytes) -> None:
+async def test_acked_terminator_can_be_forced(acked_ends: str, reply: bytes, nul: bytes) -> None:
     async with serving(acked_ends=acked_ends) as node, node.peer() as peer:
         await ask(peer, b"1 enq q 1 a\n")
         await ask(peer, b"2 deq q\n")
@@ -189,7 +189,7 @@ async def test_the_end_of_acked_can_be_forced(acked_ends: str, reply: bytes, nul
 
 
 @pytest.mark.asyncio
-async def test_a_json_task_is_dequeued_as_its_text() -> None:
+async def test_deq_returns_json_task_as_text() -> None:
     async with serving() as node, node.peer() as peer:
         insert = b'{"inserts":[{"queue":"q","value":{"a": 1}},{"queue":"q"}]}'
         await ask(peer, b"1 call modify %d %b\n" % (len(insert), insert))

@@ -60,7 +60,7 @@ def problem(reply: Reply) -> Problem:
 
 @pytest.mark.parametrize("fmt", FORMATS)
 @pytest.mark.asyncio
-async def test_a_task_lives_its_life_by_call(fmt: Format) -> None:
+async def test_call_supports_full_task_lifecycle(fmt: Format) -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer, fmt)
         inserts = [{"queue": "q", "value": {"n": 2**60}}, {"queue": "bytes", "value_b64": b"\n\0"}]
@@ -81,7 +81,7 @@ async def test_a_task_lives_its_life_by_call(fmt: Format) -> None:
 
 @pytest.mark.parametrize("fmt", FORMATS)
 @pytest.mark.asyncio
-async def test_bytes_come_out_of_call_as_they_went_in(fmt: Format) -> None:
+async def test_call_round_trips_bytes(fmt: Format) -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer, fmt)
         await peer.send(b"9 enq q 4 \n\0\xff \n")
@@ -93,7 +93,7 @@ async def test_bytes_come_out_of_call_as_they_went_in(fmt: Format) -> None:
 
 @pytest.mark.parametrize("fmt", FORMATS)
 @pytest.mark.asyncio
-async def test_a_long_list_comes_whole(fmt: Format) -> None:
+async def test_call_returns_long_listing_complete(fmt: Format) -> None:
     value = "x" * 200_000
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer, fmt)
@@ -104,7 +104,7 @@ async def test_a_long_list_comes_whole(fmt: Format) -> None:
 
 
 @pytest.mark.asyncio
-async def test_every_query_answers() -> None:
+async def test_call_supports_every_query() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
         await caller.call("configure", {"pattern": "q*", "order": "fifo", "paused": False})
@@ -119,7 +119,7 @@ async def test_every_query_answers() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_dry_run_says_what_would_happen_and_does_nothing() -> None:
+async def test_call_dry_run_predicts_and_changes_nothing() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
         document = {"inserts": [{"queue": "q", "id": "a"}], "dry_run": True}
@@ -129,7 +129,7 @@ async def test_a_dry_run_says_what_would_happen_and_does_nothing() -> None:
 
 @pytest.mark.parametrize("fmt", FORMATS)
 @pytest.mark.asyncio
-async def test_a_refusal_is_a_problem_document_in_the_format_of_its_request(fmt: Format) -> None:
+async def test_call_error_is_problem_document_in_request_format(fmt: Format) -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer, fmt)
         await caller.send(1, "modify", {"deletes": [{"id": "a", "version": 3}]})
@@ -160,7 +160,7 @@ async def test_a_refusal_is_a_problem_document_in_the_format_of_its_request(fmt:
     ],
 )
 @pytest.mark.asyncio
-async def test_a_bad_document_fails_with_its_code_and_field(
+async def test_call_rejects_invalid_document_with_code_and_field(
     verb: str, document: object, code: str, field: str
 ) -> None:
     async with serving() as node, node.peer() as peer:
@@ -173,7 +173,7 @@ async def test_a_bad_document_fails_with_its_code_and_field(
 
 @pytest.mark.parametrize("body", [b"", b"{", b'{"queues":["\xff"]}', b"\x81", b"[1]", b"null"])
 @pytest.mark.asyncio
-async def test_what_is_no_document_fails_and_the_connection_stays(body: bytes) -> None:
+async def test_call_rejects_non_document_and_keeps_connection(body: bytes) -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
         await peer.send(request_with_body(1, "call", "claim", body))
@@ -182,7 +182,7 @@ async def test_what_is_no_document_fails_and_the_connection_stays(body: bytes) -
 
 
 @pytest.mark.asyncio
-async def test_a_name_that_is_not_utf_8_is_refused() -> None:
+async def test_request_with_non_utf8_name_is_rejected() -> None:
     async with serving() as node, node.peer() as peer:
         await peer.send(b"1 deq \xff\n2 call \xff 0 {}\n")
         assert b"invalid: a name is not UTF-8" in await peer.line()
@@ -211,7 +211,7 @@ async def test_a_name_that_is_not_utf_8_is_refused() -> None:
     ],
 )
 @pytest.mark.asyncio
-async def test_a_line_that_means_nothing_is_refused_in_one_line(line: bytes, what: bytes) -> None:
+async def test_invalid_line_gets_one_line_error(line: bytes, what: bytes) -> None:
     async with serving() as node, node.peer() as peer:
         await peer.send(line + b"2 ping\n")
         replies = await peer.lines(2)
@@ -221,7 +221,7 @@ async def test_a_line_that_means_nothing_is_refused_in_one_line(line: bytes, wha
 
 
 @pytest.mark.asyncio
-async def test_limits_are_named_and_the_connection_stays() -> None:
+async def test_limit_errors_name_limit_and_keep_connection() -> None:
     limits = Limits(body_bytes_max=2_000, value_bytes_max=100)
     async with serving(limits=limits) as node, node.peer() as peer:
         caller = Caller(peer)
@@ -242,7 +242,7 @@ async def test_limits_are_named_and_the_connection_stays() -> None:
 
 
 @pytest.mark.asyncio
-async def test_touch_begins_the_lease_anew_and_nack_gives_back() -> None:
+async def test_touch_renews_lease_and_nack_releases() -> None:
     async with serving() as node, node.peer() as peer:
         await peer.send(b"1 enq q 1 x\n2 deq q\n")
         await peer.lines(2)
@@ -264,7 +264,7 @@ async def say(peer: Peer, line: bytes) -> bytes:
 
 
 @pytest.mark.asyncio
-async def test_stats_describe_a_queue() -> None:
+async def test_stats_describes_queue() -> None:
     async with serving() as node, node.peer() as peer:
         await peer.send(b"1 enq q 1 x\n2 enq q 1 x\n3 deq q\n")
         await peer.lines(3)
@@ -275,7 +275,7 @@ async def test_stats_describe_a_queue() -> None:
 
 
 @pytest.mark.asyncio
-async def test_help_names_every_verb() -> None:
+async def test_help_lists_every_verb() -> None:
     async with serving() as node, node.peer() as peer:
         await peer.send(b"1 help\n")
         text = (await Caller(peer).reply()).body.decode()
@@ -287,7 +287,7 @@ async def test_help_names_every_verb() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_does_not_hold_up_what_follows_and_gets_what_arrives() -> None:
+async def test_long_poll_does_not_block_pipeline_and_gets_arriving_task() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
         await caller.send(1, "claim", {"queues": ["q"], "wait_ms": 60_000})
@@ -301,7 +301,7 @@ async def test_a_waiting_claim_does_not_hold_up_what_follows_and_gets_what_arriv
 
 
 @pytest.mark.asyncio
-async def test_many_who_wait_for_a_change_of_a_task_hold_up_nobody() -> None:
+async def test_task_watches_do_not_block_pipeline() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
         await caller.call("modify", {"inserts": [{"queue": "q", "id": "t"}]})
@@ -318,7 +318,7 @@ async def test_many_who_wait_for_a_change_of_a_task_hold_up_nobody() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_ends_empty() -> None:
+async def test_call_claim_with_wait_times_out_empty() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
         assert await caller.call("claim", {"queues": ["q"], "wait_ms": 1}) == {
@@ -328,7 +328,7 @@ async def test_a_waiting_claim_ends_empty() -> None:
 
 
 @pytest.mark.asyncio
-async def test_waiting_claims_have_a_limit() -> None:
+async def test_long_poll_over_waiter_limit_is_rejected() -> None:
     async with serving(limits=Limits(waiters_max=1)) as node, node.peer() as peer:
         caller = Caller(peer)
         await caller.send(1, "claim", {"queues": ["q"], "wait_ms": 60_000})
@@ -338,7 +338,7 @@ async def test_waiting_claims_have_a_limit() -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_idempotency_key_gives_the_same_answer_again() -> None:
+async def test_call_with_idempotency_key_replays_response() -> None:
     async with serving() as node, node.peer() as peer:
         caller = Caller(peer)
         document = {"inserts": [{"queue": "q"}], "idempotency_key": "k"}
@@ -351,7 +351,7 @@ async def test_an_idempotency_key_gives_the_same_answer_again() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_full_node_refuses_inserts_and_lets_itself_be_drained() -> None:
+async def test_full_store_rejects_enq_and_can_be_drained() -> None:
     async with serving(limits=Limits(bytes_held_max=3)) as node, node.peer() as peer:
         assert await say(peer, b"1 enq q 3 abc\n") == b"1 enqed q 1\n"
         await peer.send(b"2 enq q 3 abc\n3 deq q\n4 ack q 1\n")

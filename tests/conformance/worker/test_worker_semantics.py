@@ -43,7 +43,7 @@ def worker_of(client: AsyncClient, cluster: Cluster, handler, **options) -> Work
 
 
 @pytest.mark.asyncio
-async def test_tasks_put_after_the_worker_started_are_each_worked_once(client, cluster, other):
+async def test_worker_processes_each_later_task_once(client, cluster, other):
     worked: list[Task] = []
 
     async def work(task: Task) -> None:
@@ -68,7 +68,7 @@ async def until_empty(client: AsyncClient) -> None:
 
 @pytest.mark.parametrize("max_attempts", [0, 3])
 @pytest.mark.asyncio
-async def test_a_retry_counts_an_attempt_and_keeps_the_error(client, cluster, other, max_attempts):
+async def test_retry_error_counts_attempt_and_keeps_error(client, cluster, other, max_attempts):
     async def work(_: Task) -> None:
         raise RetryError("no route to host", delay="1m")
 
@@ -83,7 +83,7 @@ async def test_a_retry_counts_an_attempt_and_keeps_the_error(client, cluster, ot
 
 
 @pytest.mark.asyncio
-async def test_the_last_attempt_moves_to_the_error_queue(client, cluster, other):
+async def test_last_attempt_dead_letters_task(client, cluster, other):
     async def work(_: Task) -> None:
         raise RetryError("again", delay="1m")
 
@@ -98,7 +98,7 @@ async def test_the_last_attempt_moves_to_the_error_queue(client, cluster, other)
 
 @pytest.mark.parametrize("renewals", [0, 1])
 @pytest.mark.asyncio
-async def test_a_move_finds_the_error_queue_also_after_a_renewal(client, cluster, other, renewals):
+async def test_move_error_dead_letters_task_after_renewal(client, cluster, other, renewals):
     handler = Held()
     handler.error = Reject("poison")
     await other.put("q", 1)
@@ -115,7 +115,7 @@ async def test_a_move_finds_the_error_queue_also_after_a_renewal(client, cluster
 
 
 @pytest.mark.asyncio
-async def test_a_fatal_error_stops_the_worker_and_leaves_the_task(client, cluster, other):
+async def test_fatal_error_stops_worker_and_leaves_task(client, cluster, other):
     async def work(_: Task) -> None:
         raise FatalWorkerError("no configuration")
 
@@ -127,7 +127,7 @@ async def test_a_fatal_error_stops_the_worker_and_leaves_the_task(client, cluste
 
 
 @pytest.mark.asyncio
-async def test_ten_seconds_of_work_under_a_lease_of_six_are_three_renewals(client, cluster, other):
+async def test_worker_renews_6_second_lease_three_times_in_10_seconds(client, cluster, other):
     handler = Held()
     await other.put("q", id="t")
     worker = worker_of(client, cluster, handler, lease=6)
@@ -143,7 +143,7 @@ async def test_ten_seconds_of_work_under_a_lease_of_six_are_three_renewals(clien
 
 
 @pytest.mark.asyncio
-async def test_a_commit_that_loses_its_depend_asks_the_dependency_handler(client, cluster, other):
+async def test_failed_depend_calls_on_dependency(client, cluster, other):
     await other.put("shelf", id="needed")
     needed = await other.task("needed")
     handler = Held(Modification(inserts=[Insert("out", 1)], depends=[needed]))
@@ -166,7 +166,7 @@ async def test_a_commit_that_loses_its_depend_asks_the_dependency_handler(client
 
 
 @pytest.mark.asyncio
-async def test_without_a_dependency_handler_the_task_is_tried_again_later(client, cluster, other):
+async def test_failed_depend_without_on_dependency_retries_task(client, cluster, other):
     await other.put("shelf", id="needed")
     handler = Held(Modification(depends=[await other.task("needed")]))
     await other.put("q", id="t")
@@ -182,7 +182,7 @@ async def test_without_a_dependency_handler_the_task_is_tried_again_later(client
 
 
 @pytest.mark.asyncio
-async def test_a_lost_claim_cancels_the_handler_and_asks_nobody(client, cluster, other):
+async def test_lost_claim_cancels_handler_without_on_dependency(client, cluster, other):
     handler = Held()
     asked: list[Task] = []
     await other.put("q", id="t")
@@ -205,7 +205,7 @@ async def test_a_lost_claim_cancels_the_handler_and_asks_nobody(client, cluster,
 
 
 @pytest.mark.asyncio
-async def test_a_task_that_others_took_is_not_committed(client, cluster, other):
+async def test_worker_does_not_commit_task_taken_by_other(client, cluster, other):
     handler = Held(Modification(inserts=[Insert("out")]))
     asked: list[Task] = []
     await other.put("q", id="t")
@@ -222,7 +222,7 @@ async def test_a_task_that_others_took_is_not_committed(client, cluster, other):
 
 
 @pytest.mark.asyncio
-async def test_a_modification_is_committed_with_the_tasks_deletion(client, cluster, other):
+async def test_worker_commits_modification_with_task_deletion(client, cluster, other):
     async def work(task: Task) -> Modification:
         return Modification(inserts=[Insert("out", task.value * 2)])
 
@@ -235,7 +235,7 @@ async def test_a_modification_is_committed_with_the_tasks_deletion(client, clust
 
 
 @pytest.mark.asyncio
-async def test_a_synchronous_handler_works_in_threads(client, cluster, other):
+async def test_worker_runs_sync_handler_in_threads(client, cluster, other):
     def work(task: Task) -> Modification:
         return Modification(changes=[task.change(queue="out", delay=0)])
 
@@ -247,7 +247,7 @@ async def test_a_synchronous_handler_works_in_threads(client, cluster, other):
 
 
 @pytest.mark.asyncio
-async def test_docs_change_in_the_same_commit_as_the_task(client, cluster, other):
+async def test_worker_commits_docs_with_task(client, cluster, other):
     await other.modify(doc_inserts=[DocInsert("/sums", "total", 0, id="total")])
 
     async def add(task: Task) -> Modification:
@@ -269,7 +269,7 @@ async def test_docs_change_in_the_same_commit_as_the_task(client, cluster, other
 
 
 @pytest.mark.asyncio
-async def test_a_doc_that_somebody_changed_is_for_the_dependency_handler(client, cluster, other):
+async def test_doc_conflict_calls_on_dependency(client, cluster, other):
     """Although it has the same id as the task, which is not lost."""
     await other.put("q", 1, id="same")
     (doc,) = (await other.modify(doc_inserts=[DocInsert("/ns", "k", 1, id="same")])).docs_inserted

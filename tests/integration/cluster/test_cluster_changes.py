@@ -70,7 +70,7 @@ def fill(cluster: ClusterProcess) -> None:
         client.put_many(raftq.Insert("/kept", number) for number in range(TASKS))
 
 
-def test_a_standalone_node_with_tasks_grows_to_three_and_can_then_be_lost(tmp_path: Path) -> None:
+def test_standalone_node_grows_to_three_and_can_then_be_lost(tmp_path: Path) -> None:
     with ClusterProcess(tmp_path, 1) as cluster:
         fill(cluster)
         with SteadyLoad(cluster.text_url()) as load:
@@ -86,7 +86,7 @@ def test_a_standalone_node_with_tasks_grows_to_three_and_can_then_be_lost(tmp_pa
 
 
 @pytest.mark.parametrize("count", bounded([3], [3, 5]))
-def test_a_dead_node_is_replaced_while_clients_work(tmp_path: Path, count: int) -> None:
+def test_cluster_replaces_dead_node_under_load(tmp_path: Path, count: int) -> None:
     with ClusterProcess(tmp_path, count) as cluster:
         fill(cluster)
         with SteadyLoad(cluster.text_url()) as load:
@@ -103,7 +103,7 @@ def test_a_dead_node_is_replaced_while_clients_work(tmp_path: Path, count: int) 
         assert "removed" in cluster.refusal_of(dead)
 
 
-def test_a_wiped_node_and_one_of_another_cluster_are_refused_and_harm_nobody(
+def test_cluster_rejects_wiped_and_foreign_nodes_without_harm(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "here").mkdir(), (tmp_path / "there").mkdir()
@@ -127,9 +127,7 @@ def test_a_wiped_node_and_one_of_another_cluster_are_refused_and_harm_nobody(
 
 
 @pytest.mark.parametrize("count", bounded([3], [3, 5]))
-def test_the_leadership_moves_while_clients_work_and_no_request_fails(
-    tmp_path: Path, count: int
-) -> None:
+def test_leadership_transfer_under_load_fails_no_request(tmp_path: Path, count: int) -> None:
     with ClusterProcess(tmp_path, count) as cluster, SteadyLoad(cluster.text_url()) as load:
         for _ in range(TRANSFERS):
             load.more(CYCLES)

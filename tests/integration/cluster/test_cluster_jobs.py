@@ -70,7 +70,7 @@ class Shop:
 
 
 @pytest.mark.asyncio
-async def test_a_fan_in_ends_once_although_leaders_are_killed(cluster: ClusterProcess) -> None:
+async def test_fan_in_completes_once_across_leader_kills(cluster: ClusterProcess) -> None:
     shop = Shop(cluster.text_url())
     async with shop.app.batch():
         parts = [await shop.square.aenqueue(number) for number in range(JOBS)]
@@ -107,17 +107,17 @@ async def check_ticks(cluster: ClusterProcess) -> None:
     assert {ms % 100 for ms in due} == {0}
 
 
-def test_each_time_has_one_job_although_leaders_are_killed(cluster: ClusterProcess) -> None:
+def test_schedule_fires_once_per_tick_across_leader_kills(cluster: ClusterProcess) -> None:
     asyncio.run(check_ticks(cluster))
 
 
-def test_each_time_has_one_job_over_postgres_too(tmp_path: Path) -> None:
+def test_schedule_fires_once_per_tick_over_postgres(tmp_path: Path) -> None:
     with OF_THREE["postgres"](tmp_path) as nodes:
         asyncio.run(check_ticks(nodes))
 
 
 @pytest.mark.asyncio
-async def test_jobs_are_cancelled_once_although_the_leader_is_killed(
+async def test_cancel_applies_once_across_leader_kill(
     cluster: ClusterProcess,
 ) -> None:
     shop = Shop(cluster.text_url())
@@ -146,7 +146,7 @@ async def fail(client: AsyncClient, queue: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_failed_jobs_are_requeued_once_although_the_leader_is_killed(
+async def test_requeue_applies_once_across_leader_kill(
     cluster: ClusterProcess,
 ) -> None:
     shop = Shop(cluster.text_url(), "/requeued")

@@ -38,7 +38,7 @@ def snapshots_taken(cluster: ClusterProcess, name: str) -> int:
     return cluster[name].logs().count("snapshot of entry")
 
 
-def test_a_large_state_moves_and_nobody_is_held_up(tmp_path: Path) -> None:
+def test_snapshot_transfer_of_large_state_blocks_no_event_loop(tmp_path: Path) -> None:
     with ClusterProcess(tmp_path, 3, "--snapshot-bytes", "1MiB") as cluster:
         fill(cluster)
         with SteadyLoad(cluster.text_url()) as load:

@@ -73,7 +73,9 @@ def _claims_are_sent_once(monkeypatch: pytest.MonkeyPatch) -> None:
 # The leader hands a ready task to one waiter. A delayed task wakes waiters at every node.
 @pytest.mark.parametrize("delay_s", [0, 0.1])
 @pytest.mark.usefixtures("_claims_are_sent_once")
-async def test_a_thousand_waiting_workers_do_not_herd(tmp_path: Path, delay_s: float) -> None:
+async def test_long_polls_of_1000_workers_cause_no_thundering_herd(
+    tmp_path: Path, delay_s: float
+) -> None:
     with ClusterProcess(tmp_path, 3) as cluster:
         found = await herd(cluster, WAITERS, delay_s)
         leader = cluster.leader()

@@ -45,7 +45,7 @@ def rest(cluster: ClusterProcess, gone: list[str]) -> list[str]:
     return [name for name in cluster.nodes if name not in gone]
 
 
-def test_what_was_acknowledged_is_read_at_once_through_any_other_node(
+def test_acknowledged_write_is_immediately_readable_on_other_nodes(
     cluster: ClusterProcess, clients: Callable[..., raftq.Client]
 ) -> None:
     chance, by_node = random.Random(1), {name: clients(name) for name in cluster.nodes}
@@ -62,7 +62,7 @@ def test_what_was_acknowledged_is_read_at_once_through_any_other_node(
 
 
 @pytest.mark.parametrize("how", ["killed", "stopped"])
-def test_a_minority_that_is_gone_stops_nobody(
+def test_cluster_serves_without_minority(
     cluster: ClusterProcess, clients: Callable[..., raftq.Client], how: str
 ) -> None:
     gone = minority(cluster)
@@ -81,7 +81,7 @@ def test_a_minority_that_is_gone_stops_nobody(
 
 
 @pytest.mark.parametrize("how", ["killed", "stopped"])
-def test_without_a_majority_nothing_is_done_and_everybody_is_told_in_time(
+def test_cluster_without_majority_applies_nothing_and_fails_promptly(
     cluster: ClusterProcess, clients: Callable[..., raftq.Client], how: str
 ) -> None:
     gone = minority(cluster)
@@ -105,7 +105,7 @@ def test_without_a_majority_nothing_is_done_and_everybody_is_told_in_time(
     assert {task.id for task in found} == {kept.id, again.id}
 
 
-def test_the_last_node_gives_out_what_it_has_and_a_new_one_goes_on_with_it(
+def test_last_node_exports_state_for_new_cluster(
     cluster: ClusterProcess, clients: Callable[..., raftq.Client], tmp_path: Path
 ) -> None:
     survivor = rest(cluster, minority(cluster))[0]

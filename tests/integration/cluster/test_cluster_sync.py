@@ -66,14 +66,12 @@ def traces_of(folder: Path, count: int, patch: str = "") -> tuple[dict[str, Trac
         pytest.param(5, "", id="five"),
     ][: bounded(2, 3)],
 )
-def test_every_acknowledged_write_was_synced_by_a_majority_before(
-    tmp_path: Path, count: int, patch: str
-) -> None:
+def test_acknowledged_write_was_synced_by_majority(tmp_path: Path, count: int, patch: str) -> None:
     traces, ids = traces_of(tmp_path, count, patch)
     assert unsynced(traces, ids, majority=count // 2 + 1) == []
 
 
-def test_nodes_that_do_not_sync_are_found_out(tmp_path: Path) -> None:
+def test_sync_check_catches_nodes_that_skip_sync(tmp_path: Path) -> None:
     traces, ids = traces_of(tmp_path, 3, LYING_NODE)
     # Not all: what is synced for other reasons (votes, a mark each idle second) is not left out.
     assert len(unsynced(traces, ids, majority=2)) > WRITES // 4

@@ -12,7 +12,7 @@ ROUNDS = 6  # each fault once; scripts/e2e crash --nodes N runs 200
 
 
 @pytest.mark.parametrize("nodes", bounded([1, 3], [1, 3, 5]))
-async def test_nothing_acknowledged_is_lost_done_twice_or_returned(
+async def test_cluster_crashes_lose_duplicate_or_resurrect_no_task(
     tmp_path: Path, nodes: int
 ) -> None:
     rounds = ClusterRounds(tmp_path, nodes, nodes, "--snapshot-bytes", "65536")

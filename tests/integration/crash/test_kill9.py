@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.slow]
 
 
 @pytest.mark.parametrize("nodes", bounded(["1"], ["1", "3"]))
-def test_the_command_says_what_came_of_it(nodes: str) -> None:
+def test_crash_script_reports_result(nodes: str) -> None:
     done = subprocess.run(
         ["scripts/e2e", "crash", "--nodes", nodes, "--rounds", "1"],
         cwd=REPOSITORY,

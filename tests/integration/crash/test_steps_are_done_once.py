@@ -79,7 +79,7 @@ def has_ended(client: raftq.Client, job: raftq.Job[Any]) -> bool:
 
 
 @pytest.mark.parametrize("nodes", OF_THREE)
-def test_each_step_has_one_result_whatever_is_killed(tmp_path: Path, nodes: str) -> None:
+def test_step_has_one_result_despite_worker_and_leader_kills(tmp_path: Path, nodes: str) -> None:
     (tmp_path / "seen").touch()
     page = programs(tmp_path)
     with (
@@ -145,7 +145,7 @@ class Killing:
 
 
 @pytest.mark.parametrize("nodes", OF_THREE)
-def test_each_step_has_one_result_if_the_leader_is_killed_at_each_change(
+def test_step_has_one_result_with_leader_killed_at_each_write(
     tmp_path: Path, nodes: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(LOG_VARIABLE, str(tmp_path / "seen"))

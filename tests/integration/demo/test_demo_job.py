@@ -24,7 +24,7 @@ def node(tmp_path: Path) -> Iterator[NodeProcess]:
 
 
 @pytest.mark.asyncio
-async def test_the_job_survives_a_killed_worker_and_a_poisoned_file(
+async def test_demo_job_survives_killed_worker_and_poisoned_file(
     node: NodeProcess, tmp_path: Path
 ) -> None:
     good = sorted(standard_library(), key=lambda path: path.stat().st_size)[-FILES_USED:]

@@ -20,7 +20,7 @@ def pairs(kinds: Collection[str]) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("version", "kind"), pairs(OF_ONE))
-def test_workers_docs_and_dependency_errors_are_as_on_its_own_server(
+def test_entroq_client_workers_docs_and_errors_match_its_own_server(
     version: str, kind: str, tmp_path: Path
 ) -> None:
     with OF_ONE[kind](tmp_path) as nodes:
@@ -29,7 +29,7 @@ def test_workers_docs_and_dependency_errors_are_as_on_its_own_server(
 
 
 @pytest.mark.parametrize("version", bounded(VERSIONS[-1:], VERSIONS))
-def test_a_follower_serves_a_client_as_well_as_the_leader(version: str, tmp_path: Path) -> None:
+def test_entroq_client_works_through_follower(version: str, tmp_path: Path) -> None:
     with ClusterProcess(tmp_path, 3) as cluster:
         follower = cluster[cluster.follower()]
         said = run_program(version, "semantics.py", follower.http_url, timeout_s=120)
@@ -37,7 +37,7 @@ def test_a_follower_serves_a_client_as_well_as_the_leader(version: str, tmp_path
 
 
 @pytest.mark.parametrize(("version", "kind"), pairs(OF_THREE))
-def test_tasks_are_done_exactly_once_though_a_node_that_leads_is_killed_twice(
+def test_entroq_client_completes_tasks_once_across_two_leader_kills(
     version: str, kind: str, tmp_path: Path
 ) -> None:
     with OF_THREE[kind](tmp_path) as nodes:

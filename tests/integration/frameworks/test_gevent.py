@@ -22,7 +22,7 @@ print(len(raftq.Client(sys.argv[1]).tasks("/greenlets")))
 """
 
 
-def test_greenlets_and_clients_hold_up_no_others(tmp_path: Path) -> None:
+def test_client_does_not_block_other_greenlets(tmp_path: Path) -> None:
     with NodeProcess(tmp_path / "node", "--backend", "memory") as node:
         command = [sys.executable, "-c", PROGRAM, node.text_url]
         ran = subprocess.run(

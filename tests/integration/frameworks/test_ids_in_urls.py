@@ -59,7 +59,7 @@ async def found_by_aiohttp(url: str) -> str:
 @pytest.mark.parametrize(
     "find", [found_by_fastapi, found_by_flask, found_by_django, found_by_aiohttp]
 )
-async def test_the_id_of_a_job_with_a_key_fits_into_a_url(
+async def test_keyed_job_id_works_in_url_path(
     find: Callable[[str], Awaitable[str]],
 ) -> None:
     assert await find(f"/jobs/{JOB.id}") == JOB.id

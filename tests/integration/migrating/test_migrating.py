@@ -49,7 +49,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
         yield node
 
 
-def test_every_line_is_code_or_says_why_there_is_none() -> None:
+def test_migration_table_rows_have_code_or_reason() -> None:
     assert len(TABLES) == 6
     assert len(CODE) > 60
     said = [ours for _, ours in ROWS if not ours.startswith("`")]
@@ -57,7 +57,9 @@ def test_every_line_is_code_or_says_why_there_is_none() -> None:
 
 
 @pytest.mark.parametrize(("theirs", "ours"), CODE, ids=[theirs for theirs, _ in CODE])
-def test_the_line_does_something(theirs: str, ours: str, node: NodeProcess, tmp_path: Path) -> None:
+def test_migration_table_code_runs(
+    theirs: str, ours: str, node: NodeProcess, tmp_path: Path
+) -> None:
     if ours.startswith("raftqd "):
         assert [flag for flag in ours.split()[1:] if flag not in help_of_raftqd()] == []
     elif ours.startswith("raftq "):

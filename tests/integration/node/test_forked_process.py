@@ -19,14 +19,14 @@ def begun(folder: Path) -> ForkedProcess:
 @pytest.mark.parametrize(
     ("given", "out", "err", "code"), [("[1, 2]", "[1,2]\n", "", 0), ("[", "", "Expecting value", 1)]
 )
-def test_a_forked_child_has_pipes_and_an_exit_code(tmp_path, given, out, err, code):
+def test_forked_process_has_pipes_and_exit_code(tmp_path, given, out, err, code):
     with begun(tmp_path) as child:
         said = child.communicate(given)
     assert (said[0], child.returncode) == (out, code)
     assert err in said[1]
 
 
-def test_a_forked_child_can_be_killed(tmp_path):
+def test_forked_process_can_be_killed(tmp_path):
     with begun(tmp_path) as child:
         assert child.poll() is None
         child.kill()

@@ -48,7 +48,7 @@ def rows(out: str) -> list[dict]:
     return [json.loads(line) for line in out.splitlines()]
 
 
-def test_a_task_is_put_claimed_renewed_and_done(command, queue):
+def test_put_claim_renew_and_done_complete_task(command, queue):
     (put,) = rows(command("put", queue, '{"to": "ada"}'))
     (claimed,) = rows(command("claim", queue, "--lease", "10m"))
     assert (claimed["id"], claimed["value"], claimed["claims"]) == (put["id"], {"to": "ada"}, 1)
@@ -60,7 +60,7 @@ def test_a_task_is_put_claimed_renewed_and_done(command, queue):
     command("claim", queue, code=4)
 
 
-def test_what_one_command_prints_another_takes(command, queue):
+def test_done_reads_claim_output_from_pipe(command, queue):
     command("put", queue, "--lines", stdin="a\nb\nc\n")
     claimed = command("claim", queue, "--limit", "10")
     assert {row["value"] for row in rows(claimed)} == {"a", "b", "c"}
@@ -68,7 +68,7 @@ def test_what_one_command_prints_another_takes(command, queue):
     assert command("tasks", queue) == ""
 
 
-def test_a_task_fails_into_quarantine_and_is_released_from_it(command, queue):
+def test_fail_retries_then_dead_letters_task(command, queue):
     id_ = command("put", queue, "1", "-o", "id").strip()
     command("claim", queue)
     (retried,) = rows(command("fail", id_, "--err", "busy", "--retry-in", "0s"))
@@ -81,14 +81,14 @@ def test_a_task_fails_into_quarantine_and_is_released_from_it(command, queue):
     command("rm", id_)
 
 
-def test_bytes_go_in_and_come_out_as_they_are(command, queue, tmp_path):
+def test_put_and_get_round_trip_bytes(command, queue, tmp_path):
     (tmp_path / "raw").write_bytes(bytes(range(256)))
     id_ = command("put", queue, "--bytes", "--file", "raw", "-o", "id").strip()
     assert rows(command("get", id_))[0]["value_b64"].startswith("AAECAw")
     command("rm", id_)
 
 
-def test_a_modification_happens_as_a_whole_or_not_at_all(command, queue):
+def test_modify_is_atomic(command, queue):
     (task,) = rows(command("put", queue, "1"))
     document = {
         "inserts": [{"queue": f"{queue}/next", "value": 2}],
@@ -103,7 +103,7 @@ def test_a_modification_happens_as_a_whole_or_not_at_all(command, queue):
     command("rm", "--queue", f"{queue}/next", "--yes")
 
 
-def test_the_same_key_puts_once(command, queue):
+def test_put_with_same_key_inserts_once(command, queue):
     first = command("put", queue, "1", "--idempotency-key", f"key-of-{queue[-4:]}")
     again = command("put", queue, "1", "--idempotency-key", f"key-of-{queue[-4:]}")
     assert first == again
@@ -112,14 +112,14 @@ def test_the_same_key_puts_once(command, queue):
     command("rm", "--queue", queue, "--yes")
 
 
-def test_an_id_that_is_taken_is_a_conflict(command, queue):
+def test_put_with_taken_id_is_conflict(command, queue):
     id_ = f"id-{queue[-4:]}"
     command("put", queue, "1", "--id", id_)
     command("put", queue, "1", "--id", id_, code=3)
     command("rm", id_)
 
 
-def test_a_paused_queue_gives_nothing_until_it_is_resumed(command, queue):
+def test_queues_pause_blocks_claims_until_resume(command, queue):
     command("put", queue, "1")
     command("queues", "set", queue, "--order", "fifo", "--lease", "5m")
     command("queues", "pause", queue)
@@ -135,7 +135,7 @@ def test_a_paused_queue_gives_nothing_until_it_is_resumed(command, queue):
     command("rm", "--queue", queue, "--yes")
 
 
-def test_queues_and_cluster_are_shown(command, queue):
+def test_queues_cluster_and_top_show_state(command, queue):
     command("put", queue, "1", "--delay", "1h")
     (shown,) = rows(command("queues", "--exact", queue))
     assert (shown["tasks"], shown["delayed"], shown["ready"]) == (1, 1, 0)
@@ -148,7 +148,7 @@ def test_queues_and_cluster_are_shown(command, queue):
     command("rm", "--queue", queue, "--yes")
 
 
-def test_a_node_that_is_well_passes_the_check(tmp_path):
+def test_check_passes_on_healthy_node(tmp_path):
     # A node of its own, because the failed tasks of other tests and a slow disk are reasons for a warning.
     with NodeProcess(tmp_path / "data", "--backend", "memory") as node:
         with raftq.Client(node.text_url) as client:
@@ -171,7 +171,7 @@ def test_a_node_that_is_well_passes_the_check(tmp_path):
         (("nonsense",), 2),
     ],
 )
-def test_a_refusal_has_the_exit_code_of_its_kind(node, tmp_path, arguments, code):
+def test_cli_exit_code_matches_error_kind(node, tmp_path, arguments, code):
     # One argument of a command line may have 128 KiB, so the large value goes through stdin.
     stdin = arguments[2] if len(arguments) == 3 and len(arguments[2]) > 100_000 else ""
     given = arguments[:2] if stdin else arguments
@@ -181,7 +181,7 @@ def test_a_refusal_has_the_exit_code_of_its_kind(node, tmp_path, arguments, code
     assert "Traceback" not in ran.stderr
 
 
-def test_nobody_there_exits_with_5_within_the_timeout(tmp_path):
+def test_cli_exits_5_within_timeout_when_unreachable(tmp_path):
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         url = f"raftq://127.0.0.1:{unused.getsockname()[1]}"
@@ -212,7 +212,7 @@ def on_a_terminal(node: NodeProcess, keys: bytes, *arguments: str) -> tuple[int,
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), shown.decode()
 
 
-def test_put_without_a_value_on_a_terminal_inserts_nothing(node):
+def test_put_without_value_on_terminal_inserts_nothing(node):
     code, screen = on_a_terminal(node, b"", "put", "valueless")
     assert code == 2
     assert "A value is missing" in screen
@@ -220,7 +220,7 @@ def test_put_without_a_value_on_a_terminal_inserts_nothing(node):
         assert client.tasks("valueless") == []
 
 
-def test_deleting_a_whole_queue_is_asked_about(node):
+def test_rm_queue_asks_for_confirmation_on_terminal(node):
     with raftq.Client(node.text_url) as client:
         client.put("precious", 1)
         code, screen = on_a_terminal(node, b"n\n", "rm", "--queue", "precious")
@@ -231,7 +231,7 @@ def test_deleting_a_whole_queue_is_asked_about(node):
         assert (code, client.tasks("precious")) == (0, [])
 
 
-def test_a_terminal_gets_a_table_and_q_leaves_the_live_one(node):
+def test_terminal_gets_table_and_q_quits_top(node):
     with raftq.Client(node.text_url) as client:
         task = client.put("seen", {"x": 1})
         code, screen = on_a_terminal(node, b"", "peek", "seen")
@@ -255,7 +255,7 @@ class Mute(BaseHTTPRequestHandler):
         pass
 
 
-def test_an_unknown_outcome_exits_with_7_and_tells_the_key(tmp_path):
+def test_cli_exits_7_and_prints_key_on_unknown_outcome(tmp_path):
     with HTTPServer(("127.0.0.1", 0), Mute) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}"
@@ -279,14 +279,14 @@ def run_without_reader(node, folder, *arguments, stdin=""):
 
 
 @pytest.mark.parametrize("arguments", [("queues",), ("queues", "-o", "table"), ("top",)])
-def test_a_reader_that_goes_away_is_no_error(node, tmp_path, arguments):
+def test_cli_exits_quietly_on_closed_pipe(node, tmp_path, arguments):
     with raftq.Client(node.text_url) as client:
         client.put("many", 1)
     assert run_without_reader(node, tmp_path, *arguments, "--quiet") == (141, "")
 
 
 @pytest.mark.parametrize("output", ["jsonl", "table", "csv"])
-def test_all_lines_are_put_although_nobody_reads_the_output(node, tmp_path, queue, output):
+def test_put_lines_inserts_all_despite_closed_stdout(node, tmp_path, queue, output):
     arguments = ("put", queue, "--lines", "-o", output)
     ran = run_without_reader(node, tmp_path, *arguments, stdin="1\n" * 501)
     assert ran == (0, "500 tasks put\n1 task put\n")
@@ -302,7 +302,7 @@ def test_all_lines_are_put_although_nobody_reads_the_output(node, tmp_path, queu
     ],
     ids=["closed", "full"],
 )
-def test_output_that_goes_nowhere_is_told_as_what_it_is(node, tmp_path, streams, code, said):
+def test_cli_reports_unwritable_stdout(node, tmp_path, streams, code, said):
     env = child_environment({"RAFTQ_URL": node.text_url})
     ran = subprocess.run(
         ["bash", "-c", f"{shlex.quote(sys.executable)} -m raftq.cli put nowhere 1 {streams}"],
@@ -311,7 +311,7 @@ def test_output_that_goes_nowhere_is_told_as_what_it_is(node, tmp_path, streams,
     assert (ran.returncode, ran.stderr.replace("1 task put\n", "", code)) == (code, said)
 
 
-def test_work_runs_a_command_on_every_task_and_drains(node, tmp_path):
+def test_work_exec_runs_every_task_and_drains(node, tmp_path):
     with raftq.Client(node.text_url) as client:
         client.put_many([raftq.Insert("jobs", value) for value in ("good", "again", "bad")])
         # A task that was tried before succeeds, so one retry is enough.
@@ -334,7 +334,7 @@ def test_work_runs_a_command_on_every_task_and_drains(node, tmp_path):
         assert failed.err == "exit code 3: no such luck"
 
 
-def test_a_killed_worker_costs_a_lease_and_no_task(node, tmp_path):
+def test_work_killed_loses_lease_but_no_task(node, tmp_path):
     with raftq.Client(node.text_url) as client:
         client.put("crash", 1)
         started = tmp_path / "started"
@@ -357,7 +357,7 @@ def test_a_killed_worker_costs_a_lease_and_no_task(node, tmp_path):
         assert client.tasks("crash/err") == []
 
 
-def test_bench_measures_a_node(node, tmp_path):
+def test_bench_measures_node(node, tmp_path):
     ran = run_raftq(
         "bench", "--for", "300ms", "--in-flight", "8", "--url", node.text_url, cwd=tmp_path
     )

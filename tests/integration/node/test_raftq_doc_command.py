@@ -41,7 +41,7 @@ def command(node: NodeProcess, tmp_path: Path) -> Command:
     return Command(node, tmp_path)
 
 
-def test_docs_are_put_listed_changed_counted_and_removed(command: Command) -> None:
+def test_doc_commands_put_list_change_count_and_remove(command: Command) -> None:
     for key, value in (("b", '{"n":1}'), ("a", "word"), ("c", "3")):
         command("doc", "put", "/cli", key, value, "--id", f"id-{key}")
     listed = command("doc", "list", "/cli")
@@ -63,9 +63,7 @@ def test_docs_are_put_listed_changed_counted_and_removed(command: Command) -> No
     assert command("doc", "list", "/cli") == []
 
 
-def test_a_plan_of_tasks_and_docs_is_done_whole_or_not_at_all(
-    command: Command, tmp_path: Path
-) -> None:
+def test_modify_applies_tasks_and_docs_atomically(command: Command, tmp_path: Path) -> None:
     plan = tmp_path / "plan.json"
     insert = {"namespace": "/plan", "key": "k", "id": "d", "value": [1]}
     plan.write_text(

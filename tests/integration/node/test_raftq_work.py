@@ -61,7 +61,7 @@ def app_of(url: str) -> tuple[raftq.App, dict[str, object]]:
     return app, names
 
 
-def test_jobs_of_a_module_run_fail_and_are_cancelled(url: str, loop: str) -> None:
+def test_work_runs_fails_and_cancels_jobs_of_module(url: str, loop: str) -> None:
     app, _ = app_of(url)
     assert app.functions["/shop/loop"].enqueue().result(timeout=30) == loop
     add, wait = app.functions["/shop/add"], app.functions["/shop/wait"]
@@ -77,7 +77,7 @@ def test_jobs_of_a_module_run_fail_and_are_cancelled(url: str, loop: str) -> Non
     assert add.enqueue(2, 2).result(timeout=30) == 4
 
 
-def test_a_module_without_an_app_is_one_sentence(url: str, tmp_path: Path) -> None:
+def test_work_rejects_module_without_app(url: str, tmp_path: Path) -> None:
     (tmp_path / "empty.py").write_text("")
     for module, words in (
         ("empty", "empty has no raftq.App"),

@@ -105,7 +105,7 @@ def until_gone(pids: set[int]) -> None:
 
 
 @pytest.mark.parametrize("flags", [(), ("--memory",), ("--data-dir", "kept")])
-def test_dev_works_on_three_tasks_and_stops_on_ctrl_c(tmp_path, flags):
+def test_dev_processes_three_tasks_and_stops_on_ctrl_c(tmp_path, flags):
     with Dev(tmp_path, *flags) as dev:
         dev.until(WELCOMED)
         assert "durability" in dev.said
@@ -128,7 +128,7 @@ def test_dev_works_on_three_tasks_and_stops_on_ctrl_c(tmp_path, flags):
 
 
 @pytest.mark.slow
-def test_three_nodes_outlive_one_that_is_killed_and_take_it_back(tmp_path):
+def test_dev_cluster_survives_and_restarts_killed_node(tmp_path):
     with Dev(tmp_path, "--nodes", "3") as dev:
         dev.until(WELCOMED)
         assert list(dev.pids) == ["n1", "n2", "n3"]
@@ -154,7 +154,7 @@ def test_three_nodes_outlive_one_that_is_killed_and_take_it_back(tmp_path):
 
 
 @pytest.mark.slow
-def test_without_a_majority_dev_says_so_and_ends_with_its_last_node(tmp_path):
+def test_dev_reports_lost_majority_and_exits_with_last_node(tmp_path):
     with Dev(tmp_path, "--nodes", "3") as dev:
         dev.until(WELCOMED)
         os.kill(dev.pids["n1"], signal.SIGKILL)
@@ -167,7 +167,7 @@ def test_without_a_majority_dev_says_so_and_ends_with_its_last_node(tmp_path):
 
 
 @pytest.mark.slow
-def test_nothing_outlives_a_dev_that_is_killed_not_even_a_frozen_node(tmp_path):
+def test_killed_dev_leaves_no_process_even_frozen_node(tmp_path):
     with Dev(tmp_path, "--nodes", "3") as dev:
         dev.until(WELCOMED)
         children = dev.children()
@@ -177,7 +177,7 @@ def test_nothing_outlives_a_dev_that_is_killed_not_even_a_frozen_node(tmp_path):
         until_gone(children)
 
 
-def test_a_dev_that_is_stopped_while_it_starts_leaves_nothing(tmp_path):
+def test_dev_stopped_during_startup_leaves_nothing(tmp_path):
     with Dev(tmp_path, "--nodes", "3") as dev:
         while len(children := dev.children()) < 3:
             time.sleep(0.01)
@@ -192,7 +192,7 @@ def command_of(pid: int) -> bytes:
     return Path(f"/proc/{pid}/cmdline").read_bytes()
 
 
-def test_the_second_ctrl_c_waits_for_nobody(tmp_path):
+def test_dev_exits_immediately_on_second_ctrl_c(tmp_path):
     with Dev(tmp_path) as dev:
         dev.until(WELCOMED)
         dev.until("sample worker")  # a process has no command line while it starts its program
@@ -209,7 +209,7 @@ def test_the_second_ctrl_c_waits_for_nobody(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_cluster_that_is_kept_goes_on_with_its_tasks_and_its_number(tmp_path):
+def test_dev_with_data_dir_keeps_tasks_and_node_count(tmp_path):
     # The peers' ports are free between the runs. At this address no other test can take them.
     kept = ("--nodes", "3", "--data-dir", "kept", "--peer", "127.0.0.3:0")
     for tasks in (1, 2):
@@ -226,7 +226,7 @@ def test_a_cluster_that_is_kept_goes_on_with_its_tasks_and_its_number(tmp_path):
     assert "--data-dir: kept holds the data of --nodes 3" in other.said
 
 
-def test_a_taken_port_is_told_before_anything_starts(tmp_path):
+def test_dev_reports_taken_port_before_starting(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as other:
         taken = f"127.0.0.1:{other.getsockname()[1]}"
         dev = Dev(tmp_path, "--http", taken)
@@ -235,7 +235,7 @@ def test_a_taken_port_is_told_before_anything_starts(tmp_path):
     assert list(dev.temporary.iterdir()) == []
 
 
-def test_a_damaged_list_of_peers_is_told_in_a_sentence(tmp_path):
+def test_dev_reports_corrupt_peer_list(tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "dev-peers").write_text("nonsense\n")
     dev = Dev(tmp_path, "--nodes", "3", "--data-dir", "data")
@@ -244,7 +244,7 @@ def test_a_damaged_list_of_peers_is_told_in_a_sentence(tmp_path):
     assert "dev-peers cannot be read" in dev.said
 
 
-def test_a_node_that_does_not_start_is_told_in_a_sentence(tmp_path):
+def test_dev_reports_node_that_fails_to_start(tmp_path):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "node.toml").write_text("nonsense[")
     dev = Dev(tmp_path, "--data-dir", "data")
@@ -252,7 +252,7 @@ def test_a_node_that_does_not_start_is_told_in_a_sentence(tmp_path):
     assert dev.said.endswith("raftqd: n1 did not start\n")
 
 
-def test_the_flags_that_fit_the_data_of_two_shards_are_named(tmp_path):
+def test_dev_names_flags_matching_sharded_data_dir(tmp_path):
     for number in range(1, 7):
         (tmp_path / f"data/n{number}").mkdir(parents=True)
         (tmp_path / f"data/n{number}/node.toml").touch()
@@ -261,7 +261,7 @@ def test_the_flags_that_fit_the_data_of_two_shards_are_named(tmp_path):
     assert "holds the data of --nodes 3 --shards 2" in dev.said
 
 
-def test_several_nodes_in_memory_leave_nothing_on_disk(tmp_path):
+def test_dev_memory_cluster_leaves_nothing_on_disk(tmp_path):
     status = os.statvfs("/dev/shm")
     with Dev(tmp_path, "--nodes", "3", "--memory") as dev:
         if status.f_bavail * status.f_frsize < 3 * 2**28:  # as containers have it, by default

@@ -44,7 +44,7 @@ def said(node: NodeProcess, line: bytes) -> bytes:
 # --- starting ------------------------------------------------------------------------------------
 
 
-def test_the_ready_line_has_the_real_addresses(node):
+def test_raftqd_ready_line_has_real_addresses(node):
     assert list(node.facts) == ["node", "http", "text", "peer", "role", "data"]
     assert node.facts["role"] == "leader"
     assert node.facts["data"] == str(node.data_dir)
@@ -54,7 +54,7 @@ def test_the_ready_line_has_the_real_addresses(node):
         assert b" 200 " in connection.makefile("rb").readline()
 
 
-def test_the_text_port_follows_its_flags(tmp_path):
+def test_raftqd_applies_text_port_flags(tmp_path):
     flags = ("--text-rate-max", "1", "--acked-ends", "space")
     with NodeProcess(tmp_path / "data", *MEMORY, *flags) as node:
         lines = b"1 enq q 1 x\n2 deq q\n3 ack q 1\n"
@@ -66,7 +66,7 @@ def test_the_text_port_follows_its_flags(tmp_path):
             assert told.read(12) == b"3 acked q 1 "
 
 
-def test_values_may_be_as_large_as_the_flags_of_the_node_allow(tmp_path):
+def test_raftqd_accepts_values_up_to_configured_limit(tmp_path):
     flags = ("--value-bytes-max", "8MiB", "--body-bytes-max", "16MiB")
     (tmp_path / "large").write_bytes(bytes(5_000_000))
     with NodeProcess(tmp_path / "data", *MEMORY, *flags) as node:
@@ -78,25 +78,25 @@ def test_values_may_be_as_large_as_the_flags_of_the_node_allow(tmp_path):
             assert client.queues(exact="q")[0].tasks == 2
 
 
-def test_a_data_directory_with_a_space_is_quoted_in_the_ready_line(tmp_path):
+def test_raftqd_quotes_data_dir_with_space_in_ready_line(tmp_path):
     with NodeProcess(tmp_path / "my data") as node:
         assert node.facts["data"] == str(tmp_path / "my data")
 
 
-def test_a_node_keeps_its_name(tmp_path):
+def test_raftqd_keeps_node_id_across_restart(tmp_path):
     with NodeProcess(tmp_path / "data", "--node-id", "n7") as node:
         assert node.stop() == 0
     with NodeProcess(tmp_path / "data") as node:
         assert node.facts["node"] == "n7"
 
 
-def test_settings_come_from_the_file_in_the_working_directory(tmp_path):
+def test_raftqd_reads_config_file_in_working_directory(tmp_path):
     (tmp_path / "raftq.toml").write_text('node-id = "from-file"\nlog-level = "debug"\n')
     with NodeProcess(tmp_path / "data") as node:
         assert node.facts["node"] == "from-file"
 
 
-def test_it_runs_without_standard_streams(tmp_path):
+def test_raftqd_runs_without_standard_streams(tmp_path):
     closed = ("sh", "-c", 'exec "$@" <&- 2>&-', "sh")
     with NodeProcess(tmp_path / "data", before=closed) as node:
         assert said(node, b"1 ping\n") == b"1 pong\n"
@@ -104,7 +104,7 @@ def test_it_runs_without_standard_streams(tmp_path):
         assert node.stop() == 0
 
 
-def test_it_runs_without_uvloop(tmp_path):
+def test_raftqd_runs_without_uvloop(tmp_path):
     (tmp_path / "uvloop.py").write_text("raise ImportError('not here')")
     path = os.pathsep.join([str(tmp_path), child_environment()["PYTHONPATH"]])
     with NodeProcess(tmp_path / "data", *MEMORY, env={"PYTHONPATH": path}) as node:
@@ -112,7 +112,7 @@ def test_it_runs_without_uvloop(tmp_path):
         assert node.stop() == 0
 
 
-def test_a_service_manager_is_told_ready_and_stopping(tmp_path):
+def test_raftqd_notifies_service_manager_ready_and_stopping(tmp_path):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(30)
@@ -123,7 +123,7 @@ def test_a_service_manager_is_told_ready_and_stopping(tmp_path):
             assert manager.recv(100) == b"STOPPING=1"
 
 
-def test_a_node_serves_even_if_nobody_reads_its_first_line(tmp_path):
+def test_raftqd_serves_when_ready_line_is_unread(tmp_path):
     (port,) = free_ports(1)
     ports = ("--http", "127.0.0.1:0", "--text", f"127.0.0.1:{port}")
     read_end, write_end = os.pipe()
@@ -166,24 +166,24 @@ def refused(result: subprocess.CompletedProcess, code: int, words: str) -> None:
         (("--config", "none.toml"), "--config: none.toml cannot be read"),
     ],
 )
-def test_a_bad_flag_is_one_sentence(tmp_path, flags, words):
+def test_raftqd_rejects_bad_flag_in_one_line(tmp_path, flags, words):
     refused(run_raftqd(*flags, cwd=tmp_path), 2, words)
 
 
 @pytest.mark.parametrize("flag", ["http", "text"])
-def test_a_taken_port_is_one_sentence(node, tmp_path, flag):
+def test_raftqd_reports_taken_port_in_one_line(node, tmp_path, flag):
     taken = node.facts[flag]
     result = run_raftqd(*MEMORY, *ANY_PORTS, f"--{flag}", taken, cwd=tmp_path)
     refused(result, 1, f"--{flag}: {taken} is taken by another process")
 
 
-def test_a_data_directory_serves_one_node_at_a_time(node, tmp_path):
+def test_raftqd_rejects_data_dir_in_use(node, tmp_path):
     result = run_raftqd("--data-dir", str(node.data_dir), *ANY_PORTS, cwd=tmp_path)
     refused(result, 1, "in use by another node")
     assert said(node, b"1 ping\n") == b"1 pong\n"
 
 
-def test_a_data_directory_of_something_else_is_not_touched(tmp_path):
+def test_raftqd_rejects_and_keeps_foreign_directory(tmp_path):
     foreign = tmp_path / "photos"
     foreign.mkdir()
     (foreign / "cat.jpg").write_bytes(b"meow")
@@ -192,12 +192,12 @@ def test_a_data_directory_of_something_else_is_not_touched(tmp_path):
     assert [path.name for path in foreign.iterdir()] == ["cat.jpg"]
 
 
-def test_a_data_directory_that_is_a_file_is_refused(tmp_path):
+def test_raftqd_rejects_file_as_data_dir(tmp_path):
     (tmp_path / "data").write_text("not a directory")
     refused(run_raftqd("--data-dir", "data", *ANY_PORTS, cwd=tmp_path), 1, "data")
 
 
-def test_another_name_for_a_node_that_has_one_is_refused(tmp_path):
+def test_raftqd_rejects_changed_node_id(tmp_path):
     with NodeProcess(tmp_path / "data", "--node-id", "n1") as node:
         node.stop()
     flags = ("--data-dir", str(tmp_path / "data"), "--node-id", "n2", *ANY_PORTS)
@@ -205,7 +205,7 @@ def test_another_name_for_a_node_that_has_one_is_refused(tmp_path):
     refused(result, 1, "n2")
 
 
-def test_damage_in_the_middle_of_the_journal_stops_the_start(tmp_path):
+def test_raftqd_rejects_journal_corrupt_in_middle(tmp_path):
     with NodeProcess(tmp_path / "data") as node, raftq.Client(node.text_url) as client:
         for number in range(20):
             client.put("q", number)
@@ -224,7 +224,7 @@ def test_damage_in_the_middle_of_the_journal_stops_the_start(tmp_path):
 
 
 @pytest.mark.parametrize("module", ["structlog", "pysyncobj", "prometheus_client"])
-def test_an_installation_of_the_client_alone_says_what_is_missing(tmp_path, module):
+def test_raftqd_names_missing_server_extra(tmp_path, module):
     (tmp_path / f"{module}.py").write_text(f"raise ImportError('No module named {module}')")
     path = os.pathsep.join([str(tmp_path), child_environment()["PYTHONPATH"]])
     result = run_raftqd("--data-dir", "data", *ANY_PORTS, cwd=tmp_path, env={"PYTHONPATH": path})
@@ -235,7 +235,7 @@ def test_an_installation_of_the_client_alone_says_what_is_missing(tmp_path, modu
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_drains_and_exits_with_0(tmp_path, number):
+def test_raftqd_drains_and_exits_0_on_signal(tmp_path, number):
     with NodeProcess(tmp_path / "data") as node, raftq.Client(node.text_url) as client:
         client.put("q", 1)
         node.signal(number)
@@ -243,7 +243,7 @@ def test_a_signal_drains_and_exits_with_0(tmp_path, number):
         assert "node stopping" in node.logs()
 
 
-def test_a_waiting_claim_is_answered_when_the_node_stops(tmp_path):
+def test_raftqd_responds_to_waiting_claim_on_stop(tmp_path):
     with NodeProcess(tmp_path / "data") as node:
         with socket.create_connection(node.text, timeout=30) as connection:
             body = b'{"queues":["q"],"wait_ms":60000}'
@@ -255,14 +255,14 @@ def test_a_waiting_claim_is_answered_when_the_node_stops(tmp_path):
         assert node.wait() == 0
 
 
-def test_a_hangup_leaves_a_node_without_files_to_read_alone(tmp_path):
+def test_raftqd_ignores_sighup_without_files_to_reload(tmp_path):
     with NodeProcess(tmp_path / "data") as node:
         node.signal(signal.SIGHUP)
         assert said(node, b"1 ping\n") == b"1 pong\n"
         assert node.stop() == 0
 
 
-def test_a_later_signal_ends_at_once(tmp_path):
+def test_raftqd_exits_immediately_on_second_signal(tmp_path):
     with NodeProcess(tmp_path / "data", "--drain", "10m") as node:
         connection = socket.create_connection(node.http, timeout=30)
         with connection:
@@ -300,7 +300,7 @@ def refuses_a_task(node: NodeProcess) -> bool:
         return isinstance(failed.value, raftq.Overloaded)
 
 
-def test_a_node_whose_directory_was_deleted_takes_no_new_tasks_and_can_be_exported(tmp_path):
+def test_raftqd_with_deleted_data_dir_rejects_inserts_and_allows_export(tmp_path):
     with (
         NodeProcess(tmp_path / "data") as node,
         raftq.Client(node.text_url) as client,
@@ -314,7 +314,7 @@ def test_a_node_whose_directory_was_deleted_takes_no_new_tasks_and_can_be_export
         assert ran.returncode == 0, ran.stderr
 
 
-def test_tasks_survive_kill_9_and_restart(tmp_path):
+def test_raftqd_keeps_tasks_across_kill_9(tmp_path):
     node = NodeProcess(tmp_path / "data").start()
     try:
         with raftq.Client(node.text_url) as client:
@@ -336,7 +336,7 @@ def test_tasks_survive_kill_9_and_restart(tmp_path):
         node.kill()
 
 
-def test_snapshots_are_as_frequent_as_was_said(tmp_path):
+def test_raftqd_honors_snapshot_bytes(tmp_path):
     def last_entry_in_a_snapshot(data: Path, *flags: str) -> int:
         with NodeProcess(data, *flags) as node, raftq.Client(node.text_url) as client:
             for _ in range(20):
@@ -350,7 +350,7 @@ def test_snapshots_are_as_frequent_as_was_said(tmp_path):
     assert last_entry_in_a_snapshot(tmp_path / "seldom") == 0
 
 
-def test_idle_connections_never_take_the_descriptors_that_the_log_needs(tmp_path):
+def test_raftqd_reserves_descriptors_for_log_despite_idle_connections(tmp_path):
     few = ("prlimit", "--nofile=256:256", "--")
     with NodeProcess(tmp_path / "data", before=few) as node, ExitStack() as opened:
         assert "ulimit -Hn" in node.logs()
@@ -365,7 +365,7 @@ def test_idle_connections_never_take_the_descriptors_that_the_log_needs(tmp_path
         assert node.is_running
 
 
-def test_a_memory_node_keeps_nothing(tmp_path):
+def test_raftqd_memory_backend_writes_nothing(tmp_path):
     with NodeProcess(tmp_path / "data", *MEMORY) as node:
         assert node.facts["data"] == "memory"
         with raftq.Client(node.text_url) as client:
@@ -374,7 +374,7 @@ def test_a_memory_node_keeps_nothing(tmp_path):
     assert not (tmp_path / "data").exists()
 
 
-def test_others_cannot_read_the_data(node):
+def test_raftqd_data_dir_is_owner_only(node):
     assert stat.S_IMODE(node.data_dir.stat().st_mode) & 0o077 == 0
 
 
@@ -394,7 +394,7 @@ GARBAGE = [
 
 
 @pytest.mark.parametrize("port", ["http", "text"])
-def test_garbage_disturbs_nobody(node, port):
+def test_raftqd_tolerates_garbage_on_ports(node, port):
     with raftq.Client(node.text_url) as client:
         before = client.put("garbage", 1)
         for garbage in GARBAGE:

@@ -42,7 +42,7 @@ def client_of(node, url, name="ops", **options):
     return raftq.Client(url, credentials=node.credentials(name), **options)
 
 
-def test_a_worker_with_its_rights_alone_does_tasks(node):
+def test_worker_runs_with_minimal_permissions(node):
     node.grant("worker", "claim,change,delete:mail*", "insert:mail/err")
     done = []
     with client_of(node, node.url) as client:
@@ -70,7 +70,7 @@ def _is_known(node, url, name):
     return True
 
 
-def test_a_token_may_do_what_it_was_granted_and_nothing_else(node, url):
+def test_token_is_limited_to_its_grants(node, url):
     name = f"reader-{url.partition(':')[0]}"
     node.grant(name, "read:a*")
     eventually(lambda: _is_known(node, url, name))
@@ -86,7 +86,7 @@ def test_a_token_may_do_what_it_was_granted_and_nothing_else(node, url):
 
 
 @pytest.mark.parametrize("token", ["", "rq_wrong"])
-def test_without_a_known_token_nothing_is_told(node, url, token):
+def test_node_reveals_nothing_without_known_token(node, url, token):
     credentials = raftq.Credentials(token=token, ca=str(node.certs / "ca.pem"))
     with raftq.Client(url, credentials=credentials, timeout=WAIT_S) as client:
         with pytest.raises(raftq.PermissionDenied) as denied:
@@ -96,7 +96,7 @@ def test_without_a_known_token_nothing_is_told(node, url, token):
 
 
 @pytest.mark.parametrize("protocol", ["url", "http_url"])
-def test_a_removed_token_ends_waits_and_open_connections(tmp_path, protocol):
+def test_token_removal_ends_waits_and_open_connections(tmp_path, protocol):
     with SecuredNode(tmp_path) as node, client_of(node, getattr(node, protocol)) as client:
         client.time()
         failures = []
@@ -126,7 +126,7 @@ def _serial(node):
         return wrapped.getpeercert()["serialNumber"]
 
 
-def test_renewed_certificates_count_without_a_restart(node):
+def test_node_loads_renewed_certificates_without_restart(node):
     before = _serial(node)
     with client_of(node, node.url) as client:
         client.put("renewed", 1)
@@ -137,7 +137,7 @@ def test_renewed_certificates_count_without_a_restart(node):
         assert len(client.tasks("renewed")) == 2
 
 
-def test_a_hangup_has_files_read_and_the_node_goes_on(node):
+def test_sighup_reloads_files_and_node_continues(node):
     before = node.process.logs().count("certificate read")
     os.kill(node.process.pid, signal.SIGHUP)
     eventually(lambda: node.process.logs().count("certificate read") > before)
@@ -145,7 +145,7 @@ def test_a_hangup_has_files_read_and_the_node_goes_on(node):
         assert client.time() > 0
 
 
-def test_an_authority_that_the_client_does_not_know_is_not_trusted(node, url, tmp_path):
+def test_client_distrusts_unknown_ca(node, url, tmp_path):
     run_raftq("cert", "dev", "--out", "other", cwd=tmp_path).check_returncode()
     other = raftq.Credentials(token=node.secrets["ops"], ca=str(tmp_path / "other" / "ca.pem"))
     with (
@@ -155,7 +155,7 @@ def test_an_authority_that_the_client_does_not_know_is_not_trusted(node, url, tm
         client.time()
 
 
-def test_a_certificate_of_another_name_is_not_trusted(node, url):
+def test_client_distrusts_certificate_of_other_name(node, url):
     port = url.rsplit(":", 1)[1]
     elsewhere = f"{url.split('://')[0]}://127.0.0.2:{port}"
     with (
@@ -167,7 +167,7 @@ def test_a_certificate_of_another_name_is_not_trusted(node, url):
     assert isinstance(refused.value, raftq.ConnectionLost)
 
 
-def test_speaking_plainly_to_tls_is_said_at_once(node):
+def test_client_reports_plaintext_url_for_tls_port_immediately(node):
     for url, scheme in ((node.url, "raftqs"), (node.http_url, "https")):
         plain = url.replace("s://", "://")
         with (
@@ -178,7 +178,7 @@ def test_speaking_plainly_to_tls_is_said_at_once(node):
         assert f"this port speaks TLS: {scheme}://" in str(refused.value)
 
 
-def test_nodes_that_ask_for_certificates_get_them_or_say_so(tmp_path):
+def test_mutual_tls_accepts_client_certificate_or_explains(tmp_path):
     with SecuredNode(tmp_path, "--tls-ca", str(tmp_path / "certs" / "ca.pem")) as node:
 
         def check(url):
@@ -194,7 +194,7 @@ def test_nodes_that_ask_for_certificates_get_them_or_say_so(tmp_path):
             list(pool.map(check, (node.url, node.http_url)))
 
 
-def test_the_command_finds_everything_in_the_environment(node, tmp_path):
+def test_cli_reads_credentials_from_environment(node, tmp_path):
     (tmp_path / "token").write_text(node.secrets["ops"] + "\n")
     ca = str(node.certs / "ca.pem")
     for env in (
@@ -209,7 +209,7 @@ def test_the_command_finds_everything_in_the_environment(node, tmp_path):
     assert run_raftq("queues", cwd=tmp_path, RAFTQ_URL=in_url, RAFTQ_CA=ca).returncode == 0
 
 
-def test_the_command_says_what_is_missing(node, tmp_path):
+def test_cli_names_missing_credentials(node, tmp_path):
     ca = str(node.certs / "ca.pem")
     nobody = run_raftq("queues", cwd=tmp_path, RAFTQ_URL=node.url, RAFTQ_CA=ca)
     assert nobody.returncode == 6
@@ -219,7 +219,7 @@ def test_the_command_says_what_is_missing(node, tmp_path):
     assert "RAFTQ_CA" in untrusting.stderr
 
 
-def test_no_secret_is_in_logs_or_errors(tmp_path):
+def test_logs_and_errors_contain_no_secret(tmp_path):
     with SecuredNode(tmp_path, "--log-level", "debug") as node:
         secret, ca = node.secrets["ops"], str(node.certs / "ca.pem")
         in_url = node.url.replace("://", f"://{secret}@")
@@ -247,7 +247,7 @@ def test_no_secret_is_in_logs_or_errors(tmp_path):
         (("--tls-cert", "c", "--tls-key", "k"), "--tls-cert: c cannot be read: No such file"),
     ],
 )
-def test_a_node_that_nothing_protects_does_not_start(tmp_path, flags, words):
+def test_raftqd_refuses_insecure_settings(tmp_path, flags, words):
     result = run_raftqd("--backend", "memory", *flags, cwd=tmp_path)
     assert result.returncode in {1, 2}
     assert result.stdout == ""
@@ -255,5 +255,5 @@ def test_a_node_that_nothing_protects_does_not_start(tmp_path, flags, words):
     assert words in result.stderr
 
 
-def test_the_tokens_file_is_made_for_its_owner_alone(node):
+def test_tokens_file_is_owner_only(node):
     assert Path(node.tokens).stat().st_mode & 0o777 == 0o600

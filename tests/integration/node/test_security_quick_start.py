@@ -14,7 +14,7 @@ COMMANDS = re.search(
 )
 
 
-def test_the_first_commands_of_the_guide_work(tmp_path: Path) -> None:
+def test_security_guide_quick_start_commands_work(tmp_path: Path) -> None:
     assert COMMANDS is not None
     lines = [line.strip() for line in COMMANDS[1].splitlines()]
     assert len(lines) == 7

@@ -89,7 +89,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield opened
 
 
-def test_a_single_process_starts_anew_when_its_job_has_ended(shop: Shop) -> None:
+def test_work_single_process_restarts_after_job_ends(shop: Shop) -> None:
     with shop.work() as worker:
         job = shop.enqueue("wait_for", "new code")
         until((shop.folder / "new code is awaited").exists)
@@ -102,7 +102,7 @@ def test_a_single_process_starts_anew_when_its_job_has_ended(shop: Shop) -> None
         assert worker.wait(PATIENCE_S) == 0
 
 
-def test_sigterm_lets_a_job_finish(shop: Shop) -> None:
+def test_work_sigterm_lets_job_finish(shop: Shop) -> None:
     with shop.work("--processes", "1") as supervisor:
         job = shop.enqueue("wait_for", "go")
         # The state "running" is too early: the claim may be on its way to the worker, which then hands the job back.
@@ -114,7 +114,7 @@ def test_sigterm_lets_a_job_finish(shop: Shop) -> None:
     assert job.result(timeout=PATIENCE_S) == "go"
 
 
-def test_a_killed_supervisor_leaves_no_worker_not_even_a_frozen_one(shop: Shop) -> None:
+def test_killed_supervisor_leaves_no_worker_even_frozen_one(shop: Shop) -> None:
     with shop.work("--processes", "2") as supervisor:
         children = Path(f"/proc/{supervisor.pid}/task/{supervisor.pid}/children")
         until(lambda: len(children.read_text().split()) == 3)  # two workers, and their guard
@@ -140,17 +140,17 @@ def staffed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         assert supervisor.wait(PATIENCE_S) == 0
 
 
-def test_a_worker_leaves_after_its_number_of_jobs_and_none_is_lost(staffed: Shop) -> None:
+def test_work_max_jobs_recycles_worker_without_losing_job(staffed: Shop) -> None:
     jobs = [staffed.enqueue("pid") for _ in range(8)]
     pids = Counter(job.result(timeout=PATIENCE_S) for job in jobs)
     assert max(pids.values()) <= 3
 
 
-def test_the_job_of_a_killed_worker_is_done_by_another(staffed: Shop) -> None:
+def test_job_of_killed_worker_is_done_by_another(staffed: Shop) -> None:
     assert staffed.enqueue("trouble", "killed").result(timeout=PATIENCE_S) == "done by another"
 
 
-def test_a_frozen_worker_is_killed_once_the_log_says_where_it_was(staffed: Shop) -> None:
+def test_supervisor_logs_stack_of_frozen_worker_and_kills_it(staffed: Shop) -> None:
     assert staffed.enqueue("trouble", "frozen").result(timeout=PATIENCE_S) == "done by another"
     until(lambda: "has died (Aborted)" in staffed.log())
     assert "in trouble" in staffed.log()

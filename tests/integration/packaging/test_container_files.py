@@ -36,7 +36,7 @@ def test_images_are_pinned(compose):
         assert stage[0].value.split()[0] == "${PYTHON_IMAGE}"
 
 
-def test_image_and_chart_have_our_version(compose):
+def test_image_and_chart_have_project_version(compose):
     version = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]["version"]
     chart, values = (
         yaml.safe_load((REPOSITORY / "deploy/chart" / name).read_text())
@@ -46,7 +46,7 @@ def test_image_and_chart_have_our_version(compose):
     assert compose.services["n1"]["image"] == values["image"] == f"raftq:{version}"
 
 
-def test_the_last_stage_runs_nothing_and_is_no_superuser():
+def test_dockerfile_last_stage_has_no_run_and_no_root():
     dockerfile = Dockerfile()
     assert "RUN" not in {one.word for one in dockerfile.stages[-1]}
     uid, gid = dockerfile.said("USER").split(":")
@@ -57,7 +57,7 @@ def test_the_last_stage_runs_nothing_and_is_no_superuser():
     )
 
 
-def test_only_what_is_copied_gets_into_the_build():
+def test_dockerignore_admits_only_copied_paths():
     ignored = (REPOSITORY / ".dockerignore").read_text().splitlines()
     rules = [line for line in ignored if line and not line.startswith("#")]
     assert rules[0] == "*"
@@ -70,7 +70,7 @@ def test_only_what_is_copied_gets_into_the_build():
     assert all((REPOSITORY / name).exists() for name in copied)
 
 
-def test_the_image_has_exact_versions_of_all_that_a_node_needs():
+def test_image_requirements_pin_all_server_dependencies():
     text = (REPOSITORY / "deploy/requirements.txt").read_text()
     locked = dict(re.findall(r"^([\w-]+)==(\S+) \\\n    --hash=sha256:", text, re.MULTILINE))
     project = tomllib.loads((REPOSITORY / "pyproject.toml").read_text())["project"]
@@ -90,7 +90,7 @@ def test_the_image_has_exact_versions_of_all_that_a_node_needs():
 # --- the file for Kubernetes ---------------------------------------------------------------------
 
 
-def test_only_nodes_reach_the_port_for_nodes():
+def test_network_policy_limits_peer_port_to_nodes():
     by_kind = {one["kind"]: one["spec"] for one in yaml.safe_load_all(KUBERNETES_FILE.read_text())}
     policy, pods = by_kind["NetworkPolicy"], by_kind["StatefulSet"]["selector"]
     (container,) = by_kind["StatefulSet"]["template"]["spec"]["containers"]
@@ -107,17 +107,17 @@ def test_only_nodes_reach_the_port_for_nodes():
 # --- the compose file ----------------------------------------------------------------------------
 
 
-def test_the_compose_file_is_one(compose):
+def test_compose_file_is_valid(compose):
     PyCompose.from_yaml(yaml.safe_dump(compose.document))
 
 
-def test_the_check_of_the_compose_file_can_fail(compose):
+def test_compose_validation_rejects_invalid_file(compose):
     compose.services["n1"]["healthcheck"] = {"interval": "5 parsecs"}
     with pytest.raises(ValueError, match="duration"):
         PyCompose.from_yaml(yaml.safe_dump(compose.document))
 
 
-def test_ports_are_published_on_loopback_alone_and_once(compose):
+def test_compose_publishes_ports_once_and_only_on_loopback(compose):
     published = [
         port.rpartition(":")[0]
         for service in compose.services.values()
@@ -127,7 +127,7 @@ def test_ports_are_published_on_loopback_alone_and_once(compose):
     assert all(port.startswith("127.0.0.1:") for port in published)
 
 
-def test_services_are_bounded_and_hardened(compose):
+def test_compose_services_are_bounded_and_hardened(compose):
     for name, service in compose.services.items():
         assert service["read_only"], name
         assert service["cap_drop"] == ["ALL"], name
@@ -141,7 +141,7 @@ def test_services_are_bounded_and_hardened(compose):
         }
 
 
-def test_volumes_are_declared_and_used_and_files_are_there(compose):
+def test_compose_volumes_are_declared_and_used_and_files_exist(compose):
     sources = {
         mount.partition(":")[0]
         for service in compose.services.values()
@@ -152,7 +152,7 @@ def test_volumes_are_declared_and_used_and_files_are_there(compose):
     assert all((REPOSITORY / file).is_file() for file in files)
 
 
-def test_the_authoritys_key_and_a_nodes_are_mounted_by_nobody_else(compose):
+def test_compose_mounts_ca_and_node_keys_only_in_their_service(compose):
     for name, service in compose.services.items():
         mounted = {mount.partition(":")[0] for mount in service.get("volumes", ())}
         secrets = {volume for volume in mounted if volume.startswith(("secrets-", "authority"))}
@@ -162,7 +162,7 @@ def test_the_authoritys_key_and_a_nodes_are_mounted_by_nobody_else(compose):
 
 
 @pytest.mark.parametrize("name", NODES)
-def test_the_settings_of_a_node_are_complete_and_closed(compose, name, tmp_path):
+def test_compose_node_settings_are_complete_and_secure(compose, name, tmp_path):
     """As they are, beyond loopback: the node itself says whether that is safe."""
     given = {**Dockerfile().env, **compose.services[name]["environment"]}
     env = child_environment({**given, "PATH": ""})
@@ -179,7 +179,7 @@ def test_the_settings_of_a_node_are_complete_and_closed(compose, name, tmp_path)
     assert given["RAFTQ_DATA_DIR"] == "/var/lib/raftq"
 
 
-def test_a_node_has_time_to_stop(compose, tmp_path):
+def test_compose_grace_period_covers_drain(compose, tmp_path):
     shown = subprocess.run(
         [sys.executable, "-m", "raftq_cluster", "config", "show"],
         cwd=tmp_path, env=child_environment(), capture_output=True, text=True, timeout=60, check=True,
@@ -199,7 +199,7 @@ def rules() -> list[dict]:
     return [rule for group in document["groups"] for rule in group["rules"]]
 
 
-def test_every_node_is_scraped_under_a_job_that_the_alerts_know(compose):
+def test_prometheus_scrapes_every_node_under_job_used_by_alerts(compose):
     document = yaml.safe_load((REPOSITORY / "deploy/prometheus.yml").read_text())
     jobs = {job["job_name"]: job for job in document["scrape_configs"]}
     targets = jobs["raftq"]["static_configs"][0]["targets"]
@@ -215,7 +215,7 @@ def test_every_node_is_scraped_under_a_job_that_the_alerts_know(compose):
 
 
 @pytest.mark.parametrize("rule", rules(), ids=lambda rule: rule["alert"])
-def test_an_alert_can_be_read_and_says_what_to_do(rule):
+def test_alert_rule_parses_and_has_description(rule):
     promql_parser.parse(rule["expr"])
     assert rule["labels"]["severity"] in {"info", "warning", "critical"}
     assert rule["annotations"]["summary"]

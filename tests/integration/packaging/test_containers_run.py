@@ -86,7 +86,7 @@ def as_process_1(command: list[str]) -> list[str]:
 
 
 @pytest.mark.slow
-def test_the_image_is_built_and_its_node_is_a_good_process_1(tmp_path):
+def test_dockerfile_builds_and_node_behaves_as_pid_1(tmp_path):
     dockerfile = Dockerfile()
     sandbox = Sandbox(tmp_path / "root")
     sandbox.root.mkdir()
@@ -228,12 +228,12 @@ def put(deployment: Deployment, name: str, queue: str) -> None:
     assert status == 200, document
 
 
-def test_every_node_is_healthy(deployment):
+def test_compose_nodes_are_healthy(deployment):
     for name in NODES:
         deployment.until_healthy(name)
 
 
-def test_the_nodes_are_one_cluster_that_holds_tasks(deployment):
+def test_compose_nodes_form_one_cluster_that_stores_tasks(deployment):
     put(deployment, "n1", "/mail/out")
     status, document = request(deployment, "n3", "GET", "/v1/tasks?queue=/mail/out")
     assert status == 200
@@ -248,7 +248,7 @@ def raftq(deployment: Deployment, *words: str) -> subprocess.CompletedProcess:
     return run([*command, *words], deployment.environment("raftq"), deployment.root)
 
 
-def test_the_command_line_has_the_right_to_everything(deployment):
+def test_compose_cli_has_all_permissions(deployment):
     done = raftq(deployment, "put", "/mail/out", '{"to": "ada@example.org"}')
     assert done.returncode == 0, done.stderr
     shown = raftq(deployment, "cluster", "-o", "json")
@@ -258,7 +258,7 @@ def test_the_command_line_has_the_right_to_everything(deployment):
     assert raftq(deployment, "queues", "resume", "/mail/out").returncode == 0
 
 
-def test_nobody_gets_in_without_tls_a_token_or_trust(deployment):
+def test_compose_nodes_require_tls_token_and_trust(deployment):
     address = deployment.addresses["n1"]
     stranger = HTTPSConnection(address, 7677, timeout=30, context=ssl.create_default_context())
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -272,7 +272,7 @@ def test_nobody_gets_in_without_tls_a_token_or_trust(deployment):
     assert request(deployment, "n1", "POST", "/v1/modify", token=token, body=body)[0] == 403
 
 
-def test_every_node_can_be_scraped_and_one_leads(deployment):
+def test_compose_nodes_can_be_scraped_and_one_leads(deployment):
     def leaders() -> int:
         pages = "".join(scrape(deployment, name) for name in NODES)
         return len(re.findall(r"^raftq_raft_leader{.*} 1\.0$", pages, re.MULTILINE))
@@ -280,7 +280,7 @@ def test_every_node_can_be_scraped_and_one_leads(deployment):
     until(lambda: leaders() == 1, "one node leads")
 
 
-def test_secrets_are_made_once_and_certificates_are_renewed_under_running_nodes(deployment):
+def test_compose_creates_secrets_once_and_renews_certificates_live(deployment):
     token = secret(deployment, "admin.token")
     certificate = (deployment.containers["n1"].sandbox.path("/secrets/n1.pem")).read_text()
     deployment.make_secrets()
@@ -291,7 +291,7 @@ def test_secrets_are_made_once_and_certificates_are_renewed_under_running_nodes(
         scrape(deployment, name)
 
 
-def test_a_node_stops_in_time_comes_back_and_has_missed_nothing(deployment):
+def test_compose_node_stops_in_time_and_catches_up_after_restart(deployment):
     stopped = deployment.processes["n2"]
     stopped.terminate()
     grace = deployment.compose.services["n2"]["stop_grace_period"]
@@ -364,7 +364,7 @@ class Pods:
         return done.stdout
 
 
-def test_pods_form_a_cluster_which_a_fourth_and_one_without_its_volume_join(tmp_path):
+def test_kubernetes_pods_form_cluster_and_admit_new_and_wiped_pods(tmp_path):
     with ExitStack() as stack:
         pods = Pods(tmp_path, stack)
         assert pods.set.document["spec"]["replicas"] == 3

@@ -59,7 +59,7 @@ async def asked(subject: Subject, query: Any) -> Any:
                     raise
 
 
-async def test_with_a_synchronous_standby_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
+async def test_failover_to_synchronous_standby_loses_no_acknowledged_write(tmp_path: Path) -> None:
     nodes: dict[str, NodeProcess] = {}
 
     def address(name: str, door: str) -> tuple[str, int]:
@@ -122,7 +122,7 @@ async def go_on(one: Subject, two: Subject, listed: set[str], lost: int) -> None
     assert [row.id for row in keyed.inserted] == ["keyed"]
 
 
-async def test_without_one_the_last_commits_are_lost_and_no_node_takes_them_for_true() -> None:
+async def test_failover_to_asynchronous_standby_rolls_nodes_back() -> None:
     async with PostgresPair(is_synchronous=False) as pair, AsyncExitStack() as stack:
         one = await stack.enter_async_context(node_over(pair.place))
         two = await stack.enter_async_context(node_over(pair.place))
@@ -157,7 +157,7 @@ async def test_without_one_the_last_commits_are_lost_and_no_node_takes_them_for_
         await go_on(one, two, listed, lost)
 
 
-async def test_a_commit_that_the_standby_never_got_is_done_once_after_the_failover() -> None:
+async def test_failover_applies_unreplicated_commit_once() -> None:
     async with PostgresPair(is_synchronous=True) as pair, node_over(pair.place) as subject:
         await subject.do(insert("x"))
         await pair.catch_up()
@@ -183,7 +183,7 @@ async def test_a_commit_that_the_standby_never_got_is_done_once_after_the_failov
         assert sorted(row.id for row in rows) == ["x", "y"]
 
 
-async def test_a_primary_that_was_replaced_is_not_written_to_when_it_comes_back() -> None:
+async def test_replaced_primary_is_not_written_to_on_return() -> None:
     async with PostgresPair(is_synchronous=False) as pair, node_over(pair.place) as subject:
         await subject.do(insert("x"))
         await pair.catch_up()

@@ -96,7 +96,7 @@ async def go_through(server: PostgresServer, database: Database) -> tuple[Ledger
     return ledger, [row.id for row in answer.value], counted
 
 
-def test_a_killed_server_loses_nothing_that_was_acknowledged() -> None:
+def test_killed_server_loses_no_acknowledged_write() -> None:
     server = PostgresServer(DURABLE)
 
     async def run() -> tuple[Ledger, list[str], int]:

@@ -13,7 +13,7 @@ CREATE TABLE taskmaster_jobs (
 )"""
 
 
-def test_rejected_jobs_of_taskmaster_are_failed_tasks() -> None:
+def test_import_taskmaster_dead_letters_rejected_jobs() -> None:
     cluster = MemoryQueue()
     url = shared_server().dsn
     with psycopg.connect(url, autocommit=True) as connection:

@@ -71,7 +71,7 @@ def check(told, ids):
     assert not told.drop & ids, "ended and returned"
 
 
-def test_nothing_acknowledged_is_lost_and_nothing_ended_returns(tmp_path):
+def test_kill_9_loses_no_acknowledged_write_and_resurrects_no_task(tmp_path):
     rng, told, directory = random.Random(2), Told(), tmp_path / "data"
     for life in range(bounded(3, 20)):
         told.read(live_and_die(directory, life, rng))

@@ -15,7 +15,7 @@ def applied(cluster, node_id, at):
     return max((m["applied"] for m in members if m["id"] == node_id), default=0)
 
 
-def test_a_directory_that_was_put_back_stops_its_node_and_harms_nobody(tmp_path):
+def test_restored_data_dir_stops_its_node_without_harming_cluster(tmp_path):
     with (
         ClusterProcess(tmp_path, 3) as cluster,
         raftq.Client(cluster.text_url("n1", "n2")) as client,

@@ -47,7 +47,7 @@ def is_settled(cluster: ClusterProcess, node_id: str) -> bool:
     return len(members) == 3 and all(0 <= m["last_contact_ms"] < 2_000 for m in members)
 
 
-def test_a_rolling_restart_under_load_fails_no_request(tmp_path):
+def test_rolling_restart_under_load_fails_no_request(tmp_path):
     with ClusterProcess(tmp_path, 3) as cluster:
         works = [Work(cluster.text_url(), number) for number in range(WORKERS)]
         for _ in range(ROUNDS):

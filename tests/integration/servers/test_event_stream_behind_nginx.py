@@ -11,7 +11,7 @@ from raftq import Client
 WAIT_S = 60.0  # a machine that others keep busy
 
 
-def test_an_event_arrives_while_the_stream_is_open(tmp_path: Path) -> None:
+def test_event_stream_is_not_buffered_by_nginx(tmp_path: Path) -> None:
     with (
         NodeProcess(tmp_path / "data") as node,
         Client(node.text_url) as client,

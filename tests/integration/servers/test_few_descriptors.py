@@ -70,7 +70,7 @@ def ask(peer: socket.socket, words: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(("which", "words"), [(0, HTTP), (1, TEXT)], ids=["http", "text"])
-def test_a_server_without_descriptors_serves_on_and_recovers(
+def test_server_out_of_descriptors_keeps_serving_and_recovers(
     child: Child, which: int, words: bytes
 ) -> None:
     with ExitStack() as opened:

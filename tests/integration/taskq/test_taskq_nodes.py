@@ -71,9 +71,7 @@ def settings(node: NodeProcess, **document: Any) -> None:
 
 
 @over_one
-def test_t21_ids_go_on_after_the_queue_was_empty_and_after_kill_9(
-    kind: str, tmp_path: Path
-) -> None:
+def test_t21_ids_continue_after_empty_queue_and_kill_9(kind: str, tmp_path: Path) -> None:
     with OF_ONE[kind](tmp_path) as nodes:
         node = nodes["n1"]
         assert [enq(node), enq(node), enq(node, "other")] == [1, 2, 1]
@@ -92,9 +90,7 @@ def test_t21_ids_go_on_after_the_queue_was_empty_and_after_kill_9(
 
 
 @over_three
-def test_t5_and_t20_ids_go_on_through_a_failover_and_the_loss_of_all_nodes(
-    kind: str, tmp_path: Path
-) -> None:
+def test_t5_and_t20_ids_continue_after_failover_and_full_restart(kind: str, tmp_path: Path) -> None:
     with OF_THREE[kind](tmp_path) as cluster:
         leader = cluster.leader()
         assert [enq(cluster[leader]) for _ in range(3)] == [1, 2, 3]
@@ -110,9 +106,7 @@ def test_t5_and_t20_ids_go_on_through_a_failover_and_the_loss_of_all_nodes(
 
 
 @over_three
-def test_t17_a_queue_is_the_same_from_every_node_in_either_dialect(
-    kind: str, tmp_path: Path
-) -> None:
+def test_t17_queue_is_same_on_every_node_in_both_dialects(kind: str, tmp_path: Path) -> None:
     with OF_THREE[kind](tmp_path) as cluster:
         one, two, three = cluster.nodes.values()
         assert ask_http(one, "POST", "/apps/taskq/q/tasks", b"hello") == b"task 1 enqueued\n"
@@ -122,7 +116,7 @@ def test_t17_a_queue_is_the_same_from_every_node_in_either_dialect(
 
 
 @over_one
-def test_t15_a_queue_can_have_an_expiry_of_its_own(kind: str, tmp_path: Path) -> None:
+def test_t15_queue_can_have_own_lease_duration(kind: str, tmp_path: Path) -> None:
     with OF_ONE[kind](tmp_path) as nodes:
         node = nodes["n1"]
         settings(node, pattern="quick*", lease_ms=1)

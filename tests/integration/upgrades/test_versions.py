@@ -20,7 +20,7 @@ def versions(tmp_path_factory: pytest.TempPathFactory) -> Versions:
 
 # scripts/e2e upgrades runs longer, and starts from the latest release.
 @pytest.mark.parametrize(("nodes", "order"), [(1, "n1 n1 n1"), (3, "n1 n2 n3 n3 n2 n2 n3")])
-async def test_nodes_return_to_the_earlier_version_until_an_operator_allows_more(
+async def test_downgrade_works_until_cluster_upgrade_command(
     tmp_path: Path, nodes: int, order: str, versions: Versions
 ) -> None:
     rounds = UpgradeRounds(tmp_path, nodes, nodes, versions, "--snapshot-bytes", "65536")

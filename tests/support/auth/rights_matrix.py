@@ -1,6 +1,6 @@
 """One rule for each verb of each protocol: which rights it needs, and on which queue.
 
-A verb that is new in a protocol's own table fails ``test_rights_matrix.py`` until it has a rule here.
+A verb that is new in a protocol's own table fails ``test_permissions_matrix.py`` until it has a rule here.
 
 In a request, ``Q`` stands for a queue, ``R`` for another one, ``T`` for a task in ``Q`` and ``H`` for one that the caller
 has claimed.

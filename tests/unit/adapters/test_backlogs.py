@@ -52,7 +52,7 @@ def moved(client: raftq.Client, *values: str, dry_run: bool = False) -> list[Mov
     return list(counts.values())
 
 
-def test_a_repeated_import_inserts_only_what_is_new(client):
+def test_move_repeated_inserts_only_new_tasks(client):
     twice = [MoveCounts("q", found=3, moved=2, moved_earlier=1)]
     assert moved(client, "a", "b", "b", dry_run=True) == twice
     assert moved(client, "a", "b", "b") == twice
@@ -61,11 +61,11 @@ def test_a_repeated_import_inserts_only_what_is_new(client):
     assert [task.value for task in client.tasks("q")] == ["c"]
 
 
-def test_a_task_that_is_too_large_stops_no_other(client):
+def test_move_skips_oversized_task_and_continues(client):
     assert moved(client, "a", "b" * 2**20, "c") == [MoveCounts("q", found=3, moved=2, refused=1)]
 
 
-def test_a_task_is_deleted_in_the_other_queue_when_the_cluster_has_it(client):
+def test_move_deletes_source_task_once_cluster_has_it(client):
     deleted: list[str] = []
     values = ("a", "b" * 2**20, "a")
     found = [
@@ -78,7 +78,7 @@ def test_a_task_is_deleted_in_the_other_queue_when_the_cluster_has_it(client):
     assert deleted == ["a", "a"]
 
 
-def test_celery_tasks_move_from_all_queues_of_rabbitmq(cluster, client, monkeypatch):
+def test_import_celery_moves_all_rabbitmq_queues(cluster, client, monkeypatch):
     delayed = kombu.Queue("celery_delayed_4", kombu.Exchange("celery_delayed_27", "topic"), "#")
     app = Celery("shop", set_as_current=False, broker="memory://")
     names = {app.send_task("send", queue="mails", compression="gzip").id: "now"}
@@ -137,7 +137,7 @@ def test_management_api_does_not_send_the_password_after_a_redirect(monkeypatch)
     assert not redirected.has_header("Authorization")
 
 
-def test_celery_tasks_keep_their_queue_their_time_and_their_order(cluster, client, redis_server):
+def test_import_celery_keeps_queue_eta_and_order(cluster, client, redis_server):
     url = f"{redis_server}/1"
     app = Celery("shop", set_as_current=False, broker=url)
     app.conf.task_default_queue = "orders"
@@ -170,7 +170,7 @@ def test_celery_tasks_keep_their_queue_their_time_and_their_order(cluster, clien
         assert broker.default_channel.client.llen("orders") == 3
 
 
-def test_celery_tasks_of_the_old_protocol_are_moved_too(cluster, client, redis_server):
+def test_import_celery_moves_old_protocol_tasks(cluster, client, redis_server):
     url = f"{redis_server}/5"
     app = Celery("shop", set_as_current=False, broker=url)
     app.conf.task_protocol = 1  # the body names the task, not the headers
@@ -184,14 +184,14 @@ def test_celery_tasks_of_the_old_protocol_are_moved_too(cluster, client, redis_s
 
 
 @pytest.mark.slow
-def test_a_list_of_other_json_with_properties_is_not_taken_for_a_queue(redis_server):
+def test_celery_redis_ignores_list_of_unrelated_json(redis_server):
     url = f"{redis_server}/12"
     with Redis.from_url(url) as redis:
         redis.rpush("places", '{"type": "Feature", "properties": {}}')
     assert list(celery_redis.read_tasks(url, parse_location("raftq://"), Counter())) == []
 
 
-def test_rq_jobs_become_calls_of_functions(cluster, client, redis_server):
+def test_import_rq_converts_jobs_to_function_calls(cluster, client, redis_server):
     url = f"{redis_server}/2"
     queue = Queue("rooms", connection=Redis.from_url(url))
     queue.enqueue("tests.support.apps.imported_jobs.clean", 7, towels=True)
@@ -208,7 +208,7 @@ def test_rq_jobs_become_calls_of_functions(cluster, client, redis_server):
     assert later.at == LATER.replace(microsecond=0).timestamp() * 1_000
 
 
-def test_each_rq_job_that_has_not_ended_is_moved_or_named(cluster, client, redis_server):
+def test_import_rq_moves_or_reports_every_unfinished_job(cluster, client, redis_server):
     url = f"{redis_server}/4"
     redis = Redis.from_url(url)
     queue = Queue("rooms", connection=redis)
@@ -241,9 +241,7 @@ def test_each_rq_job_that_has_not_ended_is_moved_or_named(cluster, client, redis
     ]
 
 
-def test_rq_jobs_go_to_the_cluster_of_a_client_that_their_app_was_given(
-    client, redis_server, monkeypatch
-):
+def test_import_rq_uses_cluster_of_apps_client(client, redis_server, monkeypatch):
     url = f"{redis_server}/3"
     Queue("rooms", connection=Redis.from_url(url)).enqueue(
         "tests.support.apps.imported_jobs.clean", 7
@@ -277,7 +275,7 @@ class TableInMemory:
         """Leave it open: the cursor is closed in the same way."""
 
 
-def test_unfinished_jobs_of_perfectqueue_keep_their_keys(cluster, client, monkeypatch):
+def test_import_perfectqueue_keeps_keys_of_unfinished_jobs(cluster, client, monkeypatch):
     # As PerfectQueue 0.10.1 writes them; the second one is due in 2090.
     mail, resize = b'{"to":"ada","type":"mail"}', b'{"size":3,"type":"resize"}'
     table = TableInMemory(
@@ -297,7 +295,7 @@ def test_unfinished_jobs_of_perfectqueue_keep_their_keys(cluster, client, monkey
     assert later.value == {"size": 3}
 
 
-def test_a_task_whose_id_another_task_has_is_refused_and_stays_in_the_other_queue(client):
+def test_move_rejects_conflicting_id_and_keeps_source_task(client):
     client.modify(inserts=[raftq.Insert("other", id="a")])
     deleted: list[str] = []
     found = [
@@ -310,13 +308,13 @@ def test_a_task_whose_id_another_task_has_is_refused_and_stays_in_the_other_queu
     assert deleted == ["b", "b"]
 
 
-def test_a_task_of_another_shard_than_its_marker_does_not_count_as_moved(cluster, client):
+def test_move_does_not_count_cross_shard_rejection_as_moved(cluster, client):
     failed = [FailedPart("insert", 0, "", "shard")]
     cluster.fail_next("modify", raftq.DependencyError(failed=failed))
     assert moved(client, "a") == [MoveCounts("q", found=1, refused=1)]
 
 
-def test_a_doc_is_moved_although_its_id_exists_in_another_namespace(client):
+def test_move_accepts_doc_id_existing_in_other_namespace(client):
     docs = [DocInsert(namespace, "x", id="x") for namespace in ("/a", "/b")]
     move(client, docs[:1], {}, Counter())
     move(client, docs, {}, Counter())
@@ -324,7 +322,7 @@ def test_a_doc_is_moved_although_its_id_exists_in_another_namespace(client):
 
 
 @pytest.mark.slow
-def test_results_of_tasks_whose_ids_end_like_the_keys_of_a_chord_are_read(redis_server):
+def test_read_results_accepts_ids_ending_like_chord_keys(redis_server):
     url = f"{redis_server}/9"
     keys = ["celery-task-meta-boot.s", "celery-task-meta-main.c"]
     with Redis.from_url(url) as redis:
@@ -343,15 +341,15 @@ def test_results_of_tasks_whose_ids_end_like_the_keys_of_a_chord_are_read(redis_
         ("#.eed", False),
     ],
 )
-def test_a_hash_in_a_topic_binding_stands_for_any_number_of_words(pattern, matches):
+def test_rabbitmq_topic_hash_matches_any_number_of_words(pattern, matches):
     assert celery_rabbitmq._matches(pattern, "0.1.feed") == matches
 
 
-def test_a_priority_that_is_written_as_text_selects_its_list():
+def test_celery_redis_queue_name_accepts_priority_as_text():
     assert celery_redis._queue_name("mail:3", {"properties": {"priority": "5"}}) == "mail"
 
 
-def test_the_parts_of_an_unordered_chord_are_read(redis_server):
+def test_read_results_reads_unordered_chord(redis_server):
     url = f"{redis_server}/10"
     with Redis.from_url(url) as redis:
         redis.set("celery-taskset-meta-g.s", 2)
@@ -362,7 +360,7 @@ def test_the_parts_of_an_unordered_chord_are_read(redis_server):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["shop:", "shop"])
-def test_results_and_chords_with_a_key_prefix_are_moved(cluster, client, redis_server, prefix):
+def test_read_results_handles_key_prefix(cluster, client, redis_server, prefix):
     url = f"{redis_server}/13"
     app = Celery("shop", set_as_current=False, backend=url)
     app.conf.result_backend_transport_options = {"global_keyprefix": prefix}
@@ -375,7 +373,7 @@ def test_results_and_chords_with_a_key_prefix_are_moved(cluster, client, redis_s
     assert ids == {app.backend.get_key_for_task("a").decode(), size.id}
 
 
-def test_a_chord_whose_parts_are_not_json_is_named(redis_server):
+def test_read_results_names_chord_with_non_json_parts(redis_server):
     url = f"{redis_server}/11"
     with Redis.from_url(url) as redis:
         redis.set("celery-taskset-meta-g.s", 2)

@@ -10,7 +10,7 @@ BINDING = Binding("", "", "news.one", is_transient=True)
 
 
 @pytest.mark.asyncio
-async def test_a_binding_is_held_comes_back_when_it_was_collected_and_ends_with_its_consumer():
+async def test_binding_is_held_restored_after_gc_and_released_with_consumer():
     cluster = MemoryQueue(clock=ManualClock())
     bindings = Bindings(parse_location("raftq://"))
     async with cluster.async_client() as consumer, cluster.async_client() as other:
@@ -28,7 +28,7 @@ async def test_a_binding_is_held_comes_back_when_it_was_collected_and_ends_with_
 
 
 @pytest.mark.asyncio
-async def test_a_binding_is_deleted_although_another_one_is_written_meanwhile(monkeypatch):
+async def test_unbind_succeeds_despite_concurrent_bind(monkeypatch):
     cluster = MemoryQueue(clock=ManualClock())
     bindings = Bindings(parse_location("raftq://"))
     old, new = (Binding("", "", queue, is_transient=False) for queue in ("old", "new"))
@@ -46,7 +46,7 @@ async def test_a_binding_is_deleted_although_another_one_is_written_meanwhile(mo
 
 
 @pytest.mark.asyncio
-async def test_a_binding_that_another_process_has_just_deleted_is_stored_again():
+async def test_bind_restores_binding_deleted_by_other_process():
     mine, theirs = (Bindings(parse_location("raftq://")) for _ in range(2))
     binding = Binding("", "", "q", is_transient=False)
     async with MemoryQueue(clock=ManualClock()).async_client() as client:

@@ -51,7 +51,7 @@ def backend(cluster: MemoryQueue, monkeypatch: pytest.MonkeyPatch) -> Iterator[B
         yield make
 
 
-def test_a_result_is_held_until_it_expires(backend, cluster, clock):
+def test_store_result_holds_result_until_expiry(backend, cluster, clock):
     backend(result_expires=3_600).store_result("t", 1, states.STARTED)
     clock.jump(HOUR_MS // 2)
     backend(result_expires=3_600).store_result("t", 2, states.SUCCESS)
@@ -60,13 +60,13 @@ def test_a_result_is_held_until_it_expires(backend, cluster, clock):
     assert doc.at == clock.time_ms() + HOUR_MS
 
 
-def test_the_result_of_a_success_stays(backend):
+def test_store_result_never_overwrites_success(backend):
     backend().store_result("t", 1, states.SUCCESS)
     backend().store_result("t", LookupError("a second run"), states.FAILURE)
     assert backend().get_result("t") == 1
 
 
-def test_a_result_is_stored_without_arguments_that_find_no_room_beside_it(backend):
+def test_store_result_drops_oversized_arguments(backend):
     extended = backend(result_extended=True)
     for number, size in enumerate((1, 1_000_000)):
         request = Context(task="double", args=["x" * size], kwargs={})
@@ -76,7 +76,7 @@ def test_a_result_is_stored_without_arguments_that_find_no_room_beside_it(backen
     assert large["result"] == small["result"]
 
 
-def test_a_worker_waits_with_its_result_until_a_node_answers(backend, cluster, clock):
+def test_store_result_retries_through_outage(backend, cluster, clock):
     for _ in range(3):
         cluster.fail_next("modify", raftq.Unavailable("no leader"))
     cluster.fail_next("modify", raftq.OutcomeUnknown(idempotency_key="k"), after_doing=True)
@@ -90,7 +90,7 @@ async def pass_at_once(_delay_s: float) -> None:
     """Sleep as tests do."""
 
 
-def test_longer_than_a_lease_is_refused_and_for_ever_is_not(backend, cluster):
+def test_result_expires_rejects_over_max_lease_but_allows_forever(backend, cluster):
     with pytest.raises(ImproperlyConfigured, match="result_expires is 2592000 s"):
         backend(result_expires=30 * 24 * 3_600)
     backend(result_expires=None).store_result("t", 1, states.SUCCESS)
@@ -99,7 +99,7 @@ def test_longer_than_a_lease_is_refused_and_for_ever_is_not(backend, cluster):
     assert doc.claimant == ""
 
 
-def test_a_part_that_comes_twice_counts_once_and_the_body_is_sent_once(backend, monkeypatch):
+def test_chord_counts_duplicate_part_once_and_sends_body_once(backend, monkeypatch):
     sent = []
     monkeypatch.setattr(
         ResultBackend, "_send_body", lambda self, group, _body: sent.append(self._results_of(group))
@@ -111,7 +111,7 @@ def test_a_part_that_comes_twice_counts_once_and_the_body_is_sent_once(backend, 
     assert sent == [["result 0", "result 1", "result 2"]]
 
 
-def test_parts_are_kept_although_an_operator_bounds_leases(backend, cluster, clock):
+def test_chord_parts_outlive_operator_lease_bounds(backend, cluster, clock):
     with cluster.client() as client:
         client.configure("*", lease_max="1m")
         backend().set_chord_size("g", 2)
@@ -187,7 +187,7 @@ def test_chord_expires_after_a_week_without_progress(backend, cluster, clock):
     assert pass_time(cluster, clock, hours=7 * 24) == []
 
 
-def test_a_chord_grows_by_parts_that_are_added(backend, monkeypatch):
+def test_chord_grows_with_added_parts(backend, monkeypatch):
     sent = []
     monkeypatch.setattr(ResultBackend, "_send_body", lambda _self, group, _body: sent.append(group))
     one = backend()
@@ -201,7 +201,7 @@ def test_a_chord_grows_by_parts_that_are_added(backend, monkeypatch):
 
 
 @pytest.mark.parametrize(("size", "is_whole"), [(2, True), (3, False)])
-def test_a_chord_fails_if_not_all_of_its_results_can_be_read(backend, monkeypatch, size, is_whole):
+def test_chord_fails_if_results_exceed_read_limit(backend, monkeypatch, size, is_whole):
     monkeypatch.setattr(chords, "PARTS_MAX", 2)
     sent, failures = [], []
     one = backend()
@@ -217,7 +217,7 @@ def test_a_chord_fails_if_not_all_of_its_results_can_be_read(backend, monkeypatc
     assert ["2 tasks at most" in str(error) for error in failures] == ([] if is_whole else [True])
 
 
-def test_a_chord_that_was_begun_in_redis_ends_here(backend, cluster, redis_server, monkeypatch):
+def test_chord_started_in_redis_completes_in_raftq(backend, cluster, redis_server, monkeypatch):
     url = f"{redis_server}/3"
     old = Celery("old", set_as_current=False, broker=url, backend=url).backend
     old.store_result("first", "result 0", states.SUCCESS)
@@ -246,7 +246,7 @@ def test_a_chord_that_was_begun_in_redis_ends_here(backend, cluster, redis_serve
     assert backend().get_result("first") == "result 0"
 
 
-def test_of_two_errors_the_one_of_the_earlier_task_is_raised(backend):
+def test_wait_for_raises_error_of_earlier_task(backend):
     def look_at_earlier_tasks() -> None:  # as AsyncResult.get does
         raise LookupError("the reason")
 
@@ -256,7 +256,7 @@ def test_of_two_errors_the_one_of_the_earlier_task_is_raised(backend):
         one.wait_for("body", on_interval=look_at_earlier_tasks)
 
 
-def test_the_tasks_of_a_chord_can_come_one_by_one(backend):
+def test_apply_chord_does_not_consume_lazy_results(backend):
     def results():
         raise AssertionError("the first tasks would wait for the last one")
         yield
@@ -264,7 +264,7 @@ def test_the_tasks_of_a_chord_can_come_one_by_one(backend):
     backend().apply_chord(("g", regen(results())), body=None)
 
 
-def test_a_chord_fails_if_its_results_are_too_large_for_its_body(backend, monkeypatch):
+def test_chord_fails_if_results_are_too_large_for_body(backend, monkeypatch):
     one, failures = backend(), []
     monkeypatch.setattr(one.app.amqp, "_retry_publish", Mock(side_effect=raftq.TooLarge("2 MB")))
     monkeypatch.setattr(one, "chord_error_from_stack", lambda _body, error: failures.append(error))

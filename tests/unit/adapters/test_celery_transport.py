@@ -51,7 +51,7 @@ def receive(connection: Connection, *queues: Queue, count: int = 1) -> list[komb
     return messages
 
 
-def test_a_requeued_message_comes_back_to_its_own_queue_only(connection, client):
+def test_requeue_returns_message_only_to_its_queue(connection, client):
     mails = Exchange("mails", type="topic")
     queues = [Queue(name, mails, routing_key="mail.*") for name in ("send", "archive")]
     producer = Producer(connection)
@@ -68,7 +68,7 @@ def test_a_requeued_message_comes_back_to_its_own_queue_only(connection, client)
     assert client.queues() == []
 
 
-def test_a_sender_need_not_declare_the_topic_of_the_workers(connection, client):
+def test_publish_routes_by_topic_that_sender_did_not_declare(connection, client):
     queue = Queue("media", Exchange("media", type="topic"), routing_key="media.#")
     queue(connection.default_channel).declare()
     with Connection("raftq://") as sender:
@@ -77,9 +77,7 @@ def test_a_sender_need_not_declare_the_topic_of_the_workers(connection, client):
     assert message.payload == "hello"
 
 
-def test_a_message_for_which_no_queue_has_a_binding_is_told_unless_it_is_for_all(
-    connection, caplog
-):
+def test_publish_warns_about_unroutable_message_except_fanout(connection, caplog):
     producer = connection.Producer()
     news = Exchange("news", type="fanout")
     producer.publish("hello", exchange=news, declare=[news])
@@ -89,7 +87,7 @@ def test_a_message_for_which_no_queue_has_a_binding_is_told_unless_it_is_for_all
     assert told.endswith("the exchange typo is lost: no queue has a binding for media.picture")
 
 
-def test_events_that_nobody_consumes_do_not_ask_for_bindings_each_time(connection, monkeypatch):
+def test_publish_caches_absent_bindings_for_events(connection, monkeypatch):
     asked: list[object] = []
     docs = raftq.AsyncClient.docs
 
@@ -105,7 +103,7 @@ def test_events_that_nobody_consumes_do_not_ask_for_bindings_each_time(connectio
     assert len(asked) == 2
 
 
-def test_messages_come_by_priority_and_then_in_order(connection, client):
+def test_messages_arrive_by_priority_then_fifo(connection, client):
     jobs = Queue("jobs")
     producer = Producer(connection)
     for number, priority in enumerate((0, 5, 0, 5)):
@@ -113,7 +111,7 @@ def test_messages_come_by_priority_and_then_in_order(connection, client):
     assert [message.payload for message in receive(connection, jobs, count=4)] == [1, 3, 0, 2]
 
 
-def test_a_batch_is_sent_together_or_not_at_all(connection, client):
+def test_producer_batch_is_atomic(connection, client):
     producer = connection.Producer()
     with producer.batch():
         for number in range(3):
@@ -126,7 +124,7 @@ def test_a_batch_is_sent_together_or_not_at_all(connection, client):
     assert len(client.peek("/celery/jobs")) == 3
 
 
-def test_a_broadcast_reaches_each_consumer_and_no_dead_one(cluster, client):
+def test_fanout_reaches_only_live_consumers(cluster, client):
     news = Exchange("news", type="fanout")
 
     def queue_of(name: str) -> Queue:
@@ -149,20 +147,20 @@ def test_a_broadcast_reaches_each_consumer_and_no_dead_one(cluster, client):
             assert message.payload == "hello"
 
 
-def test_an_application_can_choose_how_long_it_waits_for_a_node(monkeypatch):
+def test_transport_passes_timeout_option_to_client(monkeypatch):
     monkeypatch.setattr(layout, "Client", lambda *_arguments, **options: options)
     with Connection("raftq://patient", transport_options={"timeout": "3s"}) as connection:
         assert connection.transport.raftq_client["timeout"] == "3s"
 
 
-def test_a_connection_fails_if_no_node_answers(cluster):
+def test_ensure_connection_fails_without_reachable_node(cluster):
     for _ in range(2):
         cluster.fail_next("time", raftq.ConnectionLost("n1: refused"))
     with pytest.raises(OperationalError, match="n1: refused"):
         Connection("raftq://").ensure_connection(max_retries=1, interval_start=0)
 
 
-def test_a_message_is_dropped_when_it_has_waited_for_longer_than_its_sender_wants(client):
+def test_is_expired_drops_message_past_its_ttl(client):
     client.put("/celery/jobs", {})
     (task,) = client.claim("/celery/jobs")
     waited = msgspec.structs.replace(task, created=task.modified - 2_000)
@@ -173,7 +171,7 @@ def test_a_message_is_dropped_when_it_has_waited_for_longer_than_its_sender_want
     assert not is_expired(waited, of_a_task)  # the worker marks its result as revoked
 
 
-def test_a_message_that_was_not_sent_is_an_operational_error(connection, cluster):
+def test_publish_raises_operational_error_when_not_sent(connection, cluster):
     producer = connection.Producer()
     for _ in range(2):
         cluster.fail_next("modify", raftq.Unavailable("no leader"))
@@ -181,7 +179,7 @@ def test_a_message_that_was_not_sent_is_an_operational_error(connection, cluster
         producer.publish("hello", routing_key="jobs", retry=True, retry_policy={"max_retries": 1})
 
 
-def test_a_message_that_may_have_been_sent_is_not_sent_again(connection, cluster, client):
+def test_publish_does_not_resend_on_unknown_outcome(connection, cluster, client):
     unknown = raftq.OutcomeUnknown(idempotency_key="k")
     cluster.fail_next("modify", unknown, after_doing=True)
     with pytest.raises(raftq.OutcomeUnknown):
@@ -189,7 +187,7 @@ def test_a_message_that_may_have_been_sent_is_not_sent_again(connection, cluster
     assert len(client.peek("/celery/jobs")) == 1
 
 
-def test_text_is_readable_in_the_cluster_and_bytes_arrive_as_they_were(connection, client):
+def test_publish_stores_text_readably_and_bytes_verbatim(connection, client):
     jobs = Queue("jobs")
     producer = connection.Producer()
     producer.publish({"n": 1}, routing_key="jobs")
@@ -212,7 +210,7 @@ def test_text_is_readable_in_the_cluster_and_bytes_arrive_as_they_were(connectio
         {"__type__": "datetime", "__value__": "x"},
     ],
 )
-def test_a_task_that_is_no_message_is_set_aside_and_the_next_one_arrives(connection, client, value):
+def test_consumer_dead_letters_non_kombu_task_and_continues(connection, client, value):
     jobs = Queue("jobs")
     client.put("/celery/jobs", value)
     connection.Producer().publish("hello", routing_key="jobs")
@@ -235,7 +233,7 @@ def test_a_task_that_is_no_message_is_set_aside_and_the_next_one_arrives(connect
         ({"properties": {"delivery_info": {}}, "body": "x", "headers": {"compression": "x"}}, ""),
     ],
 )
-def test_a_message_that_cannot_be_read_is_not_deleted(connection, client, wrong, reason):
+def test_consumer_dead_letters_undecodable_message(connection, client, wrong, reason):
     client.put("/celery/jobs", {"body": "x", **wrong})
     with connection.Consumer(
         [Queue("jobs")], callbacks=[], on_decode_error=lambda message, _error: message.ack()
@@ -246,9 +244,7 @@ def test_a_message_that_cannot_be_read_is_not_deleted(connection, client, wrong,
     assert stranger.err.startswith(f"cannot be read: {reason}")
 
 
-def test_a_message_at_which_celerys_worker_fails_is_set_aside_and_the_next_one_arrives(
-    connection, client
-):
+def test_consumer_dead_letters_message_that_crashes_worker(connection, client):
     jobs = Queue("jobs")
     for number in range(2):
         connection.Producer().publish(number, routing_key="jobs", declare=[jobs])
@@ -294,7 +290,7 @@ BODY = [[1], {"a": 2}, {"callbacks": None, "errbacks": None, "chain": None, "cho
         ({}, TASK | {"timelimit": 5}),
     ],
 )
-def test_a_task_with_a_wrong_type_does_not_reach_celerys_worker(headers, body):
+def test_check_celery_task_rejects_wrong_types(headers, body):
     check_celery_task(TASK, BODY)
     check_celery_task({}, TASK | {"args": [1], "kwargs": {}})
     check_celery_task({"clock": 1}, {"method": "ping"})
@@ -302,11 +298,11 @@ def test_a_task_with_a_wrong_type_does_not_reach_celerys_worker(headers, body):
         check_celery_task(headers, body)
 
 
-def test_a_task_may_have_null_for_its_links_as_in_celerys_own_example():
+def test_check_celery_task_accepts_null_embed():
     check_celery_task(TASK, [[2, 2], {}, None])
 
 
-def test_greenlets_are_refused_with_a_way_out(monkeypatch):
+def test_shared_client_rejects_greenlets_and_suggests_threads(monkeypatch):
     monkeypatch.setattr(layout, "detect_environment", lambda: "gevent")
     with pytest.raises(raftq.MisuseError, match="gevent: start the worker with --pool threads"):
         layout.shared_client("raftq://nowhere")
@@ -322,13 +318,13 @@ def test_greenlets_are_refused_with_a_way_out(monkeypatch):
         ("raftq://a:1/shop;raftq://b:2/shop", "raftq://a:1,raftq://b:2", "/shop"),
     ],
 )
-def test_a_url_names_nodes_and_the_path_of_an_application(url, nodes, path):
+def test_parse_location_splits_nodes_and_path(url, nodes, path):
     assert layout.parse_location(url) == (nodes, path)
     assert "token" not in Connection(url).as_uri()
 
 
 @pytest.mark.parametrize("ids", ["a", ["a", "b" * 100]])
-def test_a_worker_that_starts_when_no_other_is_left_knows_what_was_revoked(cluster, ids) -> None:
+def test_revoked_tasks_survive_restart_of_all_workers(cluster, ids) -> None:
     from celery import Celery
     from celery.worker import state
     from kombu import pools
@@ -347,7 +343,7 @@ def test_a_worker_that_starts_when_no_other_is_left_knows_what_was_revoked(clust
     pools.reset()
 
 
-def test_workers_of_celery_ask_each_other_at_their_start_what_is_revoked(
+def test_mingle_is_enabled_for_raftq_broker(
     cluster: MemoryQueue,
 ) -> None:
     from celery import Celery
@@ -358,7 +354,7 @@ def test_workers_of_celery_ask_each_other_at_their_start_what_is_revoked(
 
 
 @pytest.mark.parametrize("is_transient", [False, True])
-def test_an_unbound_queue_keeps_only_its_other_bindings(connection, is_transient):
+def test_queue_unbind_keeps_other_bindings(connection, is_transient):
     channel = connection.default_channel
     channel.exchange_declare("news", "topic")
     channel.queue_declare("q", auto_delete=is_transient)
@@ -371,7 +367,7 @@ def test_an_unbound_queue_keeps_only_its_other_bindings(connection, is_transient
 
 
 @pytest.mark.skipif(os.sysconf("SC_OPEN_MAX") < 2_048, reason="needs a descriptor above 1,023")
-def test_a_process_with_over_a_thousand_open_files_can_wait_for_messages(connection, monkeypatch):
+def test_drain_events_works_with_high_file_descriptors(connection, monkeypatch):
     low, writer = socket.socketpair()
     with low:
         high = socket.socket(fileno=fcntl.fcntl(low, fcntl.F_DUPFD, 1_024))
@@ -381,7 +377,7 @@ def test_a_process_with_over_a_thousand_open_files_can_wait_for_messages(connect
         connection.drain_events(timeout=0)
 
 
-def test_a_message_that_is_fetched_without_acknowledgement_does_not_come_back(connection, client):
+def test_basic_get_with_no_ack_deletes_message(connection, client):
     Producer(connection).publish("hello", routing_key="jobs", declare=[Queue("jobs")])
     assert connection.default_channel.basic_get("jobs", no_ack=True).payload == "hello"
     connection.release()

@@ -33,7 +33,7 @@ async def deliveries(client: AsyncClient) -> AsyncIterator[Deliveries]:
     await deliveries.close()
 
 
-async def test_a_task_is_held_and_ends_at_its_newest_version(deliveries, client, cluster):
+async def test_deliveries_renew_task_and_finish_at_latest_version(deliveries, client, cluster):
     await client.put("q")
     tag = deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
     await cluster.clock.advance(3 * LEASE_MS)
@@ -44,7 +44,7 @@ async def test_a_task_is_held_and_ends_at_its_newest_version(deliveries, client,
     assert await client.queues() == []
 
 
-async def test_late_words_about_a_lost_delivery_do_not_settle_the_next(deliveries, client, cluster):
+async def test_deliveries_ignore_late_settlement_of_lost_delivery(deliveries, client, cluster):
     await client.put("q")
     (task,) = await client.claim("q", lease=LEASE_MS / 1_000)
     first = deliveries.hold(task)
@@ -58,7 +58,7 @@ async def test_late_words_about_a_lost_delivery_do_not_settle_the_next(deliverie
     assert await client.tasks("q") == []
 
 
-async def test_an_end_is_repeated_until_it_is_known(deliveries, client, cluster):
+async def test_deliveries_retry_finish_until_outcome_is_known(deliveries, client, cluster):
     await client.put("q")
     tag = deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
     cluster.fail_next("modify", raftq.Unavailable("no leader"))
@@ -69,7 +69,7 @@ async def test_an_end_is_repeated_until_it_is_known(deliveries, client, cluster)
     assert await client.tasks("q") == []
 
 
-async def test_what_is_held_at_the_end_is_given_back(client):
+async def test_deliveries_close_releases_held_tasks(client):
     await client.put("q")
     deliveries = Deliveries(client, LEASE_MS / 1_000)
     deliveries.hold((await client.claim("q", lease=LEASE_MS / 1_000))[0])
@@ -77,7 +77,7 @@ async def test_what_is_held_at_the_end_is_given_back(client):
     assert len(await client.claim("q")) == 1
 
 
-async def test_the_last_failed_attempt_is_counted_too(deliveries, client):
+async def test_deliveries_retry_counts_last_attempt(deliveries, client):
     await client.put("q")
     deliveries.retry(deliveries.hold((await client.claim("q"))[0]), "broken", attempts_max=1)
     await deliveries.wait_settled()

@@ -77,7 +77,7 @@ def jobs() -> Iterator[AppInMemory]:
         yield jobs
 
 
-def test_a_task_gets_what_its_result_shows(jobs: AppInMemory) -> None:
+def test_enqueue_passes_task_the_arguments_shown_in_result(jobs: AppInMemory) -> None:
     result = echo.enqueue({1: (2,)}, name="Ada")
     assert (result.status, result.args) == (TaskResultStatus.READY, [{"1": [2]}])
     jobs.advance()
@@ -90,7 +90,7 @@ def test_a_task_gets_what_its_result_shows(jobs: AppInMemory) -> None:
 
 
 @pytest.mark.usefixtures("jobs")
-def test_a_result_that_is_read_equals_that_of_enqueue_although_clocks_differ(
+def test_get_result_equals_enqueue_result_despite_clock_skew(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(RaftqBackend, "_now", lambda _: datetime(2001, 1, 1, tzinfo=UTC))
@@ -98,7 +98,7 @@ def test_a_result_that_is_read_equals_that_of_enqueue_although_clocks_differ(
     assert echo.get_result(result.id) == result
 
 
-def test_async_tasks_share_the_event_loop_of_their_worker(jobs: AppInMemory) -> None:
+def test_async_tasks_share_worker_event_loop(jobs: AppInMemory) -> None:
     results = [loop_and_attempt.enqueue() for _ in range(3)]
     jobs.advance()
     assert len(seen) == 3
@@ -106,7 +106,7 @@ def test_async_tasks_share_the_event_loop_of_their_worker(jobs: AppInMemory) -> 
     assert [loop_and_attempt.get_result(result.id).return_value for result in results] == [1, 1, 1]
 
 
-def test_a_task_that_fails_runs_again_and_ends_in_the_error_queue(jobs: AppInMemory) -> None:
+def test_failing_task_is_retried_then_dead_lettered(jobs: AppInMemory) -> None:
     told: list[Any] = []
 
     def hear(task_result: Any, **_: Any) -> None:
@@ -129,7 +129,7 @@ def test_a_task_that_fails_runs_again_and_ends_in_the_error_queue(jobs: AppInMem
     assert [task.id for task in jobs.queue.client().tasks("/site/mails/err")] == [result.id]
 
 
-def test_a_listener_that_raises_does_not_fail_the_task(jobs: AppInMemory) -> None:
+def test_raising_signal_receiver_does_not_fail_task(jobs: AppInMemory) -> None:
     def refuse(**_: Any) -> None:
         raise ValueError("the dashboard is away")
 
@@ -143,7 +143,7 @@ def test_a_listener_that_raises_does_not_fail_the_task(jobs: AppInMemory) -> Non
     assert (result.status, len(seen)) == (TaskResultStatus.SUCCESSFUL, 1)
 
 
-def test_a_task_that_the_code_does_not_have_waits_for_other_code(
+def test_unknown_task_waits_for_other_code(
     jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     result = echo.enqueue()
@@ -157,7 +157,7 @@ def test_a_task_that_the_code_does_not_have_waits_for_other_code(
     assert (result.status, result.attempts) == (TaskResultStatus.SUCCESSFUL, 1)
 
 
-def test_a_task_whose_result_is_not_json_does_its_work_once(jobs: AppInMemory) -> None:
+def test_task_with_non_json_result_runs_once(jobs: AppInMemory) -> None:
     result = give_a_set.enqueue()
     jobs.advance("1h")
     result.refresh()
@@ -168,12 +168,12 @@ def test_a_task_whose_result_is_not_json_does_its_work_once(jobs: AppInMemory) -
 
 
 @pytest.mark.usefixtures("jobs")
-def test_there_is_no_result_of_an_unknown_id() -> None:
+def test_get_result_raises_for_unknown_id() -> None:
     with pytest.raises(TaskResultDoesNotExist):
         echo.get_result("no such id")
 
 
-def test_an_async_task_uses_the_database_connection_of_its_test() -> None:
+def test_async_task_uses_database_connection_of_test() -> None:
     async def enqueue() -> Any:
         return await thread_of_orm.aenqueue()
 
@@ -183,7 +183,7 @@ def test_an_async_task_uses_the_database_connection_of_its_test() -> None:
             assert result.return_value == get_ident()
 
 
-def test_threads_share_one_connection() -> None:
+def test_backend_shares_one_connection_across_threads() -> None:
     apps = [task_backends["default"].app]
     thread = Thread(target=lambda: apps.append(task_backends["default"].app))
     thread.start()
@@ -191,12 +191,12 @@ def test_threads_share_one_connection() -> None:
     assert apps[0] is apps[1]
 
 
-def test_a_backend_needs_the_names_of_its_queues() -> None:
+def test_backend_requires_queue_names() -> None:
     with pytest.raises(ImproperlyConfigured, match="list the queues in QUEUES"):
         RaftqBackend("default", {"QUEUES": []})
 
 
-def test_a_full_node_takes_the_longest_note_with_the_first_run() -> None:
+def test_first_run_note_of_maximum_size_fits_full_store() -> None:
     job = raftq.Task(
         id="x", version=1, queue="q", at=0, expired_leases=9, value_json=msgspec.Raw(b'{"a":1}')
     )
@@ -206,7 +206,7 @@ def test_a_full_node_takes_the_longest_note_with_the_first_run() -> None:
     assert len(msgspec.json.encode(value)) - len(job.value_json) <= CHANGE_BYTES_FREE
 
 
-def test_a_text_that_django_translates_later_is_translated_now() -> None:
+def test_encode_value_resolves_lazy_translation() -> None:
     text = lazy(lambda text: text.upper(), str)("welcome")
     assert bytes(encode_value({"subject": text})[0]) == b'{"subject":"WELCOME"}'
 
@@ -216,7 +216,7 @@ def put_off() -> None:
     raise raftq.Snooze("1m")
 
 
-def test_the_first_start_is_kept_however_often_a_task_runs(
+def test_result_keeps_first_start_time_across_many_runs(
     jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftq.django.backend.RUNS_MAX", 2)

@@ -61,7 +61,7 @@ async def worker() -> AsyncIterator[None]:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_the_line_of_the_worker_about_a_failure_is_in_the_trace_of_the_job(caplog) -> None:
+async def test_failure_log_line_is_in_trace_of_job(caplog) -> None:
     traces = dict[str, int]()
 
     def note(record: logging.LogRecord) -> bool:
@@ -77,7 +77,7 @@ async def test_the_line_of_the_worker_about_a_failure_is_in_the_trace_of_the_job
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_a_trace_goes_from_enqueue_through_the_worker_to_the_next_job() -> None:
+async def test_trace_spans_enqueue_worker_and_next_job() -> None:
     with provider.get_tracer("web").start_as_current_span("GET /pay") as request:
         job = await charge.aenqueue("once")
     await clock.advance(0)
@@ -105,7 +105,7 @@ async def test_a_trace_goes_from_enqueue_through_the_worker_to_the_next_job() ->
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_a_failed_run_is_an_error_and_one_that_runs_again_later_is_none() -> None:
+async def test_span_status_is_error_for_failure_but_not_snooze() -> None:
     await charge.aenqueue("later")
     await clock.advance(0)
     await clock.advance(60_000)
@@ -125,7 +125,7 @@ async def test_a_failed_run_is_an_error_and_one_that_runs_again_later_is_none() 
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_a_job_of_a_program_that_does_not_trace_begins_a_trace() -> None:
+async def test_job_without_trace_context_starts_new_trace() -> None:
     async with queue.async_client() as client:
         await client.put("/shop/charge", {"how": "once", "#": {"traceparent": 5}})
     await clock.advance(0)
@@ -134,7 +134,7 @@ async def test_a_job_of_a_program_that_does_not_trace_begins_a_trace() -> None:
     assert not begun.links
 
 
-def test_a_job_that_is_not_traced_carries_nothing() -> None:
+def test_untraced_job_carries_no_metadata() -> None:
     plain = App("/plain", queue.client())
     trace_jobs(plain)  # without a provider: nobody has configured OpenTelemetry
 

@@ -77,7 +77,7 @@ async def seen(
             await asyncio.sleep(0)
 
 
-async def test_a_task_gives_a_result_and_is_readable_in_the_cluster(client):
+async def test_broker_returns_result_and_stores_readable_task(client):
     async with working(make_broker()) as one:
         sent = await one.find_task("double").kiq(21)
         assert (await sent.wait_result(check_interval=0.01)).return_value == 42
@@ -91,7 +91,7 @@ async def test_a_task_gives_a_result_and_is_readable_in_the_cluster(client):
 @pytest.mark.parametrize(
     "change", [{"labels_types": {"timeout": -1}, "labels": {"timeout": 1}}, {"args": 5}]
 )
-async def test_a_message_that_taskiq_cannot_read_is_set_aside(client, change):
+async def test_broker_dead_letters_unreadable_message(client, change):
     one = make_broker()
     async with working(one):
         message = {"task_id": "x", "task_name": "double", "labels": {}, "args": [1], "kwargs": {}}
@@ -102,7 +102,7 @@ async def test_a_message_that_taskiq_cannot_read_is_set_aside(client, change):
         assert (await task.wait_result(timeout=PATIENCE_S)).return_value == 8
 
 
-async def test_a_task_that_is_not_known_here_is_left_to_others(cluster, client):
+async def test_broker_leaves_unknown_task_to_other_workers(cluster, client):
     async with working(RaftqBroker()):
         sender = make_broker()
         await sender.startup()
@@ -113,7 +113,7 @@ async def test_a_task_that_is_not_known_here_is_left_to_others(cluster, client):
         assert (await sent.wait_result(check_interval=0.01)).return_value == 42
 
 
-async def test_a_failed_claim_is_repeated(cluster, monkeypatch):
+async def test_broker_retries_failed_claim(cluster, monkeypatch):
     monkeypatch.setattr(until_known, "RETRY_BACKOFF", Backoff(0, 0))
     one = make_broker()
     await one.startup()
@@ -132,9 +132,7 @@ class FailsAfterTheRun(TaskiqMiddleware):
         raise TypeError("None is no context")
 
 
-async def test_a_task_whose_worker_falls_silent_runs_again_and_is_set_aside_in_the_end(
-    cluster, client
-):
+async def test_broker_redelivers_then_dead_letters_unacknowledged_task(cluster, client):
     one = make_broker()
     one.add_middlewares(FailsAfterTheRun())
     async with working(one):
@@ -146,7 +144,7 @@ async def test_a_task_whose_worker_falls_silent_runs_again_and_is_set_aside_in_t
     assert aside.err == "the run ended without an acknowledgement"
 
 
-async def test_a_result_waits_until_a_node_answers(cluster, caplog):
+async def test_result_backend_retries_through_outage(cluster, caplog):
     one = make_broker()
     async with working(one):
         sent = await one.find_task("double").kiq(21)
@@ -159,7 +157,7 @@ async def test_a_result_waits_until_a_node_answers(cluster, caplog):
 
 
 @pytest.mark.parametrize("value", [object(), "x" * 2_000_000], ids=["no JSON", "too large"])
-async def test_a_result_that_cannot_be_stored_is_an_error_and_no_endless_wait(client, value):
+async def test_result_backend_reports_unstorable_result_as_error(client, value):
     one = make_broker()
 
     @one.task("odd")
@@ -172,7 +170,7 @@ async def test_a_result_that_cannot_be_stored_is_an_error_and_no_endless_wait(cl
         result.raise_for_error()
 
 
-async def test_errors_come_back_as_they_were(client):
+async def test_result_backend_round_trips_errors(client):
     one = make_broker()
 
     @one.task("fail")
@@ -185,7 +183,7 @@ async def test_errors_come_back_as_they_were(client):
             result.raise_for_error()
 
 
-async def test_each_time_of_a_schedule_has_one_task(cluster, client, monkeypatch):
+async def test_schedule_source_sends_one_task_per_tick(cluster, client, monkeypatch):
     now = datetime(2030, 1, 1, 12, 0, 5, tzinfo=UTC)
     clock_s = [now.timestamp()]
     monkeypatch.setattr(schedules.time, "time", lambda: clock_s[0])
@@ -224,7 +222,7 @@ async def test_each_time_of_a_schedule_has_one_task(cluster, client, monkeypatch
         await part.shutdown()
 
 
-async def test_a_schedule_in_the_labels_of_a_task_has_one_task_each_time(client, monkeypatch):
+async def test_label_schedule_sends_one_task_per_tick(client, monkeypatch):
     clock_s = [datetime(2030, 1, 1, 12, 0, 5, tzinfo=UTC).timestamp()]
     monkeypatch.setattr(schedules.time, "time", lambda: clock_s[0])
 
@@ -248,7 +246,7 @@ async def test_a_schedule_in_the_labels_of_a_task_has_one_task_each_time(client,
     assert [await send_all(), await send_all()] == [4, 4]
 
 
-async def test_a_retry_of_a_scheduled_task_is_sent_although_it_has_its_labels(client):
+async def test_broker_sends_retry_of_scheduled_task_despite_tick_label(client):
     one = make_broker()
     await one.startup()
     tick = {"raftq_tick": "id 60 60"}
@@ -258,7 +256,7 @@ async def test_a_retry_of_a_scheduled_task_is_sent_although_it_has_its_labels(cl
     await one.shutdown()
 
 
-async def test_schedules_beyond_one_page_are_listed(cluster, client, monkeypatch):
+async def test_get_schedules_reads_all_pages(cluster, client, monkeypatch):
     monkeypatch.setattr(schedules, "PAGE_DOCS", 2)
     source = RaftqScheduleSource()
     await source.startup()
@@ -273,6 +271,6 @@ async def test_schedules_beyond_one_page_are_listed(cluster, client, monkeypatch
     ("first_s", "next_s", "is_sent"),
     [(101.0, 110.99, True), (101.8, 111.0, True), (101.0, 110.0, False)],
 )
-async def test_a_tick_that_is_a_little_early_or_late_is_no_duplicate(first_s, next_s, is_sent):
+async def test_tick_slightly_early_or_late_is_no_duplicate(first_s, next_s, is_sent):
     schedule = ScheduledTask(task_name="double", args=[], kwargs={}, labels={}, interval=10)
     assert Tick.of(schedule, next_s).is_duplicate(Tick.of(schedule, first_s).at_s) != is_sent

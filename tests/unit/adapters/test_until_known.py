@@ -13,7 +13,9 @@ from raftq.transport.clock import SystemClock
     ("second", "raised"),
     [(RaftqError(code="unauthenticated"), OutcomeUnknown), (DependencyError(), DependencyError)],
 )
-async def test_only_a_decisive_refusal_ends_an_unknown_outcome(monkeypatch, second, raised):
+async def test_until_known_resolves_unknown_outcome_only_by_definitive_rejection(
+    monkeypatch, second, raised
+):
     monkeypatch.setattr(until_known, "RETRY_BACKOFF", Backoff(0, 0))
 
     async def call(key: str) -> None:

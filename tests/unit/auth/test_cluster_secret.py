@@ -21,7 +21,7 @@ def secret_file(path: Path, data: bytes = SECRET, mode: int = 0o600) -> Path:
     return path
 
 
-def test_nodes_of_a_user_that_start_at_once_share_a_new_secret(tmp_path: Path) -> None:
+def test_cluster_secret_is_shared_by_nodes_starting_concurrently(tmp_path: Path) -> None:
     with ThreadPoolExecutor(8) as pool:
         found = set(pool.map(lambda n: own(tmp_path, tmp_path / str(n)).value(), range(8)))
     assert len(found) == 1
@@ -31,26 +31,24 @@ def test_nodes_of_a_user_that_start_at_once_share_a_new_secret(tmp_path: Path) -
     assert (folder.stat().st_mode & 0o777, file.stat().st_mode & 0o777) == (0o700, 0o600)
 
 
-def test_another_user_has_another_secret(tmp_path: Path) -> None:
+def test_cluster_secret_differs_per_user(tmp_path: Path) -> None:
     one, other = own(tmp_path / "ada", tmp_path), own(tmp_path / "bob", tmp_path)
     assert one.value() != other.value()
 
 
-def test_the_configuration_folder_can_be_elsewhere(tmp_path: Path) -> None:
+def test_cluster_secret_honors_xdg_config_home(tmp_path: Path) -> None:
     own(tmp_path, tmp_path, XDG_CONFIG_HOME=str(tmp_path / "etc")).value()
     assert (tmp_path / "etc" / "raftq" / "cluster-secret").exists()
 
 
 @pytest.mark.parametrize("home", ["", "relative", "/dev/null"])
-def test_without_a_home_directory_the_secret_is_in_the_data_directory(
-    tmp_path: Path, home: str
-) -> None:
+def test_cluster_secret_falls_back_to_data_dir_without_home(tmp_path: Path, home: str) -> None:
     made = ClusterSecret("", tmp_path, {"HOME": home}).value()
     assert (tmp_path / "cluster-secret").read_bytes().strip() == made
     assert ClusterSecret("", tmp_path, {"HOME": home}).value() == made
 
 
-def test_a_file_in_the_home_directory_that_cannot_be_read_does_not_keep_a_node_from_starting(
+def test_cluster_secret_falls_back_when_home_file_is_unreadable(
     tmp_path: Path,
 ) -> None:
     (tmp_path / ".config" / "raftq" / "cluster-secret").mkdir(parents=True)
@@ -58,14 +56,14 @@ def test_a_file_in_the_home_directory_that_cannot_be_read_does_not_keep_a_node_f
     assert (tmp_path / "cluster-secret").read_bytes().strip() == made
 
 
-def test_a_user_who_can_write_nowhere_is_told_what_to_do() -> None:
+def test_cluster_secret_explains_lack_of_writable_location() -> None:
     with pytest.raises(
         StartError, match=r"--cluster-secret-file: no secret can be stored .*pass its path"
     ):
         ClusterSecret("", Path("/dev/null"), {}).value()
 
 
-def test_the_file_that_is_named_counts(tmp_path: Path) -> None:
+def test_cluster_secret_uses_named_file(tmp_path: Path) -> None:
     file = secret_file(tmp_path / "own", SECRET + b"\n")
     assert ClusterSecret(str(file), tmp_path, {"HOME": str(tmp_path)}).value() == SECRET
     assert [path.name for path in tmp_path.iterdir()] == ["own"]
@@ -81,7 +79,7 @@ def test_the_file_that_is_named_counts(tmp_path: Path) -> None:
         (None, 0, "cannot be read: No such file"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_one_sentence(
+def test_cluster_secret_rejects_unusable_file_in_one_sentence(
     tmp_path: Path, data: bytes | None, mode: int, why: str
 ) -> None:
     file = tmp_path / "own"
@@ -91,7 +89,7 @@ def test_a_file_that_cannot_be_used_is_one_sentence(
         ClusterSecret(str(file), tmp_path, {}).value()
 
 
-def test_a_changed_file_counts_at_once_unless_it_cannot_be_used(tmp_path: Path) -> None:
+def test_cluster_secret_reloads_changed_file_unless_invalid(tmp_path: Path) -> None:
     file = secret_file(tmp_path / "own")
     secret = ClusterSecret(str(file), tmp_path, {})
     secret.value()

@@ -23,24 +23,24 @@ def redirecting_to(url: str) -> Any:
 
 
 @pytest.mark.parametrize("url", UNSAFE)
-def test_an_endpoint_without_tls_is_not_asked(url: str) -> None:
+def test_fetch_from_provider_rejects_non_https_url(url: str) -> None:
     with pytest.raises(ValueError, match="does not begin with https://"):
         fetch_from_provider(ENTRY, url)
 
 
 @pytest.mark.parametrize("url", UNSAFE[:2])  # urllib itself follows no redirect to a file
-def test_a_redirect_to_an_address_without_tls_is_not_followed(url: str) -> None:
+def test_fetch_from_provider_rejects_redirect_to_non_https(url: str) -> None:
     with redirecting_to(url), pytest.raises(ValueError, match="does not begin with https://"):
         fetch_from_provider(ENTRY, URL)
 
 
-def test_a_redirect_to_an_address_with_tls_is_followed() -> None:
+def test_fetch_from_provider_follows_https_redirect() -> None:
     with redirecting_to(f"{URL}/keys"):
         assert fetch_from_provider(ENTRY, URL) == b"keys"
 
 
 @pytest.mark.asyncio
-async def test_a_response_that_breaks_off_counts_as_no_answer() -> None:
+async def test_exchange_treats_truncated_response_as_no_response() -> None:
     provider = Issuer(ENTRY, mock.Mock(side_effect=IncompleteRead(b"")), lambda: 0.0)
     with pytest.raises(NoAnswerError, match="does not answer this node"):
         await provider.exchange({})

@@ -43,7 +43,7 @@ def code_of(provider: SignOn, **changed: str) -> dict[str, str]:
     return {"code": answer["code"][0], "code_verifier": VERIFIER, "redirect_uri": PAGE}
 
 
-async def test_a_code_becomes_a_token_which_is_renewed_and_counts_on_every_node(
+async def test_sign_in_exchanges_code_for_refreshable_token_valid_on_all_nodes(
     tmp_path: Path,
 ) -> None:
     provider = SignOn()
@@ -94,7 +94,7 @@ def of_another_provider(provider: SignOn) -> dict[str, str]:
         (of_another_provider, "the tokens file has no client_id for 'https://other.example.org'"),
     ],
 )
-async def test_who_is_not_let_in_is_told_why(
+async def test_sign_in_rejection_gives_reason(
     tmp_path: Path, given: Callable[[SignOn], dict[str, str]], why: str
 ) -> None:
     provider = SignOn()
@@ -105,7 +105,7 @@ async def test_who_is_not_let_in_is_told_why(
     assert answer.document()["detail"].startswith(why)
 
 
-async def test_a_provider_that_is_away_is_no_reason_to_forget_a_sign_in(tmp_path: Path) -> None:
+async def test_sign_in_survives_provider_outage(tmp_path: Path) -> None:
     provider = SignOn()
     store = await store_of(provider, tmp_path)
     provider.is_away = True
@@ -124,7 +124,7 @@ async def test_a_provider_that_is_away_is_no_reason_to_forget_a_sign_in(tmp_path
         ({"claims_parameter_supported": True}, "", {"claims": '{"id_token":{"email":null}}'}),
     ],
 )
-async def test_the_page_learns_how_to_ask_a_provider(
+async def test_providers_endpoint_returns_authorization_parameters(
     tmp_path: Path, about: dict[str, Any], more: str, wanted: dict[str, str]
 ) -> None:
     provider = SignOn()
@@ -148,7 +148,7 @@ async def test_the_page_learns_how_to_ask_a_provider(
         ("https://[", False),
     ],
 )
-async def test_the_page_gets_only_addresses_with_tls_and_tokens_count_anyway(
+async def test_providers_endpoint_returns_only_https_addresses(
     tmp_path: Path, field: str, address: str, is_safe: bool
 ) -> None:
     provider = SignOn()
@@ -160,7 +160,7 @@ async def test_the_page_gets_only_addresses_with_tls_and_tokens_count_anyway(
     assert (found[field], who.status) == (address if is_safe else "", 200)
 
 
-async def test_without_a_client_id_or_without_tokens_nobody_signs_in_with_an_account(
+async def test_sign_in_is_unavailable_without_client_id_or_tokens(
     tmp_path: Path,
 ) -> None:
     for tokens in (await store_of(SignOn(), tmp_path, more=""), None):

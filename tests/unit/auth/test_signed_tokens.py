@@ -55,7 +55,7 @@ async def read_keys(store: TokenStore) -> None:
             await issuer.read_keys()
 
 
-async def test_the_claims_of_a_token_say_who_it_is_and_what_it_may(
+async def test_identify_derives_name_and_grants_from_jwt_claims(
     provider: SignOn, tmp_path: Path
 ) -> None:
     store = await store_of(provider, tmp_path)
@@ -79,7 +79,7 @@ async def test_the_claims_of_a_token_say_who_it_is_and_what_it_may(
         ({"nbf": NOW_S + 60}, "valid only in 60 s, by the clock of this node"),
     ],
 )
-async def test_a_token_for_somebody_else_or_for_another_time_is_refused_with_the_reason(
+async def test_identify_rejects_wrong_audience_or_validity_with_reason(
     provider: SignOn, tmp_path: Path, claims: dict[str, Any], why: str
 ) -> None:
     store = await store_of(provider, tmp_path)
@@ -87,9 +87,7 @@ async def test_a_token_for_somebody_else_or_for_another_time_is_refused_with_the
         store.identify(provider.token(**claims))
 
 
-async def test_a_token_that_is_signed_in_another_way_stands_for_nobody(
-    provider: SignOn, tmp_path: Path
-) -> None:
+async def test_identify_rejects_wrong_signature_or_issuer(provider: SignOn, tmp_path: Path) -> None:
     store = await store_of(provider, tmp_path)
     said = jwt.decode(provider.token(), options={"verify_signature": False})
     for key, algorithm in (("", "none"), ("x" * 32, "HS256")):
@@ -102,7 +100,9 @@ async def test_a_token_that_is_signed_in_another_way_stands_for_nobody(
     assert store.identify(provider.token(iss="https://other.example.org")) is None
 
 
-async def test_names_of_two_providers_are_never_the_same(provider: SignOn, tmp_path: Path) -> None:
+async def test_identify_gives_distinct_names_across_providers(
+    provider: SignOn, tmp_path: Path
+) -> None:
     store = await store_of(provider, tmp_path, FILE.replace('"email"', '"sub"'))
     names = set()
     for subject in (
@@ -119,7 +119,7 @@ async def test_names_of_two_providers_are_never_the_same(provider: SignOn, tmp_p
     assert max(map(len, names)) == 64
 
 
-async def test_after_a_change_of_keys_a_client_is_told_to_try_again_and_then_gets_in(
+async def test_identify_asks_for_retry_then_succeeds_after_key_rotation(
     provider: SignOn, tmp_path: Path
 ) -> None:
     store = await store_of(provider, tmp_path)
@@ -137,7 +137,7 @@ async def test_after_a_change_of_keys_a_client_is_told_to_try_again_and_then_get
 
 
 @pytest.mark.parametrize("field", ["audience", "client_id"])
-async def test_a_known_token_ends_when_its_audience_is_taken_out_of_the_file(
+async def test_cached_token_is_revoked_when_audience_is_removed(
     provider: SignOn, tmp_path: Path, field: str
 ) -> None:
     text = FILE.replace('audience = "raftq"', 'audience = "audience"\nclient_id = "client_id"')
@@ -154,7 +154,7 @@ async def test_a_known_token_ends_when_its_audience_is_taken_out_of_the_file(
 
 
 @pytest.mark.parametrize("next_key_id", ["k1", "k2"])
-async def test_a_known_token_ends_when_the_provider_withdraws_its_key(
+async def test_cached_token_is_revoked_when_provider_withdraws_key(
     provider: SignOn, tmp_path: Path, next_key_id: str
 ) -> None:
     store = await store_of(provider, tmp_path)
@@ -172,7 +172,7 @@ async def test_a_known_token_ends_when_the_provider_withdraws_its_key(
     assert store.generation > generation  # so open connections look their token up again
 
 
-async def test_while_the_provider_is_away_valid_tokens_count_and_operators_hear_of_it(
+async def test_provider_outage_keeps_valid_tokens_and_warns(
     provider: SignOn, tmp_path: Path
 ) -> None:
     store = await store_of(provider, tmp_path)
@@ -186,7 +186,7 @@ async def test_while_the_provider_is_away_valid_tokens_count_and_operators_hear_
     assert store.identify(provider.token(exp=NOW_S + 9_999))
 
 
-async def test_a_provider_with_another_name_than_its_entry_is_not_used(
+async def test_provider_with_mismatched_issuer_is_not_used(
     provider: SignOn, tmp_path: Path
 ) -> None:
     provider.about["issuer"] = f"{URL}/"
@@ -196,7 +196,7 @@ async def test_a_provider_with_another_name_than_its_entry_is_not_used(
     assert f"it identifies itself as {URL}/: use that as url" in next(store.signed.warnings())
 
 
-async def test_a_claim_ends_when_its_token_expires(provider: SignOn, tmp_path: Path) -> None:
+async def test_long_poll_ends_when_token_expires(provider: SignOn, tmp_path: Path) -> None:
     store = await store_of(provider, tmp_path)
     async with serving_text(tokens=store) as node, node.peer() as peer:
         assert await peer.ask_line(b"1 auth %b\n" % provider.token().encode()) == b"1 authed\n"
@@ -207,7 +207,7 @@ async def test_a_claim_ends_when_its_token_expires(provider: SignOn, tmp_path: P
         assert (await peer.ask_line(b"3 deq /mail/out\n")).startswith(b"3 error unauthenticated: ")
 
 
-async def test_over_http_a_key_that_is_not_known_yet_is_no_reason_to_give_up(
+async def test_http_treats_unknown_signing_key_as_retryable(
     provider: SignOn, tmp_path: Path
 ) -> None:
     provider.is_away = True
@@ -230,14 +230,14 @@ async def test_over_http_a_key_that_is_not_known_yet_is_no_reason_to_give_up(
         ('name = "email"', 'names = "email"', "unknown field"),
     ],
 )
-async def test_a_wrong_entry_is_told(
+async def test_token_store_rejects_invalid_provider_entry(
     provider: SignOn, tmp_path: Path, old: str, new: str, why: str
 ) -> None:
     with pytest.raises(TokensError, match=why.replace("[", r"\[")):
         await store_of(provider, tmp_path, FILE.replace(old, new, 1))
 
 
-async def test_only_so_many_tokens_are_remembered(
+async def test_signed_token_cache_is_bounded(
     provider: SignOn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert TOKENS_MAX > 1_000

@@ -34,7 +34,7 @@ def tokens_file(path: Path, *entries: str, mode: int = 0o600) -> Path:
     return file
 
 
-def test_a_secret_stands_for_the_name_and_the_grants_of_its_entry(tmp_path: Path) -> None:
+def test_identify_returns_name_and_grants_of_secret(tmp_path: Path) -> None:
     rules = ["read,insert:/mail/*", "all:/mail/out"]
     store = TokenStore(tokens_file(tmp_path, entry_text("mailer", digest_of(SECRET), rules)))
     found = store.identify(SECRET)
@@ -44,30 +44,30 @@ def test_a_secret_stands_for_the_name_and_the_grants_of_its_entry(tmp_path: Path
 
 
 @pytest.mark.parametrize("secret", ["", "rq_", SECRET + "x", SECRET.upper(), "é", "x" * 10_000])
-def test_any_other_secret_stands_for_nobody(tmp_path: Path, secret: str) -> None:
+def test_identify_returns_none_for_unknown_secret(tmp_path: Path, secret: str) -> None:
     store = TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"])))
     assert store.identify(secret) is None
 
 
-def test_the_file_holds_no_secret(tmp_path: Path) -> None:
+def test_entry_text_contains_no_secret(tmp_path: Path) -> None:
     secret = new_secret()
     assert secret.removeprefix("rq_") not in entry_text("a", digest_of(secret), ["all:*"])
     assert len(secret) > 40
 
 
-def test_the_mark_with_which_some_editors_begin_a_file_is_passed_over(tmp_path: Path) -> None:
+def test_token_store_skips_byte_order_mark(tmp_path: Path) -> None:
     entry = entry_text("a", digest_of(SECRET), ["all:*"])
     assert TokenStore(tokens_file(tmp_path, "\ufeff" + entry)).identify(SECRET)
 
 
-def test_one_name_may_have_two_secrets_while_they_are_changed(tmp_path: Path) -> None:
+def test_token_store_allows_two_secrets_per_name(tmp_path: Path) -> None:
     entries = [entry_text("a", digest_of(secret), ["all:*"]) for secret in (SECRET, OTHER)]
     store = TokenStore(tokens_file(tmp_path, *entries))
     assert store.identify(SECRET) is not None
     assert store.identify(OTHER) is not None
 
 
-def test_a_changed_file_counts_from_the_next_look(tmp_path: Path, logs: Any) -> None:
+def test_refresh_loads_changed_file(tmp_path: Path, logs: Any) -> None:
     store = TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"])))
     before = store.generation
     tokens_file(tmp_path, entry_text("b", digest_of(OTHER), ["read:*"]))
@@ -77,7 +77,7 @@ def test_a_changed_file_counts_from_the_next_look(tmp_path: Path, logs: Any) -> 
     assert store.generation != before
 
 
-def test_an_unchanged_file_is_not_read_again(tmp_path: Path, logs: Any) -> None:
+def test_refresh_skips_unchanged_file(tmp_path: Path, logs: Any) -> None:
     store = TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"])))
     before = store.generation
     store.refresh()
@@ -85,7 +85,7 @@ def test_an_unchanged_file_is_not_read_again(tmp_path: Path, logs: Any) -> None:
 
 
 @pytest.mark.parametrize("broken", ["[[token]", "[[token]]\nname = 'x'\n", None])
-def test_a_broken_or_missing_file_keeps_the_old_tokens_and_is_logged_once(
+def test_refresh_keeps_tokens_and_logs_once_for_broken_or_missing_file(
     tmp_path: Path, logs: Any, broken: str | None
 ) -> None:
     file = tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"]))
@@ -101,14 +101,14 @@ def test_a_broken_or_missing_file_keeps_the_old_tokens_and_is_logged_once(
 
 
 @pytest.mark.parametrize(("mode", "warnings"), [(0o600, 0), (0o640, 1), (0o604, 1)])
-def test_a_file_that_others_may_read_is_warned_of(
+def test_token_store_warns_about_file_readable_by_others(
     tmp_path: Path, logs: Any, mode: int, warnings: int
 ) -> None:
     TokenStore(tokens_file(tmp_path, entry_text("a", digest_of(SECRET), ["all:*"]), mode=mode))
     assert len([line for line in logs if line["log_level"] == "warning"]) == warnings
 
 
-def test_a_file_of_another_user_may_be_read_by_a_group(
+def test_token_store_allows_group_read_on_file_of_other_user(
     tmp_path: Path, logs: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
@@ -133,24 +133,22 @@ DIGEST = digest_of(SECRET)
         ("#" * FILE_BYTES_MAX + "##", "larger"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_refused_with_the_reason(
-    tmp_path: Path, text: str, why: str
-) -> None:
+def test_token_store_rejects_invalid_file_with_reason(tmp_path: Path, text: str, why: str) -> None:
     with pytest.raises(TokensError) as refused:
         TokenStore(tokens_file(tmp_path, text))
     assert why in str(refused.value)
 
 
-def test_two_entries_cannot_have_one_secret(tmp_path: Path) -> None:
+def test_token_store_rejects_duplicate_secret(tmp_path: Path) -> None:
     entries = [entry_text(name, digest_of(SECRET), ["all:*"]) for name in ("a", "b")]
     with pytest.raises(TokensError, match="token 2"):
         TokenStore(tokens_file(tmp_path, *entries))
 
 
-def test_rights_of_one_pattern_add_up() -> None:
+def test_parse_grants_merges_permissions_per_pattern() -> None:
     assert parse_grants(["read:/a", "claim:/a"]) == (("/a", rights.READ | rights.CLAIM),)
 
 
-def test_a_token_has_so_many_patterns_and_no_more() -> None:
+def test_parse_grants_limits_pattern_count() -> None:
     with pytest.raises(ValueError, match=str(GRANTS_MAX)):
         parse_grants([f"read:/q{number}" for number in range(GRANTS_MAX + 1)])

@@ -13,7 +13,7 @@ class Listing:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("queues", "kept"), [(1, 1), (20, CACHED_LISTINGS_MAX)])
-async def test_a_listing_that_is_dropped_from_the_cache_is_freed(queues, kept):
+async def test_task_pages_frees_evicted_listing(queues, kept):
     pages, alive = TaskPages(), weakref.WeakSet()
     for number in range(20):
         listing = Listing()

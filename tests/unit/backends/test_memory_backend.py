@@ -24,13 +24,13 @@ def chosen(seed: int) -> list[str]:
     return [row.id for outcome in told if isinstance(outcome, Claimed) for row in outcome.tasks]
 
 
-async def test_it_answers_before_submit_returns() -> None:
+async def test_submit_responds_synchronously() -> None:
     told: list[Outcome] = []
     MemoryBackend().submit([claim("/a")], lambda _, outcomes: told.extend(outcomes))
     assert told == [Claimed(())]
 
 
-async def test_a_claim_that_finds_nothing_is_no_entry() -> None:
+async def test_submit_of_empty_claim_creates_no_entry() -> None:
     indexes: list[int] = []
     backend = MemoryBackend()
     for _ in range(3):
@@ -38,17 +38,17 @@ async def test_a_claim_that_finds_nothing_is_no_entry() -> None:
     assert indexes == [0, 0, 0]
 
 
-async def test_the_same_seed_makes_the_same_choices_and_another_makes_others() -> None:
+async def test_memory_backend_is_deterministic_per_seed() -> None:
     assert chosen(1) == chosen(1) != chosen(2)
     assert sorted(chosen(1)) == sorted(chosen(2))
 
 
-async def test_it_says_that_nothing_survives_the_process() -> None:
+async def test_status_reports_memory_durability() -> None:
     status = MemoryBackend(node_id="solo").status()
     assert (status.node, status.backend, status.durability) == ("solo", "memory", "memory")
 
 
-async def test_a_clock_that_goes_back_is_held() -> None:
+async def test_now_ms_ignores_clock_going_backwards() -> None:
     now_ms = START_MS
     backend = MemoryBackend(clock=lambda: now_ms)
     backend.submit([op.Tick()], lambda _index, _outcomes: None)
@@ -57,12 +57,12 @@ async def test_a_clock_that_goes_back_is_held() -> None:
     assert (await backend.read(queries.Time())).value == START_MS
 
 
-async def test_its_own_clock_is_the_time_of_day() -> None:
+async def test_wall_clock_ms_matches_system_time() -> None:
     before_ns = time.time_ns()
     assert before_ns // 1_000_000 <= wall_clock_ms() <= time.time_ns() // 1_000_000
 
 
-async def test_a_verification_has_the_digest_of_the_state_as_it_is() -> None:
+async def test_verify_returns_digest_of_current_state() -> None:
     backend = MemoryBackend()
     first = await backend.verify(0)
     assert first.members[0].digest == (await backend.read(queries.Digest())).value

@@ -24,13 +24,11 @@ def row(*values: float, name: str = "text", better: str = "higher") -> Row:
     ("better", "value", "slow"),
     [("higher", 70, False), ("higher", 69, True), ("lower", 142, False), ("lower", 144, True)],
 )
-def test_a_row_below_its_share_of_the_baseline_falls_behind(
-    better: str, value: float, slow: bool
-) -> None:
+def test_falls_behind_compares_with_baseline_ratio(better: str, value: float, slow: bool) -> None:
     assert row(value, better=better).falls_behind(100, ratio=0.7) is slow
 
 
-def test_a_saved_baseline_complains_of_what_became_slower_and_of_nothing_else(
+def test_complaints_reports_only_regressions(
     tmp_path: Path,
 ) -> None:
     baseline = tmp_path / "baseline.json"

@@ -5,7 +5,7 @@ from tests.chaos.faults.schedule import FAULTS
 from tests.chaos.options import FAULT_GROUPS, Options, arguments
 
 
-def test_a_round_that_there_is_not_is_refused(
+def test_arguments_rejects_round_out_of_range(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.argv", ["chaos", "--minutes", "2", "--round", "4"])
@@ -14,7 +14,7 @@ def test_a_round_that_there_is_not_is_refused(
     assert "rounds 1 to 3" in capsys.readouterr().err
 
 
-def test_the_last_round_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_accepts_last_round(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.argv", ["chaos", "--minutes", "2", "--round", "3"])
     assert arguments().only == 3
 

@@ -37,7 +37,7 @@ def cluster(tmp_path: Path, reported: list[str]) -> ChaosCluster:
 
 
 @pytest.mark.asyncio
-async def test_nobody_is_taken_for_removed_because_nobody_leads(
+async def test_role_does_not_report_removal_without_leader(
     cluster: ChaosCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = {"leader": "", "term": 3, "members": [{"id": "p1", "role": "follower"}]}
@@ -86,7 +86,7 @@ class _Child:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("code", "is_reported"), [(1, True), (None, False)])
-async def test_a_node_that_ends_as_it_starts_has_ended_by_itself(
+async def test_start_reports_node_that_exits_during_startup(
     cluster: ChaosCluster, reported: list[str], code: int | None, is_reported: bool
 ) -> None:
     cluster.nodes["p1"].process = _Child(code)  # type: ignore[assignment]
@@ -97,7 +97,7 @@ async def test_a_node_that_ends_as_it_starts_has_ended_by_itself(
 
 
 @pytest.mark.asyncio
-async def test_a_node_may_end_as_it_starts_while_its_disk_is_full(
+async def test_start_excuses_exit_while_disk_is_full(
     cluster: ChaosCluster, reported: list[str]
 ) -> None:
     cluster.nodes["p1"].process = _Child(1)  # type: ignore[assignment]

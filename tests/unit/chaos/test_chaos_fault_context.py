@@ -51,7 +51,7 @@ def context_of(cluster: Cluster) -> FaultContext:
     return context
 
 
-async def test_cuts_of_several_faults_add_up() -> None:
+async def test_cut_accumulates_across_faults() -> None:
     cluster = Cluster()
     context = context_of(cluster)
     async with context.cut([("a", "b")]):
@@ -61,14 +61,14 @@ async def test_cuts_of_several_faults_add_up() -> None:
     assert cluster.network.cuts == [{("a", "b")}, {("a", "b"), ("b", "a")}, {("a", "b")}, set()]
 
 
-async def test_a_slow_place_is_quick_again_afterwards() -> None:
+async def test_slow_is_reverted_on_exit() -> None:
     cluster = Cluster()
     async with context_of(cluster).slow({"a": Slow(delay_ms=5)}):
         pass
     assert cluster.network.slow == [{"a": Slow(delay_ms=5)}, {}]
 
 
-async def test_a_node_is_in_one_faults_hands_at_a_time() -> None:
+async def test_victim_is_exclusive_to_one_fault() -> None:
     cluster = Cluster()
     context = context_of(cluster)
     async with (
@@ -83,7 +83,7 @@ async def test_a_node_is_in_one_faults_hands_at_a_time() -> None:
     assert not any(node.is_busy for node in cluster.nodes.values())
 
 
-async def test_what_is_held_ends_with_the_round() -> None:
+async def test_hold_ends_with_round() -> None:
     context = context_of(Cluster())
     context.is_over.clear()
     held = asyncio.ensure_future(context.hold(3_600))
@@ -93,23 +93,23 @@ async def test_what_is_held_ends_with_the_round() -> None:
     await asyncio.wait_for(held, 30)
 
 
-async def test_both_ways_is_every_direction_between_two_groups() -> None:
+async def test_both_ways_covers_all_directions_between_groups() -> None:
     assert set(both_ways(["a"], ["b", "c"])) == {("a", "b"), ("a", "c"), ("b", "a"), ("c", "a")}
 
 
-async def test_an_isolated_leader_keeps_its_clients() -> None:
+async def test_isolate_leader_keeps_clients_connected() -> None:
     cluster = Cluster()
     await network.isolate_leader(context_of(cluster), Random(1))
     others = ("place of n2", "place of n3")
     assert cluster.network.cuts == [set(both_ways(["place of n1"], others)), set()]
 
 
-async def test_nobody_is_isolated_where_nobody_leads() -> None:
+async def test_isolate_leader_raises_without_leader() -> None:
     with pytest.raises(NoTargetError):
         await network.isolate_leader(context_of(Cluster("")), Random(1))
 
 
-async def test_a_bridge_sees_both_halves() -> None:
+async def test_bridge_stays_connected_to_both_halves() -> None:
     cluster = Cluster()
     await network.bridge(context_of(cluster), Random(1))
     ends = {place for link in cluster.network.cuts[0] for place in link}
@@ -117,7 +117,7 @@ async def test_a_bridge_sees_both_halves() -> None:
     assert len(ends) == 2
 
 
-async def test_one_way_leaves_the_other_way() -> None:
+async def test_one_way_leaves_reverse_direction_open() -> None:
     for seed in range(20):
         cluster = Cluster()
         await network.one_way(context_of(cluster), Random(seed))
@@ -126,7 +126,7 @@ async def test_one_way_leaves_the_other_way() -> None:
         assert not any((target, source) in cuts for source, target in cuts)
 
 
-async def test_a_split_leaves_a_majority_and_all_clients() -> None:
+async def test_split_leaves_majority_and_clients_connected() -> None:
     for seed in range(20):
         cluster = Cluster()
         await network.split(context_of(cluster), Random(seed))
@@ -135,7 +135,7 @@ async def test_a_split_leaves_a_majority_and_all_clients() -> None:
         assert not any(CLIENTS in link for link in cuts)
 
 
-async def test_a_clock_is_right_again_afterwards() -> None:
+async def test_clock_fault_resets_offset_afterwards() -> None:
     cluster = Cluster()
     seen: list[int] = []
     for node in cluster.nodes.values():

@@ -44,13 +44,13 @@ async def both(kernel: Kernel, first: Any, second: Any) -> None:
         kernel.go.set()
 
 
-async def test_a_tool_that_ends_late_does_not_bring_back_a_cut_that_is_over(kernel: Kernel) -> None:
+async def test_set_cuts_is_not_undone_by_slow_earlier_call(kernel: Kernel) -> None:
     network = Namespaces(["n1", "n2"])
     await both(kernel, network.set_cuts([("n1", "n2")]), network.set_cuts([]))
     assert "drop" not in kernel.rules["n2"]
 
 
-async def test_losses_do_not_bring_back_a_cut_that_is_over(kernel: Kernel) -> None:
+async def test_set_slow_does_not_restore_healed_cut(kernel: Kernel) -> None:
     network = Namespaces(["n1", "n2"])
     lossy = network.set_slow({"n2": Slow(loss_percent=2)})
     await both(kernel, network.set_cuts([("n1", "n2")]), lossy)

@@ -105,7 +105,7 @@ def hello(address: str) -> bytes:
     return frame_header(frame) + frame
 
 
-async def test_bytes_go_both_ways(net: Net) -> None:
+async def test_proxy_forwards_both_directions(net: Net) -> None:
     near_reader, near_writer = await net.dial("n1")
     near_writer.write(b"ping")
     far_reader, far_writer = await net.accept("n1")
@@ -145,7 +145,7 @@ async def test_proxies_keep_a_connection_through_a_cut_silent(net: Net) -> None:
     waiting.cancel()
 
 
-async def test_the_end_of_a_connection_is_not_heard_through_a_cut(net: Net) -> None:
+async def test_proxy_holds_close_behind_cut(net: Net) -> None:
     reader, writer = await net.dial("n1")
     writer.write(b"a")
     far_reader, far_writer = await net.accept("n1")
@@ -159,7 +159,7 @@ async def test_the_end_of_a_connection_is_not_heard_through_a_cut(net: Net) -> N
     assert await soon(waiting) == b""
 
 
-async def test_a_node_is_known_by_what_it_says_first(net: Net) -> None:
+async def test_proxy_identifies_node_by_hello(net: Net) -> None:
     _, from_n2 = await net.dial("n1", PEER)
     from_n2.write(hello(net.network.peer_address("n2")) + b"rest")
     reader, _ = await net.accept("n1")
@@ -174,14 +174,14 @@ async def test_a_node_is_known_by_what_it_says_first(net: Net) -> None:
     assert await soon(waiting) == b"lost?"
 
 
-async def test_what_is_no_hello_gets_no_further(net: Net) -> None:
+async def test_proxy_drops_connection_without_hello(net: Net) -> None:
     reader, writer = await net.dial("n1", PEER)
     writer.write(frame_header(b"nonsense") + b"nonsense")
     assert await soon(reader.read()) == b""
     assert net.places["n1"].accepted.empty()
 
 
-async def test_a_slow_place_takes_its_time_in_both_directions(net: Net) -> None:
+async def test_proxy_delays_both_directions_of_slow_node(net: Net) -> None:
     await net.network.set_slow({"n1": Slow(delay_ms=30)})
     reader, writer = await net.dial("n1")
     began_s = asyncio.get_running_loop().time()

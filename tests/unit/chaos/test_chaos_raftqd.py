@@ -10,7 +10,7 @@ from tests.chaos.raftqd import WallClock
 from raftq_cluster.backends.raft.consensus.member import Consensus
 
 
-def test_a_clock_is_off_as_another_process_says(tmp_path: Path) -> None:
+def test_wall_clock_offset_is_shared_between_processes(tmp_path: Path) -> None:
     ours, theirs = WallClock(tmp_path / "clock"), WallClock(tmp_path / "clock")
     seen = theirs.shifted(lambda: 1_000)
     assert seen() == 1_000
@@ -20,7 +20,7 @@ def test_a_clock_is_off_as_another_process_says(tmp_path: Path) -> None:
     assert seen() == 1_000
 
 
-def test_a_clock_keeps_its_error_over_a_restart(tmp_path: Path) -> None:
+def test_wall_clock_offset_survives_restart(tmp_path: Path) -> None:
     WallClock(tmp_path / "clock").set(77)
     assert WallClock(tmp_path / "clock").shifted(time.time_ns)() > 77
     assert WallClock(tmp_path / "clock").offset_ns() == 77

@@ -22,13 +22,13 @@ def ended(kind: str, at_s: float, status: str = DONE) -> Call:
     return Call("c", kind, 0, ended_ns=int(at_s * S), status=status)
 
 
-def test_a_time_without_acknowledgements_names_the_faults_that_were_on() -> None:
+def test_gaps_names_active_faults() -> None:
     history = History(calls=[ended("modify", 1.0), ended("enq", 4.5), ended("claim", 5.0)])
     spans = [Span(0, 2 * S, "kill"), Span(4 * S, 9 * S, "slow"), Span(5 * S, 6 * S, "pause")]
     assert list(gaps(history, spans)) == [Gap(3.5, frozenset({"kill", "slow"}))]
 
 
-def test_what_is_unknown_or_only_read_acknowledges_nothing() -> None:
+def test_gaps_ignores_reads_and_unknown_outcomes() -> None:
     between = [ended("modify", 2.0, UNKNOWN), ended("read", 2.5)]
     history = History(calls=[ended("modify", 1.0), *between, ended("ack", 3.5)])
     assert list(gaps(history, [])) == [Gap(2.5, frozenset())]

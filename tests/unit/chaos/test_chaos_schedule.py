@@ -8,13 +8,13 @@ from tests.chaos.options import ROUND_S
 NAMES = list(FAULTS)
 
 
-def test_every_kind_has_its_turn_before_one_comes_again() -> None:
+def test_plan_uses_every_fault_kind_before_repeating() -> None:
     names = [fault.name for faults in plan(3, 5, NAMES, 10) for fault in faults]
     for start in range(0, len(names) - len(NAMES), len(NAMES)):
         assert Counter(names[start : start + len(NAMES)]) == Counter(NAMES)
 
 
-def test_faults_come_in_order_and_within_their_round() -> None:
+def test_plan_orders_faults_within_round() -> None:
     for faults in plan(5, 3, NAMES, 6):
         times = [fault.at_s for fault in faults]
         assert times == sorted(times)

@@ -12,13 +12,13 @@ from tests.checkers.linearizability import (
 NOTHING = frozenset()
 
 
-def test_calls_one_after_the_other_must_follow_the_model():
+def test_is_linearizable_checks_sequential_calls_against_model():
     steps = [(0, 1, ("create", "x", True)), (2, 3, ("read", (0, "x")))]
     assert is_linearizable(steps, None, register)
     assert not is_linearizable([steps[0], (2, 3, ("read", None))], None, register)
 
 
-def test_a_stale_read_is_found():
+def test_is_linearizable_rejects_stale_read():
     steps = [
         (0, 1, ("create", "x", True)),
         (2, 3, ("write", 0, "y", True)),
@@ -27,7 +27,7 @@ def test_a_stale_read_is_found():
     assert not is_linearizable(steps, None, register)
 
 
-def test_an_overlapping_read_may_see_the_old_or_the_new():
+def test_is_linearizable_lets_overlapping_read_see_old_or_new():
     for seen in ((0, "x"), (1, "y")):
         steps = [
             (0, 1, ("create", "x", True)),
@@ -37,7 +37,7 @@ def test_an_overlapping_read_may_see_the_old_or_the_new():
         assert is_linearizable(steps, None, register)
 
 
-def test_the_new_and_then_the_old_is_found():
+def test_is_linearizable_rejects_new_then_old_read():
     steps = [
         (0, 1, ("create", "x", True)),
         (2, 9, ("write", 0, "y", True)),
@@ -47,32 +47,32 @@ def test_the_new_and_then_the_old_is_found():
     assert not is_linearizable(steps, None, register)
 
 
-def test_a_write_of_unknown_outcome_may_have_happened_late_or_never():
+def test_is_linearizable_lets_unknown_write_apply_late_or_never():
     unknown = (2, FOREVER_NS, ("write", 0, "y", None))
     created = (0, 1, ("create", "x", True))
     assert is_linearizable([created, unknown, (10, 11, ("read", (0, "x")))], None, register)
     assert is_linearizable([created, unknown, (10, 11, ("read", (1, "y")))], None, register)
 
 
-def test_a_refused_write_needs_a_reason():
+def test_is_linearizable_rejects_unjustified_failed_write():
     seen = [(0, 1, ("create", "x", True)), (2, 3, ("read", (0, "x")))]
     assert is_linearizable([*seen, (4, 5, ("write", 4, "y", False))], None, register)
     assert not is_linearizable([*seen, (4, 5, ("write", 0, "y", False))], None, register)
 
 
-def test_a_task_may_begin_at_any_version_but_at_one():
+def test_is_linearizable_allows_any_single_initial_version():
     created = (0, 1, ("create", "x", True))
     later = [(2, 3, ("read", (7, "x"))), (4, 5, ("write", 7, "y", True))]
     assert is_linearizable([created, *later, (6, 7, ("read", (8, "y")))], None, register)
     assert not is_linearizable([created, *later, (6, 7, ("read", (1, "y")))], None, register)
 
 
-def test_a_task_of_a_small_queue_is_claimed_once():
+def test_is_linearizable_rejects_double_claim():
     steps = [(0, 1, ("insert", "a")), (2, 3, ("claim", "a")), (4, 5, ("claim", "a"))]
     assert not is_linearizable(steps, NOTHING, small_queue)
 
 
-def test_a_claim_that_finds_nothing_although_a_task_is_there_is_found():
+def test_is_linearizable_rejects_empty_claim_of_non_empty_queue():
     steps = [(0, 1, ("insert", "a")), (2, 3, ("claim", ""))]
     assert not is_linearizable(steps, NOTHING, small_queue)
     lost = (1, FOREVER_NS, ("claim", None))  # somebody may have taken it
@@ -80,7 +80,7 @@ def test_a_claim_that_finds_nothing_although_a_task_is_there_is_found():
 
 
 @given(st.lists(st.tuples(st.integers(0, 20), st.integers(0, 30)), max_size=7), st.randoms())
-def test_whatever_had_an_order_is_found_to_have_one(spans, random):
+def test_is_linearizable_accepts_any_history_with_valid_order(spans, random):
     points = sorted((began, began + length) for began, length in spans)
     order = sorted(points, key=lambda span: random.uniform(span[0], span[1] + 0.5))
     # Calls that take effect at a moment within their span, one after the other.

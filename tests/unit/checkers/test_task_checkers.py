@@ -62,39 +62,39 @@ def numbered(serial, id_="a", queue="/n"):
     return ROW._replace(id=id_, serial=serial, queue=queue)
 
 
-def test_a_good_history_passes_every_check():
+def test_checkers_accept_valid_history():
     calls = (insert(), claim(), delete(), read([]))
     assert found(violations, *calls) == []
 
 
-def test_an_acknowledged_task_that_is_gone_is_lost():
+def test_total_queue_reports_lost_acknowledged_task():
     assert found(total_queue, insert()) == ["lost"]
     assert found(total_queue, insert(), left=[ROW]) == []
 
 
-def test_a_task_whose_deletion_is_not_known_may_be_gone():
+def test_total_queue_accepts_missing_task_after_unknown_delete():
     assert found(total_queue, insert(), delete(status=UNKNOWN)) == []
 
 
-def test_a_task_that_nobody_inserted_is_unexpected():
+def test_total_queue_reports_never_inserted_task():
     assert found(total_queue, left=[ROW]) == ["unexpected"]
     assert found(total_queue, insert(status=UNKNOWN), left=[ROW]) == []
 
 
-def test_a_deleted_task_that_is_there_has_returned():
+def test_total_queue_reports_deleted_task_that_returned():
     assert found(total_queue, insert(), delete(), left=[HELD]) == ["resurrected"]
 
 
-def test_what_was_refused_has_left_no_trace():
+def test_refused_reports_rejected_insert_that_was_applied():
     assert found(refused, insert(status=REFUSED), left=[ROW]) == ["failed request applied"]
     assert found(refused, insert(status=UNKNOWN), left=[ROW]) == []
 
 
-def test_one_insert_makes_one_task():
+def test_done_once_reports_insert_applied_twice():
     assert found(done_once, insert(), left=[ROW, ROW._replace(id="b")]) == ["applied twice"]
 
 
-def test_a_repeated_key_has_the_same_answer_but_for_values():
+def test_done_once_requires_same_retry_response_except_values():
     same, other = insert(), insert()
     same.repeats.append(Modified((ROW._replace(value=b""),), ()))
     other.repeats.append(Modified((ROW._replace(id="b"),), ()))
@@ -102,7 +102,7 @@ def test_a_repeated_key_has_the_same_answer_but_for_values():
     assert found(done_once, other) == ["different response"]
 
 
-def test_a_repeated_claim_may_have_lost_tasks_but_has_no_new_ones():
+def test_done_once_lets_claim_retry_lose_but_not_gain_tasks():
     fewer, more = claim(), claim()
     fewer.repeats.append(Claimed(()))
     more.repeats.append(Claimed((HELD, HELD._replace(id="b"))))
@@ -110,54 +110,54 @@ def test_a_repeated_claim_may_have_lost_tasks_but_has_no_new_ones():
     assert found(done_once, more) == ["different response"]
 
 
-def test_a_version_is_made_once():
+def test_versions_reports_version_created_twice():
     assert found(versions, claim(), claim(began=12, index=5, client="x")) == ["duplicate version"]
 
 
-def test_a_version_never_changes_its_looks():
+def test_versions_reports_differing_fields_in_one_version():
     assert found(versions, claim(), read([HELD._replace(attempt=5)])) == ["inconsistent version"]
 
 
-def test_a_version_never_changes_when_it_was_made():
+def test_versions_reports_differing_modified_time_in_one_version():
     assert found(versions, read([HELD]), read([HELD._replace(modified=200)])) == [
         "inconsistent version"
     ]
 
 
-def test_a_claim_that_its_node_has_repeated_counts_the_lease_from_its_answer_on():
+def test_versions_accepts_later_modified_time_in_retried_claim():
     assert found(versions, claim(HELD._replace(modified=200)), read([HELD])) == []
 
 
-def test_a_number_is_of_one_task():
+def test_serials_reports_integer_id_used_twice():
     first, second = insert(numbered(1)), insert(numbered(1, "b"), "v2", index=3)
     assert found(serials, first, second) == ["duplicate integer id"]
     assert found(serials, first, insert(numbered(1, "b", "/other"), "v2", index=3)) == []
 
 
-def test_numbers_rise_with_the_log():
+def test_serials_requires_ids_to_increase_with_log():
     first, second = insert(numbered(2)), insert(numbered(1, "b"), "v2", index=3)
     assert found(serials, first, second) == ["integer id decreased"]
     assert found(serials, second, insert(numbered(2), index=4)) == []
 
 
-def test_what_was_settled_is_gone_and_does_not_come_back():
+def test_checkers_report_settled_task_that_returned():
     assert found(total_queue, insert(), settle()) == []
     assert found(total_queue, insert(), settle(status=UNKNOWN)) == []
     assert found(total_queue, insert(), settle(), left=[HELD]) == ["resurrected"]
     assert found(completed, settle(), read([HELD])) == ["resurrected"]
 
 
-def test_versions_rise_with_the_log():
+def test_versions_requires_increase_with_log():
     assert found(versions, claim(index=8), read([ROW], index=9)) == ["version decreased"]
     assert found(versions, claim(index=8), read([ROW], index=7)) == []
 
 
-def test_a_deleted_task_is_not_seen_in_a_later_entry():
+def test_completed_reports_deleted_task_seen_later():
     assert found(completed, delete(index=6), read([HELD], index=7)) == ["resurrected"]
     assert found(completed, delete(index=6), read([HELD], index=5)) == []
 
 
-def test_two_holders_at_a_time_are_found_in_log_time():
+def test_leases_reports_two_holders_in_log_time():
     again = HELD._replace(version=2, claimant="x", modified=1_000)
     late = again._replace(modified=1_100)
     began = 3_000 * MS
@@ -165,7 +165,7 @@ def test_two_holders_at_a_time_are_found_in_log_time():
     assert found(leases, claim(), claim(late, began, 9, "x")) == []
 
 
-def test_a_lease_that_was_too_short_in_real_time_is_found():
+def test_leases_reports_lease_too_short_in_real_time():
     long = HELD._replace(at=30_100)
     again = long._replace(version=2, claimant="x", modified=30_100)
     calls = claim(long, began=0), claim(again, began=10_000 * MS, index=9, client="x")
@@ -173,11 +173,11 @@ def test_a_lease_that_was_too_short_in_real_time_is_found():
     assert found(leases, *calls, clock_spread_ns=25_000 * MS) == []  # clocks were that far apart
 
 
-def test_an_answer_reflects_what_was_answered_before_it_was_asked():
+def test_in_order_reports_stale_response():
     assert found(in_order, insert(began=1, index=7), read([], began=5, index=6)) == ["stale"]
 
 
-def test_two_answers_can_come_at_the_same_time():
+def test_in_order_accepts_concurrent_responses():
     assert found(in_order, insert(began=5, index=6), read([], began=5, index=6)) == []
     assert found(in_order, insert(began=1, index=7), read([], began=2, index=6)) == []
     assert found(in_order, insert(began=1, index=7), read([], began=5, index=7)) == []

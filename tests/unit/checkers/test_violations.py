@@ -80,7 +80,7 @@ def story() -> Story:
     return Story()
 
 
-def test_an_honest_history_of_all_dialects_breaks_nothing(story: Story) -> None:
+def test_checker_accepts_valid_history_of_all_dialects(story: Story) -> None:
     story.insert("i1", "a")
     story.claim(row("i1", 1, "a", at=5_000, claimant="c1"))
     story.delete("i1", 1)
@@ -93,7 +93,7 @@ def test_an_honest_history_of_all_dialects_breaks_nothing(story: Story) -> None:
     assert story.broken() == []
 
 
-def test_what_one_dialect_inserts_the_other_may_complete(story: Story) -> None:
+def test_checker_accepts_task_completed_by_other_dialect(story: Story) -> None:
     story.insert("i1", "a")
     story.deq(1, "a", '"')  # a JSON value comes as its text
     story.ack(1)
@@ -103,13 +103,13 @@ def test_what_one_dialect_inserts_the_other_may_complete(story: Story) -> None:
     assert story.broken() == []
 
 
-def test_a_task_that_is_gone_without_a_deletion_is_lost(story: Story) -> None:
+def test_checker_reports_task_gone_without_delete_as_lost(story: Story) -> None:
     story.insert("i1", "a")
     story.enq(1, "b")
     assert story.broken() == ["lost", "lost"]
 
 
-def test_nothing_is_lost_that_may_have_been_deleted(story: Story) -> None:
+def test_checker_accepts_missing_task_after_unknown_delete(story: Story) -> None:
     story.insert("i1", "a")
     story.delete("i1", 0, status=UNKNOWN)
     story.enq(1, "b")
@@ -118,17 +118,17 @@ def test_nothing_is_lost_that_may_have_been_deleted(story: Story) -> None:
     assert story.broken() == []
 
 
-def test_nothing_can_be_lost_where_nobody_listed_what_was_left(story: Story) -> None:
+def test_checker_reports_no_loss_without_final_listing(story: Story) -> None:
     story.insert("i1", "a")
     assert list(violations(story.history, is_listed=False)) == []
 
 
-def test_a_task_that_nobody_inserted_is_unexpected(story: Story) -> None:
+def test_checker_reports_never_inserted_task_as_unexpected(story: Story) -> None:
     story.deq(1, "nobody")
     assert story.broken() == ["unexpected"]
 
 
-def test_a_task_that_comes_back_after_its_ack_has_returned(story: Story) -> None:
+def test_checker_reports_task_redelivered_after_ack(story: Story) -> None:
     story.enq(1, "a")
     story.deq(1, "a")
     story.ack(1)
@@ -136,7 +136,7 @@ def test_a_task_that_comes_back_after_its_ack_has_returned(story: Story) -> None
     assert story.broken() == ["resurrected"]
 
 
-def test_a_task_that_is_there_after_its_ack_has_returned(story: Story) -> None:
+def test_checker_reports_task_remaining_after_ack(story: Story) -> None:
     story.enq(1, "a")
     story.deq(1, "a")
     story.ack(1)
@@ -144,26 +144,26 @@ def test_a_task_that_is_there_after_its_ack_has_returned(story: Story) -> None:
     assert story.broken() == ["resurrected"]
 
 
-def test_a_number_stands_for_one_task(story: Story) -> None:
+def test_checker_reports_integer_id_of_two_tasks(story: Story) -> None:
     story.enq(1, "a")
     story.enq(1, "b")
     story.leave(row("i1", 0, "a"), row("i2", 0, "b"))
     assert story.broken() == ["duplicate integer id"]
 
 
-def test_a_value_that_became_two_tasks_was_done_twice(story: Story) -> None:
+def test_checker_reports_insert_applied_twice(story: Story) -> None:
     story.insert("i1", "a")
     story.leave(row("i1", 0, "a"), row("i2", 0, "a"))
     assert story.broken() == ["applied twice"]
 
 
-def test_what_was_refused_and_is_there_was_done_after_all(story: Story) -> None:
+def test_checker_reports_rejected_insert_that_was_applied(story: Story) -> None:
     story.call("modify", None, "a", operation=deleting(), status=REFUSED)
     story.leave(row("i1", 0, "a"))
     assert story.broken() == ["failed request applied"]
 
 
-def test_a_value_that_is_another_than_was_inserted_is_found(story: Story) -> None:
+def test_checker_reports_altered_value(story: Story) -> None:
     story.insert("i1", "a")
     story.claim(row("i1", 1, value=b"a|00000000|..", at=5_000, claimant="c1"))
     story.leave(row("i1", 1, value=b"a|00000000|..", at=5_000, claimant="c1"))
@@ -171,7 +171,7 @@ def test_a_value_that_is_another_than_was_inserted_is_found(story: Story) -> Non
 
 
 @pytest.mark.parametrize("padding", ["", "...", "." * 3_000])
-def test_a_value_tells_whether_it_is_whole(padding: str) -> None:
+def test_is_whole_detects_corrupted_value(padding: str) -> None:
     value = value_of("c1.7", padding).encode()
     assert tag_of(value) == tag_of(b'"%b"' % value) == "c1.7"
     assert is_whole(value)
@@ -181,7 +181,7 @@ def test_a_value_tells_whether_it_is_whole(padding: str) -> None:
     assert not is_whole(b"")
 
 
-def test_two_claims_of_one_version_are_found(story: Story) -> None:
+def test_checker_reports_two_claims_of_one_version(story: Story) -> None:
     story.insert("i1", "a")
     story.claim(row("i1", 1, "a", at=5_000, claimant="c1"))
     story.claim(row("i1", 1, "a", at=5_000, claimant="c1"))
@@ -189,7 +189,7 @@ def test_two_claims_of_one_version_are_found(story: Story) -> None:
     assert story.broken() == ["duplicate version"]
 
 
-def test_a_claim_before_the_end_of_a_lease_is_found(story: Story) -> None:
+def test_checker_reports_claim_before_lease_expiry(story: Story) -> None:
     story.insert("i1", "a")
     story.claim(row("i1", 1, "a", at=9_000, claimant="c1", modified=2_000))
     story.claim(row("i1", 2, "a", at=20_000, claimant="c2", modified=8_000))
@@ -197,14 +197,14 @@ def test_a_claim_before_the_end_of_a_lease_is_found(story: Story) -> None:
     assert "overlapping leases" in story.broken()
 
 
-def test_an_answer_that_is_older_than_what_was_told_before_is_stale(story: Story) -> None:
+def test_checker_reports_stale_response(story: Story) -> None:
     story.insert("i1", "a")
     story.call("read", (), operation=None).index = 1
     story.leave(row("i1", 0, "a"))
     assert story.broken() == ["stale"]
 
 
-def test_a_register_that_forgets_is_not_linearizable(story: Story) -> None:
+def test_checker_reports_register_losing_write_as_not_linearizable(story: Story) -> None:
     story.history.registers["r1"] = [
         (1, 2, ("create", "x", True)),
         (3, 4, ("write", 0, "y", True)),
@@ -213,7 +213,7 @@ def test_a_register_that_forgets_is_not_linearizable(story: Story) -> None:
     assert story.broken() == ["not linearizable"]
 
 
-def test_a_write_of_unknown_outcome_may_show_later_or_never(story: Story) -> None:
+def test_checker_lets_unknown_write_appear_late_or_never(story: Story) -> None:
     story.history.registers["r1"] = [
         (1, 2, ("create", "x", True)),
         (3, FOREVER_NS, ("write", 0, "y", None)),
@@ -223,7 +223,7 @@ def test_a_write_of_unknown_outcome_may_show_later_or_never(story: Story) -> Non
     assert story.broken() == []
 
 
-def test_a_task_of_a_small_queue_is_claimed_once(story: Story) -> None:
+def test_checker_reports_double_claim_in_small_queue(story: Story) -> None:
     story.history.small_queues["q1"] = [
         (1, 2, ("insert", "t")),
         (3, 4, ("claim", "t")),
@@ -232,7 +232,7 @@ def test_a_task_of_a_small_queue_is_claimed_once(story: Story) -> None:
     assert story.broken() == ["not linearizable"]
 
 
-def test_refusals_say_nothing_about_tasks(story: Story) -> None:
+def test_checker_ignores_rejections_for_task_state(story: Story) -> None:
     task = Numbered(QUEUE, 1)
     story.enq(1, "a")
     story.deq(1, "a")

@@ -61,14 +61,14 @@ def client_of(folder, name=None):
     return context
 
 
-def test_paths_of_all_files_are_printed_one_a_line(tmp_path):
+def test_cert_dev_prints_one_path_per_line(tmp_path):
     ran = make(tmp_path / "certs", "n1", "--node", "n2")
     names = [Path(line).name for line in ran.out.splitlines()]
     assert names == [f"{stem}{end}" for stem in ("ca", "n1", "n2", "client") for end in (".pem", ".key")]  # fmt: skip
     assert all(Path(line).is_file() for line in ran.out.splitlines())
 
 
-def test_only_the_owner_can_read_keys_whatever_the_umask(tmp_path):
+def test_cert_dev_makes_keys_owner_only_regardless_of_umask(tmp_path):
     before = os.umask(0)
     try:
         make(tmp_path, "n1")
@@ -79,25 +79,25 @@ def test_only_the_owner_can_read_keys_whatever_the_umask(tmp_path):
 
 
 @pytest.mark.parametrize("host", ["n2", "localhost", "127.0.0.1", "::1", "10.0.0.2", "q.example"])
-def test_clients_reach_a_node_under_each_of_its_names(tmp_path, host):
+def test_cert_dev_node_cert_is_valid_for_all_its_names(tmp_path, host):
     make(tmp_path, "n2=10.0.0.2,q.example")
     of_client, _ = shake_hands(server_of(tmp_path, "n2"), client_of(tmp_path, "client"), host)
     assert ("URI", "raftq:client:client") in of_client["subjectAltName"]
 
 
-def test_a_node_is_not_taken_for_another_host(tmp_path):
+def test_cert_dev_node_cert_is_invalid_for_other_host(tmp_path):
     make(tmp_path, "n1")
     with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
         shake_hands(server_of(tmp_path, "n1"), client_of(tmp_path, "client"), "n2")
 
 
-def test_a_client_certificate_cannot_serve(tmp_path):
+def test_cert_dev_client_cert_cannot_act_as_server(tmp_path):
     make(tmp_path, "n1")
     with pytest.raises(ssl.SSLCertVerificationError, match=r"purpose|unsuitable"):
         shake_hands(server_of(tmp_path, "client"), client_of(tmp_path, "client"), "localhost")
 
 
-def test_peers_know_each_other_by_their_certificates(tmp_path):
+def test_cert_dev_node_certs_identify_peers(tmp_path):
     make(tmp_path, "n1", "n2")
     n1, n2 = (
         TlsContexts(
@@ -109,7 +109,7 @@ def test_peers_know_each_other_by_their_certificates(tmp_path):
     assert (node_id_of(of_client), node_id_of(of_server)) == ("n2", "n1")
 
 
-def test_a_client_named_as_a_node_is_no_node(tmp_path):
+def test_client_cert_named_like_node_has_no_node_id(tmp_path):
     authority = Authority(tmp_path, datetime.now(UTC))
     node = authority.certify_node("n1", ["n1"], 1)
     client = authority.certify_client("n2", 1)
@@ -119,7 +119,7 @@ def test_a_client_named_as_a_node_is_no_node(tmp_path):
     assert node_id_of(of_client) == ""
 
 
-def test_given_again_the_authority_stays_and_the_certificates_are_new(tmp_path):
+def test_cert_dev_rerun_keeps_ca_and_reissues_certs(tmp_path):
     make(tmp_path, "n1")
     ca, n1 = ((tmp_path / name).read_bytes() for name in ("ca.pem", "n1.pem"))
     make(tmp_path, "n1", "n4", "--client", "reports")
@@ -128,7 +128,7 @@ def test_given_again_the_authority_stays_and_the_certificates_are_new(tmp_path):
     shake_hands(server_of(tmp_path, "n4"), client_of(tmp_path, "reports"), "n4")
 
 
-def test_certificates_are_good_for_the_days_that_are_asked_for(tmp_path):
+def test_cert_dev_days_sets_validity(tmp_path):
     make(tmp_path, "--days", "7")
     left = certificate(tmp_path / "n1.pem").not_valid_after_utc - datetime.now(UTC)
     assert timedelta(days=6) < left <= timedelta(days=7)
@@ -151,7 +151,7 @@ def test_certificates_are_good_for_the_days_that_are_asked_for(tmp_path):
         (("--days", "0"), "--days"),
     ],
 )
-def test_words_that_name_no_node_are_refused_before_anything_is_made(tmp_path, arguments, why):
+def test_cert_dev_rejects_invalid_node_before_writing(tmp_path, arguments, why):
     folder = tmp_path / "certs"
     ran = invoke(RecordingClient(), "cert", "dev", "--out", str(folder), *arguments)
     if why:
@@ -162,7 +162,7 @@ def test_words_that_name_no_node_are_refused_before_anything_is_made(tmp_path, a
         assert ran.code == 0
 
 
-def test_an_authority_without_its_key_is_refused_and_kept(tmp_path):
+def test_cert_dev_rejects_and_keeps_ca_without_key(tmp_path):
     make(tmp_path, "n1")
     (tmp_path / "ca.key").unlink()
     ca = (tmp_path / "ca.pem").read_bytes()
@@ -173,7 +173,7 @@ def test_an_authority_without_its_key_is_refused_and_kept(tmp_path):
 
 
 @pytest.mark.parametrize("broken", [b"", b"no key at all"])
-def test_a_broken_authority_is_refused_in_one_line(tmp_path, broken):
+def test_cert_dev_rejects_corrupt_ca_in_one_line(tmp_path, broken):
     make(tmp_path, "n1")
     (tmp_path / "ca.key").write_bytes(broken)
     ran = invoke(RecordingClient(), "cert", "dev", "--out", str(tmp_path), "n1")
@@ -181,7 +181,7 @@ def test_a_broken_authority_is_refused_in_one_line(tmp_path, broken):
     assert "are not a raftq certificate authority" in ran.err.splitlines()[0]
 
 
-def test_the_key_of_another_authority_is_refused(tmp_path):
+def test_cert_dev_rejects_key_of_other_ca(tmp_path):
     make(tmp_path / "a")
     make(tmp_path / "b")
     (tmp_path / "b/ca.key").replace(tmp_path / "a/ca.key")
@@ -189,7 +189,7 @@ def test_the_key_of_another_authority_is_refused(tmp_path):
     assert "is not the key of" in ran.err
 
 
-def test_without_the_extra_the_error_says_what_to_install(tmp_path, monkeypatch):
+def test_cert_dev_names_missing_extra(tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, "raftq.cli.certificates", raising=False)
     monkeypatch.setitem(sys.modules, "cryptography", None)
     ran = invoke(RecordingClient(), "cert", "dev", "--out", str(tmp_path))
@@ -197,13 +197,13 @@ def test_without_the_extra_the_error_says_what_to_install(tmp_path, monkeypatch)
     assert "next: pip install 'raftq[certs]'" in ran.err
 
 
-def test_the_group_alone_shows_what_there_is():
+def test_cert_without_subcommand_shows_help():
     ran = invoke(RecordingClient(), "cert")
     assert ran.code == 0
     assert "dev" in ran.out
 
 
-def test_peers_go_on_with_what_they_have_while_files_do_not_fit(tmp_path):
+def test_peer_tls_keeps_contexts_while_files_mismatch(tmp_path):
     make(tmp_path, "n1", "n2")
     contexts = TlsContexts(PeerTls(tmp_path / "n1.pem", tmp_path / "n1.key", tmp_path / "ca.pem"))
     key = (tmp_path / "n1.key").read_bytes()
@@ -218,7 +218,7 @@ def test_peers_go_on_with_what_they_have_while_files_do_not_fit(tmp_path):
     shake_hands(contexts.server, contexts.client)
 
 
-def test_a_certificate_for_a_client_leaves_that_of_the_node_alone(tmp_path):
+def test_cert_dev_client_leaves_node_cert_unchanged(tmp_path):
     make(tmp_path, "n1=queue1.example.org")
     before = (tmp_path / "n1.pem").read_bytes()
     make(tmp_path, "--client", "reports")

@@ -80,7 +80,7 @@ def check(jobs: AppInMemory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return check
 
 
-def test_code_that_continues_all_jobs_is_well(check):
+def test_check_against_is_ok_for_compatible_code(check):
     ran = check()
     assert (ran.code, ran.out) == (0, "OK: the code fits all jobs that wait or run: 3\n")
 
@@ -99,7 +99,7 @@ def test_code_that_continues_all_jobs_is_well(check):
         ("def agent", "def agents", "/shop/agent: the code has no such function"),
     ],
 )
-def test_code_that_would_stop_jobs_is_critical(check, old, new, says):
+def test_check_against_is_critical_for_incompatible_code(check, old, new, says):
     ran = check((old, new))
     assert ran.code == 2
     assert says in ran.out

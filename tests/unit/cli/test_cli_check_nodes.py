@@ -34,7 +34,7 @@ def right_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(check_verb, "wall_clock_ms", lambda: NOW_MS)
 
 
-def test_addresses_of_different_clusters_are_critical() -> None:
+def test_check_is_critical_for_nodes_of_different_clusters() -> None:
     ran = check(n1=cluster(cluster_id="a"), n2=cluster(cluster_id="b"))
     told = "raftq://n1:71 (a), raftq://n2:72 (b)"
     assert (ran.code, ran.out) == (
@@ -43,28 +43,28 @@ def test_addresses_of_different_clusters_are_critical() -> None:
     )
 
 
-def test_a_node_that_clients_do_not_trust_is_a_warning() -> None:
+def test_check_warns_about_untrusted_node() -> None:
     ran = check(n1=cluster(), n2=UntrustedCertificate("n2: certificate has expired"))
     assert (ran.code, ran.out) == (1, "WARNING: n2: certificate has expired\n")
 
 
-def test_an_upgrade_that_waits_for_its_operator_is_named_and_is_no_problem() -> None:
+def test_check_notes_pending_upgrade_without_failing() -> None:
     ran = check(n1=cluster(notes=["off until …"]), n2=cluster())
     assert ran.code == 0
     assert ran.out.endswith("; off until …\n")
 
 
-def test_the_warnings_of_all_nodes_are_told_once() -> None:
+def test_check_deduplicates_warnings_of_all_nodes() -> None:
     ran = check(n1=cluster(warnings=["a"]), n2=cluster(warnings=["a", "n2.pem ends in 5 days"]))
     assert (ran.code, ran.out) == (1, "WARNING: a; n2.pem ends in 5 days\n")
 
 
-def test_a_node_that_does_not_answer_is_left_to_the_others_to_report() -> None:
+def test_check_leaves_unreachable_node_for_peers_to_report() -> None:
     assert check(n1=cluster(), n2=ConnectionLost("refused")).code == 0
 
 
 @pytest.mark.parametrize("option", [("--queue", "emails"), ("--max-ready", "0")])
-def test_a_check_of_code_refuses_the_options_for_queues(option: tuple[str, str]) -> None:
+def test_check_against_rejects_queue_options(option: tuple[str, str]) -> None:
     ran = invoke(RecordingClient(), "check", "--against", "shop", *option)
     assert ran.code == 3
     assert "leave out --queue" in ran.out

@@ -21,7 +21,7 @@ def in_turn(*members_applied):
 
 
 @pytest.mark.slow
-def test_waiting_for_a_cluster_ends_when_all_nodes_have_what_was_there():
+def test_cluster_wait_ends_when_all_nodes_caught_up():
     ran = invoke(RecordingClient(cluster=in_turn(-1, 70, 77)), "cluster", "wait")
     assert (ran.code, ran.err) == (0, "all nodes have caught up\n")
 
@@ -35,7 +35,7 @@ def test_waiting_for_a_cluster_ends_when_all_nodes_have_what_was_there():
         (ConnectionLost("refused"), "refused"),
     ],
 )
-def test_waiting_for_a_cluster_in_vain_says_what_is_missing(answer, words):
+def test_cluster_wait_timeout_says_what_is_missing(answer, words):
     ran = invoke(RecordingClient(cluster=answer), "cluster", "wait", "--for", "0s")
     assert ran.code == 5
     assert words in ran.err
@@ -44,7 +44,7 @@ def test_waiting_for_a_cluster_in_vain_says_what_is_missing(answer, words):
 @pytest.mark.parametrize(
     ("nodes", "lost", "code"), [(3, 0, 0), (3, 1, 5), (5, 1, 0), (5, 2, 5), (2, 1, 0), (1, 0, 0)]
 )
-def test_a_node_may_stop_as_soon_as_the_others_are_a_majority_without_it(nodes, lost, code):
+def test_cluster_wait_without_ends_when_others_form_majority(nodes, lost, code):
     told = cluster()
     member = told.members[0]
     others = [msgspec.structs.replace(member, id=f"n{number + 2}") for number in range(nodes - 1)]
@@ -57,14 +57,14 @@ def test_a_node_may_stop_as_soon_as_the_others_are_a_majority_without_it(nodes, 
     assert invoke(RecordingClient(cluster=ConnectionLost("refused")), *waiting, member.id).code == 0
 
 
-def test_a_node_that_may_have_ended_just_now_is_waited_for():
+def test_cluster_wait_waits_for_recently_silent_node():
     told = cluster()
     told.members[0].last_contact_ms = 900
     ran = invoke(RecordingClient(cluster=told), "cluster", "wait", "--for", "0s")
     assert (ran.code, ran.err) == (5, "n1 has not been heard from yet\n")
 
 
-def test_a_learner_that_is_behind_does_not_keep_a_voter_from_stopping():
+def test_cluster_wait_without_ignores_lagging_learner():
     told = cluster()
     first = told.members[0]
     told.members += [
@@ -76,7 +76,7 @@ def test_a_learner_that_is_behind_does_not_keep_a_voter_from_stopping():
     assert (ran.code, ran.err) == (0, "the other nodes can go on without n1\n")
 
 
-def test_a_node_that_answers_with_an_error_has_not_stopped():
+def test_cluster_wait_without_treats_erroring_node_as_running():
     client = RecordingClient(cluster=Overloaded("too many connections"))
     ran = invoke(client, "cluster", "wait", "--for", "0s", "--without", "n1")
     assert (ran.code, ran.err) == (5, "too many connections\n")

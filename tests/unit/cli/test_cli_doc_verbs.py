@@ -22,7 +22,7 @@ DOC = Doc(
 )
 
 
-def test_docs_are_listed_by_key_and_range():
+def test_doc_list_filters_by_key_and_range():
     client = RecordingClient(docs=[DOC])
     ran = invoke(client, "doc", "list", "/ns", "--from", "a", "--before", "z", "--limit", "5")
     assert client.asked("docs") == [
@@ -32,14 +32,14 @@ def test_docs_are_listed_by_key_and_range():
     assert (row["id"], row["version"], row["value_b64"]) == ("d", 3, "/w==")
 
 
-def test_a_table_shows_who_holds_a_doc_and_for_how_long():
+def test_doc_list_table_shows_holder_and_remaining_lease():
     client = RecordingClient(docs=[DOC], time=NOW_MS)
     ran = invoke(client, "doc", "list", "/ns", "-o", "table")
     assert "HELD" in ran.out
     assert "5s" in ran.out
 
 
-def test_put_inserts_a_doc():
+def test_doc_put_inserts_doc():
     client = RecordingClient(docs=[], modify=Modified(inserted=[], changed=[], docs_inserted=[DOC]))
     ran = invoke(client, "doc", "put", "/ns", "k", '{"a":1}', "--id", "d", "--secondary-key", "s")
     (insert,) = client.asked("modify")[0]["doc_inserts"]
@@ -48,7 +48,7 @@ def test_put_inserts_a_doc():
     assert ran.err == "1 doc put\n"
 
 
-def test_put_changes_the_doc_of_this_id():
+def test_doc_put_changes_doc_with_existing_id():
     client = RecordingClient(
         docs=[DOC], modify=Modified(inserted=[], changed=[], docs_changed=[DOC])
     )
@@ -61,13 +61,13 @@ def test_put_changes_the_doc_of_this_id():
 @pytest.mark.parametrize(
     "arguments", [("k",), ("other", "1", "--id", "d"), ("k", "1", "--file", "-")]
 )
-def test_put_refuses_what_makes_no_sense(arguments):
+def test_doc_put_rejects_invalid_arguments(arguments):
     client = RecordingClient(docs=[DOC])
     assert invoke(client, "doc", "put", "/ns", *arguments).code == 2
     assert client.asked("modify") == []
 
 
-def test_rm_deletes_docs_or_says_which_is_not_there():
+def test_doc_rm_deletes_docs_or_names_missing_one():
     client = RecordingClient(docs=[DOC])
     assert invoke(client, "doc", "rm", "/ns", "d").code == 0
     assert client.asked("modify")[0]["doc_deletes"] == [DOC]
@@ -78,7 +78,7 @@ def test_rm_deletes_docs_or_says_which_is_not_there():
     assert "no doc e in /ns" in ran.err
 
 
-def test_namespaces_are_counted():
+def test_doc_namespaces_prints_counts():
     counts = NamespaceCounts(name="/ns", docs=2, claimed=1, sets=1)
     client = RecordingClient(namespaces=[counts])
     ran = invoke(client, "doc", "namespaces", "--prefix", "/n")
@@ -86,7 +86,7 @@ def test_namespaces_are_counted():
     assert client.asked("namespaces")[0]["limit"] == 100_000
 
 
-def test_a_document_of_parts_about_docs_is_applied_as_it_stands(tmp_path):
+def test_modify_passes_doc_parts_unchanged(tmp_path):
     document = {
         "doc_inserts": [{"namespace": "/ns", "key": "k", "value": 1, "lease_ms": 5}],
         "doc_changes": [{"namespace": "/ns", "id": "d", "version": 3, "value_b64": "/w=="}],
@@ -104,7 +104,7 @@ def test_a_document_of_parts_about_docs_is_applied_as_it_stands(tmp_path):
     assert ran.err == "3 changes of docs made\n"
 
 
-def test_put_says_that_the_secondary_key_differs():
+def test_doc_put_reports_secondary_key_mismatch():
     ran = invoke(
         RecordingClient(docs=[DOC]),
         "doc",

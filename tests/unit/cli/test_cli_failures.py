@@ -32,7 +32,7 @@ TOLD = FailureReply(
 )  # fmt: skip
 
 
-def test_errors_are_listed_with_their_counts():
+def test_failures_lists_errors_with_counts():
     client = RecordingClient(failures=[REFUSED, OTHERS])
     ran = invoke(client, "failures", "mail", "-o", "table")
     assert client.calls[0] == ("failures", ("mail", 100), {"retried": False})
@@ -44,7 +44,7 @@ def test_errors_are_listed_with_their_counts():
     assert [(row["tasks"], row["first"]) for row in rows] == [(7, "1970-01-01T00:15:40.000Z")]
 
 
-def test_an_error_is_explained_to_people():
+def test_failures_why_explains_error_as_text():
     client = RecordingClient(failure=TOLD)
     ran = invoke(client, "failures", "mail", "--why", "--err", "order", "-o", "table")
     assert client.calls[0] == ("failure", ("mail", "order"), {"retried": False})
@@ -59,14 +59,14 @@ def test_an_error_is_explained_to_people():
     ]
 
 
-def test_an_error_is_explained_to_programs():
+def test_failures_why_explains_error_as_json():
     told = json.loads(invoke(RecordingClient(failure=TOLD), "failures", "mail", "--why").out)
     assert told["failure"]["tasks"] == 7
     assert told["before"][0]["at"] == "1970-01-01T00:15:35.000Z"
     assert told["shared"][1]["value"] == "w1"
 
 
-def test_the_most_frequent_error_below_a_path_is_explained():
+def test_failures_why_picks_most_frequent_error_under_prefix():
     def explain(queue, _error, **_kind):
         if queue != "mail":
             raise NotFound(f"no task of {queue} has failed with this error")
@@ -80,14 +80,14 @@ def test_the_most_frequent_error_below_a_path_is_explained():
     assert (ran.code, ran.err) == (4, "no task of ma has failed\n")
 
 
-def test_why_without_a_queue_explains_the_most_frequent_error_of_all():
+def test_failures_why_without_queue_picks_most_frequent_error():
     client = RecordingClient(failures=[OTHERS, REFUSED], failure=TOLD)
     assert invoke(client, "failures", "--why").code == 0
     assert client.calls[1] == ("failure", ("mail", REFUSED.error), {"retried": False})
     assert invoke(RecordingClient(), "failures", "--why").code == 4
 
 
-def test_an_error_of_tasks_that_will_be_tried_again_is_explained_if_no_other_is_there():
+def test_failures_why_falls_back_to_retrying_error():
     for options in ((), ("--retrying",)):
         client = RecordingClient(
             failures=lambda *_, retried=False: [RETRIED] if retried else [], failure=TOLD
@@ -96,7 +96,7 @@ def test_an_error_of_tasks_that_will_be_tried_again_is_explained_if_no_other_is_
         assert client.calls[-1] == ("failure", ("mail", "boom"), {"retried": True})
 
 
-def test_tasks_that_will_be_tried_again_are_counted_apart():
+def test_failures_counts_retrying_tasks_separately():
     client = RecordingClient(failures=lambda *_, retried: [REFUSED] if retried else [])
     ran = invoke(client, "failures")
     assert ran.out == ""
@@ -106,7 +106,7 @@ def test_tasks_that_will_be_tried_again_are_counted_apart():
     assert json.loads(invoke(client, "failures", "--retrying").out)["tasks"] == 7
 
 
-def test_the_limit_counts_only_the_errors_that_match():
+def test_failures_limit_applies_after_filter():
     client = RecordingClient(
         failures=lambda _prefix, limit, **_: [REFUSED, RETRIED, RETRIED][:limit]
     )
@@ -114,7 +114,7 @@ def test_the_limit_counts_only_the_errors_that_match():
     assert json.loads(ran.out)["error"] == "boom"
 
 
-def test_the_hint_at_retried_tasks_keeps_the_queue_and_the_error():
+def test_failures_retrying_hint_keeps_filters():
     ran = invoke(RecordingClient(failures=[REFUSED, RETRIED]), "failures", "mail", "--err", "boom")
     assert ran.err.startswith(
         "7 more tasks have an error and will be tried again: raftq failures mail --retrying --err boom\n"

@@ -12,19 +12,19 @@ from raftq.wire.diagnosis import Reason
 from raftq.wire.events import Event, HistoryReply
 
 
-def test_get_writes_only_the_value_if_asked():
+def test_get_value_prints_only_value():
     text = RecordingClient(tasks=[task(value={"x": 1})])
     raw = RecordingClient(tasks=[task(value=b"raw\n")])
     assert invoke(text, "get", "t1", "--value").out == '{"x": 1}\n'
     assert invoke(raw, "get", "t1", "--value").out == "raw\n"
 
 
-def test_get_tells_where_the_history_of_a_task_is_that_is_gone():
+def test_get_of_missing_task_points_to_history():
     ran = invoke(RecordingClient(tasks=[]), "get", "t1")
     assert (ran.code, "raftq get ID --history" in ran.err) == (4, True)
 
 
-def test_get_shows_a_person_the_traceback_as_it_is():
+def test_get_shows_multiline_traceback():
     failed = task(
         queue="emails/err", origin="emails", attempt=3, claims=3, created=NOW_MS - 60_000,
         modified=NOW_MS - 10_000, value={"to": "ada"}, err="KeyError: 'x'\n\nTraceback:\n  File\x1b[2J",
@@ -47,7 +47,7 @@ def test_get_shows_a_person_the_traceback_as_it_is():
     ]
 
 
-def test_get_shows_the_result_of_a_finished_job_and_how_long_it_is_kept():
+def test_get_shows_result_and_retention_of_finished_job():
     done = task(queue="/news/count/done/gc=0", at=NOW_MS + 60_000, value={"#": {"result": 3}})
     shown = invoke(RecordingClient(tasks=[done]), "get", "t1", "-o", "table").out.splitlines()
     kept_until = f"state     finished, kept until {local_clock(NOW_MS + 60_000)}"
@@ -58,7 +58,7 @@ def test_get_shows_the_result_of_a_finished_job_and_how_long_it_is_kept():
     assert shown[3].startswith("attempts")
 
 
-def test_get_shows_what_a_job_has_done_and_not_twice():
+def test_get_shows_steps_once():
     steps = [
         {"call": "charge(7)", "result": "receipt 7"},
         {"call": "pack(7)", "error": "OSError: full\n\nTraceback"},
@@ -79,7 +79,7 @@ def test_get_shows_what_a_job_has_done_and_not_twice():
     assert 'value     {"number": 7}' in shown
 
 
-def test_get_says_why_nobody_works_on_a_task_and_what_to_do():
+def test_get_shows_wait_reason_and_remedy():
     reason = Reason(code="paused", text="the queue emails is paused", do="raftq queues resume a")
     lines = invoke(RecordingClient(tasks=[task()], reason=reason), "get", "t1", "-o", "table").out
     assert (
@@ -91,13 +91,13 @@ def test_get_says_why_nobody_works_on_a_task_and_what_to_do():
     assert "state     in 1m30s\n" in lines
 
 
-def test_get_shows_a_task_that_ends_meanwhile():
+def test_get_shows_task_that_ends_during_lookup():
     client = RecordingClient(tasks=[task()], reason=NotFound("there is no task t1"))
     ran = invoke(client, "get", "t1", "-o", "table")
     assert (ran.code, "state     ready 10s: it has ended just now\n" in ran.out) == (0, True)
 
 
-def test_the_history_of_a_card_has_the_last_of_changes_and_renewals_in_a_row():
+def test_get_history_collapses_consecutive_changes_and_renewals():
     kinds = ["inserted", "claimed", *["changed", "renewed"] * 40, "changed", "released", "changed"]
     events = [
         Event(cursor=str(number), at=NOW_MS, kind=kind, id="t1", queue="emails", version=number)
@@ -110,7 +110,7 @@ def test_the_history_of_a_card_has_the_last_of_changes_and_renewals_in_a_row():
     ]  # fmt: skip
 
 
-def test_a_task_names_those_that_wait_for_it():
+def test_get_lists_dependents():
     waiting = TaskPage(tasks=[task("a"), task("b")], next="9")
     client = RecordingClient(tasks=[task("t1")], page=waiting)
     card = invoke(client, "get", "t1", "-o", "table").out

@@ -68,7 +68,7 @@ def run(queue: MemoryQueue[ManualClock], *arguments: str) -> Ran:
     ],
 )
 @pytest.mark.usefixtures("jobs")
-def test_a_name_that_no_queue_has_is_told_with_one_that_is_like_it(
+def test_unknown_queue_name_suggests_similar_one(
     queue: MemoryQueue[ManualClock], words: list[str], hint: str
 ) -> None:
     told = run(queue, *words).err
@@ -78,13 +78,13 @@ def test_a_name_that_no_queue_has_is_told_with_one_that_is_like_it(
 
 @pytest.mark.parametrize("verb", ["pause", "resume"])
 @pytest.mark.usefixtures("jobs")
-def test_whoever_pauses_an_app_is_told_how_to_pause_its_queues(queue, verb):
+def test_queues_pause_of_app_suggests_pattern(queue, verb):
     assert f"raftq queues {verb} '/shop/*'\n" in run(queue, "queues", verb, "/shop").err
     for pattern in ("/shop/*", "/shop/mail"):
         assert "there is no queue" not in run(queue, "queues", verb, pattern).err
 
 
-def test_a_setting_for_no_queue_is_saved_and_told_how_to_remove(queue):
+def test_queues_pause_of_unknown_queue_saves_setting_and_shows_undo(queue):
     ran = run(queue, "queues", "pause", "/app")
     assert json.loads(ran.out) == {"pattern": "/app", "paused": True}
     undo = "raftq queues set '/app' --clear"
@@ -94,7 +94,7 @@ def test_a_setting_for_no_queue_is_saved_and_told_how_to_remove(queue):
     assert undo not in run(queue, "queues", "pause", "/app", "--dry-run").err
 
 
-def test_jobs_are_listed_by_state(queue, jobs):
+def test_jobs_filters_by_state(queue, jobs):
     for state, job in jobs.items():
         (line,) = run(queue, "jobs", "shop", f"--{state}").out.splitlines()
         assert json.loads(line)["id"] == job.id
@@ -106,7 +106,7 @@ def test_jobs_are_listed_by_state(queue, jobs):
     assert run(queue, "jobs", "/sho", "--waiting").out == ""
 
 
-def test_jobs_are_found_by_their_arguments_in_any_state(queue, jobs):
+def test_jobs_finds_by_argument_text_in_any_state(queue, jobs):
     for state, text in {"failed": "ada", "finished": '"to": "cy"', "scheduled": "2"}.items():
         found = run(queue, "jobs", "/shop", "--text", text, "-o", "table").out.splitlines()
         assert found[1].split()[:3] == [jobs[state].id, jobs[state].function.queue, state]
@@ -116,7 +116,7 @@ def test_jobs_are_found_by_their_arguments_in_any_state(queue, jobs):
     assert (ran.out.count("\n"), ran.err) == (3, "there are more; --limit N shows them\n")
 
 
-def test_a_list_that_is_cut_says_so(queue, client):
+def test_jobs_reports_truncated_list(queue, client):
     for number in range(3):
         client.put("/shop/mail", {"to": number})
     ran = run(queue, "jobs", "--waiting", "--limit", "2")
@@ -124,7 +124,7 @@ def test_a_list_that_is_cut_says_so(queue, client):
 
 
 @pytest.mark.parametrize("name", ["/shop", "shop/mail", "/shop/mail/err"])
-def test_failed_jobs_are_counted_and_requeued(queue, jobs, name):
+def test_requeue_counts_and_requeues_failed_jobs(queue, jobs, name):
     ran = run(queue, "requeue", name, "--all", "--dry-run")
     assert ran.err == "dry run, nothing was changed: 1 task would be requeued\n"
     assert jobs["failed"].status().state == "failed"
@@ -133,7 +133,7 @@ def test_failed_jobs_are_counted_and_requeued(queue, jobs, name):
     assert jobs["failed"].status().state == "waiting"
 
 
-def test_a_job_runs_again_from_one_of_its_steps(queue, client):
+def test_requeue_step_reruns_failed_job_from_step(queue, client):
     steps = [{"call": f"pack({number})"} for number in range(3)]
     task = client.put("/shop/mail", {"#": {"steps": steps}})
     client.quarantine(client.claim("/shop/mail")[0], "step 2 was pack(1) and is now weigh(1)")
@@ -143,7 +143,7 @@ def test_a_job_runs_again_from_one_of_its_steps(queue, client):
     assert (again.queue, again.value) == ("/shop/mail", {"#": {"steps": steps[:1]}})
 
 
-def test_a_finished_job_runs_again_from_the_step_that_is_named(queue, client):
+def test_requeue_step_reruns_finished_job_from_step(queue, client):
     steps = [{"call": f"pack({number})"} for number in range(3)]
     value = {"#": {"steps": steps, "result": "packed"}}
     task = client.put("/shop/mail/done/gc=0", value, delay="1d")
@@ -153,7 +153,7 @@ def test_a_finished_job_runs_again_from_the_step_that_is_named(queue, client):
 
 
 @pytest.mark.parametrize("words", [["--all"], []])
-def test_the_parts_of_a_cancelled_job_are_cancelled(queue, client, words):
+def test_cancel_also_cancels_child_jobs(queue, client, words):
     steps = [{"call": "map(pack, [1])", "parts": "ab", "count": 2, "until": 9}]
     part, _ = part_ids("ab", 2)
     client.modify(inserts=[Insert("/shop/pack", id=part)])
@@ -163,7 +163,7 @@ def test_the_parts_of_a_cancelled_job_are_cancelled(queue, client, words):
     assert (ran.code, client.queues("/shop")) == (0, [])
 
 
-def test_a_question_of_a_job_is_answered_once(queue, client):
+def test_send_delivers_signal_once(queue, client):
     job = client.put("/shop/order", {"number": 7})
     assert (
         run(queue, "send", job.id, "approval").err == "sent; the job has not asked 'approval' yet\n"
@@ -175,12 +175,12 @@ def test_a_question_of_a_job_is_answered_once(queue, client):
 
 
 @pytest.mark.parametrize("word", ["False", "no", "NO"])
-def test_a_word_for_no_is_not_sent_as_a_text_that_approves(queue, client, word):
+def test_send_rejects_negative_word_as_truthy_text(queue, client, word):
     job = client.put("/shop/order", {"number": 7})
     assert run(queue, "send", job.id, "approval", word).code == 2
 
 
-def test_get_shows_the_parts_of_a_job_and_their_questions_as_a_tree(queue, client):
+def test_get_shows_child_jobs_and_signals_as_tree(queue, client):
     steps = [{"call": "map(pack, [1,2])", "parts": "ab", "count": 2, "until": 2**42}]
     question = Insert("/shop/pack/ask=size;gc=1", id="size", delay="1d")
     part = Insert("/shop/pack", id="part", after=["size"])
@@ -194,13 +194,13 @@ def test_get_shows_the_parts_of_a_job_and_their_questions_as_a_tree(queue, clien
     )
 
 
-def test_get_shows_that_a_step_runs(queue, client):
+def test_get_shows_running_step(queue, client):
     job = client.put("/shop/order", {"#": {"steps": [{"call": "charge(7)"}]}})
     client.claim("/shop/order", lease="1h")
     assert "1 charge(7)\n          2 running" in run(queue, "get", job.id, "-o", "table").out
 
 
-def test_an_answer_to_a_job_that_changes_all_the_time_is_a_conflict(queue, client, monkeypatch):
+def test_send_reports_conflict_for_constantly_changing_job(queue, client, monkeypatch):
     monkeypatch.setattr(signals, "RETRY_PAUSE_S", 0)
     job = client.put("/shop/order")
     for _ in range(signals.TRIES_MAX):
@@ -210,12 +210,12 @@ def test_an_answer_to_a_job_that_changes_all_the_time_is_a_conflict(queue, clien
 
 
 @pytest.mark.usefixtures("jobs")
-def test_requeue_of_an_app_asks_which_of_its_jobs(queue):
+def test_requeue_of_app_requires_selector(queue):
     ran = run(queue, "requeue", "/shop")
     assert (ran.code, "raftq requeue /shop --all" in ran.err) == (2, True)
 
 
-def test_running_jobs_are_listed_with_how_long_they_run_the_longest_first(queue, client):
+def test_jobs_running_lists_longest_first_with_duration(queue, client):
     for number, lease_ms in enumerate((600_000, 60_000)):
         client.put("/shop/mail", number)
         client.claim("/shop/mail", lease=lease_ms / 1_000)
@@ -225,7 +225,7 @@ def test_running_jobs_are_listed_with_how_long_they_run_the_longest_first(queue,
     assert ["10s" in table[1], "5s" in table[2]] == [True, True]
 
 
-def test_jobs_that_will_be_tried_again_are_told_and_can_run_now(queue, client):
+def test_requeue_runs_retrying_job_immediately(queue, client):
     put = client.put("/shop/mail", {"to": "ada"})
     (task,) = client.claim("/shop/mail")
     client.modify(changes=[task.change(delay="1m", attempt=1, err="KeyError: 'x'")])
@@ -241,7 +241,7 @@ def test_jobs_that_will_be_tried_again_are_told_and_can_run_now(queue, client):
     assert client.claim("/shop/mail")
 
 
-def test_requeue_of_an_app_also_runs_jobs_at_once_that_wait_for_their_next_try(queue, client):
+def test_requeue_of_app_includes_retrying_jobs(queue, client):
     client.put("/shop/mail", {"to": "ada"})
     (task,) = client.claim("/shop/mail")
     client.modify(changes=[task.change(delay="1m", attempt=1, err="KeyError: 'x'")])
@@ -252,15 +252,13 @@ def test_requeue_of_an_app_also_runs_jobs_at_once_that_wait_for_their_next_try(q
     assert [task.value for task in client.claim("/shop/mail", limit=2)] == [{"to": "ada"}]
 
 
-def test_tasks_of_an_error_queue_with_another_name_are_requeued(queue, client):
+def test_requeue_accepts_custom_dead_letter_queue(queue, client):
     client.quarantine(client.put("/mail", 1), "odd", queue="/trouble")
     assert run(queue, "requeue", "/trouble", "--all").err == "1 task requeued\n"
     assert [found.name for found in client.queues()] == ["/mail"]
 
 
-def test_a_job_that_is_never_in_the_state_that_is_asked_for_is_cancelled_with_all(
-    queue, client, monkeypatch
-):
+def test_cancel_all_catches_job_changing_state_during_listing(queue, client, monkeypatch):
     page = AsyncClient.page
 
     async def page_too_late(self, *place, state="", **options):
@@ -272,7 +270,7 @@ def test_a_job_that_is_never_in_the_state_that_is_asked_for_is_cancelled_with_al
     assert run(queue, "cancel", "/shop", "--all", "--yes").err == "1 task cancelled\n"
 
 
-def test_a_task_is_cancelled_in_the_name_of_its_holder_whose_lease_is_renewed(queue, client):
+def test_cancel_acts_as_holder_and_retries_after_renewal(queue, client):
     task = client.put("/mail")
     client.claim("/mail")
     queue.fail_next("modify", DependencyError("its lease was renewed"))
@@ -281,7 +279,7 @@ def test_a_task_is_cancelled_in_the_name_of_its_holder_whose_lease_is_renewed(qu
     assert run(queue, "cancel", task.id).code == 4
 
 
-def test_jobs_are_cancelled_by_state_after_a_question(queue, jobs):
+def test_cancel_by_state_requires_confirmation(queue, jobs):
     ran = run(queue, "cancel", "/shop", "--all")
     assert (ran.code, "Cancel 4 jobs of /shop?" in ran.err) == (2, True)
     ran = run(queue, "cancel", "/shop/report", "--blocked", "--dry-run")
@@ -295,7 +293,7 @@ def test_jobs_are_cancelled_by_state_after_a_question(queue, jobs):
     assert jobs["failed"].status().state == "failed"
 
 
-def test_the_hint_at_retried_jobs_keeps_the_filters(queue, client):
+def test_jobs_retrying_hint_keeps_filters(queue, client):
     client.put("/shop/mail", {"to": "ada"})
     (task,) = client.claim("/shop/mail")
     client.modify(changes=[task.change(delay="1m", attempt=1, err="no route")])
@@ -303,7 +301,7 @@ def test_the_hint_at_retried_jobs_keeps_the_filters(queue, client):
     assert ran.err.endswith(": raftq jobs /shop --retrying --err 'no route' --text ada\n")
 
 
-def test_the_longest_running_job_is_found_beyond_the_limit(queue, client):
+def test_jobs_running_finds_longest_beyond_limit(queue, client):
     oldest = client.put("/shop/report", 0)
     client.claim("/shop/report", lease="1h")
     queue.clock.jump(5_000)
@@ -316,14 +314,14 @@ def test_the_longest_running_job_is_found_beyond_the_limit(queue, client):
 @pytest.mark.parametrize(
     ("states", "code"), [(["failed"], 0), (["waiting"], 2), (["failed", "none"], 4)]
 )
-def test_a_dry_run_of_requeue_ends_as_the_real_run_does(queue, jobs, states, code):
+def test_requeue_dry_run_exits_like_real_run(queue, jobs, states, code):
     ids = [jobs[state].id if state in jobs else state for state in states]
     assert run(queue, "requeue", "--dry-run", *ids).code == code
     assert run(queue, "requeue", *ids).code == code
 
 
 @pytest.mark.parametrize("state", ["finished", "cancelled"])
-def test_cancelling_a_job_that_is_over_leaves_it_kept(queue, jobs, state):
+def test_cancel_leaves_ended_job_retained(queue, jobs, state):
     job = jobs[state]
     assert run(queue, "cancel", job.id, "--dry-run").code == 4
     assert run(queue, "cancel", job.id).code == 4

@@ -4,7 +4,7 @@ from tests.support.client.raftq_command import cluster, invoke
 from tests.support.client.recording_client import RecordingClient
 
 
-def test_a_node_is_banned_after_a_question_and_banned_nodes_are_listed():
+def test_cluster_ban_requires_confirmation_and_cluster_lists_bans():
     client = RecordingClient(ban_member=cluster(), cluster=cluster(banned=["n3"]))
     assert invoke(client, "cluster", "ban", "n3", "--yes").code == 0
     assert invoke(client, "cluster", "ban", "n3", "--undo").code == 0

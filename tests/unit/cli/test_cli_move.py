@@ -15,7 +15,7 @@ def move(queue: MemoryQueue[ManualClock], *arguments: str) -> Ran:
 
 
 @pytest.mark.slow
-def test_all_tasks_move_but_those_that_a_worker_holds(queue):
+def test_move_moves_all_but_claimed_tasks(queue):
     with queue.client() as client:
         client.put_many(
             Insert("/old", number, delay=number % 2 * 5, priority=7) for number in range(1_200)
@@ -29,7 +29,7 @@ def test_all_tasks_move_but_those_that_a_worker_holds(queue):
         assert {task.at - task.created for task in moved} == {0, 5_000}
 
 
-def test_a_task_that_waits_for_its_next_try_is_not_taken_for_a_failed_one(queue):
+def test_move_does_not_treat_retrying_task_as_failed(queue):
     with queue.client() as client:
         client.put("/old", 1)
         client.retry(*client.claim("/old"), delay=5, err="no route")
@@ -46,9 +46,7 @@ def test_a_task_that_waits_for_its_next_try_is_not_taken_for_a_failed_one(queue)
         ("/old/err", ("requeue", "/old/err", "--all")),
     ],
 )
-def test_a_queue_is_emptied_although_the_nodes_take_only_few_changes_at_once(
-    start, verb, monkeypatch
-):
+def test_bulk_commands_adapt_to_small_operation_limit(start, verb, monkeypatch):
     monkeypatch.setattr(service, "Limits", lambda: Limits(operations_max=3))
     queue = MemoryQueue(clock=ManualClock())
     with queue.client() as client:
@@ -58,7 +56,7 @@ def test_a_queue_is_emptied_although_the_nodes_take_only_few_changes_at_once(
         assert client.tasks(start) == []
 
 
-def test_nothing_is_deleted_if_more_tasks_have_come_during_the_question(queue, monkeypatch):
+def test_rm_queue_aborts_if_tasks_arrive_during_confirmation(queue, monkeypatch):
     with queue.client() as client:
         client.put("/old", 1)
         monkeypatch.setattr(Invocation, "confirm", lambda *_: client.put("/old", 2))
@@ -67,7 +65,7 @@ def test_nothing_is_deleted_if_more_tasks_have_come_during_the_question(queue, m
         assert "there are 2 such tasks now" in ran.err
 
 
-def test_failed_tasks_are_left_to_requeue(queue):
+def test_move_points_to_requeue_for_failed_tasks(queue):
     with queue.client() as client:
         client.put("/old", 1)
         client.quarantine(*client.claim("/old"), err="no such user")
@@ -76,7 +74,7 @@ def test_failed_tasks_are_left_to_requeue(queue):
         assert "raftq requeue /old/err --all --to /new" in ran.err
 
 
-def test_nothing_moves_out_of_an_empty_queue_or_into_the_same_one_or_in_a_dry_run(queue):
+def test_move_does_nothing_for_empty_or_same_queue_or_dry_run(queue):
     with queue.client() as client:
         client.put("/old", 1)
         assert move(queue, "/old", "/old").code == 2
@@ -89,7 +87,7 @@ def test_nothing_moves_out_of_an_empty_queue_or_into_the_same_one_or_in_a_dry_ru
         assert client.tasks("/new") == []
 
 
-def test_a_job_becomes_one_of_the_function_with_the_new_name(queue):
+def test_move_transfers_job_to_renamed_function(queue):
     app = App("/shop", queue.client())
 
     @app.job

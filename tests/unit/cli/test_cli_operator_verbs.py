@@ -20,7 +20,7 @@ from raftq.wire.queue_settings import Settings
 from raftq.wire.verification import MemberDigest, VerifyReply
 
 
-def test_queues_are_listed_by_prefix_and_name():
+def test_queues_filters_by_prefix_and_name():
     client = RecordingClient(queues=[queue(tasks=3, ready=2, claimed=1)])
     ran = invoke(client, "queues", "--prefix", "e", "--exact", "emails", "--limit", "5")
     asked = {"prefix": ["e"], "exact": ["emails"], "sort": "name", "limit": 5}
@@ -29,13 +29,13 @@ def test_queues_are_listed_by_prefix_and_name():
     assert (row["name"], row["tasks"], row["paused"]) == ("emails", 3, False)
 
 
-def test_settings_are_listed_without_what_they_leave_open():
+def test_queues_settings_omits_unset_fields():
     client = RecordingClient(settings=[Settings(pattern="a*", order="fifo")])
     ran = invoke(client, "queues", "settings")
     assert json.loads(ran.out) == {"pattern": "a*", "order": "fifo"}
 
 
-def test_a_table_of_settings_has_each_limit_beside_that_of_its_groups():
+def test_queues_settings_table_pairs_queue_and_group_limits():
     shop = Settings(pattern="/shop/*", running_max=5, running_max_per_group=2, rate="10/s")
     client = RecordingClient(settings=[Settings(pattern="a*", rate_per_group="1/s"), shop])
     lines = invoke(client, "queues", "settings", "-o", "table").out.splitlines()
@@ -52,7 +52,7 @@ def configured(client):
 
 
 @pytest.mark.parametrize(("verb", "paused"), [("pause", True), ("resume", None)])
-def test_pausing_changes_no_other_setting_and_shows_all(verb, paused):
+def test_queues_pause_keeps_and_shows_other_settings(verb, paused):
     client = RecordingClient(
         settings=[Settings(pattern="a", order="fifo", lease_ms=5, lease_ms_min=7)]
     )
@@ -63,14 +63,14 @@ def test_pausing_changes_no_other_setting_and_shows_all(verb, paused):
     assert ran.err.endswith("set for a\n")
 
 
-def test_set_changes_what_it_names():
+def test_queues_set_changes_only_named_settings():
     client = RecordingClient()
     invoke(client, "queues", "set", "mail/*", "--lease", "5m", "--order", "priority", "--open")
     changed = {"lease": 300, "order": "priority", "paused": False}
     assert configured(client) == {"pattern": "mail/*", **changed}
 
 
-def test_leases_are_bounded_by_a_pattern():
+def test_queues_set_sets_lease_bounds_for_pattern():
     client = RecordingClient()
     ran = invoke(client, "queues", "set", "*", "--lease-min", "5s", "--lease-max", "1h")
     fields = client.asked("configure")[0]
@@ -82,13 +82,13 @@ def test_leases_are_bounded_by_a_pattern():
     }
 
 
-def test_clear_removes_all_settings_of_the_pattern():
+def test_queues_set_clear_removes_all_settings():
     client = RecordingClient(settings=[Settings(pattern="a", order="fifo")])
     invoke(client, "queues", "set", "a", "--clear")
     assert configured(client) == {"pattern": "a"}
 
 
-def test_0_removes_a_single_limit():
+def test_queues_set_0_removes_one_limit():
     settings = Settings(pattern="a", order="fifo", running_max=1, rate="2/s", tasks_max=9)
     client = RecordingClient(settings=[settings])
     invoke(client, "queues", "set", "a", "--running-max", "0", "--rate", "0")
@@ -96,18 +96,18 @@ def test_0_removes_a_single_limit():
 
 
 @pytest.mark.parametrize("arguments", [(), ("--clear", "--order", "fifo")])
-def test_set_wants_something_to_set(arguments):
+def test_queues_set_requires_a_setting(arguments):
     assert invoke(RecordingClient(), "queues", "set", "a", *arguments).code == 2
 
 
-def test_a_dry_pause_sets_nothing():
+def test_queues_pause_dry_run_changes_nothing():
     client = RecordingClient()
     ran = invoke(client, "queues", "pause", "a", "--dry-run")
     assert client.asked("configure") == []
     assert json.loads(ran.out) == {"pattern": "a", "paused": True}
 
 
-def test_the_cluster_is_a_document_for_pipes_and_a_table_for_people():
+def test_cluster_prints_json_or_table():
     client = RecordingClient(cluster=cluster())
     document = json.loads(invoke(client, "cluster").out)
     assert (document["leader"], document["members"][0]["id"]) == ("n1", "n1")
@@ -116,20 +116,20 @@ def test_the_cluster_is_a_document_for_pipes_and_a_table_for_people():
     assert "leader n1, term 3, backend raft, durability fdatasync" in ran.err
 
 
-def test_the_cluster_is_shown_with_its_warnings():
+def test_cluster_shows_warnings():
     client = RecordingClient(cluster=cluster(warnings=["n2 is full"]))
     assert json.loads(invoke(client, "cluster").out)["warnings"] == ["n2 is full"]
     assert "warning: n2 is full" in invoke(client, "cluster", "-o", "table").err
 
 
-def test_what_an_upgrade_has_left_off_is_shown_and_allowed_with_a_command():
+def test_cluster_upgrade_enables_pending_features():
     client = RecordingClient(cluster=cluster(notes=["off until …"]), upgrade_cluster=cluster())
     assert "note: off until …" in invoke(client, "cluster", "-o", "table").err
     assert invoke(client, "cluster", "upgrade", "--yes").code == 0
     assert client.calls[-1][0] == "upgrade_cluster"
 
 
-def test_a_cluster_without_a_leader_exits_with_5():
+def test_cluster_exits_5_without_leader():
     ran = invoke(RecordingClient(cluster=cluster(leader="")), "cluster")
     assert ran.code == 5
 
@@ -149,7 +149,7 @@ def digests(**states):
         ({"n1": "silent", "n2": "different"}, 1, "nodes that could not be checked: n1"),
     ],
 )
-def test_verifying_tells_by_its_exit_code_whether_all_nodes_have_the_same_state(states, code, said):
+def test_cluster_verify_exit_code_reflects_agreement(states, code, said):
     client = RecordingClient(verify=digests(**states))
     ran = invoke(client, "cluster", "verify")
     assert ran.code == code
@@ -159,7 +159,7 @@ def test_verifying_tells_by_its_exit_code_whether_all_nodes_have_the_same_state(
     assert {row["id"]: row["state"] for row in document["members"]} == states
 
 
-def test_verifying_asks_again_until_nobody_is_pending():
+def test_cluster_verify_polls_until_no_node_is_pending():
     answers = iter([digests(n1="pending"), digests(n1="pending"), digests(n1="same")])
     client = RecordingClient(verify=lambda *_entry: next(answers))
     ran = invoke(client, "cluster", "verify", "-o", "table")
@@ -168,19 +168,19 @@ def test_verifying_asks_again_until_nobody_is_pending():
     assert ran.out.splitlines()[1].split() == ["n1", "same", "ab"]
 
 
-def test_verifying_gives_up_in_the_end(monkeypatch):
+def test_cluster_verify_times_out(monkeypatch):
     monkeypatch.setattr(verify, "TIMEOUT_S", -1.0)
     client = RecordingClient(verify=digests(n1="pending"))
     assert invoke(client, "cluster", "verify").code == 5
     assert len(client.calls) == 1
 
 
-def test_the_time_of_the_log_is_shown():
+def test_cluster_time_prints_log_time():
     ran = invoke(RecordingClient(time=1_700_000_000_123), "cluster", "time", "-o", "table")
     assert ran.out == "2023-11-14T22:13:20.123Z\n"
 
 
-def test_versions_of_command_and_nodes_are_shown():
+def test_version_shows_client_and_nodes():
     versions = json.loads(invoke(RecordingClient(cluster=cluster()), "version").out)
     assert set(versions) == {"client", "n1"}
     client = RecordingClient()
@@ -202,7 +202,7 @@ def check(*arguments, **answers):
     return invoke(client, "check", *arguments)
 
 
-def test_a_check_without_bounds_is_well_if_somebody_leads():
+def test_check_without_thresholds_is_ok_with_leader():
     ran = check()
     assert ran.code == 0
     assert ran.out == "OK: n1 leads; queues: 1, ready tasks: 50\n"
@@ -219,14 +219,14 @@ def test_a_check_without_bounds_is_well_if_somebody_leads():
         (("--warn-ready", "1", "--max-ready", "9"), 2, "CRITICAL"),
     ],
 )
-def test_a_check_passes_judgement_by_its_bounds(arguments, code, words):
+def test_check_applies_thresholds(arguments, code, words):
     ran = check(*arguments)
     assert ran.code == code
     assert ran.out.startswith(words)
     assert ran.out.count("\n") == 1
 
 
-def test_a_check_names_the_ten_worst_problems_and_counts_the_others():
+def test_check_lists_ten_worst_problems_and_counts_rest():
     many = [queue(name=f"q{number}", ready=1 + number) for number in range(3_000)]
     ran = check("--warn-ready", "0", "--max-ready", "2999", queues=many)
     assert ran.code == 2
@@ -234,20 +234,20 @@ def test_a_check_names_the_ten_worst_problems_and_counts_the_others():
     assert ran.out.endswith("; q8 has 9 ready tasks; and 2990 more\n")
 
 
-def test_nobody_there_or_no_leader_is_critical():
+def test_check_is_critical_when_unreachable_or_leaderless():
     assert check(cluster=ConnectionLost("refused")).code == 2
     ran = check(cluster=cluster(leader=""))
     assert (ran.code, ran.out) == (2, "CRITICAL: no leader is known\n")
 
 
-def test_a_check_over_a_node_that_cannot_list_queues_says_what_that_node_knows():
+def test_check_reports_node_problems_when_queue_listing_fails():
     hangs = Need(kind="warning", what="The disk of n1 does not finish writing", why="", do="")
     ran = check(needs=[hangs], queues=ConnectionLost("no answer in time"))
     told = "WARNING: The disk of n1 does not finish writing; no answer in time\n"
     assert (ran.code, ran.out) == (1, told)
 
 
-def test_a_check_asks_another_node_if_the_first_does_not_answer_in_time():
+def test_check_tries_next_node_on_timeout():
     silent = RecordingClient(cluster=ConnectionLost("n1: no answer in time"))
     well = RecordingClient(cluster=cluster())
 
@@ -260,7 +260,7 @@ def test_a_check_asks_another_node_if_the_first_does_not_answer_in_time():
     assert invoke(Nodes(), "check", env={"RAFTQ_URL": "raftq://n1:7979,n3:7979"}).code == 2
 
 
-def test_a_check_says_what_the_web_page_says_and_what_to_do():
+def test_check_prints_dashboard_problems_with_remedies():
     lost = Need(
         kind="lost", what="n3 is lost", why="If one more node fails, work stops.", do="start it",
         since=NOW_MS - 8_000,
@@ -286,13 +286,13 @@ def test_a_check_says_what_the_web_page_says_and_what_to_do():
         (NOW_MS + 60_000, "1m00s behind this machine's: tasks that are due at a time arrive that much late"),
     ],
 )  # fmt: skip
-def test_a_cluster_that_began_with_a_wrong_clock_is_a_warning(monkeypatch, wall_ms, words):
+def test_check_warns_about_skewed_cluster_time(monkeypatch, wall_ms, words):
     monkeypatch.setattr(check_verb, "wall_clock_ms", lambda: wall_ms)
     ran = check()
     assert (ran.code, ran.out) == (1, f"WARNING: the cluster's time is {words}\n")
 
 
-def test_jobs_are_counted_by_function_and_state():
+def test_jobs_counts_by_function_and_state():
     queues = [
         queue("/shop/mail", ready=3, delayed=2, claimed=1, paused=True),
         queue("/shop/mail/done/gc=0", tasks=7),
@@ -313,7 +313,7 @@ def test_jobs_are_counted_by_function_and_state():
     assert "4" in invoke(client, "jobs", "-o", "table").out
 
 
-def test_functions_without_jobs_are_listed_and_plain_queues_are_not():
+def test_jobs_lists_idle_functions_but_not_plain_queues():
     served = ["/shop/mail", "/shop/schedules", "emails"]
     worker = Worker(name="w", node="n1", since=0, asked_at=0, queues=served)
     client = RecordingClient(queues=[queue("emails"), queue("emails/err")], workers=[worker])
@@ -323,7 +323,7 @@ def test_functions_without_jobs_are_listed_and_plain_queues_are_not():
     assert invoke(client, "jobs", "/other", "-o", "id").out == ""
 
 
-def test_a_queue_that_has_as_many_tasks_as_it_may_get_is_shown_as_full():
+def test_queues_shows_queue_at_limit_as_full():
     queues = [
         queue("/a/full", tasks=3, tasks_max=3),
         queue("/a/open", tasks=2, tasks_max=3),
@@ -335,7 +335,7 @@ def test_a_queue_that_has_as_many_tasks_as_it_may_get_is_shown_as_full():
         assert ends == ["full", "open", "paused, full"]
 
 
-def test_workers_are_listed_that_wait_or_work_and_not_those_that_have_ended():
+def test_workers_lists_idle_and_busy_but_not_ended():
     workers = [
         Worker(name=name, node="n1", since=0, asked_at=NOW_MS - ms, queues=["emails"])
         for name, ms in (("waits", 1_000), ("works", 60_000), ("ended", 60_000))
@@ -350,9 +350,7 @@ def test_workers_are_listed_that_wait_or_work_and_not_those_that_have_ended():
 @pytest.mark.parametrize(
     ("claimed", "listed", "looked_at"), [(1, "", ["emails"]), (10_001, "silent\n", [])]
 )
-def test_only_the_queues_of_silent_workers_are_looked_at_and_no_long_ones(
-    claimed, listed, looked_at
-):
+def test_workers_inspects_only_short_queues_of_silent_workers(claimed, listed, looked_at):
     silent = Worker(name="silent", node="n1", since=0, asked_at=0, queues=["emails"])
     asked = []
     client = RecordingClient(
@@ -364,20 +362,20 @@ def test_only_the_queues_of_silent_workers_are_looked_at_and_no_long_ones(
     assert asked == looked_at
 
 
-def test_failed_tasks_are_no_alarm_unless_their_queue_is_named():
+def test_check_ignores_dead_letter_queue_unless_named():
     failed = queue("emails/err", ready=1, oldest_ready_at=0)
     assert check("--max-ready-age", "1m", queues=[failed]).code == 0
     assert check("--max-ready-age", "1m", "--queue", "emails/err", queues=[failed]).code == 2
 
 
-def test_a_check_has_little_patience_unless_it_is_given_some():
+def test_check_uses_short_default_timeout():
     client = RecordingClient(cluster=cluster())
     invoke(client, "check")
     invoke(client, "check", "--timeout", "30s")
     assert [options["timeout"] for _, options in client.opened] == [2.0, 30.0]
 
 
-def test_a_check_that_cannot_be_done_is_unknown():
+def test_check_exits_unknown_on_usage_or_internal_error():
     assert check("--max-ready", "many").code == 3
     assert check(cluster=KeyError("x")).code == 3
 
@@ -397,7 +395,7 @@ EVENTS = [
 ]  # fmt: skip
 
 
-def test_tail_follows_events_and_says_what_it_has_missed():
+def test_tail_follows_events_and_reports_gaps():
     answers = [
         EventsReply(events=EVENTS[:1], cursor="7-1"),
         CursorExpired("too old"),
@@ -418,7 +416,7 @@ def test_tail_follows_events_and_says_what_it_has_missed():
     assert client.asked("events")[0]["id"] == ("t",)
 
 
-def test_events_are_lines_for_people_also_in_the_history_of_a_task():
+def test_get_history_prints_events_as_text():
     client = RecordingClient(history=HistoryReply(events=EVENTS, since=0))
     lines = invoke(client, "get", "t", "--history", "-o", "table").out.splitlines()
     assert [line.split("  ", 1)[1] for line in lines] == [
@@ -427,11 +425,11 @@ def test_events_are_lines_for_people_also_in_the_history_of_a_task():
     ]
 
 
-def test_tail_knows_all_kinds_of_single_events():
+def test_tail_supports_every_event_kind():
     assert {*KINDS, "counts"} == set(get_args(Kind))
 
 
-def test_top_shows_the_fullest_queue_first_and_its_rate():
+def test_top_shows_largest_queue_first_with_rate():
     client = RecordingClient(
         cluster=cluster(),
         time=iter_of(1_000, 3_000),
@@ -457,7 +455,7 @@ def test_top_shows_the_fullest_queue_first_and_its_rate():
 
 
 @pytest.mark.parametrize("verb", ["top", "tail"])
-def test_ctrl_c_is_how_watching_ends(verb):
+def test_tail_and_top_exit_0_on_ctrl_c(verb):
     def interrupt(**_query):
         raise KeyboardInterrupt
 
@@ -469,7 +467,7 @@ def iter_of(*values):
     return lambda: remaining.pop(0)
 
 
-def test_tail_goes_on_after_a_gap_that_comes_before_the_first_matching_event():
+def test_tail_continues_after_gap_before_first_match():
     def events(after, **_query):
         if after == "7-1":
             raise CursorExpired("too old")
@@ -479,7 +477,7 @@ def test_tail_goes_on_after_a_gap_that_comes_before_the_first_matching_event():
     assert (ran.code, ran.err) == (0, "raftq: events were missed: too old\n")
 
 
-def test_top_shows_no_growth_of_a_queue_that_did_not_fit_into_the_previous_list(monkeypatch):
+def test_top_shows_no_rate_for_queue_missing_from_previous_list(monkeypatch):
     monkeypatch.setattr(top_verb, "_QUEUES_MAX", 1)
     before, now = Mock(now_ms=0, queues=[queue("a")]), Mock(now_ms=1_000, queues=[queue("b")])
     assert top_verb._rate_column(now, before).show(queue("b"), 0) == ""

@@ -17,7 +17,7 @@ def tasks(*arguments, listed, env=None):
     return invoke(RecordingClient(tasks=listed), "tasks", "emails", *arguments, env=env)
 
 
-def test_a_pipe_gets_json_lines_with_times_in_utc():
+def test_output_to_pipe_is_jsonl_with_utc_times():
     listed = [task("a", at=1_700_000_000_123), task("b", 2)]
     ran = tasks(listed=listed)
     first, second = map(json.loads, ran.out.splitlines())
@@ -27,12 +27,12 @@ def test_a_pipe_gets_json_lines_with_times_in_utc():
     assert ran.err == ""
 
 
-def test_json_can_be_asked_for_as_in_other_programs():
+def test_output_accepts_json_flag_and_o_option():
     assert [row["id"] for row in json.loads(tasks("--json", listed=[task("a")]).out)] == ["a"]
     assert tasks("-o", "id", listed=[task("a")]).out == "a\n"
 
 
-def test_workers_are_listed_with_their_queues():
+def test_workers_output_includes_queues():
     worker = Worker(
         name="w1", node="n1", since=1, asked_at=NOW_MS - 5_000, queues=["emails", "sms"]
     )
@@ -60,7 +60,7 @@ def test_workers_are_listed_with_their_queues():
     assert (told["queues"], told["running"], told["ended_at"]) == (["emails", "sms"], 2, None)
 
 
-def test_values_are_json_or_base64_as_in_the_api():
+def test_output_encodes_values_as_json_or_base64():
     listed = [task("a", value={"x": [1, None]}), task("b", value=b"\x00\xff")]
     first, second = map(json.loads, tasks("--values", listed=listed).out.splitlines())
     assert first["value"] == {"x": [1, None]}
@@ -68,7 +68,7 @@ def test_values_are_json_or_base64_as_in_the_api():
     assert "value" not in second
 
 
-def test_a_table_has_aligned_columns_and_a_footer_apart():
+def test_table_aligns_columns_and_prints_footer_to_stderr():
     listed = [task("a", claims=3), task("bbbb", claims=99, claimant="ada", at=NOW_MS + 192_000)]
     ran = tasks("-o", "table", listed=listed)
     header, first, second = (line.rstrip() for line in ran.out.splitlines())
@@ -87,41 +87,41 @@ def test_a_table_has_aligned_columns_and_a_footer_apart():
     assert ran.err == "2 tasks\n"
 
 
-def test_a_table_is_not_cut_in_the_terminal_of_an_editor(monkeypatch):
+def test_table_keeps_width_in_dumb_terminal(monkeypatch):
     monkeypatch.setenv("TERM", "dumb")
     monkeypatch.setenv("FORCE_COLOR", "1")  # as a terminal
     assert output.open_console(200).width == 200
 
 
-def test_a_task_that_has_not_arrived_says_when_it_will():
+def test_table_shows_due_time_of_delayed_task():
     assert "in 5m00s" in tasks("-o", "table", listed=[task(at=NOW_MS + 300_000)]).out
 
 
-def test_a_wide_table_shows_more():
+def test_wide_table_shows_extra_columns():
     assert "PRIORITY" in tasks("-o", "wide", listed=[task()]).out
     assert "PRIORITY" not in tasks("-o", "table", listed=[task()]).out
 
 
-def test_quiet_leaves_the_data_alone():
+def test_quiet_suppresses_footer():
     assert tasks("-o", "table", "-q", listed=[task()]).err == ""
 
 
-def test_columns_that_no_row_has_are_left_out_unless_asked_for():
+def test_table_hides_empty_columns_unless_wide():
     assert "ERROR" not in tasks("-o", "table", listed=[task()]).out
     assert "ERROR" in tasks("-o", "table", listed=[task(), task(err="x")]).out
     assert "ERROR" in tasks("-o", "wide", listed=[task()]).out
 
 
-def test_ids_are_one_a_line():
+def test_id_output_prints_one_id_per_line():
     assert tasks("-o", "id", listed=[task("a"), task("b")]).out == "a\nb\n"
 
 
-def test_json_is_one_array():
+def test_json_output_is_one_array():
     assert [row["id"] for row in json.loads(tasks("-o", "json", listed=[task("a")]).out)] == ["a"]
     assert json.loads(tasks("-o", "json", listed=[]).out) == []
 
 
-def test_csv_quotes_what_needs_it():
+def test_csv_output_quotes_special_characters():
     listed = [task("a", value={"x": 'say "hi", ada'}, err="line\nbreak")]
     out = tasks("-o", "csv", "--values", listed=listed).out
     header, row = csv.reader(io.StringIO(out))
@@ -131,24 +131,24 @@ def test_csv_quotes_what_needs_it():
 
 
 @pytest.mark.parametrize("fmt", ["table", "wide", "csv"])
-def test_columns_are_chosen_and_ordered(fmt):
+def test_columns_selects_and_orders_columns(fmt):
     out = tasks("-o", fmt, "--columns", "claims,id", listed=[task("a", claims=3)]).out
     assert out.splitlines()[1].replace(",", " ").split() == ["3", "a"]
 
 
-def test_columns_choose_fields_of_json_too():
+def test_columns_selects_json_fields():
     out = tasks("--columns", "id,value", "--values", listed=[task("a", value=b"x")]).out
     assert json.loads(out) == {"id": "a", "value_b64": "eA=="}
 
 
-def test_an_unknown_column_is_refused_with_those_there_are():
+def test_columns_rejects_unknown_name_and_lists_valid_ones():
     ran = tasks("--columns", "id,size", listed=[task()])
     assert ran.code == 2
     assert "no column size; it has id, version, queue" in ran.err
 
 
 @pytest.mark.parametrize("fmt", ["table", "wide", "json", "jsonl", "csv"])
-def test_nothing_in_a_task_can_repaint_the_terminal(fmt):
+def test_output_escapes_terminal_control_sequences(fmt):
     hostile = task("a", err="\x1b[2Jgone", value="\x1b]0;title\x07\x9b2J\u202e[bold]x[/bold]")
     out = tasks("-o", fmt, "--values", listed=[hostile]).out
     assert not {"\x1b", "\x07", "\x9b", "\u202e"} & set(out)
@@ -157,18 +157,18 @@ def test_nothing_in_a_task_can_repaint_the_terminal(fmt):
         assert json.loads(out)["value"] == hostile.value
 
 
-def test_a_long_value_is_cut_in_a_table_and_whole_in_json():
+def test_long_value_is_truncated_in_table_but_not_json():
     listed = [task(value="x" * 500)]
     assert "…" in tasks("-o", "table", "--values", listed=listed).out
     assert json.loads(tasks("--values", listed=listed).out)["value"] == "x" * 500
 
 
-def test_a_table_in_a_file_is_not_cut():
+def test_table_is_not_truncated_in_file():
     long_queue = "q" * 250
     assert long_queue in tasks("-o", "table", listed=[task(queue=long_queue)]).out
 
 
-def test_a_queue_without_ready_tasks_has_no_age():
+def test_queues_table_shows_no_age_without_ready_tasks():
     client = RecordingClient(queues=[queue(), queue("b", ready=2, oldest_ready_at=NOW_MS - 5_000)])
     out = invoke(client, "queues", "-o", "table").out.splitlines()
     assert " - " in out[1]
@@ -183,7 +183,7 @@ def narrow(monkeypatch, client, *arguments):
     return header, line, ran.err
 
 
-def test_a_narrow_terminal_shows_errors_and_says_what_it_has_no_room_for(monkeypatch):
+def test_narrow_table_keeps_errors_and_names_dropped_columns(monkeypatch):
     failed = task(
         "a1b2c3d4e5f6a7b8c9d0", queue="/news/send_the_letter/err", origin="/news/send_the_letter",
         claims=3, value={"to": "ada@example.org"}, err="ConnectionRefusedError: no answer from the mail server",
@@ -197,7 +197,7 @@ def test_a_narrow_terminal_shows_errors_and_says_what_it_has_no_room_for(monkeyp
     assert chosen.out.split()[-1] == "3"
 
 
-def test_a_narrow_terminal_shows_the_state_of_queues_and_the_clocks_of_nodes(monkeypatch):
+def test_narrow_table_keeps_queue_state_and_node_clock(monkeypatch):
     queues = RecordingClient(queues=[queue("/news/send_the_letter/done/gc=0", tasks=1_234)])
     line = narrow(monkeypatch, queues, "queues")[1]
     assert line.startswith("/news/send_the_letter/done/gc=0 ")

@@ -45,7 +45,7 @@ def mail() -> Mail:
 
 
 @pytest.mark.parametrize(("pattern", "still_open"), [("/mail/*", ["/news"]), ("*", [])])
-def test_pausing_a_pattern_stops_queues_that_were_resumed_by_name(mail, pattern, still_open):
+def test_queues_pause_pattern_overrides_resume_by_name(mail, pattern, still_open):
     mail.run("pause", "/mail/*")
     mail.run("resume", "/mail/out")
     assert mail.open == ["/mail/out", "/news"]
@@ -54,7 +54,7 @@ def test_pausing_a_pattern_stops_queues_that_were_resumed_by_name(mail, pattern,
     assert ran.err.endswith(f"\nthe setting of /mail/out was removed, so that {pattern} decides\n")
 
 
-def test_resuming_a_pattern_opens_queues_that_were_paused_by_name(mail):
+def test_queues_resume_pattern_overrides_pause_by_name(mail):
     mail.run("pause", "/mail/in")
     mail.run("pause", "/mail/o*")
     ran = mail.run("resume", "/mail/*")
@@ -64,13 +64,13 @@ def test_resuming_a_pattern_opens_queues_that_were_paused_by_name(mail):
     )
 
 
-def test_a_resumed_queue_keeps_no_setting_that_would_outlast_the_next_pause(mail):
+def test_queues_resume_leaves_no_redundant_setting(mail):
     mail.run("pause", "/mail/out")
     mail.run("resume", "/mail/out")
     assert mail.settings == {}
 
 
-def test_a_queue_is_resumed_although_a_longer_and_a_shorter_pattern_differ(mail):
+def test_queues_resume_handles_conflicting_nested_patterns(mail):
     mail.run("pause", "*")
     mail.run("resume", "/mail/*")
     mail.run("resume", "/mail/out")
@@ -80,20 +80,20 @@ def test_a_queue_is_resumed_although_a_longer_and_a_shorter_pattern_differ(mail)
     assert mail.settings == {}
 
 
-def test_pausing_a_pattern_leaves_pauses_by_name_as_they_are(mail):
+def test_queues_pause_pattern_keeps_pause_by_name(mail):
     mail.run("pause", "/mail/in")
     assert "removed" not in mail.run("pause", "*").err
     assert mail.settings == {"*": True, "/mail/in": True}
 
 
-def test_other_settings_within_the_pattern_stay(mail):
+def test_queues_pause_keeps_other_settings_within_pattern(mail):
     mail.run("set", "/mail/out", "--order", "fifo", "--open")
     mail.run("pause", "/mail/*")
     row = json.loads(mail.run("settings").out.splitlines()[1])
     assert row == {"pattern": "/mail/out", "order": "fifo"}
 
 
-def test_a_dry_run_tells_which_settings_would_change_and_changes_none(mail):
+def test_queues_pause_dry_run_lists_affected_settings(mail):
     mail.run("set", "/mail/out", "--open")
     ran = mail.run("pause", "/mail/*", "--dry-run")
     assert ran.err.endswith(
@@ -102,7 +102,7 @@ def test_a_dry_run_tells_which_settings_would_change_and_changes_none(mail):
     assert mail.settings == {"/mail/out": False}
 
 
-def test_each_changed_setting_has_an_idempotency_key_of_its_own():
+def test_queues_pause_uses_distinct_key_per_setting():
     names = ("a" * 250, "ab")
     client = RecordingClient(settings=[Settings(pattern=name, paused=False) for name in names])
     for _ in range(2):

@@ -35,7 +35,7 @@ def run(queue: MemoryQueue[ManualClock], *words: str) -> Ran:
     return invoke(Opened(queue), "perfectqueue", *words)
 
 
-def test_jobs_are_submitted_listed_and_ended(queue):
+def test_jobs_submit_list_and_force_finish_work_together(queue):
     assert run(queue, "init").code == 0
     assert run(queue, "submit", "k1", "mail", '{"to": "ada"}', "-u", "u1").code == 0
     assert run(queue, "submit", "k2", "mail", "{}", "-t", "1700003600").code == 0
@@ -58,7 +58,7 @@ def test_jobs_are_submitted_listed_and_ended(queue):
     assert count == "2 entries."
 
 
-def test_without_a_configuration_file_a_type_is_a_path(queue):
+def test_jobs_submit_without_config_takes_type_as_path(queue):
     Path("config/perfectqueue.yml").unlink()
     assert run(queue, "submit", "k1", "/shop/mail", '{"to": "ada"}').code == 0
     with queue.client() as client:
@@ -71,7 +71,7 @@ def test_without_a_configuration_file_a_type_is_a_path(queue):
     assert (told.code, "/APP/mail" in told.err) == (2, True)
 
 
-def test_a_function_of_this_type_runs_the_job_and_its_key_is_kept_for_the_retention_time(queue):
+def test_submitted_job_runs_and_keeps_key_for_retention_time(queue):
     app, done = App("/jobs", queue.client()), []
 
     @app.job
@@ -88,7 +88,7 @@ def test_a_function_of_this_type_runs_the_job_and_its_key_is_kept_for_the_retent
         assert client.task("k1").at == queue.clock.time_ms() + 60_000
 
 
-def test_the_settings_of_workers_are_options_of_raftq_work():
+def test_worker_args_maps_config_to_work_options():
     words = worker_args({"processors": 4, "alive_time": 60, "max_request_per_child": 9}, "shop")
     assert words == ["work", "shop", "--processes", "4", "--lease", "60s", "--max-jobs", "9"]
     assert work.make_context("work", words[1:]).params["lease"] == 60
@@ -106,7 +106,7 @@ def test_the_settings_of_workers_are_options_of_raftq_work():
         (["submit", "k1", "mail", "7"], "DATA is a JSON object"),
     ],
 )
-def test_what_is_missing_is_told(queue, words, told):
+def test_perfectqueue_commands_name_missing_input(queue, words, told):
     ran = run(queue, *words)
     assert (ran.code, told in ran.err) == (2, True)
 
@@ -120,7 +120,7 @@ def test_perfectqueue_lists_its_commands_in_help_and_completion(queue):
     ]
 
 
-def test_a_finished_job_or_an_unknown_schedule_is_no_reason_to_upgrade(queue):
+def test_finished_job_or_unknown_schedule_does_not_suggest_upgrade(queue):
     run(queue, "submit", "k1", "mail", "{}")
     run(queue, "force-finish", "k1")
     for ran in (
@@ -130,7 +130,7 @@ def test_a_finished_job_or_an_unknown_schedule_is_no_reason_to_upgrade(queue):
         assert (ran.code, "upgrade" in ran.err) == (4, False)
 
 
-def test_an_empty_section_of_the_configuration_is_a_usage_error(queue):
+def test_jobs_list_rejects_empty_config_section(queue):
     Path("config/perfectqueue.yml").write_text("development:\n")
     ran = run(queue, "list")
     assert (ran.code, "development has no settings" in ran.err) == (2, True)

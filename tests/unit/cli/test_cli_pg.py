@@ -20,7 +20,7 @@ def raftq(*words: str, path: str = "") -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_the_words_go_to_the_nodes_command():
+def test_pg_forwards_arguments_to_raftqd():
     ran = raftq("pg", "print", "--postgres-schema", "other")
     assert (ran.returncode, ran.stderr) == (0, "")
     assert "CREATE SCHEMA other;" in ran.stdout
@@ -28,7 +28,7 @@ def test_the_words_go_to_the_nodes_command():
 
 @pytest.mark.parametrize("words", [("nonsense",), ("status", "--nonsense")])
 @pytest.mark.slow
-def test_a_mistake_is_the_nodes_to_explain(words):
+def test_pg_leaves_usage_errors_to_raftqd(words):
     ran = raftq("pg", *words)
     assert ran.returncode == 2
     assert ran.stderr.startswith("raftqd: ")

@@ -21,7 +21,7 @@ def failing_after(batches: int, error: RaftqError) -> RecordingClient:
     return client
 
 
-def test_a_line_that_is_no_value_is_named_by_its_number():
+def test_put_lines_reports_number_of_invalid_line():
     ran = invoke(RecordingClient(), "put", "q", "--lines", stdin=b'1\n\n{"a":\n')
     assert (ran.code, ran.err.splitlines()) == (2, [
         "raftq put: line 3 of the input: The value is not JSON: Expecting value: column 6 (char 5)",
@@ -29,7 +29,7 @@ def test_a_line_that_is_no_value_is_named_by_its_number():
     ])  # fmt: skip
 
 
-def test_after_a_bad_line_you_are_told_which_lines_are_stored():
+def test_put_lines_reports_stored_lines_after_invalid_line():
     client = RecordingClient()
     ran = invoke(client, "put", "my q", "--lines", "-q", stdin=b"\n" + BATCHES + b"1\n[\n1\n")
     assert len(client.asked("modify")) == 2
@@ -50,13 +50,13 @@ def test_after_a_bad_line_you_are_told_which_lines_are_stored():
     ],
     ids=["full", "own key", "unknown"],
 )
-def test_after_a_refused_batch_the_command_for_the_rest_stores_no_line_twice(error, options, again):
+def test_put_lines_resume_command_stores_no_line_twice(error, options, again):
     client = failing_after(1, error)
     ran = invoke(client, "put", "q", "--lines", *options, stdin=BATCHES)
     assert f"\n  tail -n +501 FILE | raftq put q --lines{again}\n" in ran.err
 
 
-def test_the_command_for_the_rest_has_the_options_that_you_have_given(tmp_path):
+def test_put_lines_resume_command_keeps_options(tmp_path):
     path = tmp_path / "lines"
     path.write_bytes(BATCHES)
     client = failing_after(1, Overloaded("busy"))
@@ -70,12 +70,12 @@ def test_the_command_for_the_rest_has_the_options_that_you_have_given(tmp_path):
 
 
 @pytest.mark.parametrize(("batches", "options"), [(0, ()), (1, ("--dry-run",))])
-def test_if_nothing_is_stored_the_whole_input_can_be_repeated(batches, options):
+def test_put_lines_prints_no_resume_command_if_nothing_was_stored(batches, options):
     client = failing_after(batches, Overloaded("busy"))
     assert "tail" not in invoke(client, "put", "q", "--lines", *options, stdin=BATCHES).err
 
 
-def test_the_command_for_the_rest_does_not_show_the_token():
+def test_put_lines_resume_command_hides_token():
     client = failing_after(1, Overloaded("busy"))
     ran = invoke(client, "put", "q", "--lines", "--url", "raftqs://rq_secret@h:1", stdin=BATCHES)
     assert "--url 'raftqs://***@h:1'" in ran.err

@@ -20,14 +20,14 @@ from tests.support.client.recording_client import RecordingClient
         (("a", "b", "--to", "slow"), ((), {"id": ("a", "b"), "to": "slow"})),
     ],
 )
-def test_requeue_takes_a_queue_or_ids(arguments, asked):
+def test_requeue_accepts_queue_or_ids(arguments, asked):
     client = RecordingClient(requeue=2)
     ran = invoke(client, "requeue", *arguments)
     assert (ran.code, ran.err) == (0, "2 tasks requeued\n")
     assert client.calls[-1] == ("requeue", *asked)
 
 
-def test_requeue_of_a_bare_queue_asks_which_of_its_tasks():
+def test_requeue_of_queue_requires_selector():
     client = RecordingClient(queues=[queue("emails/err", tasks=7)])
     ran = invoke(client, "requeue", "emails/err")
     assert ran.code == 2
@@ -35,11 +35,11 @@ def test_requeue_of_a_bare_queue_asks_which_of_its_tasks():
     assert not client.asked("requeue")
 
 
-def test_requeue_of_nothing_exits_with_4():
+def test_requeue_exits_4_when_nothing_matches():
     assert invoke(RecordingClient(requeue=0), "requeue", "emails/err", "--all").code == 4
 
 
-def test_a_step_cannot_be_combined_with_another_queue():
+def test_requeue_rejects_step_with_to():
     assert (
         "without --to" in invoke(RecordingClient(), "requeue", "a", "--step", "3", "--to", "q").err
     )

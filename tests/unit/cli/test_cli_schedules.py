@@ -33,7 +33,7 @@ def run(queue: MemoryQueue[ManualClock], *arguments: str) -> Ran:
     return invoke(Opened(queue), "schedules", *arguments)
 
 
-def test_a_list_says_at_which_time_each_schedule_runs_next(jobs):
+def test_schedules_lists_next_run_time(jobs):
     jobs.advance()
     (shown,) = map(json.loads, run(jobs.queue).out.splitlines())
     assert shown == {
@@ -47,7 +47,7 @@ def test_a_list_says_at_which_time_each_schedule_runs_next(jobs):
     assert "no worker has enqueued it yet" in run(jobs.queue, "-o", "table").out
 
 
-def test_the_next_five_runs_are_shown_before_a_schedule_is_saved(jobs):
+def test_schedules_add_previews_next_five_runs(jobs):
     words = ("add", "/shop/report", "30 2 * * *", '{"month": 7}', "--timezone", "Europe/Berlin")
     tried = run(jobs.queue, *words, "--dry-run")
     assert tried.err.splitlines()[:5] == [
@@ -61,7 +61,7 @@ def test_the_next_five_runs_are_shown_before_a_schedule_is_saved(jobs):
     assert ran == [0, 7]
 
 
-def test_a_job_of_an_unknown_function_is_told_with_the_known_ones():
+def test_schedules_add_lists_known_functions_for_unknown_one():
     served = ["/shop/mail", "/shop/schedules", "emails"]
     worker = Worker(name="w", node="n1", since=0, asked_at=0, queues=served)
     client = RecordingClient(workers=[worker], queues=[queue("/shop/report"), queue("orders")])
@@ -73,7 +73,7 @@ def test_a_job_of_an_unknown_function_is_told_with_the_known_ones():
 
 
 @pytest.mark.parametrize("name", ["/shop/report", "/shop/report:schedule"])
-def test_a_paused_schedule_skips_its_runs_also_if_workers_start_anew(jobs, name):
+def test_schedules_pause_skips_runs_across_worker_restarts(jobs, name):
     jobs.advance()
     paused = run(jobs.queue, "pause", name)
     assert json.loads(paused.out)["next"] is None
@@ -85,7 +85,7 @@ def test_a_paused_schedule_skips_its_runs_also_if_workers_start_anew(jobs, name)
     assert ran == [0]
 
 
-def test_a_schedule_that_does_not_exist_is_named(jobs):
+def test_schedules_pause_names_unknown_schedule(jobs):
     jobs.advance()
     refused = run(jobs.queue, "pause", "/shop/report", "report")
     assert refused.code == 4
@@ -93,7 +93,7 @@ def test_a_schedule_that_does_not_exist_is_named(jobs):
     assert json.loads(run(jobs.queue).out)["next"]
 
 
-def test_a_schedule_that_was_removed_from_the_code_is_shown_as_that(jobs, monkeypatch):
+def test_schedules_marks_schedule_removed_from_code(jobs, monkeypatch):
     jobs.advance()
     rules = replace(report.rules, schedule=None)
     monkeypatch.setattr(report, "rules", rules)
@@ -102,14 +102,14 @@ def test_a_schedule_that_was_removed_from_the_code_is_shown_as_that(jobs, monkey
     assert "its code has no schedule any more" in run(jobs.queue, "-o", "table").out
 
 
-def test_a_schedule_is_deleted(jobs):
+def test_schedules_rm_deletes_schedule(jobs):
     added = json.loads(run(jobs.queue, "add", "/shop/report", "1h").out)
     assert run(jobs.queue, "rm", added["id"]).err == "1 task deleted\n"
     assert run(jobs.queue).out == ""
     assert run(jobs.queue, "rm", added["id"]).code == 4
 
 
-def test_a_task_that_is_no_schedule_is_not_deleted(jobs):
+def test_schedules_rm_rejects_non_schedule_task(jobs):
     job = report.enqueue()
     refused = run(jobs.queue, "rm", job.id)
     assert refused.code == 4
@@ -127,13 +127,13 @@ def test_a_task_that_is_no_schedule_is_not_deleted(jobs):
         (("/shop/report", "1h", "--end", str(START_MS)), "never run"),
     ],
 )
-def test_what_cannot_run_is_refused(jobs, words, why):
+def test_schedules_add_rejects_invalid_schedule(jobs, words, why):
     refused = run(jobs.queue, "add", *words)
     assert refused.code == 2
     assert why in refused.err
 
 
-def test_what_is_no_schedule_is_named_and_set_aside(jobs):
+def test_malformed_schedule_is_reported_and_dead_lettered(jobs):
     with jobs.queue.client() as client:
         client.put("/shop/schedules", {"queue": "/shop/report"}, id="odd")
         client.put("/shop/schedules", {"queue": "/shop/report", "schedule": "often"}, id="bad")
@@ -146,7 +146,7 @@ def test_what_is_no_schedule_is_named_and_set_aside(jobs):
         assert {task.id for task in client.tasks("/shop/schedules/err")} == {"odd", "bad"}
 
 
-def test_resuming_a_schedule_that_is_not_paused_keeps_its_overdue_run(jobs):
+def test_schedules_resume_of_active_schedule_keeps_overdue_run(jobs):
     jobs.advance()
     before = run(jobs.queue).out
     jobs.queue.clock.jump(86_400_000)

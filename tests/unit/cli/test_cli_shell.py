@@ -34,7 +34,7 @@ for words in [[], *([verb] for verb in sys.argv[1:])]:
 
 
 @pytest.mark.slow
-def test_help_imports_nothing_heavy():
+def test_help_imports_no_heavy_modules():
     run = subprocess.run(
         [sys.executable, "-c", ALL_HELP, *ALL_VERBS],
         env=child_environment(), capture_output=True, text=True, check=True, timeout=60,
@@ -45,7 +45,7 @@ def test_help_imports_nothing_heavy():
 
 
 @pytest.mark.parametrize("module", ["raftq", "raftq.cli", "raftq_cluster"])
-def test_ctrl_c_while_the_modules_are_imported_ends_quietly(module, tmp_path):
+def test_cli_exits_quietly_on_ctrl_c_during_import(module, tmp_path):
     (tmp_path / "click.py").write_text("raise KeyboardInterrupt")
     env = child_environment()
     env["PYTHONPATH"] = f"{tmp_path}{os.pathsep}{env['PYTHONPATH']}"
@@ -54,7 +54,7 @@ def test_ctrl_c_while_the_modules_are_imported_ends_quietly(module, tmp_path):
     assert (ran.returncode, ran.stdout, ran.stderr) == (130, b"", b"")
 
 
-def test_what_a_terminal_cannot_show_does_not_end_a_command():
+def test_cli_escapes_characters_terminal_cannot_encode():
     ran = subprocess.run(
         [sys.executable, "-m", "raftq.cli", "put", "--help"],
         env=child_environment({"PYTHONIOENCODING": "latin-1"}), capture_output=True, timeout=60, check=False,
@@ -64,25 +64,25 @@ def test_what_a_terminal_cannot_show_does_not_end_a_command():
 
 
 @pytest.mark.parametrize("verb", ALL_VERBS)
-def test_help_of_every_verb_opens_with_examples(verb):
+def test_help_of_every_command_starts_with_examples(verb):
     ran = invoke(RecordingClient(), verb, "--help")
     assert ran.code == 0
     assert ran.out.startswith(f"Examples:\n  raftq {verb}") or "| raftq" in ran.out.splitlines()[1]
 
 
-def test_the_help_of_certificates_keeps_its_table():
+def test_cert_dev_help_keeps_table_layout():
     lines = invoke(RecordingClient(), "cert", "dev", "--help").out.splitlines()
     assert [line.split()[0] for line in lines if line.startswith("  DIR/")] == [
         "DIR/ca.pem", "DIR/NODE.pem,", "DIR/NAME.pem,", "DIR/ca.key",
     ]  # fmt: skip
 
 
-def test_the_help_of_cancel_says_when_a_def_function_stops():
+def test_cancel_help_explains_when_sync_function_stops():
     text = " ".join(invoke(RecordingClient(), "cancel", "--help").out.split())
     assert "A synchronous function can only be stopped while it runs Python code" in text
 
 
-def test_every_verb_is_listed_with_what_it_does():
+def test_help_lists_every_command_with_summary():
     out = invoke(RecordingClient(), "--help").out
     for section in VERBS.values():
         for name, entry in section.items():
@@ -92,13 +92,13 @@ def test_every_verb_is_listed_with_what_it_does():
             )
 
 
-def test_without_a_verb_the_help_is_shown():
+def test_cli_without_command_shows_help():
     ran = invoke(RecordingClient())
     assert ran.code == 0
     assert "Exit codes" in ran.out
 
 
-def test_an_unknown_verb_suggests_the_nearest():
+def test_unknown_command_suggests_nearest():
     ran = invoke(RecordingClient(), "claims")
     assert ran.code == 2
     assert "There is no command claims. Did you mean claim?" in ran.err
@@ -115,11 +115,11 @@ def test_an_unknown_verb_suggests_the_nearest():
         (("cluster", "stats"), "status"),
     ],
 )
-def test_the_name_of_a_verb_in_other_programs_is_understood(words, verb):
+def test_unknown_command_suggests_equivalent_of_other_tools(words, verb):
     assert f"Did you mean {verb}?" in invoke(RecordingClient(), *words).err
 
 
-def test_a_verb_like_no_other_gets_no_suggestion():
+def test_unknown_command_without_near_match_suggests_nothing():
     assert "meant" not in invoke(RecordingClient(), "xyzzy").err
 
 
@@ -132,7 +132,7 @@ def test_a_verb_like_no_other_gets_no_suggestion():
         ("tasks", "-o", "xml"),
     ],
 )
-def test_a_usage_error_is_one_line_with_where_to_look(arguments):
+def test_usage_error_is_one_line_with_help_hint(arguments):
     ran = invoke(RecordingClient(), *arguments)
     assert ran.code == 2
     assert ran.out == ""
@@ -159,7 +159,7 @@ def test_a_usage_error_is_one_line_with_where_to_look(arguments):
     ],
     ids=lambda value: getattr(value, "code", value),
 )
-def test_an_error_says_what_and_its_code_and_exits_by_kind(error, code):
+def test_cli_error_prints_message_and_code_and_sets_exit_code(error, code):
     ran = invoke(RecordingClient(tasks=error), "tasks", "q")
     assert ran.code == code
     assert ran.out == ""
@@ -168,14 +168,14 @@ def test_an_error_says_what_and_its_code_and_exits_by_kind(error, code):
     assert lines[-1] == f"  code: {error.code} (exit {code})"
 
 
-def test_an_unknown_outcome_tells_the_key_to_retry_with():
+def test_outcome_unknown_prints_key_for_retry():
     error = errors.OutcomeUnknown("who knows", idempotency_key="k.7")
     ran = invoke(RecordingClient(modify=error), "put", "q", "1")
     assert ran.code == 7
     assert "--idempotency-key k.7" in ran.err
 
 
-def test_a_conflict_shows_every_part_that_failed():
+def test_conflict_lists_every_failed_part():
     failed = [
         FailedPart(part="delete", index=0, id="a", reason="version", version=4),
         FailedPart(part="delete", index=1, id="b", reason="missing"),
@@ -190,14 +190,14 @@ def test_a_conflict_shows_every_part_that_failed():
     assert "delete c: bob has claimed it" in ran.err
 
 
-def test_an_error_of_ours_is_one_line_and_no_traceback():
+def test_internal_error_is_one_line_without_traceback():
     ran = invoke(RecordingClient(tasks=KeyError("x")), "tasks", "q")
     assert ran.code == 1
     assert "Traceback" not in ran.err
     assert "RAFTQ_DEBUG=1" in ran.err
 
 
-def test_ctrl_c_exits_as_shells_expect():
+def test_cli_exits_130_on_ctrl_c():
     ran = invoke(RecordingClient(tasks=_interrupt), "tasks", "q")
     assert ran.code == 130
 
@@ -206,13 +206,13 @@ def _interrupt(*_args, **_kwargs):
     raise KeyboardInterrupt
 
 
-def test_the_client_is_closed_whatever_happens():
+def test_cli_closes_client_on_error():
     client = RecordingClient(tasks=errors.Unavailable())
     invoke(client, "tasks", "q")
     assert client.closed == 1
 
 
-def test_the_node_is_named_by_flag_before_variable_before_default():
+def test_url_prefers_flag_then_environment_then_default():
     client = RecordingClient()
     invoke(client, "tasks", "q")
     invoke(client, "tasks", "q", env={"RAFTQ_URL": "http://a:1"})
@@ -222,7 +222,7 @@ def test_the_node_is_named_by_flag_before_variable_before_default():
     assert urls == ["raftq://127.0.0.1:7979", "http://a:1", "http://b:1", "http://c:1"]
 
 
-def test_two_commands_of_one_user_are_one_claimant():
+def test_claimant_is_stable_per_user():
     client = RecordingClient(claim=[task()])
     invoke(client, "claim", "q")
     invoke(client, "done", "t1@1")
@@ -233,7 +233,7 @@ def test_two_commands_of_one_user_are_one_claimant():
     assert third == "bob"
 
 
-def test_a_user_name_that_no_claimant_may_have_is_made_one():
+def test_claimant_sanitizes_user_name():
     client = RecordingClient()
     invoke(client, "tasks", "q", env={"USER": "ada of lovelace\n" + "x" * 80})
     claimant = client.opened[0][1]["claimant"]
@@ -241,14 +241,14 @@ def test_a_user_name_that_no_claimant_may_have_is_made_one():
     assert len(claimant) == 64
 
 
-def test_the_time_to_give_up_is_passed_on():
+def test_timeout_option_is_passed_to_client():
     client = RecordingClient()
     invoke(client, "tasks", "q", "--timeout", "1m")
     assert client.opened[0][1]["timeout"] == 60
     assert "unreachable_s" not in client.opened[0][1]  # who says how long is taken at the word
 
 
-def test_a_command_soon_says_that_nobody_is_there_and_one_that_stays_waits():
+def test_cli_fails_fast_when_unreachable_except_long_running_commands():
     client = RecordingClient()
     invoke(client, "tasks", "q")
     assert client.opened[0][1]["unreachable_s"] == 2.0
@@ -256,7 +256,7 @@ def test_a_command_soon_says_that_nobody_is_there_and_one_that_stays_waits():
     assert all("unreachable_s" not in options for _, options in client.opened[1:])
 
 
-def test_a_dead_address_is_told_of_within_its_time_by_a_real_client():
+def test_cli_client_reports_refused_connection_promptly():
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         url = f"raftq://127.0.0.1:{nobody.getsockname()[1]}"
@@ -270,13 +270,13 @@ def test_a_dead_address_is_told_of_within_its_time_by_a_real_client():
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
-def test_completion_is_a_script_for_the_shell(shell):
+def test_completion_prints_shell_script(shell):
     ran = invoke(RecordingClient(), "completion", shell)
     assert ran.code == 0
     assert "_RAFTQ_COMPLETE" in ran.out
 
 
-def test_a_foreign_error_with_a_code_is_not_taken_for_one_of_the_cluster():
+def test_cli_does_not_mistake_foreign_error_code_for_cluster_error():
     class ForeignError(Exception):
         code = 404
 
@@ -285,7 +285,7 @@ def test_a_foreign_error_with_a_code_is_not_taken_for_one_of_the_cluster():
     assert invoke(client, "cluster").err.startswith("raftq: ForeignError: gone\n")
 
 
-def test_a_conflict_about_docs_names_the_doc_or_the_key_of_the_set():
+def test_conflict_names_doc_id_or_set_key():
     failed = [
         FailedPart(part="doc_insert", index=0, id="d", reason="exists", namespace="/ns"),
         FailedPart(part="doc_claim", index=0, id="", reason="claimed", claimant="bob", key="ada"),

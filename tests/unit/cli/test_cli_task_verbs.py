@@ -27,7 +27,7 @@ def put(*arguments, stdin=b"", code=0):
     return [insert for call in client.asked("modify") for insert in call["inserts"]]
 
 
-def test_a_refusal_names_the_field_that_is_wrong():
+def test_cli_error_names_invalid_field():
     def refuse(*_queues, **_rest):
         error = InvalidRequest("Expected `int` >= 1")
         error.field = "lease_ms"
@@ -42,7 +42,7 @@ def test_a_refusal_names_the_field_that_is_wrong():
     ("limit_name", "advice"),
     [("tasks_max", "raftq queues set QUEUE --tasks-max N"), ("bytes_held_max", "free disk space")],
 )
-def test_a_refusal_by_a_limit_says_how_to_raise_it(limit_name, advice):
+def test_cli_limit_error_says_how_to_raise_limit(limit_name, advice):
     def refuse(**_rest):
         error = Overloaded(f"the limit {limit_name} is 3", code="store_full")
         error.limit_name = limit_name
@@ -63,16 +63,16 @@ def test_a_refusal_by_a_limit_says_how_to_raise_it(limit_name, advice):
         ("NaN", "NaN"), ("12x", "12x"), ("9007199254740993", 9007199254740993),
     ],
 )  # fmt: skip
-def test_put_takes_json_or_a_plain_word(text, value):
+def test_put_accepts_json_or_plain_word(text, value):
     assert put(text) == [Insert("emails", value)]
 
 
 @pytest.mark.parametrize("text", ['{"to":', "[1,", '"open', '{"a": NaN}'])
-def test_put_refuses_broken_json_instead_of_taking_it_for_a_word(text):
+def test_put_rejects_malformed_json(text):
     assert put(text, code=2) == []
 
 
-def test_put_refuses_a_value_that_is_nested_too_deeply():
+def test_put_rejects_too_deeply_nested_value():
     client = inserting()
     ran = invoke(client, "put", "emails", stdin=b"[" * 100_000 + b"]" * 100_000)
     assert ran.code == 2
@@ -80,32 +80,32 @@ def test_put_refuses_a_value_that_is_nested_too_deeply():
     assert not client.asked("modify")
 
 
-def test_put_reads_stdin_or_a_file(tmp_path):
+def test_put_reads_stdin_or_file(tmp_path):
     file = tmp_path / "value.json"
     file.write_text('{"x": 1}\n')
     assert put(stdin=b'{"x": 1}\n') == put("--file", str(file)) == [Insert("emails", {"x": 1})]
     assert put("--file", "-", stdin=b"7") == [Insert("emails", 7)]
 
 
-def test_put_stores_bytes_as_they_are():
+def test_put_bytes_stores_input_verbatim():
     assert put("--bytes", stdin=b"\x00\xff\n") == [Insert("emails", b"\x00\xff\n")]
 
 
-def test_put_passes_over_the_mark_with_which_some_editors_begin_a_file():
+def test_put_skips_byte_order_mark():
     (insert,) = put(stdin='\ufeff{"a": 1}\r\n'.encode())
     assert insert.value == {"a": 1}
 
 
-def test_put_refuses_a_word_that_is_no_text():
+def test_put_rejects_non_utf8_argument():
     ran = invoke(inserting(), "put", "emails", "\udcff")
     assert (ran.code, ran.err) == (2, "raftq: an argument is not valid UTF-8\n")
 
 
-def test_put_refuses_bytes_that_are_no_text():
+def test_put_rejects_non_utf8_stdin():
     assert put(stdin=b"\xff\xfe", code=2) == []
 
 
-def test_put_says_when_and_as_what():
+def test_put_passes_id_and_timing_options():
     assert put("1", "--expires", "10m") == [Insert("emails", 1, expires=600)]
     assert put("1", "--id", "a", "--delay", "10m", "--priority", "5") == [
         Insert("emails", 1, id="a", delay=600, priority=5)
@@ -120,17 +120,17 @@ def test_put_says_when_and_as_what():
         ("--lines", "--id", "x"), ("--delay", "soon", "1"), ("--at", "soon", "1"),
     ],
 )  # fmt: skip
-def test_put_refuses_options_that_exclude_each_other(arguments):
+def test_put_rejects_conflicting_options(arguments):
     assert put(*arguments, code=2) == []
 
 
-def test_put_makes_each_line_a_task_and_skips_empty_ones():
+def test_put_lines_inserts_each_non_empty_line():
     assert put("--lines", stdin=b'{"x": 1}\r\n\nword\n3') == [
         Insert("emails", {"x": 1}), Insert("emails", "word"), Insert("emails", 3),
     ]  # fmt: skip
 
 
-def test_put_sends_lines_in_batches_by_count_and_by_bytes():
+def test_put_lines_batches_by_count_and_bytes():
     client = inserting()
     invoke(client, "put", "q", "--lines", stdin=b"1\n" * (BATCH_ITEMS_MAX + 1))
     assert [len(call["inserts"]) for call in client.asked("modify")] == [BATCH_ITEMS_MAX, 1]
@@ -140,20 +140,20 @@ def test_put_sends_lines_in_batches_by_count_and_by_bytes():
     assert [len(call["inserts"]) for call in client.asked("modify")] == [1, 1]
 
 
-def test_each_batch_has_an_idempotency_key_of_its_own():
+def test_put_lines_uses_distinct_key_per_batch():
     client = inserting()
     invoke(client, "put", "q", "--lines", "--idempotency-key", "k", stdin=b"1\n" * 501)
     assert [call["idempotency_key"] for call in client.asked("modify")] == ["k", "k.1"]
 
 
-def test_put_answers_with_the_tasks_and_says_so():
+def test_put_prints_tasks_and_summary():
     ran = invoke(inserting(), "put", "q", "1")
     assert json.loads(ran.out)["id"] == "n0"
     assert ran.err == "1 task put\n"
     assert invoke(inserting(), "put", "q", "1", "-o", "id", "-q") == (0, "n0\n", "")
 
 
-def test_a_dry_run_asks_for_one_and_says_so():
+def test_put_dry_run_is_forwarded_and_reported():
     client = inserting()
     ran = invoke(client, "put", "q", "1", "--dry-run")
     assert client.asked("modify")[0]["dry_run"] is True
@@ -163,7 +163,7 @@ def test_a_dry_run_asks_for_one_and_says_so():
 # --- claim and renew ---------------------------------------------------------------------------
 
 
-def test_claim_passes_queues_lease_wait_and_limit_on():
+def test_claim_forwards_queues_lease_wait_and_limit():
     client = RecordingClient(claim=[task(value={"x": 1})])
     ran = invoke(
         client, "claim", "a", "b", "--lease", "5m", "--wait", "30s", "--limit", "7",
@@ -178,11 +178,11 @@ def test_claim_passes_queues_lease_wait_and_limit_on():
     assert ran.code == 0
 
 
-def test_a_claim_that_finds_nothing_exits_with_4_and_prints_nothing():
+def test_claim_exits_4_without_tasks():
     assert invoke(RecordingClient(), "claim", "a") == (4, "", "no task could be claimed\n")
 
 
-def test_a_dry_claim_claims_nothing_and_tells_what_is_ready():
+def test_claim_dry_run_reports_ready_tasks_without_claiming():
     client = RecordingClient(queues=[queue("a", ready=3), queue("b", ready=9, paused=True)])
     ran = invoke(client, "claim", "a", "b", "--limit", "5", "--dry-run")
     assert "3 tasks would be claimed" in ran.err
@@ -190,7 +190,7 @@ def test_a_dry_claim_claims_nothing_and_tells_what_is_ready():
     assert invoke(RecordingClient(), "claim", "a", "--dry-run").code == 4
 
 
-def test_renew_asks_for_versions_that_were_not_given():
+def test_renew_looks_up_omitted_versions():
     client = RecordingClient(
         tasks=[task("a", 4)], renew=Renewed(renewed=[task("a", 5), task("b", 3)], lost=[])
     )
@@ -201,21 +201,21 @@ def test_renew_asks_for_versions_that_were_not_given():
     assert ran.code == 0
 
 
-def test_a_lost_task_is_named_and_exits_with_3():
+def test_renew_names_lost_task_and_exits_3():
     lost = [Lost(id="b", reason="version")]
     ran = invoke(RecordingClient(renew=Renewed(renewed=[], lost=lost)), "renew", "b@2")
     assert ran.code == 3
     assert "b is lost: it has another version by now" in ran.err
 
 
-def test_renew_fails_if_a_shard_has_left_a_task_out():
+def test_renew_fails_if_response_omits_task():
     client = RecordingClient(renew=Renewed(renewed=[task("a", 5)], lost=[]))
     ran = invoke(client, "renew", "a@4", "b@2")
     assert ran.code == 1
     assert "b was not renewed" in ran.err
 
 
-def test_a_dry_renew_only_checks_the_versions():
+def test_renew_dry_run_only_checks_versions():
     client = RecordingClient()
     invoke(client, "renew", "b@2", "--dry-run")
     assert client.asked("renew") == []
@@ -225,45 +225,45 @@ def test_a_dry_renew_only_checks_the_versions():
 # --- done, fail, release, rm -------------------------------------------------------------------
 
 
-def test_done_deletes_at_the_versions_that_were_named():
+def test_done_deletes_at_given_versions():
     client = RecordingClient()
     ran = invoke(client, "done", "a@1", "x@y@22")
     assert client.asked("modify")[0]["deletes"] == [Target("a", 1), Target("x@y", 22)]
     assert ran.err == "2 tasks done\n"
 
 
-def test_done_takes_what_claim_prints():
+def test_done_accepts_claim_output():
     claimed = invoke(RecordingClient(claim=[task("a", 3), task("b", 5)]), "claim", "q").out
     client = RecordingClient()
     assert invoke(client, "done", "-", stdin=claimed).code == 0
     assert client.asked("modify")[0]["deletes"] == [Target("a", 3), Target("b", 5)]
 
 
-def test_done_takes_plain_ids_on_stdin_too():
+def test_done_accepts_plain_ids_on_stdin():
     client = RecordingClient(tasks=[task("a", 3)])
     invoke(client, "done", "-", stdin="a\n\nb@9\n")
     assert client.asked("modify")[0]["deletes"] == [Target("a", 3), Target("b", 9)]
 
 
 @pytest.mark.parametrize("line", ['{"id": ', '{"version": 1}', "{}"])
-def test_a_line_that_names_no_task_is_refused_by_its_number(line):
+def test_done_rejects_invalid_line_by_number(line):
     ran = invoke(RecordingClient(), "done", "-", stdin=f"a@1\n{line}\n")
     assert ran.code == 2
     assert "Line 2 of stdin" in ran.err
 
 
-def test_nothing_named_is_a_usage_error():
+def test_done_without_tasks_is_usage_error():
     assert invoke(RecordingClient(), "done", "-", stdin="").code == 2
 
 
 @pytest.mark.parametrize("verb", ["done", "fail", "release", "renew", "rm", "get"])
-def test_a_task_that_is_not_there_exits_with_4_and_is_named(verb):
+def test_task_commands_name_missing_task_and_exit_4(verb):
     ran = invoke(RecordingClient(tasks=[]), verb, "ghost")
     assert ran.code == 4
     assert "ghost" in ran.err
 
 
-def test_a_stale_version_exits_with_3():
+def test_done_exits_3_on_stale_version():
     ran = invoke(RecordingClient(modify=DependencyError("no")), "done", "a@1")
     assert ran.code == 3
 
@@ -275,35 +275,35 @@ def change_of(*arguments, listed):
     return change
 
 
-def test_fail_quarantines_with_the_error():
+def test_fail_dead_letters_with_error():
     change = change_of("fail", "t1", "--err", "no mailbox", listed=task(version=4, attempt=2))
     assert (change.id, change.version) == ("t1", 4)
     assert (change.queue, change.err, change.delay_ms) == ("emails/err", "no mailbox", 0)
     assert change.attempt is None
 
 
-def test_fail_keeps_what_is_in_quarantine_there():
+def test_fail_keeps_task_already_in_dead_letter_queue():
     assert change_of("fail", "t1", listed=task(queue="emails/err")).queue == "emails/err"
 
 
-def test_fail_with_a_delay_retries_with_one_more_attempt():
+def test_fail_retry_in_delays_and_counts_attempt():
     change = change_of("fail", "t1", "--retry-in", "5m", "--err", "busy", listed=task(attempt=2))
     assert (change.queue, change.delay_ms, change.attempt) == (None, 300_000, 3)
 
 
-def test_release_gives_back_without_an_attempt():
+def test_release_counts_no_attempt():
     change = change_of("release", "t1@9", "--delay", "1m", listed=task(version=10))
     assert (change.version, change.delay_ms, change.attempt, change.err) == (9, 60_000, None, None)
 
 
-def test_rm_deletes_what_is_named():
+def test_rm_deletes_named_tasks():
     client = RecordingClient()
     assert invoke(client, "rm", "a@1").err == "1 task deleted\n"
     assert client.asked("modify")[0]["deletes"] == [Target("a", 1)]
 
 
 @pytest.mark.parametrize("arguments", [(), ("a", "--queue", "q")])
-def test_rm_wants_either_tasks_or_a_queue(arguments):
+def test_rm_requires_either_tasks_or_queue(arguments):
     assert invoke(RecordingClient(), "rm", *arguments).code == 2
 
 
@@ -313,13 +313,13 @@ def emptied(*arguments, **answers):
     return client, invoke(client, "rm", "--queue", "emails", *arguments)
 
 
-def test_rm_of_a_queue_leaves_claimed_tasks_alone():
+def test_rm_queue_skips_claimed_tasks():
     client, ran = emptied("--yes")
     assert client.asked("modify") == [{"deletes": [Target("a", 1), Target("b", 1)]}]
     assert ran.err == "2 tasks deleted from emails\n"
 
 
-def test_rm_of_a_queue_passes_over_a_task_that_is_claimed_meanwhile():
+def test_rm_queue_skips_concurrently_claimed_task():
     claimed = FailedPart(part="delete", index=0, id="a", reason="claimed")
     answers = iter([DependencyError("1 of 2 parts do not hold", failed=[claimed]), None])
 
@@ -332,47 +332,47 @@ def test_rm_of_a_queue_passes_over_a_task_that_is_claimed_meanwhile():
     assert ran.err == "1 task deleted from emails\n"
 
 
-def test_rm_of_a_queue_takes_what_its_inserter_signed_and_nobody_holds():
+def test_rm_queue_deletes_unclaimed_task_attributed_to_inserter():
     listed = [task("late", 0, claimant="maker", at=2_000_000)]
     client = RecordingClient(queues=[queue(tasks=1, claimed=0)], tasks=listed)
     assert invoke(client, "rm", "--queue", "emails", "--yes").code == 0
     assert client.asked("modify") == [{"deletes": [Target("late", 0)]}]
 
 
-def test_rm_of_a_queue_needs_a_yes_and_shows_the_count():
+def test_rm_queue_requires_confirmation_and_shows_count():
     client, ran = emptied()
     assert ran.code == 2
     assert "Delete 2 tasks of emails?" in ran.err
     assert client.asked("modify") == []
 
 
-def test_a_dry_rm_of_a_queue_counts_and_deletes_nothing():
+def test_rm_queue_dry_run_counts_without_deleting():
     client, ran = emptied("--dry-run")
     assert ran.err == "dry run, nothing was changed: 2 tasks would be deleted from emails\n"
     assert client.asked("modify") == []
 
 
-def test_rm_of_a_queue_takes_those_with_an_error():
+def test_rm_queue_err_filters_by_substring():
     client = RecordingClient(queues=[queue(tasks=2)], tasks=[task("a", err="late"), task("b")])
     assert invoke(client, "rm", "--queue", "emails", "--err", "la", "--yes").code == 0
     assert client.asked("modify") == [{"deletes": [Target("a", 1)]}]
 
 
-def test_rm_of_one_error_leaves_those_that_contain_it():
+def test_rm_queue_error_filters_by_exact_match():
     found = [task("a", err="late", error="late"), task("b", err="late again", error="late again")]
     client = RecordingClient(queues=[queue(tasks=2)], tasks=found)
     assert invoke(client, "rm", "--queue", "emails", "--error", "late", "--yes").code == 0
     assert client.asked("modify") == [{"deletes": [Target("a", 1)]}]
 
 
-def test_rm_of_an_empty_queue_exits_with_4():
+def test_rm_queue_exits_4_when_empty():
     assert invoke(RecordingClient(), "rm", "--queue", "emails", "--yes").code == 4
 
 
 # --- modify, peek, get, tasks ------------------------------------------------------------------
 
 
-def test_modify_sends_every_part_of_the_document():
+def test_modify_sends_every_part_of_document():
     document = {
         "claimant": "bob",
         "idempotency_key": "k",
@@ -399,7 +399,7 @@ def test_modify_sends_every_part_of_the_document():
         ('{"inserts": [{"queue": "q", "priority": "x"}]}', "inserts[0].priority"),
     ],
 )  # fmt: skip
-def test_modify_refuses_what_is_no_modification(document, words):
+def test_modify_rejects_invalid_document(document, words):
     client = RecordingClient()
     ran = invoke(client, "modify", "-", stdin=document)
     assert ran.code == 2
@@ -407,7 +407,7 @@ def test_modify_refuses_what_is_no_modification(document, words):
     assert client.calls == []
 
 
-def test_peek_shows_values_and_claims_nothing():
+def test_peek_shows_values_without_claiming():
     client = RecordingClient(tasks=[task(value="v")])
     ran = invoke(client, "peek", "emails", "--limit", "3")
     assert client.calls[0] == ("tasks", (), {"queue": "emails", "limit": 3})
@@ -415,7 +415,7 @@ def test_peek_shows_values_and_claims_nothing():
 
 
 @pytest.mark.parametrize("verb", ["get", "tasks"])
-def test_a_task_as_json_says_for_which_others_it_waits_and_when_it_expires(verb):
+def test_task_json_includes_dependencies_and_expiry(verb):
     blocked = task("t1", after=("t0",), expires_ms=60_000)
     ran = invoke(RecordingClient(tasks=[blocked]), verb, "t1", "-o", "json")
     assert '"after": [' in ran.out
@@ -423,7 +423,7 @@ def test_a_task_as_json_says_for_which_others_it_waits_and_when_it_expires(verb)
     assert '"expires_ms": 60000' in ran.out
 
 
-def test_a_list_that_is_cut_says_of_how_many_in_every_format():
+def test_truncated_list_reports_total_in_every_format():
     listed = [task(f"t{n}") for n in range(2)]
     for output in ("table", "jsonl"):
         client = RecordingClient(tasks=listed, queues=[queue(tasks=501)])
@@ -444,14 +444,14 @@ def test_a_list_that_is_cut_says_of_how_many_in_every_format():
         ("/shop/mail", ""),
     ],
 )
-def test_an_empty_list_says_if_there_is_no_such_queue(verb, name, said):
+def test_empty_list_reports_unknown_queue(verb, name, said):
     finished = queue("/shop/mail/done/gc=0")
     client = RecordingClient(tasks=[], queues=[finished], settings=[], workers=[])
     ran = invoke(client, verb, name)
     assert (ran.code, ran.err) == (0, said)
 
 
-def test_tasks_need_a_queue_or_ids():
+def test_tasks_requires_queue_or_ids():
     client = RecordingClient()
     assert invoke(client, "tasks").code == 2
     invoke(client, "tasks", "--id", "a", "--id", "b", "--claimant", "bob")
@@ -461,12 +461,12 @@ def test_tasks_need_a_queue_or_ids():
 
 
 @pytest.mark.parametrize("line", ['{"id": 5}', '{"id": "a", "version": "1"}'])
-def test_a_target_with_a_wrong_type_is_named_by_its_line(line):
+def test_done_rejects_wrongly_typed_target_by_line(line):
     ran = invoke(RecordingClient(), "done", "-", stdin=line)
     assert (ran.code, "Line 1 of stdin" in ran.err) == (2, True)
 
 
-def test_rm_of_a_queue_refuses_an_idempotency_key():
+def test_rm_queue_rejects_idempotency_key():
     client = RecordingClient()
     assert invoke(client, "rm", "--queue", "q", "--yes", "--idempotency-key", "k").code == 2
     assert not client.calls

@@ -18,7 +18,7 @@ def new(*arguments):
     return invoke(RecordingClient(), "token", "new", *arguments)
 
 
-def test_the_secret_is_all_that_stdout_has_and_a_node_knows_it(tmp_path):
+def test_token_new_prints_only_secret_that_node_accepts(tmp_path):
     file = tmp_path / "tokens.toml"
     ran = new("mailer", "--grant", "claim,delete:/mail/*", "--file", str(file))
     assert ran.code == 0
@@ -30,7 +30,7 @@ def test_the_secret_is_all_that_stdout_has_and_a_node_knows_it(tmp_path):
     assert principal[:2] == ("mailer", (("/mail/*", rights.CLAIM | rights.DELETE),))
 
 
-def test_a_file_is_made_for_its_owner_alone_and_grows(tmp_path):
+def test_token_new_creates_owner_only_file_and_appends(tmp_path):
     file = tmp_path / "tokens.toml"
     secrets = [new(name, "--grant", "all:*", "--file", str(file)).out.strip() for name in "ab"]
     assert file.stat().st_mode & 0o777 == 0o600
@@ -40,7 +40,7 @@ def test_a_file_is_made_for_its_owner_alone_and_grows(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["tokens.toml"]
 
 
-def test_what_stands_in_the_file_stays_with_its_mode(tmp_path):
+def test_token_new_keeps_existing_content_and_mode(tmp_path):
     file = tmp_path / "tokens.toml"
     file.write_text("# ours\n")
     file.chmod(0o640)
@@ -49,7 +49,7 @@ def test_what_stands_in_the_file_stays_with_its_mode(tmp_path):
     assert file.stat().st_mode & 0o777 == 0o640
 
 
-def test_without_a_file_the_entry_is_shown_beside_the_secret(tmp_path):
+def test_token_new_without_file_prints_entry_to_stderr(tmp_path):
     ran = new("a", "--grant", "read:q")
     (tmp_path / "tokens.toml").write_text(ran.err)
     (tmp_path / "tokens.toml").chmod(0o600)
@@ -66,7 +66,7 @@ def test_without_a_file_the_entry_is_shown_beside_the_secret(tmp_path):
         (("a", "--grant", "read:" + "q" * 300), "longer than 256 bytes"),
     ],
 )
-def test_a_token_that_no_node_would_take_is_not_made(tmp_path, arguments, why):
+def test_token_new_rejects_invalid_token(tmp_path, arguments, why):
     file = tmp_path / "tokens.toml"
     ran = new(*arguments, "--file", str(file))
     assert (ran.code, ran.out) == (2, "")
@@ -74,17 +74,17 @@ def test_a_token_that_no_node_would_take_is_not_made(tmp_path, arguments, why):
     assert not file.exists()
 
 
-def test_a_file_that_cannot_be_written_is_one_line_and_no_secret(tmp_path):
+def test_token_new_prints_no_secret_if_file_is_unwritable(tmp_path):
     ran = new("a", "--grant", "all:*", "--file", str(tmp_path / "none" / "tokens.toml"))
     assert (ran.code, ran.out) == (2, "")
     assert "No such file or directory" in ran.err
 
 
-def test_the_group_alone_shows_what_there_is():
+def test_token_without_subcommand_shows_help():
     assert "new" in invoke(RecordingClient(), "token").out
 
 
-def test_the_file_keeps_its_owner_and_its_mode_whatever_the_umask(tmp_path):
+def test_token_new_keeps_owner_and_mode_regardless_of_umask(tmp_path):
     file = tmp_path / "tokens.toml"
     file.write_text("# ours\n")
     file.chmod(0o640)
@@ -104,7 +104,7 @@ def test_the_file_keeps_its_owner_and_its_mode_whatever_the_umask(tmp_path):
     )
 
 
-def test_a_token_goes_into_the_file_that_a_link_names(tmp_path):
+def test_token_new_follows_symlink(tmp_path):
     file, link = tmp_path / "tokens.toml", tmp_path / "link.toml"
     file.touch()
     link.symlink_to(file)
@@ -112,9 +112,7 @@ def test_a_token_goes_into_the_file_that_a_link_names(tmp_path):
     assert "[[token]]" in file.read_text()
 
 
-def test_a_user_who_may_not_keep_the_owner_changes_nothing_and_is_told_what_to_do(
-    tmp_path, monkeypatch
-):
+def test_token_new_aborts_with_advice_if_owner_cannot_be_kept(tmp_path, monkeypatch):
     file = tmp_path / "tokens.toml"
     file.write_text("# ours\n")
 
@@ -129,7 +127,7 @@ def test_a_user_who_may_not_keep_the_owner_changes_nothing_and_is_told_what_to_d
 
 
 @pytest.mark.slow
-def test_commands_that_run_at_the_same_time_lose_no_entry(tmp_path):
+def test_token_file_loses_no_entry_under_concurrent_appends(tmp_path):
     file = tmp_path / "tokens.toml"
     entries = [f"entry-{number}" for number in range(16)]
     with ThreadPoolExecutor(8) as threads:

@@ -35,11 +35,11 @@ def execute(command, given=None, environ=PATH):
 # --- --exec --------------------------------------------------------------------------------------
 
 
-def test_exit_code_0_is_done():
+def test_exec_completes_task_on_exit_0():
     execute("exit 0")
 
 
-def test_exit_code_75_is_tried_again_with_the_end_of_stderr():
+def test_exec_retries_on_exit_75_with_stderr_tail():
     with pytest.raises(RetryError, match=r"^exit code 75: server busy$"):
         execute("echo server busy >&2; exit 75")
     with pytest.raises(RetryError, match=r"^exit code 75: busy\nTraceback\nbusy$"):
@@ -47,32 +47,32 @@ def test_exit_code_75_is_tried_again_with_the_end_of_stderr():
 
 
 @pytest.mark.parametrize("code", [1, 74, 76, 127])
-def test_any_other_exit_code_moves_the_task(code):
+def test_exec_dead_letters_on_other_exit_code(code):
     with pytest.raises(Reject, match=f"^exit code {code}$"):
         execute(f"exit {code}")
 
 
-def test_a_command_that_a_signal_ended_moves_the_task():
+def test_exec_dead_letters_on_signal():
     with pytest.raises(Reject, match=r"^ended by SIGKILL$"):
         execute("kill -9 $$")
 
 
-def test_the_value_is_a_line_on_stdin_as_it_was_written(tmp_path):
+def test_exec_passes_json_value_verbatim_on_stdin(tmp_path):
     big = task(value={"n": 9007199254740993, "to": "ada"})
     out = tmp_path / "out"
     execute(f"cat > {out}", big)
     assert out.read_bytes() == b'{"n":9007199254740993,"to":"ada"}\n'
 
 
-def test_bytes_are_on_stdin_as_they_are():
+def test_exec_passes_bytes_verbatim_on_stdin():
     assert stdin_of(task(value=b"\x00\xff")) == b"\x00\xff"
 
 
-def test_a_command_need_not_read_a_large_value():
+def test_exec_tolerates_unread_large_value():
     execute("exit 0", task(value="x" * 1_000_000))
 
 
-def test_the_facts_of_the_task_are_variables(tmp_path):
+def test_exec_exports_task_fields_as_environment(tmp_path):
     out = tmp_path / "out"
     given = task("t9", 7, attempt=2, claims=3, err="a\0b", queue="emails")
     execute(f"env | grep ^RAFTQ_ | sort > {out}", given, PATH | {"RAFTQ_URL": "raftq://h:1"})
@@ -83,7 +83,7 @@ def test_the_facts_of_the_task_are_variables(tmp_path):
     ]  # fmt: skip
 
 
-def test_only_the_end_of_a_long_stderr_is_kept(capfdbinary):
+def test_exec_keeps_only_tail_of_long_stderr(capfdbinary):
     with pytest.raises(Reject) as caught:
         execute("yes x | head -c 100000 >&2; echo the end >&2; exit 1")
     assert str(caught.value).endswith("the end")
@@ -91,7 +91,7 @@ def test_only_the_end_of_a_long_stderr_is_kept(capfdbinary):
     assert len(capfdbinary.readouterr().err) == 100_008  # all of it was passed on
 
 
-def test_a_command_whose_task_is_lost_is_ended_with_its_children(tmp_path):
+def test_exec_kills_command_and_children_when_task_is_lost(tmp_path):
     pids = tmp_path / "pids"
 
     async def lose() -> None:
@@ -109,14 +109,14 @@ def test_a_command_whose_task_is_lost_is_ended_with_its_children(tmp_path):
     assert ends_soon(child)
 
 
-def test_what_a_command_leaves_running_is_ended_and_not_waited_for(tmp_path):
+def test_exec_kills_leftover_background_processes(tmp_path):
     pid = tmp_path / "pid"
     execute(f"sleep 600 & echo $! > {pid}")
     assert ends_soon(int(pid.read_text()))
 
 
 @pytest.mark.slow
-def test_a_killed_worker_takes_its_command_along_from_the_moment_of_its_start(tmp_path):
+def test_exec_command_dies_with_killed_worker_from_start(tmp_path):
     program = """
         import asyncio, os, signal, subprocess, sys
         from raftq import Task
@@ -143,7 +143,7 @@ def test_a_killed_worker_takes_its_command_along_from_the_moment_of_its_start(tm
         assert ends_soon(child)
 
 
-def test_commands_run_although_their_guard_was_killed():
+def test_exec_restarts_killed_orphan_guard():
     execute("exit 0")
     guard = orphan_guard.open_guard(os.getpid())
     os.kill(guard.pid, signal.SIGKILL)
@@ -152,7 +152,7 @@ def test_commands_run_although_their_guard_was_killed():
     assert orphan_guard.open_guard(os.getpid()).pid != guard.pid
 
 
-def test_a_command_ends_when_it_writes_to_a_closed_pipe():
+def test_exec_restores_default_sigpipe():
     with pytest.raises(Reject, match=r"^ended by SIGPIPE$"):
         execute("kill -PIPE $$")
 
@@ -174,20 +174,18 @@ def ends_soon(pid: int) -> bool:
 @pytest.mark.parametrize(
     "arguments", [(), ("--exec", "x", "--handler", "a:b"), ("--exec", ""), ("--exec", " ")]
 )
-def test_work_wants_one_thing_to_run(arguments):
+def test_work_requires_exactly_one_handler_source(arguments):
     assert invoke(RecordingClient(), "work", "q", *arguments).code == 2
 
 
-def test_worker_processes_need_linux(monkeypatch):
+def test_work_processes_requires_linux(monkeypatch):
     monkeypatch.delattr(signal, "sigtimedwait")
     ran = invoke(RecordingClient(), "work", "q", "--exec", "true", "--processes", "2")
     assert (ran.code, "need Linux" in ran.err) == (2, True)
 
 
 @pytest.mark.parametrize(("before", "after"), [(700, [(5_000,)]), (9_000, [(9_000,)]), (0, [])])
-def test_many_running_jobs_only_ever_make_the_garbage_collector_run_less(
-    before, after, monkeypatch
-):
+def test_collect_garbage_less_often_never_lowers_threshold(before, after, monkeypatch):
     thresholds = []
     monkeypatch.setattr("gc.get_threshold", lambda: (before, 10, 10))
     monkeypatch.setattr("gc.set_threshold", lambda *numbers: thresholds.append(numbers))
@@ -195,7 +193,7 @@ def test_many_running_jobs_only_ever_make_the_garbage_collector_run_less(
     assert thresholds == after
 
 
-def test_a_command_does_not_run_on_uvloop():
+def test_work_rejects_exec_with_uvloop():
     ran = invoke(RecordingClient(), "work", "q", "--exec", "true", "--uvloop")
     assert (ran.code, "--uvloop cannot start a command" in ran.err) == (2, True)
 
@@ -208,7 +206,7 @@ def test_a_command_does_not_run_on_uvloop():
         ("sys:path", "is not a function"), ("broken_app:f", "ZeroDivisionError"),
     ],
 )  # fmt: skip
-def test_a_handler_that_is_none_is_refused(name, words, tmp_path, monkeypatch):
+def test_work_rejects_invalid_handler(name, words, tmp_path, monkeypatch):
     (tmp_path / "broken_app.py").write_text("1 / 0")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -217,7 +215,7 @@ def test_a_handler_that_is_none_is_refused(name, words, tmp_path, monkeypatch):
     assert words in ran.err
 
 
-def test_a_module_that_breaks_is_told_with_the_line_of_its_own_that_did_it(tmp_path, monkeypatch):
+def test_work_reports_import_error_with_users_line(tmp_path, monkeypatch):
     (tmp_path / "broken_shop.py").write_text("import json\n\nprices = json.loads('{')\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -233,7 +231,7 @@ def test_a_module_that_breaks_is_told_with_the_line_of_its_own_that_did_it(tmp_p
     assert "raw_decode" in ran.err
 
 
-def test_a_file_is_refused_with_the_name_of_its_module(tmp_path, monkeypatch):
+def test_work_rejects_file_path_and_suggests_module_name(tmp_path, monkeypatch):
     (tmp_path / "shop.py").touch()
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path)
@@ -244,7 +242,7 @@ def test_a_file_is_refused_with_the_name_of_its_module(tmp_path, monkeypatch):
     assert f"change to the folder {tmp_path}, and write shop\n" in ran.err
 
 
-def test_a_function_is_found_in_the_working_directory(tmp_path, monkeypatch):
+def test_load_function_searches_working_directory(tmp_path, monkeypatch):
     (tmp_path / "my_handlers.py").write_text("class C:\n    @staticmethod\n    def f(task): ...\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -252,18 +250,18 @@ def test_a_function_is_found_in_the_working_directory(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("words", [["shop:app"], ["-A", "shop"], ["-A", "shop:app", "worker"]])
-def test_words_of_celery_are_told_ours(words):
+def test_work_translates_celery_arguments(words):
     ran = invoke(RecordingClient(), "work", *words)
     assert ran.code == 2
     assert "raftq work shop\n" in ran.err
 
 
-def test_who_names_queues_for_a_worker_hears_how_to_divide_jobs_among_workers():
+def test_work_explains_alternative_to_queue_option():
     ran = invoke(RecordingClient(), "work", "shop", "-c", "4", "-Q", "slow")
     assert "in another module, with an App of their own" in ran.err
 
 
-def test_a_module_that_enqueues_a_job_when_it_is_loaded_is_refused(tmp_path, monkeypatch):
+def test_load_apps_rejects_module_that_enqueues_on_import(tmp_path, monkeypatch):
     code = "import raftq\n@raftq.App('/hasty').job\ndef send(): ...\nsend.enqueue()\n"
     (tmp_path / "hasty_shop.py").write_text(code)
     monkeypatch.chdir(tmp_path)
@@ -272,7 +270,7 @@ def test_a_module_that_enqueues_a_job_when_it_is_loaded_is_refused(tmp_path, mon
         load_apps(("hasty_shop",))
 
 
-def test_a_package_is_loaded_whole_but_for_programs_and_tests(tmp_path, monkeypatch):
+def test_load_apps_imports_package_except_scripts_and_tests(tmp_path, monkeypatch):
     package = tmp_path / "whole_shop"
     for name, code in {
         "__init__": "import raftq\napp = raftq.App('/shop')",
@@ -294,7 +292,7 @@ def test_a_package_is_loaded_whole_but_for_programs_and_tests(tmp_path, monkeypa
         load_apps(("whole_shop",))
 
 
-def test_looking_for_apps_does_not_load_settings_that_a_module_has_imported(tmp_path, monkeypatch):
+def test_load_apps_does_not_trigger_lazy_settings(tmp_path, monkeypatch):
     code = "import raftq\nclass Lazy:\n    __class__ = property(lambda self: 1 / 0)\n"
     (tmp_path / "lazy_shop.py").write_text(f"{code}settings, app = Lazy(), raftq.App('/lazy')\n")
     monkeypatch.chdir(tmp_path)
@@ -314,9 +312,7 @@ class Nowhere:
         raise raftq.InvalidRequest("there is no such place")
 
 
-def test_a_worker_goes_where_its_app_enqueues_unless_the_command_names_other_nodes(
-    tmp_path, monkeypatch
-):
+def test_work_uses_app_url_unless_overridden(tmp_path, monkeypatch):
     (tmp_path / "far_shop.py").write_text(
         "import raftq\napp = raftq.App('/far', ['raftq://n1:1', 'raftq://n2:1'])\n@app.job\ndef send(): ..."
     )
@@ -329,9 +325,7 @@ def test_a_worker_goes_where_its_app_enqueues_unless_the_command_names_other_nod
     assert nowhere.asked == ["raftq://n1:1,raftq://n2:1", "raftq://n3:1", "raftq://n3:1"]
 
 
-def test_a_worker_of_apps_with_different_nodes_is_refused_unless_the_command_names_the_nodes(
-    tmp_path, monkeypatch
-):
+def test_work_rejects_apps_with_different_urls_unless_overridden(tmp_path, monkeypatch):
     (tmp_path / "two_shops.py").write_text(
         "import raftq\nbank = raftq.App('/bank', 'raftq://n9:1')\n@bank.job(external=True)\ndef pay(): ...\n"
         "near = raftq.App('/near')\nfar = raftq.App('/far', 'raftq://n1:1')\n"
@@ -347,9 +341,7 @@ def test_a_worker_of_apps_with_different_nodes_is_refused_unless_the_command_nam
     assert nowhere.asked == ["raftq://n1:1", "raftq://n3:1"]
 
 
-def test_clients_that_the_code_of_jobs_opens_use_the_nodes_that_the_command_names(
-    tmp_path, monkeypatch
-):
+def test_work_url_applies_to_clients_opened_by_job_code(tmp_path, monkeypatch):
     (tmp_path / "open_shop.py").write_text(
         "import raftq\nnodes = raftq.Client().destination\napp = raftq.App('/open')\n@app.job\ndef send(): ..."
     )
@@ -397,7 +389,7 @@ def handlers(tmp_path, monkeypatch):
 
 
 @pytest.mark.usefixtures("handlers")
-def test_work_runs_a_function_on_every_task_and_says_how_it_went():
+def test_work_handler_runs_every_task_and_prints_summary():
     queue = MemoryQueue()
     with queue.client() as client:
         client.configure("q", order="fifo")
@@ -413,7 +405,7 @@ def test_work_runs_a_function_on_every_task_and_says_how_it_went():
 
 
 @pytest.mark.usefixtures("handlers")
-def test_a_fatal_handler_exits_with_1():
+def test_work_exits_1_on_fatal_handler_error():
     queue = MemoryQueue()
     with queue.client() as client:
         client.put("q", 1)
@@ -422,7 +414,7 @@ def test_a_fatal_handler_exits_with_1():
     assert "the handler stopped the worker: all is lost" in ran.err
 
 
-def test_a_queue_that_cannot_be_exits_with_2():
+def test_work_exits_2_on_invalid_queue():
     ran = invoke(Connecting(MemoryQueue()), "work", "a b", "--exec", "true")
     assert ran.code == 2
     assert "code: invalid (exit 2)" in ran.err
@@ -431,7 +423,7 @@ def test_a_queue_that_cannot_be_exits_with_2():
 # --- the sample and the bench --------------------------------------------------------------------
 
 
-def test_the_sample_handler_fails_on_what_is_no_address(capsys):
+def test_sample_handler_rejects_invalid_address(capsys):
     send(task(value={"to": "ada@example.org"}))
     with pytest.raises(Reject, match="'nowhere' is no address"):
         send(task(value={"to": "nowhere"}))
@@ -440,7 +432,7 @@ def test_the_sample_handler_fails_on_what_is_no_address(capsys):
     assert "sent to 'ada@example.org'" in capsys.readouterr().out
 
 
-def test_bench_counts_cycles_and_leaves_nothing_behind():
+def test_bench_counts_cycles_and_cleans_up():
     queue = MemoryQueue()
     ran = invoke(Connecting(queue), "bench", "--for", "0s", "--in-flight", "3", "--size", "10")
     assert ran.code == 0, ran.err
@@ -451,7 +443,7 @@ def test_bench_counts_cycles_and_leaves_nothing_behind():
         assert client.queues() == []
 
 
-def test_bench_keeps_off_a_queue_that_holds_tasks():
+def test_bench_rejects_non_empty_queue():
     queue = MemoryQueue()
     with queue.client() as client:
         client.put("emails", 1)
@@ -459,20 +451,20 @@ def test_bench_keeps_off_a_queue_that_holds_tasks():
         assert len(client.tasks("emails")) == 1
 
 
-def test_bench_tells_people_in_three_lines():
+def test_bench_prints_three_line_summary():
     ran = invoke(Connecting(MemoryQueue()), "bench", "--for", "0s", "-o", "table")
     assert "cycles/s with 64 in flight" in ran.out
     assert len(ran.out.splitlines()) == 3
 
 
-def test_a_worker_and_its_jobs_share_no_connection_because_each_has_an_event_loop() -> None:
+def test_open_async_creates_separate_transports() -> None:
     client = open_client("raftq://127.0.0.1:1")
     first, second = client.open_async(), client.open_async()
     assert first._calls._transport is not second._calls._transport
 
 
 @pytest.mark.slow
-def test_a_child_that_ignores_sigterm_is_killed_when_the_task_is_lost(tmp_path, monkeypatch):
+def test_exec_kills_child_ignoring_sigterm_when_task_is_lost(tmp_path, monkeypatch):
     monkeypatch.setattr("raftq.cli.exec_handler._GRACE_S", 0.01)
     pid = tmp_path / "pid"
     command = f"trap '' TERM; sleep 60 & trap - TERM; echo $! > {pid}.new; mv {pid}.new {pid}; wait"
@@ -489,12 +481,12 @@ def test_a_child_that_ignores_sigterm_is_killed_when_the_task_is_lost(tmp_path, 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs real-time signals")
-def test_a_signal_without_a_name_is_reported_by_its_number():
+def test_exec_reports_unnamed_signal_by_number():
     with pytest.raises(Reject, match=r"^ended by signal 40$"):
         execute("kill -40 $$")
 
 
 @pytest.mark.parametrize("option", [("--attempts", "3"), ("--work-timeout", "10s")])
-def test_a_worker_of_jobs_refuses_the_options_that_it_would_ignore(option):
+def test_work_rejects_handler_options_for_job_apps(option):
     ran = invoke(RecordingClient(), "work", "shop", *option)
     assert (ran.code, "need --exec or --handler" in ran.err) == (2, True)

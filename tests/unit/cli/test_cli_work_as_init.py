@@ -15,7 +15,7 @@ PATH = {"PATH": "/usr/bin:/bin"}
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prctl")
-def test_a_worker_that_is_process_1_reaps_the_children_of_an_interrupted_command(tmp_path):
+def test_exec_as_pid_1_reaps_children_of_interrupted_command(tmp_path):
     set_child_subreaper = 36  # orphans become our children, as they do for process 1
     pid = tmp_path / "pid"
     command = f"(sleep 60 & echo $! > {pid}.new); mv {pid}.new {pid}; sleep 60"

@@ -50,7 +50,7 @@ def read(command: click.Command, name: str, args: list[str], parent: click.Conte
 
 
 @pytest.mark.parametrize(("page", "line"), list(commands()))
-def test_a_documented_command_can_be_read(page: str, line: str) -> None:
+def test_documented_command_parses(page: str, line: str) -> None:
     program, *args = words(line)
     # Some commands end the program, and some name files of the reader.
     with suppress(click.exceptions.Exit, FileNotFoundError):

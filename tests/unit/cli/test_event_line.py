@@ -12,7 +12,7 @@ def text(due: int) -> str:
     return event_text(event, for_people=True)
 
 
-def test_a_task_that_waits_for_others_is_blocked_and_not_due_in_eight_thousand_years() -> None:
+def test_event_line_shows_blocked_task_without_due_time() -> None:
     assert text(AT_MS + 60_000).endswith("/q  due in 1m00s")
     assert text(BLOCKED_FROM_MS).endswith("/q  blocked by other tasks")
     assert text(0).endswith("/q")

@@ -66,7 +66,7 @@ async def modify(client: Failover, key: str = "k", timeout_s: float = 30.0) -> M
 
 
 @pytest.mark.asyncio
-async def test_a_call_of_unknown_outcome_is_not_repeated_in_another_cluster():
+async def test_failover_never_retries_unknown_outcome_in_other_cluster():
     first, second = NodeOf("a", LOST), NodeOf("b", DONE)
     with pytest.raises(
         raftq.OutcomeUnknown, match=r"silent.*node of b.*cluster b.*node of a.*cluster a"
@@ -77,7 +77,7 @@ async def test_a_call_of_unknown_outcome_is_not_repeated_in_another_cluster():
 
 
 @pytest.mark.asyncio
-async def test_a_call_that_the_caller_repeats_with_its_key_stays_in_its_cluster():
+async def test_failover_pins_caller_retry_to_cluster_by_key():
     first, second = NodeOf("a", DONE, LOST, DONE), NodeOf("b", DONE)
     client = failover(first, second, backoff=AT_ONCE)
     await modify(client, key="another")
@@ -88,7 +88,7 @@ async def test_a_call_that_the_caller_repeats_with_its_key_stays_in_its_cluster(
 
 
 @pytest.mark.asyncio
-async def test_when_its_key_has_expired_a_repeated_call_can_go_to_a_new_cluster(monkeypatch):
+async def test_failover_unpins_cluster_after_key_expires(monkeypatch):
     second = NodeOf("b", DONE)
     client = failover(NodeOf("a", LOST, ConnectionLost("refused")), second)
     with pytest.raises(raftq.OutcomeUnknown):
@@ -99,7 +99,7 @@ async def test_when_its_key_has_expired_a_repeated_call_can_go_to_a_new_cluster(
 
 
 @pytest.mark.asyncio
-async def test_a_call_that_was_refused_for_the_moment_is_not_done_in_another_cluster_either():
+async def test_failover_never_retries_unavailable_call_in_other_cluster():
     first, second = NodeOf("a", NO_LEADER), NodeOf("b", DONE)
     with pytest.raises(raftq.Unavailable, match=r"no leader.*cluster b.*cluster a"):
         await modify(failover(first, second))
@@ -107,35 +107,35 @@ async def test_a_call_that_was_refused_for_the_moment_is_not_done_in_another_clu
 
 
 @pytest.mark.asyncio
-async def test_the_first_cluster_can_still_do_the_call():
+async def test_failover_returns_to_original_cluster():
     first, second = NodeOf("a", LOST, DONE), NodeOf("b", DONE)
     assert (await modify(failover(first, second, backoff=AT_ONCE))).inserted == []
     assert (first.verbs.count("modify"), second.verbs.count("modify")) == (2, 0)
 
 
 @pytest.mark.asyncio
-async def test_a_call_is_repeated_at_another_node_of_the_cluster():
+async def test_failover_retries_on_other_node_of_same_cluster():
     second = NodeOf("a", DONE)
     await modify(failover(NodeOf("a", LOST), second))
     assert second.verbs == ["cluster", "modify"]
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_is_silent_from_the_beginning_is_not_sent_the_call():
+async def test_failover_sends_no_call_to_node_silent_from_start():
     silent, second = NodeOf(ConnectionLost("silent", maybe_done=True)), NodeOf("b", DONE)
     await modify(failover(silent, second))
     assert silent.verbs == ["cluster"]
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_cannot_tell_its_cluster_is_used_all_the_same():
+async def test_failover_uses_node_that_cannot_report_cluster_id():
     first, second = NodeOf(TOO_OLD, LOST), NodeOf("b", DONE)
     await modify(failover(first, second))
     assert second.verbs == ["cluster", "modify"]
 
 
 @pytest.mark.asyncio
-async def test_calls_that_begin_together_share_the_question():
+async def test_failover_shares_cluster_id_lookup_between_concurrent_calls():
     first = NodeOf("a", DONE)
     client = failover(first, NodeOf("a", DONE))
     await asyncio.gather(*[modify(client) for _ in range(5)])
@@ -143,21 +143,21 @@ async def test_calls_that_begin_together_share_the_question():
 
 
 @pytest.mark.asyncio
-async def test_the_only_node_of_a_url_is_not_asked():
+async def test_failover_skips_cluster_id_lookup_for_single_node():
     only = NodeOf("a", DONE)
     await modify(failover(only))
     assert only.verbs == ["modify"]
 
 
 @pytest.mark.asyncio
-async def test_a_warning_names_the_addresses(caplog):
+async def test_failover_warns_with_addresses_of_mixed_clusters(caplog):
     await modify(failover(NodeOf("a", NO_LEADER, DONE), NodeOf("b", DONE), backoff=AT_ONCE))
     (record,) = caplog.records
     assert "node of a belongs to cluster a, and node of b to cluster b" in record.getMessage()
 
 
 @pytest.mark.asyncio
-async def test_the_cluster_of_a_node_is_known_until_the_connection_ends():
+async def test_text_channel_caches_cluster_id_until_disconnect():
     async with scripted() as node:
         channel = TextChannel(*parse_urls(node.url))
         await channel.send("time", b"{}", 20.0)

@@ -19,14 +19,14 @@ def _clean(monkeypatch):
         monkeypatch.delenv(name, raising=False)
 
 
-def test_what_is_said_counts_before_the_url_and_the_url_before_the_environment(monkeypatch):
+def test_credentials_prefer_argument_then_url_then_environment(monkeypatch):
     monkeypatch.setenv("RAFTQ_TOKEN", "of-environment")
     assert raftq.Credentials(token="given").with_defaults("of-url").secret() == "given"
     assert raftq.Credentials().with_defaults("of-url").secret() == "of-url"
     assert raftq.Credentials().with_defaults().secret() == "of-environment"
 
 
-def test_a_file_is_read_whenever_the_token_is_asked_for(monkeypatch, tmp_path):
+def test_credentials_reread_token_file_each_time(monkeypatch, tmp_path):
     file = tmp_path / "token"
     file.write_text("first\n")
     monkeypatch.setenv("RAFTQ_TOKEN_FILE", str(file))
@@ -36,19 +36,19 @@ def test_a_file_is_read_whenever_the_token_is_asked_for(monkeypatch, tmp_path):
     assert credentials.secret() == "second"
 
 
-def test_a_given_certificate_does_not_get_the_key_of_the_environment(monkeypatch):
+def test_credentials_do_not_pair_given_cert_with_environment_key(monkeypatch):
     monkeypatch.setenv("RAFTQ_KEY", "other.key")
     assert raftq.Credentials(cert="mine.pem").with_defaults().key == ""
     monkeypatch.setenv("RAFTQ_CERT", "other.pem")
     assert raftq.Credentials().with_defaults().key == "other.key"
 
 
-def test_a_token_is_not_shown():
+def test_credentials_repr_hides_token():
     assert "rq_secret" not in repr(raftq.Credentials(token="rq_secret"))
 
 
 @pytest.mark.parametrize("token", ["a b", "a\nX-Header: 1", "\u00e9", "x" * 8_001])
-def test_what_cannot_be_a_token_is_refused_unshown(token):
+def test_client_rejects_invalid_token_without_echoing_it(token):
     with pytest.raises(raftq.InvalidRequest) as refused:
         raftq.Client("raftq://a", credentials=raftq.Credentials(token=token))
     assert token not in str(refused.value)
@@ -57,7 +57,7 @@ def test_what_cannot_be_a_token_is_refused_unshown(token):
 @pytest.mark.parametrize(
     ("content", "why"), [(None, "No such file"), (b"", "is empty"), (b"\xff", "not UTF-8 text")]
 )
-def test_a_token_file_that_cannot_be_used_is_named(tmp_path, content, why):
+def test_client_names_unusable_token_file(tmp_path, content, why):
     file = tmp_path / "token"
     if content is not None:
         file.write_bytes(content)
@@ -71,7 +71,7 @@ def certified(tmp_path):
     return authority, authority.certify_client("c", 1)
 
 
-def test_a_context_is_made_anew_when_a_file_has_changed(certified):
+def test_tls_contexts_reload_when_file_changes(certified):
     authority, client = certified
     tls = TlsContexts(
         raftq.Credentials(ca=str(authority.pair.cert), cert=str(client.cert), key=str(client.key))
@@ -85,7 +85,7 @@ def test_a_context_is_made_anew_when_a_file_has_changed(certified):
     assert before.check_hostname
 
 
-def test_files_that_cannot_be_used_are_named(certified, tmp_path):
+def test_tls_contexts_name_unusable_files(certified, tmp_path):
     authority, client = certified
     (tmp_path / "empty").touch()
     ca, cert, key = str(authority.pair.cert), str(client.cert), str(client.key)
@@ -139,7 +139,7 @@ def tls_error(kind, reason, **attributes):
         ),
     ],
 )
-def test_a_failure_of_tls_is_explained_however_it_is_wrapped(error, kind, words):
+def test_explain_tls_error_unwraps_causes(error, kind, words):
     wrapped = ConnectionError("it failed")
     wrapped.__cause__ = error
     for shown in (error, wrapped):
@@ -149,12 +149,12 @@ def test_a_failure_of_tls_is_explained_however_it_is_wrapped(error, kind, words)
 
 
 @pytest.mark.parametrize("error", [OSError("x"), tls_error(ssl.SSLError, "SOMETHING_ELSE")])
-def test_any_other_failure_is_left_to_others(error):
+def test_explain_tls_error_ignores_other_errors(error):
     assert explain_tls_error(error, "raftqs://a:1") is None
 
 
 @pytest.mark.asyncio
-async def test_the_token_is_the_first_thing_said_and_calls_follow_once_it_is_known():
+async def test_client_authenticates_once_before_calls():
     said = []
 
     def script(call):
@@ -170,7 +170,7 @@ async def test_the_token_is_the_first_thing_said_and_calls_follow_once_it_is_kno
 
 
 @pytest.mark.asyncio
-async def test_a_refused_token_is_said_at_once_by_one_node_and_tried_at_the_next():
+async def test_client_raises_on_rejected_token_or_tries_next_node():
     def refuse(call):
         return b"%d error unauthenticated: this token is not known\n" % call.rid
 
@@ -193,7 +193,7 @@ async def test_a_refused_token_is_said_at_once_by_one_node_and_tried_at_the_next
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("why", [b"too_busy: too many connections", b"unavailable: a new key"])
-async def test_a_token_that_a_node_cannot_take_now_is_sent_again(why):
+async def test_client_resends_token_after_temporary_failure(why):
     said = []
 
     def script(call):
@@ -210,7 +210,7 @@ async def test_a_token_that_a_node_cannot_take_now_is_sent_again(why):
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_hangs_up_before_it_looks_at_the_token_is_named_once():
+async def test_client_names_node_once_on_disconnect_before_auth():
     def hang_up(_call):
         raise HangUp
 

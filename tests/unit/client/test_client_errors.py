@@ -21,7 +21,7 @@ def problem(code: str, **fields: object) -> Problem:
 
 
 @pytest.mark.parametrize("code", CODES)
-def test_every_code_of_the_wire_has_an_error_that_keeps_it(code):
+def test_error_of_maps_every_wire_code(code):
     error = error_of(problem(code))
     assert (error.code, error.retryable, str(error)) == (
         code,
@@ -32,7 +32,7 @@ def test_every_code_of_the_wire_has_an_error_that_keeps_it(code):
 
 
 @pytest.mark.parametrize("code", CODES)
-def test_every_error_can_be_caught_by_a_name_of_raftq(code):
+def test_error_classes_are_exported_from_raftq(code):
     kind = type(error_of(problem(code)))
     assert getattr(raftq, kind.__name__) is kind
 
@@ -53,11 +53,11 @@ def test_every_error_can_be_caught_by_a_name_of_raftq(code):
         ("method_not_allowed", raftq.ProtocolError),
     ],
 )
-def test_a_code_tells_who_is_to_blame(code, kind):
+def test_error_of_picks_class_by_code(code, kind):
     assert type(error_of(problem(code))) is kind
 
 
-def test_an_error_keeps_what_the_problem_tells():
+def test_error_of_keeps_problem_fields():
     error = error_of(
         problem(
             "too_large",
@@ -73,7 +73,7 @@ def test_an_error_keeps_what_the_problem_tells():
     assert (error.limit_name, error.retry_after_ms) == ("value_bytes_max", 1_500)
 
 
-def test_a_dependency_error_shows_every_failing_part():
+def test_dependency_error_lists_every_failed_part():
     failed = [
         FailedPart(part="delete", index=0, id="t1", reason="missing"),
         FailedPart(part="depend", index=0, id="t2", reason="version", version=3),
@@ -84,7 +84,7 @@ def test_a_dependency_error_shows_every_failing_part():
     assert str(error) == "2 of 2 parts do not hold (delete t1: missing, depend t2: version)"
 
 
-def test_a_code_from_the_future_is_the_nodes_failure():
+def test_error_of_maps_unknown_code_to_server_failure():
     unknown = Problem(
         type="", title="Full moon", status=503, detail="", code="full_moon", retryable=True
     )
@@ -93,7 +93,7 @@ def test_a_code_from_the_future_is_the_nodes_failure():
     assert (error.code, error.retryable, str(error)) == ("full_moon", True, "Full moon")
 
 
-def test_the_message_of_an_error_is_its_docstring_unless_more_is_known():
+def test_error_message_defaults_to_docstring():
     assert str(raftq.Unavailable()) == "The call was not done: no node could do it in time."
     assert str(raftq.Unavailable("no leader")) == "no leader"
 
@@ -107,6 +107,6 @@ def test_the_message_of_an_error_is_its_docstring_unless_more_is_known():
         (raftq.MisuseError(), RuntimeError),
     ],
 )
-def test_errors_are_also_what_python_calls_them(error, builtin):
+def test_errors_subclass_matching_builtins(error, builtin):
     assert isinstance(error, builtin)
     assert isinstance(error, raftq.RaftqError)

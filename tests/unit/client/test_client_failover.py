@@ -59,7 +59,7 @@ async def call(failover: Failover, *, key: str = "k", timeout_s: float = 10.0):
 
 
 @pytest.mark.asyncio
-async def test_a_good_answer_tells_index_reply_and_that_it_is_the_first():
+async def test_failover_returns_index_reply_and_first_try_flag():
     answer = await modify(FakeChannel(DONE))
     assert (answer.log_index, answer.reply.inserted, answer.is_first_try) == (5, [], True)
 
@@ -76,7 +76,7 @@ async def test_a_good_answer_tells_index_reply_and_that_it_is_the_first():
     ],
 )
 @pytest.mark.asyncio
-async def test_what_is_retryable_goes_to_the_next_node_with_the_same_bytes(error):
+async def test_failover_retries_on_next_node_with_same_bytes(error):
     first, second = FakeChannel(error), FakeChannel(DONE)
     answer = await modify(first, second)
     assert not answer.is_first_try
@@ -96,7 +96,7 @@ async def test_what_is_retryable_goes_to_the_next_node_with_the_same_bytes(error
     ],
 )
 @pytest.mark.asyncio
-async def test_what_is_not_retryable_is_raised_at_once(error):
+async def test_failover_raises_non_retryable_error_immediately(error):
     second = FakeChannel(DONE)
     with pytest.raises(type(error)) as raised:
         await modify(FakeChannel(error), second)
@@ -105,7 +105,7 @@ async def test_what_is_not_retryable_is_raised_at_once(error):
 
 
 @pytest.mark.asyncio
-async def test_a_full_queue_is_waited_for_unless_the_caller_has_other_things_to_do():
+async def test_failover_waits_on_full_queue_unless_disabled():
     full = raftq.Overloaded("tasks_max", code="store_full")
     assert not (await modify(FakeChannel(full), FakeChannel(DONE))).is_first_try
     waits = WAITS_FOR_ROOM.set(False)
@@ -115,7 +115,7 @@ async def test_a_full_queue_is_waited_for_unless_the_caller_has_other_things_to_
 
 
 @pytest.mark.asyncio
-async def test_a_good_node_is_kept():
+async def test_failover_sticks_to_working_node():
     first, second = FakeChannel(NOT_SENT), FakeChannel(DONE)
     failover = Failover([first, second], timeouts=AT_ONCE)
     for _ in range(3):
@@ -124,7 +124,7 @@ async def test_a_good_node_is_kept():
 
 
 @pytest.mark.asyncio
-async def test_calls_that_fail_together_move_on_one_node_only():
+async def test_failover_advances_once_for_concurrent_failures():
     release = asyncio.Event()
 
     class Hanging(FakeChannel):
@@ -144,7 +144,7 @@ async def test_calls_that_fail_together_move_on_one_node_only():
 
 
 @pytest.mark.asyncio
-async def test_the_round_of_nodes_is_made_again_until_one_answers():
+async def test_failover_cycles_through_nodes_until_one_responds():
     first, second = FakeChannel(NOT_SENT, NOT_SENT, NOT_SENT), FakeChannel(NOT_SENT, DONE)
     await modify(first, second)
     assert (len(first.bodies), len(second.bodies)) == (2, 2)
@@ -154,20 +154,20 @@ async def test_the_round_of_nodes_is_made_again_until_one_answers():
 
 
 @pytest.mark.asyncio
-async def test_no_time_left_after_a_call_that_was_never_sent_is_connection_lost():
+async def test_failover_timeout_raises_connection_lost_if_never_sent():
     with pytest.raises(raftq.ConnectionLost, match="refused"):
         await modify(FakeChannel(NOT_SENT), timeout_s=0.0)
 
 
 @pytest.mark.asyncio
-async def test_no_time_left_after_a_call_that_was_not_done_is_unavailable():
+async def test_failover_timeout_raises_unavailable_if_not_applied():
     with pytest.raises(raftq.Unavailable, match="no leader"):
         await modify(FakeChannel(failure("unavailable")), timeout_s=0.0)
 
 
 @pytest.mark.parametrize("error", [LOST, raftq.OutcomeUnknown("leader lost")])
 @pytest.mark.asyncio
-async def test_a_call_that_may_have_been_done_ends_unknown_with_its_key(error):
+async def test_failover_timeout_raises_outcome_unknown_with_key(error):
     with pytest.raises(raftq.OutcomeUnknown) as raised:
         await modify(FakeChannel(error), timeout_s=0.0)
     assert raised.value.idempotency_key == "k"
@@ -183,7 +183,7 @@ async def test_a_call_that_may_have_been_done_ends_unknown_with_its_key(error):
     ],
 )
 @pytest.mark.asyncio
-async def test_a_later_failure_does_not_undo_an_earlier_doubt(error):
+async def test_failover_keeps_outcome_unknown_after_later_failure(error):
     one_round = Timeouts(backoff=Backoff(60.0, 60.0))  # the pause after it is longer than the call
     with pytest.raises(raftq.OutcomeUnknown) as raised:
         await call(Failover([FakeChannel(LOST), FakeChannel(error)], timeouts=one_round))
@@ -195,14 +195,14 @@ async def test_a_later_failure_does_not_undo_an_earlier_doubt(error):
     "error", [raftq.DependencyError("no"), raftq.InvalidRequest("no"), raftq.TooLarge("no")]
 )
 @pytest.mark.asyncio
-async def test_a_refusal_that_knows_the_key_settles_an_earlier_doubt(error):
+async def test_failover_resolves_unknown_outcome_by_definitive_rejection(error):
     with pytest.raises(type(error)):
         await modify(FakeChannel(LOST, error))
 
 
 @pytest.mark.parametrize("error", [LOST, raftq.OutcomeUnknown("leader lost")])
 @pytest.mark.asyncio
-async def test_a_change_of_the_cluster_that_may_have_been_done_ends_unknown_without_a_key(error):
+async def test_failover_raises_outcome_unknown_without_key_for_membership_change(error):
     failover = Failover([FakeChannel(error)], timeouts=AT_ONCE)
     request = membership.RemoveMemberRequest(id="n3")
     with pytest.raises(raftq.OutcomeUnknown) as raised:
@@ -211,7 +211,7 @@ async def test_a_change_of_the_cluster_that_may_have_been_done_ends_unknown_with
 
 
 @pytest.mark.asyncio
-async def test_a_member_that_is_missing_after_a_lost_answer_may_have_been_removed_by_that_try():
+async def test_failover_treats_missing_member_after_lost_response_as_unknown():
     missing = raftq.NotFound("no such node", code="member_not_found")
     request = membership.RemoveMemberRequest(id="n3")
     for steps, raised in (([LOST, missing], raftq.OutcomeUnknown), ([missing], raftq.NotFound)):
@@ -221,7 +221,7 @@ async def test_a_member_that_is_missing_after_a_lost_answer_may_have_been_remove
 
 
 @pytest.mark.asyncio
-async def test_a_question_is_never_of_unknown_outcome():
+async def test_failover_never_raises_outcome_unknown_for_reads():
     with pytest.raises(raftq.ConnectionLost):
         await modify(FakeChannel(LOST), key="", timeout_s=0.0)
     with pytest.raises(raftq.Unavailable, match="leader lost"):
@@ -229,7 +229,7 @@ async def test_a_question_is_never_of_unknown_outcome():
 
 
 @pytest.mark.asyncio
-async def test_nodes_that_all_speak_something_else_are_not_asked_for_ever():
+async def test_failover_gives_up_when_all_nodes_speak_wrong_protocol():
     first, second = (FakeChannel(raftq.ProtocolError("HTTP?")) for _ in range(2))
     with pytest.raises(raftq.ProtocolError):
         await modify(first, second)
@@ -237,7 +237,7 @@ async def test_nodes_that_all_speak_something_else_are_not_asked_for_ever():
 
 
 @pytest.mark.asyncio
-async def test_an_answer_that_cannot_be_read_leaves_a_doubt_and_a_question_without_answer():
+async def test_failover_maps_unreadable_response_to_unknown_or_protocol_error():
     with pytest.raises(raftq.OutcomeUnknown, match="cannot be read") as unknown:
         await modify(FakeChannel(b'{"inserted":7}'))
     assert unknown.value.idempotency_key == "k"
@@ -246,14 +246,14 @@ async def test_an_answer_that_cannot_be_read_leaves_a_doubt_and_a_question_witho
 
 
 @pytest.mark.asyncio
-async def test_a_call_whose_answer_cannot_be_read_is_asked_of_the_next_node():
+async def test_failover_retries_unreadable_response_on_next_node():
     first, second = FakeChannel(b"\xff"), FakeChannel(DONE)
     assert (await modify(first, second)).reply.inserted == []
     assert first.bodies == second.bodies
 
 
 @pytest.mark.asyncio
-async def test_unknown_fields_of_an_answer_are_passed_over():
+async def test_failover_ignores_unknown_response_fields():
     answer = await modify(FakeChannel(b'{"inserted":[],"changed":[],"moon":"full"}'))
     assert answer.reply.changed == []
 
@@ -262,7 +262,7 @@ async def test_unknown_fields_of_an_answer_are_passed_over():
 
 
 @pytest.mark.asyncio
-async def test_a_try_has_its_own_bound_and_never_more_than_what_is_left():
+async def test_failover_caps_try_timeout_by_remaining_time():
     channel = FakeChannel(NOT_SENT, DONE)
     await modify(channel, timeout_s=3.0)
     assert all(0 < timeout_s <= 3.0 for timeout_s in channel.timeouts)
@@ -272,7 +272,7 @@ async def test_a_try_has_its_own_bound_and_never_more_than_what_is_left():
 
 
 @pytest.mark.asyncio
-async def test_a_wait_is_given_on_top():
+async def test_failover_adds_wait_time_to_try_timeout():
     channel = FakeChannel(b'{"tasks":[]}')
     failover = Failover([channel], timeouts=AT_ONCE)
     document = documents.ClaimRequest(queues=["q"])
@@ -282,14 +282,14 @@ async def test_a_wait_is_given_on_top():
 
 
 @pytest.mark.asyncio
-async def test_a_busy_node_is_left_alone_as_long_as_it_asks():
+async def test_failover_honors_retry_after():
     busy = raftq.Overloaded("waiters")
     busy.retry_after_ms = 60_000
     with pytest.raises(raftq.Overloaded):  # it would be longer than there is time
         await modify(FakeChannel(busy, DONE), timeout_s=5.0)
 
 
-def test_pauses_grow_to_a_bound_and_are_never_the_same_for_all():
+def test_backoff_grows_to_cap_with_jitter():
     backoff = Backoff(0.05, 2.0)
     for rounds, longest_s in ((0, 0.05), (1, 0.1), (3, 0.4), (6, 2.0), (10**6, 2.0)):
         pauses = {backoff.pause_s(rounds) for _ in range(50)}
@@ -300,7 +300,7 @@ def test_pauses_grow_to_a_bound_and_are_never_the_same_for_all():
 
 
 @pytest.mark.asyncio
-async def test_a_request_over_the_limit_is_refused_before_it_is_sent():
+async def test_failover_rejects_oversized_request_before_sending():
     channel = FakeChannel(DONE)
     with pytest.raises(raftq.TooLarge) as refused:
         await modify(channel, body_bytes_max=10)
@@ -309,7 +309,7 @@ async def test_a_request_over_the_limit_is_refused_before_it_is_sent():
 
 
 @pytest.mark.asyncio
-async def test_a_closed_transport_closes_its_channels_and_refuses_calls():
+async def test_failover_close_closes_channels_and_rejects_calls():
     channels = [FakeChannel(DONE), FakeChannel(DONE)]
     failover = Failover(channels, timeouts=AT_ONCE)
     await failover.close()
@@ -322,14 +322,14 @@ async def test_a_closed_transport_closes_its_channels_and_refuses_calls():
 
 
 @pytest.mark.asyncio
-async def test_what_a_node_said_is_told_and_not_that_another_one_is_dead():
+async def test_failover_prefers_node_error_to_connection_error():
     said = FakeChannel(raftq.Unavailable("no node waits at that address"))
     with pytest.raises(raftq.Unavailable, match="no node waits at that address"):
         await modify(said, FakeChannel(NOT_SENT), timeout_s=0.0)
 
 
 @pytest.mark.asyncio
-async def test_a_call_that_reaches_nobody_gives_up_early_where_that_is_wished_and_asks_all_first():
+async def test_failover_unreachable_timeout_applies_after_trying_all_nodes():
     timeouts = Timeouts(backoff=Backoff(0.0, 0.0), unreachable_s=0.0)
     channels = [FakeChannel(NOT_SENT) for _ in range(3)]
     with pytest.raises(ConnectionLost):
@@ -339,7 +339,7 @@ async def test_a_call_that_reaches_nobody_gives_up_early_where_that_is_wished_an
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("sign_of_life", [LOST, raftq.Unavailable("no leader")])
-async def test_one_node_that_was_reached_is_reason_to_go_on(sign_of_life):
+async def test_failover_unreachable_timeout_is_off_once_a_node_was_reached(sign_of_life):
     timeouts = Timeouts(backoff=Backoff(0.0, 0.0), unreachable_s=0.0)
     first = FakeChannel(NOT_SENT, NOT_SENT, DONE)
     answer = await call(Failover([first, FakeChannel(sign_of_life)], timeouts=timeouts))
@@ -352,7 +352,7 @@ async def test_one_node_that_was_reached_is_reason_to_go_on(sign_of_life):
     [ConnectionLost("n1: the node asks for a certificate"), raftq.Unavailable("no leader")],
     ids=str,
 )
-def test_time_that_is_over_does_not_hide_what_a_node_has_said(
+def test_failed_attempts_timeout_does_not_hide_node_error(
     said: RaftqError, after: list[RaftqError]
 ) -> None:
     history = FailedAttempts(None, 0.0)

@@ -70,13 +70,13 @@ async def send(channel: HttpChannel, verb: str = "time", body: bytes = b"{}") ->
 
 
 @pytest.mark.asyncio
-async def test_an_answer_carries_its_log_index():
+async def test_http_channel_returns_log_index():
     async with peer_of(answer(OK, b'{"now":7}')) as (_, channel):
         assert await send(channel) == (12, b'{"now":7}')
 
 
 @pytest.mark.asyncio
-async def test_the_cluster_of_a_node_is_known_until_a_connection_is_lost():
+async def test_http_channel_caches_cluster_id_until_disconnect():
     async with peer_of(answer(OK), answer(OK), None) as (_, channel):
         await send(channel)
         channel.cluster_id = "a"
@@ -88,7 +88,7 @@ async def test_the_cluster_of_a_node_is_known_until_a_connection_is_lost():
 
 
 @pytest.mark.asyncio
-async def test_the_cluster_of_a_node_is_not_known_after_idle_connections_were_closed(monkeypatch):
+async def test_http_channel_drops_cluster_id_after_idle_timeout(monkeypatch):
     async with peer_of(answer(OK)) as (_, channel):
         await send(channel)
         channel.cluster_id = "a"
@@ -98,7 +98,7 @@ async def test_the_cluster_of_a_node_is_not_known_after_idle_connections_were_cl
 
 @pytest.mark.parametrize("index", ["9" * 5_000, "-1", "\u0663", "x"])
 @pytest.mark.asyncio
-async def test_an_index_that_is_none_is_passed_over(index):
+async def test_http_channel_ignores_invalid_index_header(index):
     head = f"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nX-Raftq-Index: {index}\r\n"
     async with peer_of(answer(head, b'{"now":7}')) as (_, channel):
         assert await send(channel) == (0, b'{"now":7}')
@@ -108,7 +108,7 @@ async def test_an_index_that_is_none_is_passed_over(index):
     ("status", "maybe_done"), [("200 OK", True), ("500 Oops", True), ("404 Not Found", False)]
 )
 @pytest.mark.asyncio
-async def test_what_somebody_else_says_of_a_request_may_be_about_a_node(status, maybe_done):
+async def test_http_channel_derives_maybe_done_from_proxy_status(status, maybe_done):
     head = f"HTTP/1.1 {status}\r\nContent-Type: text/html\r\n"
     async with peer_of(answer(head, b"<html>")) as (_, channel):
         with pytest.raises(raftq.ProtocolError) as refused:
@@ -133,7 +133,7 @@ async def test_what_somebody_else_says_of_a_request_may_be_about_a_node(status, 
     ],
 )  # fmt: skip
 @pytest.mark.asyncio
-async def test_each_verb_has_its_address(verb, document, line):
+async def test_http_channel_maps_verbs_to_method_and_path(verb, document, line):
     body = json.dumps(document).encode()
     async with peer_of(answer(OK)) as (peer, channel):
         await send(channel, verb, body)
@@ -141,7 +141,7 @@ async def test_each_verb_has_its_address(verb, document, line):
 
 
 @pytest.mark.asyncio
-async def test_a_problem_comes_as_its_error():
+async def test_http_channel_raises_error_of_problem_document():
     problem = {"type": "", "title": "t", "status": 404, "detail": "no such task",
                "code": "task_not_found", "retryable": False}  # fmt: skip
     head = "HTTP/1.1 404 Not Found\r\nContent-Type: application/problem+json\r\n"
@@ -161,7 +161,7 @@ async def test_a_problem_comes_as_its_error():
     ids=["foreign 404", "foreign 200", "redirect", "broken problem"],
 )
 @pytest.mark.asyncio
-async def test_an_answer_of_something_else_is_a_protocol_error(reply):
+async def test_http_channel_raises_protocol_error_on_foreign_response(reply):
     async with peer_of(reply) as (_, channel):
         with pytest.raises(raftq.ProtocolError):
             await send(channel)
@@ -169,7 +169,7 @@ async def test_an_answer_of_something_else_is_a_protocol_error(reply):
 
 @pytest.mark.parametrize("status", [502, 503, 504])
 @pytest.mark.asyncio
-async def test_a_gateway_that_lost_its_node_leaves_a_doubt(status):
+async def test_http_channel_treats_bad_gateway_as_maybe_done(status):
     head = f"HTTP/1.1 {status} Bad Gateway\r\nContent-Type: text/html\r\n"
     async with peer_of(answer(head, b"")) as (_, channel):
         with pytest.raises(raftq.ConnectionLost) as lost:
@@ -179,7 +179,7 @@ async def test_a_gateway_that_lost_its_node_leaves_a_doubt(status):
 
 @pytest.mark.parametrize("reply", [None, b"HTTP/1.1 200 OK\r\nContent-Le", answer(OK, b"{}")[:-1]])
 @pytest.mark.asyncio
-async def test_a_connection_that_ends_before_the_answer_leaves_a_doubt(reply):
+async def test_http_channel_treats_disconnect_before_response_as_maybe_done(reply):
     async with peer_of(*([reply, None] if reply else [None])) as (peer, channel):
         sending = asyncio.create_task(send(channel, "modify"))
         while not peer.requests:
@@ -192,7 +192,7 @@ async def test_a_connection_that_ends_before_the_answer_leaves_a_doubt(reply):
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_does_not_speak_http_is_told_in_one_line():
+async def test_http_channel_reports_non_http_peer_in_one_line():
     async with peer_of(b"220 mail.example.org ESMTP\r\n") as (_, channel):
         with pytest.raises(raftq.ConnectionLost, match="does not speak HTTP") as lost:
             await send(channel)
@@ -201,14 +201,14 @@ async def test_a_peer_that_does_not_speak_http_is_told_in_one_line():
 
 
 @pytest.mark.asyncio
-async def test_a_text_port_is_told_apart_for_certain():
+async def test_http_channel_recognizes_text_port():
     async with peer_of(b"- error a request starts with its id, a number\n") as (_, channel):
         with pytest.raises(raftq.ProtocolError, match="raftq:// for a text port"):
             await send(channel)
 
 
 @pytest.mark.asyncio
-async def test_a_refused_connection_is_told_in_the_systems_words_and_leaves_no_doubt():
+async def test_http_channel_reports_refused_connection_as_not_done():
     with socket.socket() as nobody:
         nobody.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{nobody.getsockname()[1]}"
@@ -223,7 +223,7 @@ async def test_a_refused_connection_is_told_in_the_systems_words_and_leaves_no_d
 
 
 @pytest.mark.asyncio
-async def test_no_answer_in_time_leaves_a_doubt():
+async def test_http_channel_treats_timeout_as_maybe_done():
     async with peer_of(b"") as (_, channel):
         with pytest.raises(raftq.ConnectionLost, match="no answer in time") as lost:
             await channel.send("modify", b"{}", 0.05)
@@ -231,7 +231,7 @@ async def test_no_answer_in_time_leaves_a_doubt():
 
 
 @pytest.mark.asyncio
-async def test_nobody_listening_is_certainly_not_done():
+async def test_http_channel_treats_closed_port_as_not_done():
     async with peer_of(b"") as (_, channel):
         pass
     fresh = HttpChannel(*parse_urls(channel._base))
@@ -242,7 +242,7 @@ async def test_nobody_listening_is_certainly_not_done():
 
 
 @pytest.mark.asyncio
-async def test_connections_are_kept_and_a_closed_channel_refuses():
+async def test_http_channel_reuses_connection_and_rejects_calls_after_close():
     async with peer_of(answer(OK)) as (peer, channel):
         for _ in range(3):
             await send(channel)
@@ -254,7 +254,7 @@ async def test_connections_are_kept_and_a_closed_channel_refuses():
 
 
 @pytest.mark.asyncio
-async def test_a_large_body_goes_as_it_is():
+async def test_http_channel_sends_large_body_unchanged():
     body = b'{"x":"%b"}' % (b"y" * 2_000_000)
     async with peer_of(answer(OK)) as (peer, channel):
         await send(channel, "modify", body)
@@ -262,7 +262,7 @@ async def test_a_large_body_goes_as_it_is():
 
 
 @pytest.mark.asyncio
-async def test_a_name_is_looked_up_for_each_connection_because_a_node_can_move(monkeypatch):
+async def test_http_channel_resolves_name_for_each_connection(monkeypatch):
     loop, names = asyncio.get_running_loop(), list[str]()
     look_up = loop.getaddrinfo
 
@@ -289,7 +289,7 @@ async def test_a_name_is_looked_up_for_each_connection_because_a_node_can_move(m
     ],
     ids=["closed", "reset after the request", "closed before the request"],
 )
-async def test_a_tls_connection_that_ends_unanswered_may_lack_a_certificate(end, monkeypatch):
+async def test_http_channel_hints_at_client_cert_on_tls_disconnect(end, monkeypatch):
     """With TLS 1.3 a node checks the client's certificate after the client has finished its handshake."""
 
     def request(*_arguments: object, **_options: object) -> None:

@@ -28,28 +28,28 @@ def modules_after(statement: str) -> set[str]:
     return set(run.stdout.split())
 
 
-def test_state_import_the_package_loads_nothing_heavy():
+def test_import_raftq_loads_no_heavy_modules():
     assert modules_after("import raftq") & set(HEAVY) == set()
 
 
-def test_errors_can_be_had_without_the_client():
+def test_importing_errors_does_not_load_client():
     loaded = modules_after("from raftq import OutcomeUnknown")
     assert loaded & {"aiohttp", "asyncio", "msgspec", "raftq.client"} == set()
 
 
 @pytest.mark.parametrize("name", ["Client", "AsyncClient", "Worker"])
-def test_a_text_client_never_loads_http(name):
+def test_text_client_does_not_import_http(name):
     loaded = modules_after(f"import raftq; raftq.{name}; raftq.AsyncClient('raftq://a')")
     assert "raftq.transport.text" in loaded
     assert loaded & {"aiohttp", "raftq.transport.http", "raftq_cluster"} == set()
 
 
 @pytest.mark.parametrize("name", raftq.__all__)
-def test_every_promised_name_is_there(name):
+def test_raftq_exports_every_public_name(name):
     assert getattr(raftq, name).__name__ == name
     assert name in dir(raftq)
 
 
-def test_an_unknown_name_is_refused_as_python_does():
+def test_raftq_raises_attribute_error_for_unknown_name():
     with pytest.raises(AttributeError, match="no attribute 'Clint'"):
         _ = raftq.Clint

@@ -19,7 +19,7 @@ from raftq.wire.documents import ClaimRequest
 
 
 @pytest.mark.asyncio
-async def test_the_clock_wakes_sleepers_in_order_as_it_passes_them():
+async def test_manual_clock_wakes_sleepers_in_order():
     clock = ManualClock()
     woken: list[tuple[str, float]] = []
 
@@ -39,7 +39,7 @@ async def test_the_clock_wakes_sleepers_in_order_as_it_passes_them():
 
 
 @pytest.mark.asyncio
-async def test_what_a_wake_up_sets_off_is_woken_on_the_same_way():
+async def test_manual_clock_advance_wakes_chained_sleeps():
     clock = ManualClock()
     ticks = 0
 
@@ -57,7 +57,7 @@ async def test_what_a_wake_up_sets_off_is_woken_on_the_same_way():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("turns", range(12))
-async def test_a_claim_wakes_whenever_the_clock_is_moved_while_it_begins_to_wait(turns: int):
+async def test_memory_queue_claim_wakes_when_clock_moves_as_wait_begins(turns: int):
     queue = MemoryQueue(clock=ManualClock())
     client = queue.async_client()
     await client.put("/later", delay=1)
@@ -72,7 +72,7 @@ async def test_a_claim_wakes_whenever_the_clock_is_moved_while_it_begins_to_wait
 
 
 @pytest.mark.asyncio
-async def test_a_cancelled_sleeper_is_forgotten():
+async def test_manual_clock_drops_cancelled_sleeper():
     clock = ManualClock()
     sleeping = asyncio.create_task(clock.sleep(5.0))
     await asyncio.sleep(0)
@@ -83,7 +83,7 @@ async def test_a_cancelled_sleeper_is_forgotten():
 
 
 @pytest.mark.asyncio
-async def test_a_fault_happens_before_or_after_the_call_is_done():
+async def test_fail_next_fails_before_or_after_applying_call():
     queue = MemoryQueue()
     client = queue.async_client()
     queue.fail_next("modify", raftq.Unavailable("first"))
@@ -98,7 +98,7 @@ async def test_a_fault_happens_before_or_after_the_call_is_done():
 
 
 @pytest.mark.asyncio
-async def test_the_same_seed_gives_the_same_choices():
+async def test_memory_queue_is_deterministic_per_seed():
     async def choices(seed: int) -> list[int]:
         client = MemoryQueue(seed=seed).async_client()
         await client.put_many(raftq.Insert("q", n) for n in range(50))
@@ -107,7 +107,7 @@ async def test_the_same_seed_gives_the_same_choices():
     assert await choices(1) == await choices(1) != await choices(2)
 
 
-def test_threads_with_loops_of_their_own_wake_each_other():
+def test_memory_queue_wakes_waiters_across_threads():
     queue = MemoryQueue(clock=ManualClock())
     got: list[object] = []
     with queue.client() as worker, queue.client() as producer:
@@ -121,7 +121,7 @@ def test_threads_with_loops_of_their_own_wake_each_other():
     assert len(got) == 1
 
 
-def test_a_jump_ends_a_lease_for_a_synchronous_test():
+def test_manual_clock_jump_expires_lease_synchronously():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     with queue.client("one") as one, queue.client("two") as two:
@@ -133,7 +133,7 @@ def test_a_jump_ends_a_lease_for_a_synchronous_test():
 
 
 @pytest.mark.asyncio
-async def test_time_passes_by_itself_unless_a_clock_is_given():
+async def test_memory_queue_uses_real_time_by_default():
     client = MemoryQueue().async_client()
     await client.put("q", delay=0.02)
     async with asyncio.timeout(30):
@@ -141,7 +141,7 @@ async def test_time_passes_by_itself_unless_a_clock_is_given():
 
 
 @pytest.mark.asyncio
-async def test_a_wait_ends_although_a_test_has_frozen_the_time_of_the_machine(monkeypatch):
+async def test_memory_queue_wait_ends_despite_frozen_system_time(monkeypatch):
     frozen = SimpleNamespace(monotonic=lambda: 1.0, time_ns=lambda: 1_000_000_000)
     monkeypatch.setattr(clock_module, "time", frozen)
     async with asyncio.timeout(30), MemoryQueue().async_client() as client:
@@ -151,7 +151,7 @@ async def test_a_wait_ends_although_a_test_has_frozen_the_time_of_the_machine(mo
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_can_be_freed_while_another_call_is_done():
+async def test_memory_queue_allows_freeing_waiting_claim_during_other_call():
     class Clock(ManualClock):
         waiting: Coroutine[object, object, object] | None = None
 
@@ -171,7 +171,7 @@ async def test_a_waiting_claim_can_be_freed_while_another_call_is_done():
 
 
 @pytest.mark.slow
-def test_tests_of_jobs_need_no_package_that_only_nodes_have():
+def test_app_in_memory_imports_no_server_dependencies():
     program = """
 import sys
 import raftq
@@ -192,13 +192,13 @@ print({"asyncpg", "msgpack", "prometheus_client", "pysyncobj", "structlog", "uvl
 
 
 @pytest.mark.asyncio
-async def test_the_clock_does_not_run_backwards_if_two_tasks_advance_it():
+async def test_manual_clock_is_monotonic_under_concurrent_advance():
     clock = ManualClock(0)
     await asyncio.gather(clock.advance(1_000), clock.advance(10))
     assert clock.time_ms() == 1_000
 
 
-def test_a_claim_that_waits_in_a_closed_event_loop_does_not_disturb_others(monkeypatch):
+def test_memory_queue_tolerates_claim_waiting_in_closed_loop(monkeypatch):
     queue = MemoryQueue(clock=ManualClock())
     with asyncio.Runner() as runner, queue.client() as client:
         loop = runner.get_loop()
@@ -212,7 +212,7 @@ def test_a_claim_that_waits_in_a_closed_event_loop_does_not_disturb_others(monke
     assert put.value == 7
 
 
-def test_two_tasks_of_the_node_can_wait_for_the_same_future():
+def test_node_loop_lets_two_tasks_await_one_future():
     loop = NodeLoop()
     shared = loop.create_future()
 

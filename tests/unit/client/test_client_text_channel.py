@@ -108,20 +108,20 @@ def hang_up(_: Call) -> bytes:
 
 
 @pytest.mark.asyncio
-async def test_a_call_is_answered(channel, node):
+async def test_text_channel_returns_response(channel, node):
     assert await channel.send("time", b"{}", TIMEOUT_S) == (0, b'{"now": 7}')
     assert [(call.verb, call.body) for call in node.calls] == [("time", b"{}")]
 
 
 @pytest.mark.asyncio
-async def test_many_calls_share_one_connection(channel, node):
+async def test_text_channel_multiplexes_calls_on_one_connection(channel, node):
     answers = await asyncio.gather(*(channel.send("time", b"{}", TIMEOUT_S) for _ in range(100)))
     assert (len(answers), node.connections) == (100, 1)
     assert len({call.rid for call in node.calls}) == 100
 
 
 @pytest.mark.asyncio
-async def test_calls_of_one_turn_of_the_loop_leave_in_one_write(wire, channel):
+async def test_text_channel_coalesces_calls_into_one_write(wire, channel):
     await channel.send("time", b"{}", TIMEOUT_S)
     wire.writes.clear()
     await asyncio.gather(*(channel.send("time", b"{}", TIMEOUT_S) for _ in range(10)))
@@ -129,7 +129,7 @@ async def test_calls_of_one_turn_of_the_loop_leave_in_one_write(wire, channel):
 
 
 @pytest.mark.asyncio
-async def test_answers_may_come_in_any_order(channel, node):
+async def test_text_channel_matches_out_of_order_responses(channel, node):
     held: list[Call] = []
 
     def backwards(call: Call) -> bytes | None:
@@ -146,7 +146,7 @@ async def test_answers_may_come_in_any_order(channel, node):
 
 
 @pytest.mark.asyncio
-async def test_a_refusal_comes_as_its_error(channel, node):
+async def test_text_channel_raises_error_of_fail_response(channel, node):
     node.script = lambda call: reply_fail(call, "task_not_found", detail="no such task", index=4)
     with pytest.raises(raftq.NotFound, match="no such task") as raised:
         await channel.send("task", BODY, TIMEOUT_S)
@@ -154,7 +154,7 @@ async def test_a_refusal_comes_as_its_error(channel, node):
 
 
 @pytest.mark.asyncio
-async def test_a_refusal_without_a_readable_document_keeps_its_code(channel, node):
+async def test_text_channel_keeps_error_code_of_unreadable_problem(channel, node):
     node.script = lambda call: b"%d fail too_busy 2 {]\n" % call.rid
     with pytest.raises(raftq.Overloaded):
         await channel.send("time", b"{}", TIMEOUT_S)
@@ -165,7 +165,7 @@ async def test_a_refusal_without_a_readable_document_keeps_its_code(channel, nod
 
 @pytest.mark.parametrize("words", [b"error no such verb", b"pong"])
 @pytest.mark.asyncio
-async def test_an_answer_that_is_none_to_a_call_is_a_protocol_error(channel, node, words):
+async def test_text_channel_raises_protocol_error_on_unexpected_response_kind(channel, node, words):
     node.script = lambda call: b"%d %b\n" % (call.rid, words)
     with pytest.raises(raftq.ProtocolError):
         await channel.send("time", b"{}", TIMEOUT_S)
@@ -175,19 +175,19 @@ async def test_an_answer_that_is_none_to_a_call_is_a_protocol_error(channel, nod
 
 
 @pytest.mark.asyncio
-async def test_nobody_listening_is_certainly_not_done():
+async def test_text_channel_treats_closed_port_as_not_done():
     channel = TextChannel(*parse_urls(f"raftq://{free_address()}"))
     assert not (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
 
 
 @pytest.mark.asyncio
-async def test_a_hang_up_after_the_request_leaves_a_doubt(channel, node):
+async def test_text_channel_treats_disconnect_after_request_as_maybe_done(channel, node):
     node.script = hang_up
     assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
 
 
 @pytest.mark.asyncio
-async def test_a_hang_up_in_the_middle_of_an_answer_leaves_a_doubt(channel, node):
+async def test_text_channel_treats_disconnect_mid_response_as_maybe_done(channel, node):
     def half(call: Call) -> bytes:
         raise HangUp(reply_ok(call, {"now": 7})[:-5])
 
@@ -196,7 +196,7 @@ async def test_a_hang_up_in_the_middle_of_an_answer_leaves_a_doubt(channel, node
 
 
 @pytest.mark.asyncio
-async def test_all_calls_in_flight_fail_together_and_the_next_one_connects_anew(channel, node):
+async def test_text_channel_fails_in_flight_calls_and_reconnects(channel, node):
     node.script = lambda call: None
     calls = [asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S)) for _ in range(3)]
     while len(node.calls) < 3:
@@ -210,7 +210,7 @@ async def test_all_calls_in_flight_fail_together_and_the_next_one_connects_anew(
 
 
 @pytest.mark.asyncio
-async def test_what_was_not_written_yet_is_certainly_not_done(wire, channel):
+async def test_text_channel_treats_unwritten_call_as_not_done(wire, channel):
     await channel.send("time", b"{}", TIMEOUT_S)
     call = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     await asyncio.sleep(0)  # the request waits for the end of this turn
@@ -219,7 +219,7 @@ async def test_what_was_not_written_yet_is_certainly_not_done(wire, channel):
 
 
 @pytest.mark.asyncio
-async def test_the_last_words_of_a_node_are_passed_on(channel, node):
+async def test_text_channel_reports_nodes_closing_error(channel, node):
     node.script = lambda call: b"- error too many connections\n"
     call = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     await node.called.wait()
@@ -231,7 +231,7 @@ async def test_the_last_words_of_a_node_are_passed_on(channel, node):
 
 
 @pytest.mark.asyncio
-async def test_nonsense_from_the_start_is_a_protocol_error(channel, node):
+async def test_text_channel_raises_protocol_error_on_initial_garbage(channel, node):
     node.script = lambda call: b"220 mail.example.org ESMTP\r\n"
     with pytest.raises(raftq.ProtocolError, match="not a reply"):
         await channel.send("time", b"{}", TIMEOUT_S)
@@ -247,7 +247,7 @@ async def test_nonsense_from_the_start_is_a_protocol_error(channel, node):
     ],
 )
 @pytest.mark.asyncio
-async def test_nonsense_leaves_a_doubt_if_it_begins_as_a_node_does(
+async def test_text_channel_treats_node_like_garbage_as_maybe_done(
     channel, node, words, maybe_done
 ):
     node.script = lambda call: words
@@ -257,27 +257,27 @@ async def test_nonsense_leaves_a_doubt_if_it_begins_as_a_node_does(
 
 
 @pytest.mark.asyncio
-async def test_an_http_port_is_told_as_one(channel, node):
+async def test_text_channel_recognizes_http_port(channel, node):
     node.script = lambda call: b"HTTP/1.1 400 Bad Request\r\n\r\n"
     with pytest.raises(raftq.ProtocolError, match="speaks HTTP, not the text protocol"):
         await channel.send("time", b"{}", TIMEOUT_S)
 
 
 @pytest.mark.asyncio
-async def test_nonsense_after_good_answers_ends_the_connection_with_a_doubt(channel, node):
+async def test_text_channel_treats_later_garbage_as_maybe_done(channel, node):
     await channel.send("time", b"{}", TIMEOUT_S)
     node.script = lambda call: b"\x00\x01garbage\n"
     assert (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
 
 
 @pytest.mark.asyncio
-async def test_an_answer_that_nobody_asked_for_is_passed_over(channel, node):
+async def test_text_channel_ignores_unsolicited_response(channel, node):
     node.script = lambda call: b"999999 ok 2 {}\n" + well_behaved(call)
     assert (await channel.send("time", b"{}", TIMEOUT_S))[1] == b'{"now": 7}'
 
 
 @pytest.mark.asyncio
-async def test_an_answer_may_come_byte_by_byte(channel, node):
+async def test_text_channel_parses_response_byte_by_byte(channel, node):
     node.script = lambda call: None
     call = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     await node.called.wait()
@@ -291,7 +291,7 @@ async def test_an_answer_may_come_byte_by_byte(channel, node):
 
 
 @pytest.mark.asyncio
-async def test_a_call_that_is_not_answered_in_time_fails_alone(channel, node, pass_s):
+async def test_text_channel_timeout_fails_only_that_call(channel, node, pass_s):
     held: list[Call] = []
     node.script = lambda call: held.append(call) if call.verb == "claim" else well_behaved(call)
     late = asyncio.create_task(channel.send("claim", b"{}", 3_600.0))
@@ -308,7 +308,7 @@ async def test_a_call_that_is_not_answered_in_time_fails_alone(channel, node, pa
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_says_nothing_at_all_is_left(channel, node):
+async def test_text_channel_disconnects_from_silent_node(channel, node):
     node.script = lambda call: None
     patient = asyncio.create_task(channel.send("claim", b"{}", TIMEOUT_S))
     await node.called.wait()
@@ -320,7 +320,7 @@ async def test_a_node_that_says_nothing_at_all_is_left(channel, node):
 
 
 @pytest.mark.asyncio
-async def test_all_calls_end_when_several_have_waited_in_vain_for_a_silent_node(channel, node):
+async def test_text_channel_fails_all_calls_timing_out_on_silent_node(channel, node):
     mishaps: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _loop, mishap: mishaps.append(mishap))
     node.script = lambda call: None
@@ -329,7 +329,7 @@ async def test_all_calls_end_when_several_have_waited_in_vain_for_a_silent_node(
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_gives_no_sign_of_life_is_left_long_before_a_call_ends(node):
+async def test_text_channel_drops_node_that_ignores_pings_before_call_timeout(node):
     node.script, node.pongs = lambda call: None, False
     channel = TextChannel(*parse_urls(node.url), quiet_s=0.02, pong_s=0.04)
     error = await lost(channel.send("claim", b"{}", 3600.0))
@@ -341,7 +341,7 @@ async def test_a_node_that_gives_no_sign_of_life_is_left_long_before_a_call_ends
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_gives_signs_of_life_is_waited_for(node):
+async def test_text_channel_waits_for_node_that_responds_to_pings(node):
     held: list[Call] = []
     node.script = held.append
     channel = TextChannel(*parse_urls(node.url), quiet_s=0.01, pong_s=0.6)
@@ -356,13 +356,13 @@ async def test_a_node_that_gives_signs_of_life_is_waited_for(node):
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("endless_connecting")
-async def test_a_connection_that_cannot_be_made_in_time_is_given_up():
+async def test_text_channel_enforces_connect_timeout():
     channel = TextChannel(*parse_urls("raftq://127.0.0.1:9"), connect_s=0.01)
     assert not (await lost(channel.send("time", b"{}", TIMEOUT_S))).maybe_done
 
 
 @pytest.mark.asyncio
-async def test_a_name_with_a_silent_address_is_reached_through_its_other_one(
+async def test_text_channel_falls_back_to_other_address_of_name(
     node: ScriptedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()
@@ -389,7 +389,7 @@ async def test_a_name_with_a_silent_address_is_reached_through_its_other_one(
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("endless_connecting")
-async def test_a_call_does_not_wait_longer_than_it_may_for_a_connection():
+async def test_text_channel_call_timeout_bounds_connect():
     channel = TextChannel(*parse_urls("raftq://127.0.0.1:9"), connect_s=60.0)
     assert not (await lost(channel.send("time", b"{}", 0.01))).maybe_done
     await channel.close()
@@ -399,7 +399,7 @@ async def test_a_call_does_not_wait_longer_than_it_may_for_a_connection():
 
 
 @pytest.mark.asyncio
-async def test_cancelling_a_call_leaves_the_others_and_the_connection(channel, node):
+async def test_text_channel_cancel_keeps_connection_and_other_calls(channel, node):
     node.script = lambda call: None if call.verb == "claim" else well_behaved(call)
     gone = asyncio.create_task(channel.send("claim", b"{}", TIMEOUT_S))
     await node.called.wait()
@@ -411,7 +411,7 @@ async def test_cancelling_a_call_leaves_the_others_and_the_connection(channel, n
 
 
 @pytest.mark.asyncio
-async def test_cancelling_the_call_that_connects_leaves_those_that_wait_with_it(channel, node):
+async def test_text_channel_cancel_of_connecting_call_keeps_other_calls(channel, node):
     first = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     second = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     await asyncio.sleep(0)
@@ -422,7 +422,7 @@ async def test_cancelling_the_call_that_connects_leaves_those_that_wait_with_it(
 
 
 @pytest.mark.asyncio
-async def test_calls_wait_while_the_node_takes_no_more_bytes(wire, channel, node):
+async def test_text_channel_waits_on_write_backpressure(wire, channel, node):
     await channel.send("time", b"{}", TIMEOUT_S)
     wire.protocols[0].pause_writing()
     waiting = [asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S)) for _ in range(3)]
@@ -441,7 +441,7 @@ async def some_turns() -> None:
 
 
 @pytest.mark.asyncio
-async def test_closing_fails_what_is_in_flight_and_what_comes_after(channel, node):
+async def test_text_channel_close_fails_in_flight_and_later_calls(channel, node):
     node.script = lambda call: None
     call = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     await node.called.wait()
@@ -454,7 +454,7 @@ async def test_closing_fails_what_is_in_flight_and_what_comes_after(channel, nod
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("endless_connecting")
-async def test_closing_while_connecting_ends_the_call():
+async def test_text_channel_close_while_connecting_fails_call():
     channel = TextChannel(*parse_urls("raftq://127.0.0.1:9"))
     call = asyncio.create_task(channel.send("time", b"{}", TIMEOUT_S))
     await asyncio.sleep(0)
@@ -465,7 +465,7 @@ async def test_closing_while_connecting_ends_the_call():
 
 
 @pytest.mark.asyncio
-async def test_closing_in_the_turn_that_connects_leaves_no_socket_open(node, monkeypatch):
+async def test_text_channel_close_racing_connect_leaks_no_socket(node, monkeypatch):
     """``create_connection(happy_eyeballs_delay=…)`` of asyncio leaves one open (CPython 3.8 to 3.13, ``asyncio/staggered.py``).
 
     The race has a winner by then, and the cancelled caller never learns of it. Of 400 connections to this machine that
@@ -488,7 +488,7 @@ async def test_closing_in_the_turn_that_connects_leaves_no_socket_open(node, mon
     assert [sock.fileno() for sock in opened] == [-1]
 
 
-def test_uvloop_carries_calls_as_well():
+def test_text_channel_works_on_uvloop():
     async def main() -> int:
         async with scripted() as node:
             channel = TextChannel(*parse_urls(node.url))

@@ -20,7 +20,7 @@ from raftq.transport.urls import Address, parse_urls, split_secret
         ("http://[::1]:5,[::2]", [("http", "::1", 5), ("http", "::2", 7677)]),
     ],
 )
-def test_addresses_are_read_in_order(text, addresses):
+def test_parse_urls_keeps_order(text, addresses):
     assert parse_urls(text) == [Address(*address) for address in addresses]
 
 
@@ -46,19 +46,19 @@ def test_addresses_are_read_in_order(text, addresses):
         ("raftq://" + ",".join(f"a{n}" for n in range(65)), "more than 64"),
     ],
 )
-def test_what_is_no_address_is_refused_with_the_reason(text, why):
+def test_client_rejects_invalid_url_with_reason(text, why):
     with pytest.raises(InvalidRequest, match=why):
         AsyncClient(text)
 
 
-def test_the_environment_and_the_default_decide_where_nothing_is_said(monkeypatch):
+def test_split_secret_falls_back_to_environment_then_default(monkeypatch):
     monkeypatch.delenv("RAFTQ_URL", raising=False)
     assert split_secret(None) == ("raftq://127.0.0.1:7979", "")
     monkeypatch.setenv("RAFTQ_URL", "http://n1,n2")
     assert split_secret(None) == ("http://n1,n2", "")
 
 
-def test_an_address_shows_itself_as_a_url():
+def test_address_str_is_url():
     assert str(Address("raftq", "::1", 5)) == "raftq://[::1]:5"
     assert str(Address("http", "n1", 5)) == "http://n1:5"
 
@@ -71,7 +71,7 @@ def test_an_address_shows_itself_as_a_url():
         ("raftqs://rq_x@a:1,raftqs://rq_x@b:2", "raftqs://a:1,raftqs://b:2", "rq_x"),
     ],
 )
-def test_a_token_is_taken_out_of_the_urls(text, places, secret):
+def test_split_secret_extracts_token(text, places, secret):
     assert split_secret(text) == (places, secret)
 
 
@@ -83,7 +83,7 @@ def test_a_token_is_taken_out_of_the_urls(text, places, secret):
         "raftqs://rq_secret,x@a", "raftqs://u:rq_secret,x@a",
     ],
 )  # fmt: skip
-def test_no_error_shows_the_token_of_a_url(text):
+def test_url_errors_hide_token(text):
     with pytest.raises(InvalidRequest) as refused:
         AsyncClient(text)
     assert "rq_secret" not in str(refused.value)

@@ -19,7 +19,7 @@ def written(value: object) -> bytes:
 
 
 @pytest.mark.parametrize("value", [b"\x00\n", bytearray(b"ab"), memoryview(b"ab")])
-def test_bytes_are_stored_as_bytes(value):
+def test_encode_value_stores_bytes_as_bytes(value):
     json_text, data = encode_value(value)
     assert json_text is msgspec.UNSET
     assert data == bytes(value)
@@ -28,7 +28,7 @@ def test_bytes_are_stored_as_bytes(value):
 @pytest.mark.parametrize(
     "number", [2**53 + 1, 2**64, -(2**80), 12345678901234567890123456789], ids=str
 )
-def test_integers_of_any_size_survive(number):
+def test_encode_value_round_trips_big_integers(number):
     assert decode_json(written({"n": number})) == {"n": number}
 
 
@@ -42,14 +42,14 @@ class Measured(float):
     """As numeric libraries have them."""
 
 
-def test_strings_and_numbers_of_other_classes_are_what_they_are():
+def test_encode_value_accepts_str_and_number_subclasses():
     value = {"body": Markup("<b>"), "kg": Measured(1.5), "keys": {Markup("a"): [Markup("b")]}}
     assert written(value) == b'{"body":"<b>","kg":1.5,"keys":{"a":["b"]}}'
     with pytest.raises(InvalidRequest, match="cannot be written as JSON"):
         encode_value([Measured("nan")])
 
 
-def test_times_and_decimals_of_other_classes_are_written_as_those_of_python():
+def test_encode_value_accepts_datetime_and_decimal_subclasses():
     class FrozenTime(dt.datetime):
         """As libraries that freeze the time have them."""
 
@@ -74,7 +74,7 @@ def test_times_and_decimals_of_other_classes_are_written_as_those_of_python():
         assert msgspec.convert(decode_json(written(their)), type(our)) == our
 
 
-def test_numbers_that_are_no_subclasses_are_numbers():
+def test_encode_value_accepts_registered_number_types():
     class Scalar:
         """As NumPy has them: registered as numbers."""
 
@@ -92,7 +92,7 @@ def test_numbers_that_are_no_subclasses_are_numbers():
         encode_value(Fraction(1, 3))
 
 
-def test_structured_objects_become_json():
+def test_encode_value_converts_structured_objects():
     @dataclasses.dataclass
     class Mail:
         to: str
@@ -109,30 +109,30 @@ def test_structured_objects_become_json():
     [float("nan"), {"a": [float("inf")]}, object(), {(1, 2): 3}, "\ud800", lambda: None],
     ids=["nan", "infinity", "object", "tuple key", "surrogate", "function"],
 )
-def test_what_json_cannot_say_is_refused(value):
+def test_encode_value_rejects_non_json_value(value):
     with pytest.raises(InvalidRequest, match="cannot be written as JSON"):
         encode_value(value)
 
 
-def test_a_value_that_holds_itself_is_refused():
+def test_encode_value_rejects_circular_reference():
     loop: list[object] = []
     loop.append(loop)
     with pytest.raises(InvalidRequest):
         encode_value(loop)
 
 
-def test_null_is_a_value_like_any_other():
+def test_encode_value_accepts_null():
     assert written({"a": None, 1: "null"}) == b'{"a":null,"1":"null"}'
 
 
 @pytest.mark.parametrize("value", [b"12345", "123"])
-def test_a_value_over_the_limit_is_refused_with_the_limit_named(value):
+def test_encode_value_rejects_oversized_value_and_names_limit(value):
     assert encode_value(value, 5)
     with pytest.raises(TooLarge) as refused:
         encode_value(value, 4)
     assert (refused.value.limit, refused.value.limit_name) == (4, "value_bytes_max")
 
 
-def test_numbers_that_no_float_holds_can_be_read():
+def test_decode_json_reads_overflowing_numbers_as_infinity():
     assert decode_json(b"[1e400, -1]") == [float("inf"), -1]
     assert decode_json(b"[%b, 9]" % (b"1" * 5_000)) == [float("inf"), 9]

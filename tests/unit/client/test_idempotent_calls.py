@@ -56,7 +56,7 @@ def keys(node: ScriptedNode) -> list[str]:
 
 
 @pytest.mark.asyncio
-async def test_every_change_has_a_key_of_its_own_and_questions_have_none(client, nodes):
+async def test_client_sends_unique_key_for_writes_and_none_for_reads(client, nodes):
     await client.put("q")
     await client.claim("q")
     await client.renew([raftq.Target("t1", 1)])
@@ -69,7 +69,7 @@ async def test_every_change_has_a_key_of_its_own_and_questions_have_none(client,
 
 
 @pytest.mark.asyncio
-async def test_two_clients_never_use_the_same_key(nodes):
+async def test_clients_never_share_keys(nodes):
     found: list[str] = []
     for _ in range(2):
         async with AsyncClient(nodes[0].url) as client:
@@ -79,7 +79,7 @@ async def test_two_clients_never_use_the_same_key(nodes):
 
 
 @pytest.mark.asyncio
-async def test_a_call_whose_answer_was_lost_is_repeated_elsewhere_with_its_key(client, nodes):
+async def test_client_retries_lost_response_on_other_node_with_same_key(client, nodes):
     nodes[0].script = hang_up
     assert (await client.put("q", 1)).value == 1
     assert [call.body for call in nodes[1].calls] == [call.body for call in nodes[0].calls]
@@ -87,7 +87,7 @@ async def test_a_call_whose_answer_was_lost_is_repeated_elsewhere_with_its_key(c
 
 
 @pytest.mark.asyncio
-async def test_a_node_without_a_leader_is_left_for_one_that_has(client, nodes):
+async def test_client_fails_over_from_leaderless_node(client, nodes):
     nodes[0].script = lambda call: reply_fail(call, "unavailable")
     await client.put("q")
     await client.put("q")
@@ -95,7 +95,7 @@ async def test_a_node_without_a_leader_is_left_for_one_that_has(client, nodes):
 
 
 @pytest.mark.asyncio
-async def test_an_unknown_outcome_gives_the_key_and_the_key_can_be_used_again(nodes, monkeypatch):
+async def test_outcome_unknown_carries_reusable_key(nodes, monkeypatch):
     # The time is over after the first call.
     monkeypatch.setattr(failover, "monotonic", lambda: 100.0 * len(nodes[0].calls))
     nodes[0].script = hang_up
@@ -109,7 +109,7 @@ async def test_an_unknown_outcome_gives_the_key_and_the_key_can_be_used_again(no
 
 
 @pytest.mark.asyncio
-async def test_a_long_wait_is_asked_for_in_pieces_under_one_key(client, nodes):
+async def test_claim_splits_long_wait_into_requests_with_one_key(client, nodes):
     answers = [{"tasks": []}, {"tasks": [task_document(version=1)]}]
     nodes[0].script = lambda call: reply_ok(call, answers.pop(0))
     (task,) = await client.claim("q", wait=5 * REQUEST_WAIT_MS_MAX / 1_000)
@@ -119,7 +119,7 @@ async def test_a_long_wait_is_asked_for_in_pieces_under_one_key(client, nodes):
 
 
 @pytest.mark.asyncio
-async def test_a_wait_goes_on_under_another_key_when_what_its_own_got_is_gone(client, nodes):
+async def test_claim_continues_with_new_key_when_its_tasks_are_gone(client, nodes):
     """The answer was lost, the lease ended, others did the task; the retry hears that."""
     answers = [{"tasks": [], "gone": True}, {"tasks": [task_document(version=1)]}]
     nodes[0].script = lambda call: reply_ok(call, answers.pop(0))
@@ -129,14 +129,14 @@ async def test_a_wait_goes_on_under_another_key_when_what_its_own_got_is_gone(cl
 
 
 @pytest.mark.asyncio
-async def test_a_wait_under_a_key_of_the_callers_own_ends_when_what_it_got_is_gone(client, nodes):
+async def test_claim_with_caller_key_ends_when_its_tasks_are_gone(client, nodes):
     nodes[0].script = lambda call: reply_ok(call, {"tasks": [], "gone": True})
     assert await client.claim("q", wait=REQUEST_WAIT_MS_MAX / 1_000, idempotency_key="mine") == []
     assert keys(nodes[0]) == ["mine"]
 
 
 @pytest.mark.asyncio
-async def test_a_short_wait_is_one_request(client, nodes):
+async def test_claim_sends_short_wait_as_one_request(client, nodes):
     nodes[0].script = lambda call: reply_ok(call, {"tasks": []})
     clock = raftq.testing.ManualClock()
     async with AsyncClient(nodes[0].url, clock=clock) as patient:
@@ -152,7 +152,7 @@ async def test_a_short_wait_is_one_request(client, nodes):
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_answered_keys_are_forgotten_in_batches(client, nodes):
+async def test_client_forgets_completed_keys_in_batches(client, nodes):
     for _ in range(BATCH_KEYS):
         await client.put("q")
     used = keys(nodes[0])[:BATCH_KEYS]
@@ -170,7 +170,7 @@ def add(spent: AnsweredKeys, number: int, rows: int = 1) -> None:
 
 
 @pytest.mark.asyncio
-async def test_keys_of_large_answers_are_forgotten_sooner():
+async def test_spent_keys_flushes_sooner_for_large_responses():
     told: list[list[str]] = []
 
     async def forget(batch: list[str]) -> None:
@@ -185,7 +185,7 @@ async def test_keys_of_large_answers_are_forgotten_sooner():
 
 
 @pytest.mark.asyncio
-async def test_a_key_that_was_sent_twice_is_never_forgotten(client, nodes):
+async def test_client_never_forgets_retried_key(client, nodes):
     nodes[0].script = once(hang_up)
     await client.put("q")
     doubtful = keys(nodes[0])[0]
@@ -199,7 +199,7 @@ async def test_a_key_that_was_sent_twice_is_never_forgotten(client, nodes):
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_key_of_a_wait_is_doubtful_if_any_of_its_pieces_was(nodes):
+async def test_client_never_forgets_key_of_wait_with_retried_request(nodes):
     clock = raftq.testing.ManualClock()
     empty: list[Call] = []
 
@@ -222,7 +222,7 @@ async def test_a_key_of_a_wait_is_doubtful_if_any_of_its_pieces_was(nodes):
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_keys_of_the_callers_own_and_of_empty_claims_are_left_alone(client, nodes):
+async def test_client_never_forgets_caller_keys_or_keys_of_empty_claims(client, nodes):
     nodes[0].script = lambda call: (
         reply_ok(call, {"tasks": []}) if call.verb == "claim" else well_behaved(call)
     )
@@ -233,7 +233,7 @@ async def test_keys_of_the_callers_own_and_of_empty_claims_are_left_alone(client
 
 
 @pytest.mark.asyncio
-async def test_a_failure_to_forget_is_of_no_consequence():
+async def test_spent_keys_ignores_forget_failure():
     told: list[list[str]] = []
 
     async def forget(batch: list[str]) -> None:
@@ -249,7 +249,7 @@ async def test_a_failure_to_forget_is_of_no_consequence():
 
 
 @pytest.mark.asyncio
-async def test_keys_are_not_collected_without_bound():
+async def test_spent_keys_backlog_is_bounded():
     never = asyncio.Event()
     told: list[list[str]] = []
 
@@ -273,7 +273,7 @@ async def test_keys_are_not_collected_without_bound():
 
 
 @pytest.mark.asyncio
-async def test_a_closed_client_refuses_calls_and_closes_again(client):
+async def test_close_is_idempotent_and_rejects_later_calls(client):
     await client.time()
     await client.close()
     await client.close()
@@ -282,7 +282,7 @@ async def test_a_closed_client_refuses_calls_and_closes_again(client):
 
 
 @pytest.mark.asyncio
-async def test_closing_ends_what_waits(client, nodes):
+async def test_close_fails_waiting_calls(client, nodes):
     nodes[0].script = lambda call: None
     waiting = asyncio.create_task(client.claim("q", wait="1m"))
     asking = asyncio.create_task(client.time())
@@ -293,7 +293,7 @@ async def test_closing_ends_what_waits(client, nodes):
             await call
 
 
-def test_a_client_belongs_to_one_event_loop():
+def test_async_client_rejects_second_event_loop():
     client = raftq.testing.MemoryQueue().async_client()
 
     async def ask() -> None:
@@ -305,7 +305,7 @@ def test_a_client_belongs_to_one_event_loop():
 
 
 @pytest.mark.asyncio
-async def test_a_value_over_the_clients_limit_is_refused_before_anything_is_sent(nodes):
+async def test_put_rejects_oversized_value_before_sending(nodes):
     async with AsyncClient(nodes[0].url, value_bytes_max=3) as client:
         with pytest.raises(raftq.TooLarge):
             await client.put("q", "long")
@@ -313,7 +313,7 @@ async def test_a_value_over_the_clients_limit_is_refused_before_anything_is_sent
 
 
 @pytest.mark.asyncio
-async def test_a_claimant_is_made_up_where_none_is_given():
+async def test_client_generates_claimant_by_default():
     names = {AsyncClient().claimant for _ in range(3)}
     assert len(names) == 3
     assert all(name.isprintable() and " " not in name and len(name) <= 64 for name in names)
@@ -325,7 +325,7 @@ async def test_a_claimant_is_made_up_where_none_is_given():
 
 @pytest.mark.parametrize("inserted", [0, 2])
 @pytest.mark.asyncio
-async def test_an_answer_to_another_modification_leaves_a_doubt(client, nodes, inserted):
+async def test_modify_raises_outcome_unknown_on_mismatched_response(client, nodes, inserted):
     answer = {"inserted": [task_document()] * inserted, "changed": []}
     nodes[0].script = once(lambda call: reply_ok(call, answer))
     with pytest.raises(raftq.OutcomeUnknown, match="does not match it") as unknown:
@@ -335,7 +335,7 @@ async def test_an_answer_to_another_modification_leaves_a_doubt(client, nodes, i
 
 
 @pytest.mark.asyncio
-async def test_an_answer_to_another_question_is_a_protocol_error(client, nodes):
+async def test_dry_run_raises_protocol_error_on_mismatched_response(client, nodes):
     nodes[0].script = once(lambda call: reply_ok(call, {"inserted": [], "changed": []}))
     with pytest.raises(raftq.ProtocolError):
         await client.modify(inserts=[raftq.Insert("q")], dry_run=True)
@@ -346,7 +346,7 @@ class SilentNode:
         await asyncio.Event().wait()
 
 
-def test_a_program_that_ends_with_a_client_left_open_ends_quietly(caplog):
+def test_unclosed_async_client_exits_quietly(caplog):
     async def leave_open():
         client = AsyncClient(transport=SilentNode())
         waiting = asyncio.create_task(client.claim("/none", wait="1m"))
@@ -368,7 +368,7 @@ class EndingProgram:
         await asyncio.Event().wait()
 
 
-def test_a_claim_that_cannot_be_withdrawn_as_the_program_ends_says_nothing(caplog):
+def test_failed_claim_withdrawal_at_exit_is_silent(caplog):
     async def cancel_claim():
         waiting = asyncio.create_task(
             AsyncClient(transport=EndingProgram()).claim("/none", wait="1m")
@@ -384,7 +384,7 @@ def test_a_claim_that_cannot_be_withdrawn_as_the_program_ends_says_nothing(caplo
 
 
 @pytest.mark.asyncio
-async def test_tasks_have_their_errors_although_a_repeated_answer_leaves_them_out(client, nodes):
+async def test_client_restores_errors_omitted_from_cached_response(client, nodes):
     nodes[0].script = lambda call: reply_ok(
         call, {"inserted": [], "changed": [task_document(version=2)]}
     )

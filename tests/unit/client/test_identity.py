@@ -11,7 +11,7 @@ from raftq_cluster.service.workers import host_of, place_of, release_of
 
 @pytest.mark.parametrize("host", ["vm-1", "a-very-long-name-of-a-machine.of.an.example.org" * 2])
 @pytest.mark.parametrize("release", ["", "2.4.1", "feature/odd name"])
-def test_a_node_reads_host_and_release_from_the_name_of_a_worker(
+def test_host_of_and_release_of_parse_generated_worker_name(
     monkeypatch: pytest.MonkeyPatch, host: str, release: str
 ) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: host)
@@ -24,7 +24,7 @@ def test_a_node_reads_host_and_release_from_the_name_of_a_worker(
     assert place_of(name).endswith(release_of(name))
 
 
-def test_other_names_tell_what_they_can() -> None:
+def test_host_of_and_release_of_handle_other_names() -> None:
     assert (host_of("ada@vm-1"), release_of("ada@vm-1")) == ("vm-1", "")
     assert place_of("ada@vm-1") == "ada@vm-1"
     assert (host_of("my worker"), release_of("")) == ("", "")

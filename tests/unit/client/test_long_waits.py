@@ -6,7 +6,7 @@ import pytest
 
 
 @pytest.mark.asyncio
-async def test_events_are_waited_for_as_long_as_the_caller_says(client, clock):
+async def test_events_waits_beyond_single_request_limit(client, clock):
     waiting = asyncio.create_task(client.events(wait="1m"))
     await clock.advance(30_000)
     assert not waiting.done()
@@ -19,7 +19,7 @@ async def test_events_are_waited_for_as_long_as_the_caller_says(client, clock):
 
 
 @pytest.mark.asyncio
-async def test_waiting_for_an_empty_queue_ends_at_its_timeout(client, clock):
+async def test_wait_empty_returns_false_at_timeout(client, clock):
     await client.put("q")
     waiting = asyncio.create_task(client.wait_empty("q", timeout=3.2))
     await clock.advance(3_300)

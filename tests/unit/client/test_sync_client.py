@@ -33,7 +33,7 @@ def client_threads() -> Callable[[], int]:
     )
 
 
-def test_every_method_of_the_async_client_has_its_twin():
+def test_client_mirrors_every_async_client_method():
     for name, method in inspect.getmembers(raftq.AsyncClient, inspect.iscoroutinefunction):
         if name.startswith("_") or name in OWN:
             continue
@@ -44,7 +44,7 @@ def test_every_method_of_the_async_client_has_its_twin():
 
 
 @pytest.mark.slow
-def test_many_threads_share_a_client(client_threads):
+def test_client_can_be_shared_by_threads(client_threads):
     with MemoryQueue().client() as client, ThreadPoolExecutor(8) as pool:
         tasks = list(pool.map(lambda n: client.put("q", n), range(200)))
         assert len({task.id for task in tasks}) == 200
@@ -53,7 +53,7 @@ def test_many_threads_share_a_client(client_threads):
         assert client_threads() == 1
 
 
-def test_no_thread_is_started_before_the_first_call_and_none_is_left_after_close(client_threads):
+def test_client_starts_thread_lazily_and_ends_it_on_close(client_threads):
     client = MemoryQueue().client()
     assert client_threads() == 0
     client.time()
@@ -65,7 +65,7 @@ def test_no_thread_is_started_before_the_first_call_and_none_is_left_after_close
         client.time()
 
 
-def test_a_forgotten_client_ends_its_thread(client_threads):
+def test_client_ends_thread_when_garbage_collected(client_threads):
     client = MemoryQueue().client()
     client.time()
     del client
@@ -73,7 +73,7 @@ def test_a_forgotten_client_ends_its_thread(client_threads):
     assert client_threads() == 0
 
 
-def test_a_client_that_is_collected_in_its_own_thread_closes_its_connections():
+def test_client_collected_in_own_thread_closes_connections():
     class Connections(Transport):
         is_closed = False
 
@@ -91,7 +91,7 @@ def test_a_client_that_is_collected_in_its_own_thread_closes_its_connections():
     assert connections.is_closed
 
 
-def test_errors_come_out_as_they_are():
+def test_client_propagates_errors_unchanged():
     with MemoryQueue().client() as client:
         with pytest.raises(raftq.NotFound):
             client.task("nowhere")
@@ -99,12 +99,12 @@ def test_errors_come_out_as_they_are():
             client.put()
 
 
-def test_bad_arguments_are_refused_where_the_client_is_made():
+def test_client_rejects_bad_arguments_at_construction():
     with pytest.raises(raftq.InvalidRequest):
         raftq.Client("nonsense")
 
 
-def test_closing_ends_a_call_that_waits_in_another_thread():
+def test_close_ends_call_waiting_in_other_thread():
     queue = MemoryQueue(clock=ManualClock())
     client = queue.client()
     client.time()
@@ -124,7 +124,7 @@ def test_closing_ends_a_call_that_waits_in_another_thread():
     assert failed.is_set()
 
 
-def test_a_call_that_begins_while_another_thread_closes_the_client_is_told_so():
+def test_call_racing_close_raises_misuse_error():
     client = MemoryQueue().client()
     client.time()
 
@@ -136,7 +136,7 @@ def test_a_call_that_begins_while_another_thread_closes_the_client_is_told_so():
         run_on(client, close_first)
 
 
-def test_several_calls_can_be_in_flight_together():
+def test_run_allows_concurrent_calls():
     async def put_all(client: raftq.AsyncClient) -> list[raftq.Task]:
         return await asyncio.gather(*(client.put("q", n) for n in range(20)))
 
@@ -154,7 +154,7 @@ def main_thread_waits() -> bool:
     return stat.rpartition(")")[2].split()[0] == "S"
 
 
-def test_an_interrupt_of_the_waiting_thread_cancels_the_call():
+def test_keyboard_interrupt_cancels_call():
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job ignores it
     with MemoryQueue(clock=ManualClock()).client() as client:
         cancelled = threading.Event()
@@ -173,7 +173,7 @@ def test_an_interrupt_of_the_waiting_thread_cancels_the_call():
         assert cancelled.wait(30)
 
 
-def test_the_client_tells_who_it_is_and_what_it_saw():
+def test_client_exposes_claimant_last_index_and_new_key():
     with MemoryQueue().client("me") as client:
         client.put("q")
         assert client.claimant == "me"
@@ -182,7 +182,7 @@ def test_the_client_tells_who_it_is_and_what_it_saw():
 
 
 @pytest.mark.slow
-def test_a_call_in_an_exit_hook_is_done():
+def test_client_works_in_atexit_hook():
     ran = run_python("""
 import atexit, raftq.testing
 client = raftq.testing.MemoryQueue().client()
@@ -200,7 +200,7 @@ def run_python(script: str) -> "subprocess.CompletedProcess[str]":
 
 
 @pytest.mark.slow
-def test_a_forked_process_connects_anew_and_the_parents_client_goes_on():
+def test_client_reconnects_after_fork_without_affecting_parent():
     script = """
 import os, raftq
 from raftq.testing import MemoryQueue
@@ -225,7 +225,7 @@ print("well")
 
 
 @pytest.mark.slow
-def test_an_async_client_of_the_parent_says_so_in_a_forked_process():
+def test_async_client_raises_after_fork():
     script = """
 import asyncio, os, raftq
 from raftq.testing import MemoryQueue
@@ -249,7 +249,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_a_program_that_forgets_to_close_ends_all_the_same():
+def test_unclosed_client_does_not_block_exit():
     script = (
         "from raftq.testing import MemoryQueue; c = MemoryQueue().client(); c.put('q'); print(1)"
     )
@@ -257,7 +257,7 @@ def test_a_program_that_forgets_to_close_ends_all_the_same():
     assert (run.stdout, run.stderr, run.returncode) == ("1\n", "", 0)
 
 
-def test_a_closed_client_says_so_even_if_the_coroutine_catches_the_error():
+def test_run_on_closed_client_raises_even_if_coroutine_catches_error():
     async def forgiving(async_client: raftq.AsyncClient) -> None:
         with contextlib.suppress(raftq.MisuseError):
             await async_client.wait_empty("q")

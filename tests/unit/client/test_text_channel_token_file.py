@@ -15,7 +15,7 @@ TIMEOUT_S = 20.0
 
 
 @pytest.mark.asyncio
-async def test_a_file_that_is_emptied_after_its_token_was_sent_does_no_harm(tmp_path: Path) -> None:
+async def test_text_channel_tolerates_token_file_emptied_after_auth(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("secret")
 
@@ -31,7 +31,7 @@ async def test_a_file_that_is_emptied_after_its_token_was_sent_does_no_harm(tmp_
 
 
 @pytest.mark.asyncio
-async def test_a_file_that_cannot_be_read_leaves_no_connection_open(
+async def test_text_channel_closes_connection_if_token_file_is_unreadable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = asyncio.get_running_loop()

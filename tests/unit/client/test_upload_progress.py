@@ -55,7 +55,7 @@ class SecretTransport:
         return self._socket
 
 
-def test_only_bytes_from_before_the_ping_count_as_progress():
+def test_has_moved_counts_only_bytes_before_ping():
     transport = SlowTransport()
     upload = UploadProgress(transport)
     upload.write(b"x" * 100)
@@ -70,7 +70,7 @@ def test_only_bytes_from_before_the_ping_count_as_progress():
 
 
 @pytest.mark.slow
-def test_a_large_request_moves_also_if_tls_hides_what_is_unsent():
+def test_has_moved_detects_progress_under_tls():
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
         socket.create_connection(server.getsockname()) as client,
@@ -89,7 +89,7 @@ def test_a_large_request_moves_also_if_tls_hides_what_is_unsent():
             assert upload.has_moved()
 
 
-def test_an_upload_does_not_move_after_its_connection_has_ended():
+def test_has_moved_is_false_after_disconnect():
     transport = SecretTransport(socket.socket())
     upload = UploadProgress(transport)
     transport.get_extra_info("socket").close()
@@ -98,7 +98,7 @@ def test_an_upload_does_not_move_after_its_connection_has_ended():
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_still_receives_a_large_request_is_waited_for(monkeypatch):
+async def test_text_channel_waits_while_large_upload_progresses(monkeypatch):
     held: list[Call] = []
     async with scripted(held.append) as node:
         node.pongs, looks = False, count()
@@ -116,7 +116,7 @@ async def test_a_node_that_still_receives_a_large_request_is_waited_for(monkeypa
 
 
 @pytest.mark.asyncio
-async def test_a_request_that_a_node_refuses_to_read_is_too_large():
+async def test_text_channel_raises_too_large_when_node_rejects_length():
     async with scripted(lambda call: b"%d error too_large: LEN is too much\n" % call.rid) as node:
         channel = TextChannel(*parse_urls(node.url))
         with pytest.raises(raftq.TooLarge, match="LEN is too much"):

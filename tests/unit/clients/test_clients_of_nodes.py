@@ -81,7 +81,7 @@ def client(script: Script) -> DocumentClient:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("instant")
-async def test_a_keyed_call_is_repeated_until_it_is_answered() -> None:
+async def test_call_with_key_is_retried_until_response() -> None:
     script = Script(NOBODY, SILENT, Told(REFUSED, code="unavailable"))
     call = await client(script).call("modify", {"claimant": "c1"}, keyed=1.0)
     assert (call.status, call.attempts, call.index) == (DONE, 4, 9)
@@ -90,7 +90,7 @@ async def test_a_keyed_call_is_repeated_until_it_is_answered() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("instant")
-async def test_one_unknown_attempt_makes_a_call_unknown_whatever_comes_after_it() -> None:
+async def test_call_stays_unknown_after_one_unknown_attempt() -> None:
     script = Script(SILENT, *[NOBODY] * ATTEMPTS)
     call = await client(script).call("modify", {"claimant": "c1"}, keyed=1.0)
     assert (call.status, call.attempts) == (UNKNOWN, ATTEMPTS)
@@ -98,7 +98,7 @@ async def test_one_unknown_attempt_makes_a_call_unknown_whatever_comes_after_it(
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("instant")
-async def test_a_call_that_nobody_took_was_certainly_not_done() -> None:
+async def test_call_that_reached_no_node_is_refused() -> None:
     script = Script(*[NOBODY] * ATTEMPTS)
     call = await client(script).call("modify", {"claimant": "c1"}, keyed=1.0)
     assert call.status == REFUSED
@@ -106,7 +106,7 @@ async def test_a_call_that_nobody_took_was_certainly_not_done() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("instant")
-async def test_a_call_without_a_key_is_asked_once() -> None:
+async def test_call_without_key_is_sent_once() -> None:
     script = Script(SILENT)
     call = await client(script).call("modify", {"claimant": "c1"})
     assert (call.status, call.attempts, len(script.asked)) == (UNKNOWN, 1, 1)
@@ -114,7 +114,7 @@ async def test_a_call_without_a_key_is_asked_once() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("instant")
-async def test_old_calls_are_asked_once_more_under_their_keys() -> None:
+async def test_client_replays_old_calls_with_their_keys() -> None:
     one = client(script := Script())
     calls = [await one.call("modify", {"claimant": "c1"}, keyed=1.0) for _ in range(200)]
     repeats = sum(len(call.repeats) for call in calls)
@@ -127,7 +127,7 @@ async def test_old_calls_are_asked_once_more_under_their_keys() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("instant")
-async def test_what_entroq_answers_may_be_a_repetition() -> None:
+async def test_entroq_call_counts_as_possible_retry() -> None:
     call = await client(Script(dialect="entroq")).call("modify", {"claimant": "c1"}, keyed=1.0)
     assert call.attempts > 1
 
@@ -161,21 +161,21 @@ async def test_client_reports_an_unexpected_response() -> None:
         ("outcome_unknown", UNKNOWN), ("dependency", DONE),
     ],
 )  # fmt: skip
-def test_refusals_are_sorted_by_what_is_known_of_them(code: str, status: str) -> None:
+def test_refusal_maps_code_to_status(code: str, status: str) -> None:
     assert refusal(code, 3).status == status
 
 
 @pytest.mark.parametrize("code", ["invalid", "internal", "idempotency_key_reused", "forbidden"])
-def test_a_refusal_that_blames_an_honest_client_is_a_surprise(code: str) -> None:
+def test_refusal_blaming_valid_client_raises_surprise_error(code: str) -> None:
     with pytest.raises(SurpriseError):
         refusal(code)
 
 
-def test_a_dependency_error_is_an_answer_of_the_state_machine() -> None:
+def test_refusal_treats_dependency_error_as_applied() -> None:
     assert refusal("dependency", 3) == Told(DONE, 3, Refusal("dependency"), "dependency")
 
 
-def test_documents_become_outcomes() -> None:
+def test_outcome_of_converts_documents() -> None:
     row = row_of(TASK | {"value": "tag|.."})
     assert (row.id, row.version, row.value) == ("i1", 2, b"tag|..")
     assert row_of(TASK | {"value_b64": "dGFnfA=="}).value == b"tag|"
@@ -189,7 +189,7 @@ def test_documents_become_outcomes() -> None:
 
 
 @pytest.mark.asyncio
-async def test_entroq_speaks_of_nobody_when_nobody_listens() -> None:
+async def test_entroq_speaker_reports_unreachable_node() -> None:
     speaker = EntroQ(lambda _node, _door: ("127.0.0.1", 1))
     document = {"claimant": "c", "inserts": [{"queue": "/q", "value": "v"}]}
     assert await speaker.call("n1", "modify", document) == NOBODY

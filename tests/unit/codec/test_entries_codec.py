@@ -32,37 +32,37 @@ def taken_or_refused(data: bytes) -> Entry | None:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
-def test_golden_bytes_are_read_as_what_they_say(vector: Any) -> None:
+def test_decode_entry_matches_golden_vectors(vector: Any) -> None:
     entry = decode_entry(bytes.fromhex(vector["hex"]))
     assert (entry.now_ms, entry.seed) == (vector["now_ms"], vector["seed"])
     assert entry.segments == [list(golden.from_json(segment)) for segment in vector["segments"]]
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=lambda vector: vector["name"])
-def test_what_golden_bytes_say_is_written_as_them(vector: Any) -> None:
+def test_encode_entry_matches_golden_vectors(vector: Any) -> None:
     segments = [encode_segment(golden.from_json(segment)) for segment in vector["segments"]]
     assert encode_entry(vector["now_ms"], vector["seed"], segments).hex() == vector["hex"]
 
 
-def test_the_committed_vectors_are_what_the_script_writes() -> None:
+def test_entry_vectors_are_up_to_date() -> None:
     assert golden.ENTRIES.read_text(encoding="utf-8") == golden.entries_text()
 
 
 @pytest.mark.parametrize("data", BYTES, ids=[vector["name"] for vector in VECTORS])
-def test_no_truncated_entry_is_taken(data: bytes) -> None:
+def test_decode_entry_rejects_truncation(data: bytes) -> None:
     for length in range(len(data)):
         with pytest.raises(CodecError):
             decode_entry(data[:length])
 
 
 @pytest.mark.parametrize("data", BYTES, ids=[vector["name"] for vector in VECTORS])
-def test_no_entry_with_more_bytes_is_taken(data: bytes) -> None:
+def test_decode_entry_rejects_trailing_bytes(data: bytes) -> None:
     with pytest.raises(CodecError):
         decode_entry(data + b"\x00")
 
 
 @pytest.mark.parametrize("data", BYTES, ids=[vector["name"] for vector in VECTORS])
-def test_an_entry_with_one_other_byte_is_refused_or_another_entry(data: bytes) -> None:
+def test_decode_entry_rejects_or_decodes_single_byte_corruption(data: bytes) -> None:
     for position in range(len(data)):
         for byte in {0, 1, 0x7F, 0x80, 0xC0, 0xC1, 0xFF, data[position] ^ 0x20} - {data[position]}:
             entry = taken_or_refused(data[:position] + bytes([byte]) + data[position + 1 :])
@@ -71,7 +71,7 @@ def test_an_entry_with_one_other_byte_is_refused_or_another_entry(data: bytes) -
 
 
 @given(st.sampled_from(BYTES), st.data())
-def test_an_entry_with_several_other_bytes_is_refused_or_another_entry(
+def test_decode_entry_rejects_or_decodes_multi_byte_corruption(
     data: bytes, draw: st.DataObject
 ) -> None:
     damaged = bytearray(data)
@@ -81,12 +81,12 @@ def test_an_entry_with_several_other_bytes_is_refused_or_another_entry(
 
 
 @given(st.binary(max_size=64))
-def test_any_bytes_are_refused_or_an_entry(data: bytes) -> None:
+def test_decode_entry_rejects_or_decodes_arbitrary_bytes(data: bytes) -> None:
     taken_or_refused(data)
 
 
 @pytest.mark.parametrize("version", [0, VERSION + 1, 127, "1", None])
-def test_an_entry_of_another_version_is_refused(version: Any) -> None:
+def test_decode_entry_rejects_other_version(version: Any) -> None:
     with pytest.raises(CodecError, match="version"):
         decode_entry(msgpack.packb([version, 0, 0, []]))
 
@@ -109,7 +109,7 @@ def test_an_entry_of_another_version_is_refused(version: Any) -> None:
         5,
     ],
 )
-def test_a_head_of_another_shape_is_refused(fields: Any) -> None:
+def test_decode_entry_rejects_malformed_header(fields: Any) -> None:
     with pytest.raises(CodecError):
         decode_entry(msgpack.packb(fields))
 
@@ -129,16 +129,16 @@ def test_a_head_of_another_shape_is_refused(fields: Any) -> None:
         b"\xc1",
     ],
 )
-def test_hostile_bytes_are_no_segment(data: bytes) -> None:
+def test_decode_segment_rejects_hostile_bytes(data: bytes) -> None:
     with pytest.raises(CodecError):
         decode_segment(data)
 
 
-def test_a_segment_keeps_its_operations_in_their_order() -> None:
+def test_decode_segment_keeps_operation_order() -> None:
     operations = [(6,), (7, ("k",)), (6,)]
     assert decode_segment(encode_segment(operations)) == operations
 
 
-def test_a_head_whose_segments_are_no_bytes_is_refused_before_they_are_read() -> None:
+def test_split_entry_rejects_non_bytes_segments() -> None:
     with pytest.raises(CodecError):
         split_entry(msgpack.packb([VERSION, 0, 0, [7]]))

@@ -29,7 +29,7 @@ def refusal(directory: Path, *, env=None, config=None, **flags) -> str:
     return caught.value.sentence
 
 
-def test_without_anything_given_every_setting_has_its_default(tmp_path):
+def test_load_uses_defaults_without_input(tmp_path):
     result = loaded(tmp_path)
     assert result.settings == Settings()
     assert set(result.origins.values()) == {"default"}
@@ -37,7 +37,7 @@ def test_without_anything_given_every_setting_has_its_default(tmp_path):
     assert result.settings.text == Address("127.0.0.1", 7979)
 
 
-def test_a_variable_wins_over_the_file_and_a_flag_over_both(tmp_path):
+def test_load_prefers_flag_then_environment_then_file(tmp_path):
     file = tmp_path / "raftq.toml"
     file.write_text('data-dir = "a"\nnode-id = "a"\nbackend = "memory"\n')
     env = {"RAFTQ_DATA_DIR": "b", "RAFTQ_NODE_ID": "b"}
@@ -50,15 +50,15 @@ def test_a_variable_wins_over_the_file_and_a_flag_over_both(tmp_path):
     assert result.origins["http"] == "default"
 
 
-def test_a_flag_that_was_not_given_leaves_the_other_sources_alone(tmp_path):
+def test_load_ignores_absent_flag(tmp_path):
     assert loaded(tmp_path, env={"RAFTQ_DATA_DIR": "b"}, data_dir=None).settings.data_dir == "b"
 
 
-def test_an_empty_variable_counts_as_unset(tmp_path):
+def test_load_treats_empty_variable_as_unset(tmp_path):
     assert loaded(tmp_path, env={"RAFTQ_HTTP": ""}).settings.http.port == 7677
 
 
-def test_a_named_file_is_read_in_place_of_the_one_in_the_directory(tmp_path):
+def test_load_prefers_named_file_to_default_file(tmp_path):
     (tmp_path / "raftq.toml").write_text('node-id = "here"\n')
     other = tmp_path / "other.toml"
     other.write_text('node-id = "there"\n')
@@ -67,7 +67,7 @@ def test_a_named_file_is_read_in_place_of_the_one_in_the_directory(tmp_path):
 
 
 @pytest.mark.parametrize("option", OPTIONS.values(), ids=lambda option: option.name)
-def test_every_setting_can_be_given_as_flag_variable_and_key(tmp_path, option):
+def test_load_accepts_every_setting_as_flag_variable_and_key(tmp_path, option):
     samples = {"http": "[::1]:9", "text": "localhost:9", "backend": "memory", "insecure": "true"}
     samples |= {"acked_ends": "space"}
     samples |= {"log_level": "debug", "log_format": "json", "node_id": "n9", "data_dir": "d"}
@@ -102,14 +102,14 @@ def test_every_setting_can_be_given_as_flag_variable_and_key(tmp_path, option):
 
 
 @pytest.mark.parametrize("option", OPTIONS.values(), ids=lambda option: option.name)
-def test_every_setting_says_what_it_is_for(option):
+def test_every_option_has_help(option):
     assert option.help
 
 
 @pytest.mark.parametrize(
     ("text", "bytes_"), [("2048", 2048), ("8KiB", 8192), ("3MiB", 3 << 20), ("2GiB", 2 << 30)]
 )
-def test_sizes_may_carry_a_binary_suffix(tmp_path, text, bytes_):
+def test_load_accepts_binary_size_suffix(tmp_path, text, bytes_):
     assert loaded(tmp_path, bytes_held_max=text).settings.bytes_held_max == bytes_
 
 
@@ -135,58 +135,58 @@ def test_sizes_may_carry_a_binary_suffix(tmp_path, text, bytes_):
         ("insecure", "maybe", "true or false"),
     ],
 )
-def test_a_bad_value_is_refused_with_the_flag_and_what_it_should_be(tmp_path, name, raw, expected):
+def test_load_rejects_bad_value_naming_flag_and_format(tmp_path, name, raw, expected):
     sentence = refusal(tmp_path, **{name: raw})
     assert sentence.startswith(f"{OPTIONS_BY_PUBLIC_NAME[name].flag}: ")
     assert expected in sentence
 
 
-def test_a_bad_variable_is_refused_by_its_name(tmp_path):
+def test_load_rejects_bad_variable_by_name(tmp_path):
     assert refusal(tmp_path, env={"RAFTQ_TEXT": "x"}).startswith("RAFTQ_TEXT: 'x' is not HOST:PORT")
 
 
 @pytest.mark.parametrize(
     "line", ["connections-max = '9'", "data-dir = 3", "http = 7677", "text = {}"]
 )
-def test_a_key_of_the_wrong_type_is_refused_by_file_and_key(tmp_path, line):
+def test_load_rejects_wrong_type_naming_file_and_key(tmp_path, line):
     (tmp_path / "raftq.toml").write_text(line)
     assert f"raftq.toml, {line.split()[0]}: " in refusal(tmp_path)
 
 
-def test_an_unknown_key_is_refused_with_the_nearest_known_one(tmp_path):
+def test_load_suggests_nearest_for_unknown_key(tmp_path):
     (tmp_path / "raftq.toml").write_text("data-dri = 'x'")
     assert refusal(tmp_path).endswith("unknown key data-dri; did you mean data-dir?")
 
 
-def test_a_key_like_no_other_is_refused_without_a_guess(tmp_path):
+def test_load_suggests_nothing_for_dissimilar_key(tmp_path):
     (tmp_path / "raftq.toml").write_text("zzz = 1")
     assert refusal(tmp_path).endswith("has the unknown key zzz")
 
 
 @pytest.mark.parametrize("content", [b"= 1", b"\xff\xfe", b"data-dir = 'a'\ndata-dir = 'b'"])
-def test_a_file_that_is_not_toml_is_refused(tmp_path, content):
+def test_load_rejects_invalid_toml(tmp_path, content):
     (tmp_path / "raftq.toml").write_bytes(content)
     assert "raftq.toml is not TOML: " in refusal(tmp_path)
 
 
-def test_the_mark_with_which_some_editors_begin_a_file_is_passed_over(tmp_path):
+def test_load_skips_byte_order_mark(tmp_path):
     (tmp_path / "raftq.toml").write_bytes(b'\xef\xbb\xbfnode-id = "n3"\r\n')
     assert loaded(tmp_path).settings.node_id == "n3"
 
 
-def test_a_file_too_large_to_be_settings_is_not_parsed(tmp_path):
+def test_load_rejects_oversized_file(tmp_path):
     (tmp_path / "raftq.toml").write_bytes(b"#" * (FILE_BYTES_MAX + 1))
     assert "is not a settings file" in refusal(tmp_path)
 
 
-def test_a_named_file_that_is_missing_is_refused_by_whatever_named_it(tmp_path):
+def test_load_reports_missing_file_with_its_origin(tmp_path):
     missing = str(tmp_path / "none.toml")
     assert refusal(tmp_path, config=missing).startswith("--config: ")
     assert refusal(tmp_path, env={"RAFTQ_CONFIG": missing}).startswith("RAFTQ_CONFIG: ")
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]", "192.0.2.1", "example.org"])
-def test_other_machines_are_let_in_only_on_request(tmp_path, host):
+def test_load_rejects_non_loopback_address_unless_insecure(tmp_path, host):
     address = f"{host}:7677"
     assert refusal(tmp_path, http=address).startswith(f"--http: {address} can be reached")
     assert loaded(tmp_path, http=address, insecure=True).settings.http.port == 7677
@@ -202,7 +202,7 @@ def test_other_machines_are_let_in_only_on_request(tmp_path, host):
         ({"tokens": "t"}, "--tls-cert and --tls-key"),
     ],
 )
-def test_other_machines_are_let_in_with_both_tls_and_tokens_only(tmp_path, port, given, lacking):
+def test_load_requires_tls_and_tokens_for_non_loopback_address(tmp_path, port, given, lacking):
     address = {port: "192.0.2.1:1"}
     assert f"give {lacking}, or pass --insecure" in refusal(tmp_path, **address, **given)
     both = {"tls_cert": "c", "tls_key": "k", "tokens": "t"}
@@ -212,38 +212,38 @@ def test_other_machines_are_let_in_with_both_tls_and_tokens_only(tmp_path, port,
 @pytest.mark.parametrize(
     "given", [{"tls_cert": "c"}, {"tls_key": "k"}, {"tls_ca": "a"}, {"tls_ca": "a", "tls_key": "k"}]
 )
-def test_files_of_tls_stand_together_only(tmp_path, given):
+def test_load_requires_tls_files_together(tmp_path, given):
     assert "--tls-cert and --tls-key" in refusal(tmp_path, **given)
 
 
 @pytest.mark.parametrize("name", ["RAFTQ_TOKEN", "RAFTQ_CA", "RAFTQ_TOKEN_FILE"])
-def test_variables_of_clients_are_no_misspelt_settings(tmp_path, name):
+def test_load_does_not_warn_about_client_variables(tmp_path, name):
     assert loaded(tmp_path, env={name: "x"}).warnings == ()
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.9.9", "[::1]", "localhost"])
-def test_loopback_needs_no_permission(tmp_path, host):
+def test_load_accepts_loopback_without_insecure(tmp_path, host):
     assert loaded(tmp_path, http=f"{host}:1").settings.http.is_loopback
 
 
-def test_an_open_address_from_the_file_is_refused_by_file_and_key(tmp_path):
+def test_load_rejects_open_address_naming_file_and_key(tmp_path):
     (tmp_path / "raftq.toml").write_text("text = '0.0.0.0:1'")
     assert "raftq.toml, text: 0.0.0.0:1 can be reached" in refusal(tmp_path)
 
 
-def test_one_port_cannot_serve_both_protocols(tmp_path):
+def test_load_rejects_same_port_for_both_protocols(tmp_path):
     assert "--text" in refusal(tmp_path, http="127.0.0.1:9", text="127.0.0.1:9")
     assert loaded(tmp_path, http="127.0.0.1:0", text="127.0.0.1:0").settings.text.port == 0
 
 
-def test_a_misspelt_variable_is_warned_about_and_foreign_ones_are_not(tmp_path):
+def test_load_warns_about_misspelt_but_not_foreign_variables(tmp_path):
     env = {"RAFTQ_DATADIR": "x", "RAFTQ_PORT_7677_TCP_ADDR": "10.0.0.1", "RAFTQ_URL": "raftq://h:1"}
     assert loaded(tmp_path, env=env).warnings == (
         "RAFTQ_DATADIR is not a setting; did you mean RAFTQ_DATA_DIR?",
     )
 
 
-def test_addresses_are_written_as_they_are_read():
+def test_address_parse_round_trips():
     for text in ("127.0.0.1:1", "[::1]:0", "localhost:65535"):
         assert str(Address.parse(text)) == text
 
@@ -269,9 +269,7 @@ def test_addresses_are_written_as_they_are_read():
         ({"peer": "127.0.0.1:7979"}, "is what --text listens on already"),
     ],
 )
-def test_settings_of_a_cluster_that_make_no_sense_are_refused_in_one_sentence(
-    tmp_path, given, said
-):
+def test_load_rejects_invalid_cluster_settings_in_one_sentence(tmp_path, given, said):
     with pytest.raises(StartError) as refused:
         loaded(tmp_path, **given)
     assert said in refused.value.sentence
@@ -281,7 +279,7 @@ def test_settings_of_a_cluster_that_make_no_sense_are_refused_in_one_sentence(
     ("key", "shape"),
     [("initial-cluster", "ID=HOST:PORT"), ("join", "HOST:PORT"), ("peer-advertise", "HOST:PORT")],
 )
-def test_a_list_in_the_file_is_told_how_addresses_are_written(tmp_path, key, shape):
+def test_load_explains_address_format_for_toml_list(tmp_path, key, shape):
     (tmp_path / "raftq.toml").write_text(f'{key} = ["n1=h:1", "n2=h:2"]')
     assert f"is not {shape}" in refusal(tmp_path)
 
@@ -295,7 +293,7 @@ def test_a_list_in_the_file_is_told_how_addresses_are_written(tmp_path, key, sha
         ("10.0.0.1:7677", "n1:7678", "10.0.0.1:7677"),
     ],
 )
-def test_who_listens_everywhere_is_reached_where_peers_reach_it(listening, peer, reached):
+def test_address_advertised_uses_peer_host_for_wildcard(listening, peer, reached):
     assert str(Address.parse(listening).advertised(peer)) == reached
 
 
@@ -321,12 +319,12 @@ def test_who_listens_everywhere_is_reached_where_peers_reach_it(listening, peer,
         ("postgresql://h:5432/d?sslpassword=s3cret", "postgresql://h:5432/d?sslpassword=***"),
     ],
 )
-def test_a_password_in_a_dsn_is_not_shown(dsn, shown):
+def test_without_password_masks_dsn(dsn, shown):
     assert without_password(dsn) == shown
 
 
 @pytest.mark.parametrize("field", ["st_uid", "st_gid"])
-def test_a_watched_file_has_changed_if_it_has_another_owner(field):
+def test_signature_of_changes_with_file_owner(field):
     path = Mock()
     before = signature_of(path)
     setattr(path.stat(), field, 1_000)

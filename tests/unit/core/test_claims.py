@@ -17,11 +17,11 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, LostTask, Renewed
 
 
-def test_a_claim_of_an_unknown_queue_finds_nothing() -> None:
+def test_claim_of_unknown_queue_returns_nothing() -> None:
     assert TaskTable().claim("/a") == ()
 
 
-def test_a_claim_takes_the_arrived_task_and_not_the_delayed_one() -> None:
+def test_claim_takes_ready_task_and_skips_delayed() -> None:
     table = TaskTable()
     table.insert("/a", arrival=op.DELAY, ms=2_000)
     now = table.insert("/a", value=b"1")
@@ -32,7 +32,7 @@ def test_a_claim_takes_the_arrived_task_and_not_the_delayed_one() -> None:
     )
 
 
-def test_a_claim_finds_nothing_while_all_tasks_are_delayed_or_held() -> None:
+def test_claim_returns_nothing_when_all_tasks_are_delayed_or_claimed() -> None:
     table = TaskTable()
     table.insert("/a", arrival=op.DELAY, ms=2_000)
     table.insert("/a")
@@ -40,7 +40,7 @@ def test_a_claim_finds_nothing_while_all_tasks_are_delayed_or_held() -> None:
     assert table.claim("/a") == ()
 
 
-def test_a_delayed_task_can_be_claimed_at_its_very_millisecond_and_not_before() -> None:
+def test_claim_takes_delayed_task_exactly_at_arrival_time() -> None:
     table = TaskTable()
     due = table.insert("/a", arrival=op.DELAY, ms=2_000)
     table.now_ms = due.at - 1
@@ -51,7 +51,7 @@ def test_a_delayed_task_can_be_claimed_at_its_very_millisecond_and_not_before() 
     assert taken.at >= due.at
 
 
-def test_a_lease_that_ran_out_makes_the_task_claimable_again() -> None:
+def test_claim_takes_task_again_after_lease_expiry() -> None:
     table = TaskTable()
     table.insert("/a")
     first = table.claim_one("/a", lease_ms=500)
@@ -62,7 +62,7 @@ def test_a_lease_that_ran_out_makes_the_task_claimable_again() -> None:
     assert (second.id, second.version, second.claims, second.claimant) == (first.id, 2, 2, "w2")
 
 
-def test_time_that_goes_back_ends_no_lease_and_brings_nothing_early() -> None:
+def test_claim_ignores_clock_going_backwards() -> None:
     table = TaskTable()
     table.insert("/a", arrival=op.DELAY, ms=1_000)
     table.insert("/b")
@@ -73,7 +73,7 @@ def test_time_that_goes_back_ends_no_lease_and_brings_nothing_early() -> None:
     assert table.claim("/b") == ()
 
 
-def test_a_claim_takes_no_more_than_its_limit() -> None:
+def test_claim_respects_limit() -> None:
     table = TaskTable()
     for _ in range(5):
         table.insert("/a")
@@ -81,25 +81,25 @@ def test_a_claim_takes_no_more_than_its_limit() -> None:
 
 
 @pytest.mark.parametrize("limit", [0, -1])
-def test_a_claim_of_nothing_takes_nothing(limit: int) -> None:
+def test_claim_with_non_positive_limit_returns_nothing(limit: int) -> None:
     table = TaskTable()
     table.insert("/a")
     assert table.claim("/a", limit=limit) == ()
 
 
-def test_a_queue_named_twice_counts_once() -> None:
+def test_claim_deduplicates_queue_names() -> None:
     table = TaskTable()
     ids = {table.insert("/a").id for _ in range(3)}
     assert {row.id for row in table.claim("/a", "/a", limit=5)} == ids
 
 
-def test_a_claim_without_a_claimant_is_anonymous() -> None:
+def test_claim_without_claimant_is_anonymous() -> None:
     table = TaskTable()
     table.insert("/a")
     assert table.claim_one("/a", claimant="").claimant == op.ANONYMOUS
 
 
-def test_a_claim_without_a_lease_takes_the_queues_own() -> None:
+def test_claim_without_lease_uses_queue_default() -> None:
     table = TaskTable()
     table.insert("/a")
     table.insert("/b")
@@ -108,14 +108,14 @@ def test_a_claim_without_a_lease_takes_the_queues_own() -> None:
     assert leases == [60_000, 7_000]
 
 
-def test_a_task_with_an_id_of_the_callers_can_be_claimed() -> None:
+def test_claim_takes_task_with_caller_supplied_id() -> None:
     table = TaskTable()
     table.insert("/a", "mine")
     assert table.claim_one("/a").id == "mine"
 
 
 @pytest.mark.slow
-def test_any_arrived_task_is_about_as_likely_to_be_taken_as_any_other() -> None:
+def test_claim_picks_ready_tasks_uniformly() -> None:
     """The head of a queue cannot starve the rest."""
     table = TaskTable()
     for number in range(10):
@@ -131,7 +131,7 @@ def test_any_arrived_task_is_about_as_likely_to_be_taken_as_any_other() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_a_short_queue_is_not_starved_by_long_ones(seed: int) -> None:
+def test_claim_does_not_starve_short_queue(seed: int) -> None:
     """Tasks 300, 60 and 20: the small is empty before 1/3 of all claims, the medium before 3/4."""
     table = TaskTable(seed)
     sizes = {"/big": 300, "/medium": 60, "/small": 20}
@@ -151,7 +151,7 @@ def test_a_short_queue_is_not_starved_by_long_ones(seed: int) -> None:
     assert table.queues() == []
 
 
-def test_a_claim_over_several_queues_takes_from_all_of_them() -> None:
+def test_claim_takes_from_all_named_queues() -> None:
     table = TaskTable()
     for queue in ("/a", "/b", "/c"):
         table.insert(queue)
@@ -162,7 +162,7 @@ def test_a_claim_over_several_queues_takes_from_all_of_them() -> None:
     }
 
 
-def test_each_target_of_a_renewal_stands_or_falls_alone() -> None:
+def test_renew_handles_each_target_independently() -> None:
     table = TaskTable()
     for id_ in ("held", "stale", "free", "others"):
         table.insert(f"/{id_}", id_)
@@ -180,7 +180,7 @@ def test_each_target_of_a_renewal_stands_or_falls_alone() -> None:
     assert table.task("held") == renewed
 
 
-def test_a_renewal_after_the_lease_ran_out_holds_the_task_if_nobody_took_it() -> None:
+def test_renew_after_expiry_succeeds_if_task_was_not_reclaimed() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", lease_ms=1_000)
@@ -191,7 +191,7 @@ def test_a_renewal_after_the_lease_ran_out_holds_the_task_if_nobody_took_it() ->
     assert table.claim("/a", claimant="w2") == ()
 
 
-def test_a_renewal_after_another_claim_is_lost() -> None:
+def test_renew_after_reclaim_reports_task_lost() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", lease_ms=1_000)
@@ -200,7 +200,7 @@ def test_a_renewal_after_another_claim_is_lost() -> None:
     assert table.do(renew(target(held))).lost == (LostTask(held.id, "version"),)
 
 
-def test_a_target_named_twice_is_renewed_once() -> None:
+def test_renew_renews_duplicate_target_once() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a")
@@ -208,14 +208,14 @@ def test_a_target_named_twice_is_renewed_once() -> None:
     assert (len(outcome.renewed), outcome.lost) == (1, (LostTask(held.id, "version"),))
 
 
-def test_a_renewal_without_a_claimant_renews_what_anonymous_holds() -> None:
+def test_renew_without_claimant_renews_anonymous_lease() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", claimant="")
     assert len(table.do(renew(target(held), claimant="")).renewed) == 1
 
 
-def test_an_entry_that_lets_time_pass_brings_tasks_in_the_order_of_their_arrival() -> None:
+def test_apply_makes_due_tasks_ready_in_arrival_order() -> None:
     """The positions of ready tasks are state: they may not depend on how tasks were kept."""
     early = TaskTable()
     late = TaskTable()
@@ -230,7 +230,7 @@ def test_an_entry_that_lets_time_pass_brings_tasks_in_the_order_of_their_arrival
     assert late.machine.digest() == early.machine.digest()
 
 
-def test_waiting_time_makes_the_same_choice_however_often_it_was_looked_at() -> None:
+def test_claim_choice_is_unaffected_by_reads_between_entries() -> None:
     """What is asked between entries (due times, claimable) changes nothing that chance acts on."""
     asked, unasked = TaskTable(), TaskTable()
     for table in (asked, unasked):
@@ -248,7 +248,7 @@ def test_waiting_time_makes_the_same_choice_however_often_it_was_looked_at() -> 
     assert first[0] == first[1]
 
 
-def test_a_lease_given_up_and_taken_again_within_a_second_expires_once() -> None:
+def test_lease_released_and_retaken_within_a_second_expires_once() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", lease_ms=400)
@@ -260,7 +260,7 @@ def test_a_lease_given_up_and_taken_again_within_a_second_expires_once() -> None
     assert len(table.claim("/a", limit=5)) == 1
 
 
-def test_a_change_of_a_held_task_by_another_is_refused_until_its_lease_has_run_out() -> None:
+def test_modify_rejects_other_claimant_until_lease_expires() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", lease_ms=1_000)
@@ -272,7 +272,7 @@ def test_a_change_of_a_held_task_by_another_is_refused_until_its_lease_has_run_o
     assert (stolen.claimant, stolen.claims) == ("w2", 1)
 
 
-def test_a_claim_stops_taking_once_it_has_eight_mebibytes_of_values() -> None:
+def test_claim_stops_at_8_mib_of_values() -> None:
     table = TaskTable()
     for _ in range(4):
         table.insert("/a", value=b"x" * 4 * 2**20)
@@ -280,7 +280,7 @@ def test_a_claim_stops_taking_once_it_has_eight_mebibytes_of_values() -> None:
     assert len(table.claim("/a", limit=1)) == 1
 
 
-def test_what_changes_nothing_is_answered_without_a_log_entry() -> None:
+def test_answer_without_entry_serves_no_op_operations() -> None:
     table = TaskTable()
     table.insert("/a", "x")
     held = table.do(claim("/a", key="k", mark=b"mark")).tasks[0]
@@ -291,13 +291,13 @@ def test_what_changes_nothing_is_answered_without_a_log_entry() -> None:
         assert table.machine.answer_without_entry([claim("/b"), changes], table.now_ms) is None
 
 
-def test_an_empty_claim_with_an_unknown_key_is_answered_without_a_log_entry() -> None:
+def test_answer_without_entry_serves_empty_claim_with_new_key() -> None:
     table = TaskTable()
     keyed = claim("/a", key="k", mark=b"mark")
     assert table.machine.answer_without_entry([keyed], table.now_ms) == [Claimed(())]
 
 
-def test_the_machine_says_how_often_a_task_was_claimed() -> None:
+def test_task_claims_returns_claim_count() -> None:
     table = TaskTable()
     row = table.insert("/a")
     assert table.machine.task_claims(row.id) == 0

@@ -9,7 +9,7 @@ from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables import numbered_queues
 
 
-def test_committed_tasks_come_although_the_queue_is_full_but_for_those_whose_id_is_taken() -> None:
+def test_insert_committed_ignores_queue_limit_and_skips_existing_ids() -> None:
     table = TaskTable()
     table.do(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, tasks_max=1))
     table.insert("/a", "x", value=b"1")
@@ -18,7 +18,7 @@ def test_committed_tasks_come_although_the_queue_is_full_but_for_those_whose_id_
     assert {row.id: row.value for row in table.claim("/a", limit=9)} == {"x": b"1", "y": b"2"}
 
 
-def test_integer_ids_are_left_out_in_all_queues_that_have_given_some(monkeypatch) -> None:
+def test_serial_skip_advances_every_queue_that_issued_integer_ids(monkeypatch) -> None:
     monkeypatch.setattr(numbered_queues, "KEPT_MAX", 1)
     table = TaskTable()
     for queue in ("kept", "ended", "folded", "ended"):

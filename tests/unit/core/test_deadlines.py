@@ -3,7 +3,7 @@
 from raftq_cluster.core.tables.sorted_list import Deadlines
 
 
-def test_names_come_out_by_time_and_name() -> None:
+def test_deadlines_take_due_orders_by_time_then_name() -> None:
     deadlines = Deadlines()
     for name, ms in (("b", 5), ("a", 5), ("c", 3), ("d", 9), ("c", 7), ("e", 1)):
         deadlines.put(name, ms)
@@ -15,7 +15,7 @@ def test_names_come_out_by_time_and_name() -> None:
     assert deadlines.next_ms() is None
 
 
-def test_a_name_that_comes_and_goes_takes_no_memory() -> None:
+def test_deadlines_remove_leaves_no_stale_entries() -> None:
     deadlines = Deadlines()
     for number in range(1_000):
         deadlines.put("late", 10_000)

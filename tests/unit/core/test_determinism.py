@@ -60,32 +60,32 @@ def replay(python: Path, hash_seed: str, **variables: str) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_the_golden_log_gives_its_golden_digests() -> None:
+def test_golden_log_yields_golden_digests() -> None:
     assert digests(Machine(), ENTRIES) == DIGESTS
     assert len(ENTRIES) == LOG_ENTRIES
 
 
 @pytest.mark.parametrize("hash_seed", ["0", "1"])
 @pytest.mark.slow
-def test_the_hash_seed_decides_nothing(hash_seed: str) -> None:
+def test_replay_is_independent_of_hash_seed(hash_seed: str) -> None:
     assert replay(interpreters()[0].path, hash_seed) == DIGESTS
 
 
 @pytest.mark.parametrize("python", interpreters(), ids=lambda python: python.label)
 @pytest.mark.slow
-def test_the_version_of_python_decides_nothing(python: object) -> None:
+def test_replay_is_independent_of_python_version(python: object) -> None:
     assert replay(python.path, "random") == DIGESTS
 
 
 @pytest.mark.slow
-def test_how_messagepack_is_read_decides_nothing() -> None:
+def test_replay_is_independent_of_msgpack_implementation() -> None:
     """Other Pythons than the installed one read with the pure-Python reader; so does this one here."""
     assert replay(interpreters()[0].path, "0", MSGPACK_PUREPYTHON="1") == DIGESTS
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("index", [1, 250, 999, 1_777, LOG_ENTRIES])
-def test_a_snapshot_and_the_tail_of_the_log_give_the_same_state_as_the_whole_log(
+def test_replay_from_snapshot_equals_replay_of_whole_log(
     index: int,
 ) -> None:
     machine = Machine()
@@ -94,7 +94,7 @@ def test_a_snapshot_and_the_tail_of_the_log_give_the_same_state_as_the_whole_log
     assert found == {at: digest for at, digest in DIGESTS.items() if int(at) > index}
 
 
-def test_the_golden_log_has_some_of_everything() -> None:
+def test_golden_log_covers_operation_kinds() -> None:
     kinds = {
         operation[0]
         for data in ENTRIES
@@ -104,10 +104,10 @@ def test_the_golden_log_has_some_of_everything() -> None:
     assert kinds == {op.CHANGE_SETTINGS, 1, 2, 3, 4, 5, 6, 7}
 
 
-def test_the_golden_log_is_read_as_it_is_written() -> None:
+def test_read_log_round_trips_write_log() -> None:
     assert list(read_log(write_log(ENTRIES[:10]))) == ENTRIES[:10]
 
 
 @pytest.mark.slow
-def test_the_generator_of_the_golden_log_makes_it_again() -> None:
+def test_golden_log_generator_reproduces_log() -> None:
     assert golden_log() == (ENTRIES, DIGESTS)

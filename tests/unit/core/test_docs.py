@@ -23,25 +23,25 @@ def target(row: DocRow) -> op.DocTarget:
 # --- a set's lock ------------------------------------------------------------------------------------
 
 
-def test_a_new_doc_has_all_its_fields_and_version_0() -> None:
+def test_doc_insert_sets_all_fields_and_version_0() -> None:
     row = DocTable().put_doc("d", "k", "s", value=b"1", kind=op.BYTES)
     assert row == DocRow(NS, "d", 0, "k", "s", "", START_MS, b"1", op.BYTES, START_MS, START_MS)
 
 
-def test_docs_are_counted_over_all_namespaces() -> None:
+def test_doc_count_spans_namespaces() -> None:
     table = DocTable()
     table.put_doc("a")
     table.put_doc("a", namespace="/other")
     assert table.machine.docs.doc_count() == 2
 
 
-def test_docs_of_one_insertion_share_their_sets_first_version() -> None:
+def test_doc_inserts_in_one_transaction_share_set_version() -> None:
     table = DocTable()
     rows = table.transact(doc_inserts=[doc("a"), doc("b"), doc("c", "other")]).docs_inserted
     assert [(row.id, row.version) for row in rows] == [("a", 0), ("b", 0), ("c", 0)]
 
 
-def test_every_write_moves_the_version_of_the_set_for_all_its_docs() -> None:
+def test_doc_write_bumps_version_of_whole_set() -> None:
     table = DocTable()
     first = table.put_doc("a")
     assert table.put_doc("b").version == 1
@@ -53,7 +53,7 @@ def test_every_write_moves_the_version_of_the_set_for_all_its_docs() -> None:
     ]
 
 
-def test_who_acts_in_the_name_of_a_holder_writes_docs_as_that_holder() -> None:
+def test_doc_write_on_behalf_of_holder_keeps_holder_as_claimant() -> None:
     table = DocTable()
     row = table.put_doc("a")
     lease = [op.SetLease(NS, "k", row.version, op.LEASE, 50)]
@@ -63,7 +63,7 @@ def test_who_acts_in_the_name_of_a_holder_writes_docs_as_that_holder() -> None:
     assert held_set.claimant == "w1"
 
 
-def test_several_writes_of_one_transaction_move_the_version_once() -> None:
+def test_transact_bumps_set_version_once() -> None:
     table = DocTable()
     a, b = table.transact(doc_inserts=[doc("a"), doc("b")]).docs_inserted
     done = table.transact(
@@ -75,7 +75,7 @@ def test_several_writes_of_one_transaction_move_the_version_once() -> None:
     assert [row.id for row in table.docs()] == ["a", "c"]
 
 
-def test_a_change_without_a_value_keeps_it() -> None:
+def test_doc_change_without_value_keeps_value() -> None:
     table = DocTable()
     row = table.put_doc("a", value=b"1", kind=op.BYTES)
     table.pass_ms(10)
@@ -85,7 +85,7 @@ def test_a_change_without_a_value_keeps_it() -> None:
 
 
 @pytest.mark.parametrize(("arrival", "ms"), [(op.LEASE, 500), (dialect.HOLD_UNTIL, START_MS + 500)])
-def test_a_write_with_a_lease_leaves_the_set_held_by_the_writer(arrival: int, ms: int) -> None:
+def test_doc_write_with_lease_locks_set_for_writer(arrival: int, ms: int) -> None:
     table = DocTable()
     row = table.put_doc("a", arrival=arrival, ms=ms)
     assert (row.claimant, row.at) == ("w1", START_MS + 500)
@@ -94,20 +94,20 @@ def test_a_write_with_a_lease_leaves_the_set_held_by_the_writer(arrival: int, ms
     ]
 
 
-def test_a_write_without_a_lease_gives_the_set_back() -> None:
+def test_doc_write_without_lease_releases_set() -> None:
     table = DocTable()
     row = table.put_doc("a", arrival=op.LEASE, ms=500)
     changed = table.change_doc(row, arrival=dialect.HOLD_UNTIL, ms=START_MS - 5)
     assert (changed.claimant, changed.at) == ("", START_MS)
 
 
-def test_the_longest_lease_of_the_parts_counts() -> None:
+def test_transact_uses_longest_lease_of_its_doc_writes() -> None:
     table = DocTable()
     parts = [doc("a", arrival=op.LEASE, ms=5), doc("b", arrival=op.LEASE, ms=50), doc("c")]
     assert {row.at for row in table.transact(doc_inserts=parts).docs_inserted} == {START_MS + 50}
 
 
-def test_a_lease_that_is_over_holds_nobody_off() -> None:
+def test_doc_change_succeeds_after_other_lease_expires() -> None:
     table = DocTable()
     row = table.put_doc("a", arrival=op.LEASE, ms=500)
     table.pass_ms(500)
@@ -117,7 +117,7 @@ def test_a_lease_that_is_over_holds_nobody_off() -> None:
 # --- what does not hold --------------------------------------------------------------------------------
 
 
-def test_every_failing_part_is_told_and_nothing_is_done() -> None:
+def test_transact_reports_every_failed_part_and_changes_nothing() -> None:
     table = DocTable()
     table.put_doc("old")
     table.hold("held", claimant="w2")
@@ -160,7 +160,7 @@ def test_every_failing_part_is_told_and_nothing_is_done() -> None:
     assert table.machine.digest() == before
 
 
-def test_a_stale_version_is_refused_and_told() -> None:
+def test_doc_delete_rejects_stale_version_and_reports_current() -> None:
     table = DocTable()
     row = table.put_doc("a")
     table.change_doc(row)
@@ -168,7 +168,7 @@ def test_a_stale_version_is_refused_and_told() -> None:
     assert refused.failed[0].version == 1
 
 
-def test_a_depend_holds_at_its_version_whoever_holds_the_set() -> None:
+def test_doc_depend_checks_version_regardless_of_holder() -> None:
     table = DocTable()
     table.put_doc("a")
     table.hold("k", claimant="w2")
@@ -177,7 +177,7 @@ def test_a_depend_holds_at_its_version_whoever_holds_the_set() -> None:
     assert table.docs()[0].version == 1
 
 
-def test_the_holder_of_a_set_may_write_it() -> None:
+def test_doc_write_by_set_holder_succeeds() -> None:
     table = DocTable()
     table.hold("k")
     assert table.put_doc("a").version == 2
@@ -199,14 +199,14 @@ def test_the_holder_of_a_set_may_write_it() -> None:
         {"changes": [op.Change("t", 0)], "resets": ["u"]},
     ],
 )
-def test_what_contradicts_itself_is_invalid(parts: dict[str, list[object]]) -> None:
+def test_transact_rejects_contradictory_parts(parts: dict[str, list[object]]) -> None:
     assert DocTable().refusal(transact(**parts)).code == "invalid"  # type: ignore[arg-type]
 
 
 # --- claims ------------------------------------------------------------------------------------------------
 
 
-def test_sets_are_claimed_together_with_their_docs_and_empty_ones_too() -> None:
+def test_claim_docs_returns_sets_with_docs_including_empty_sets() -> None:
     table = DocTable()
     table.transact(doc_inserts=[doc("b2", "b", "2"), doc("b1", "b", "1"), doc("a", "a")])
     claimed = table.hold("b", "empty", "a")
@@ -220,14 +220,14 @@ def test_sets_are_claimed_together_with_their_docs_and_empty_ones_too() -> None:
     assert {(row.version, row.claimant, row.at) for row in claimed.docs} == {(1, "w1", at)}
 
 
-def test_docs_can_be_left_out_of_a_claims_answer() -> None:
+def test_claim_docs_omit_docs_returns_only_sets() -> None:
     table = DocTable()
     table.put_doc("a")
     claimed = table.do(claim_docs(held("k", omit_docs=True)))
     assert (claimed.sets[0].docs, claimed.docs) == (1, ())
 
 
-def test_all_sets_are_claimed_or_none() -> None:
+def test_claim_docs_is_all_or_nothing() -> None:
     table = DocTable()
     table.put_doc("a")
     table.hold("taken", claimant="w2")
@@ -238,7 +238,7 @@ def test_all_sets_are_claimed_or_none() -> None:
     assert [row.version for row in table.hold("k", "taken").sets] == [1, 2]
 
 
-def test_a_claim_can_last_as_long_as_a_tasks_lease() -> None:
+def test_claim_docs_can_inherit_task_lease() -> None:
     table = DocTable()
     table.insert("/q", "t")
     task = table.claim_one("/q", lease_ms=7_777)
@@ -255,9 +255,7 @@ def test_a_claim_can_last_as_long_as_a_tasks_lease() -> None:
         (("t", 1, "/other"), "missing"),
     ],
 )
-def test_a_claim_for_a_task_that_is_not_as_named_is_refused(
-    task: tuple[str, int, str], reason: str
-) -> None:
+def test_claim_docs_rejects_mismatched_task(task: tuple[str, int, str], reason: str) -> None:
     table = DocTable()
     table.insert("/q", "t")
     table.claim_one("/q")
@@ -269,7 +267,7 @@ def test_a_claim_for_a_task_that_is_not_as_named_is_refused(
     ]
 
 
-def test_a_claim_for_a_task_whose_lease_is_over_is_refused() -> None:
+def test_claim_docs_rejects_task_with_expired_lease() -> None:
     table = DocTable()
     table.insert("/q", "t")
     table.claim_one("/q", lease_ms=1_000)
@@ -280,11 +278,11 @@ def test_a_claim_for_a_task_whose_lease_is_over_is_refused() -> None:
 @pytest.mark.parametrize(
     "operation", [claim_docs(held("k"), held("k")), claim_docs(held("k"), lease_ms=0)]
 )
-def test_a_claim_that_makes_no_sense_is_invalid(operation: op.ClaimDocs) -> None:
+def test_claim_docs_rejects_invalid_request(operation: op.ClaimDocs) -> None:
     assert DocTable().refusal(operation).code == "invalid"
 
 
-def test_a_set_without_docs_can_be_renewed_and_given_back() -> None:
+def test_set_lease_renews_and_releases_empty_set() -> None:
     table = DocTable()
     (claimed,) = table.hold("empty").sets
     renewed = table.lease(claimed, 60_000)
@@ -294,7 +292,7 @@ def test_a_set_without_docs_can_be_renewed_and_given_back() -> None:
     assert table.hold("empty", claimant="w2").sets[0].version == 4
 
 
-def test_a_lease_of_a_set_counts_the_docs_that_are_then_in_it() -> None:
+def test_set_lease_counts_docs_inserted_in_same_transaction() -> None:
     table = DocTable()
     table.put_doc("a")
     done = table.transact(doc_inserts=[doc("b")], doc_leases=[op.SetLease(NS, "k", 0, op.LEASE, 9)])
@@ -304,7 +302,7 @@ def test_a_lease_of_a_set_counts_the_docs_that_are_then_in_it() -> None:
 # --- sets that nobody needs ------------------------------------------------------------------------------------
 
 
-def test_the_lock_of_an_emptied_set_is_kept_for_a_while_and_then_forgotten() -> None:
+def test_empty_set_lock_is_dropped_after_retention_window() -> None:
     table = DocTable()
     row = table.put_doc("a")
     table.transact(doc_deletes=[target(row)])
@@ -317,14 +315,14 @@ def test_the_lock_of_an_emptied_set_is_kept_for_a_while_and_then_forgotten() -> 
     assert table.put_doc("a").version == 4  # above all that the old lock had
 
 
-def test_a_held_set_without_docs_is_kept_as_long_as_it_is_held() -> None:
+def test_empty_set_lock_is_kept_while_held() -> None:
     table = DocTable()
     table.hold("k", lease_ms=2 * EMPTY_WINDOW_MS)
     table.pass_ms(2 * EMPTY_WINDOW_MS)
     assert table.hold("k", claimant="w2").sets[0].version == 2
 
 
-def test_too_many_locks_without_docs_are_forgotten_sooner(
+def test_empty_set_locks_are_evicted_early_above_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_KEPT_MAX", 2)
@@ -337,7 +335,7 @@ def test_too_many_locks_without_docs_are_forgotten_sooner(
     assert {docs.key for docs in table.machine.docs.sets()} == {"k2", "k3"}
 
 
-def test_locks_that_expire_together_are_forgotten_some_with_each_entry(
+def test_empty_set_locks_expire_in_bounded_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftq_cluster.core.tables.docs.DELETED_SETS_MAX", 2)
@@ -351,7 +349,7 @@ def test_locks_that_expire_together_are_forgotten_some_with_each_entry(
     assert left == [3, 1]
 
 
-def test_held_sets_are_never_forgotten_for_their_number(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_set_locks_are_never_evicted_while_held(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_KEPT_MAX", 1)
     table = DocTable()
     table.hold("a", "b", "c")
@@ -359,7 +357,7 @@ def test_held_sets_are_never_forgotten_for_their_number(monkeypatch: pytest.Monk
     assert len(list(table.machine.docs.sets())) == 3
 
 
-def test_claims_of_too_many_new_sets_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claim_docs_rejects_too_many_empty_sets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_MAX", 2)
     table = DocTable()
     table.put_doc("a", "with docs")
@@ -368,7 +366,7 @@ def test_claims_of_too_many_new_sets_are_refused(monkeypatch: pytest.MonkeyPatch
     assert len(table.hold("with docs", "a", "b").sets) == 3
 
 
-def test_notes_of_what_is_to_be_forgotten_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doc_deletion_heap_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftq_cluster.core.tables.docs.STALE_DELETIONS_MAX", 3)
     table = DocTable()
     (row,) = table.hold("k").sets
@@ -380,7 +378,7 @@ def test_notes_of_what_is_to_be_forgotten_do_not_pile_up(monkeypatch: pytest.Mon
     assert list(table.machine.docs.sets()) == []
 
 
-def test_a_claim_whose_docs_are_too_large_for_an_answer_is_refused(
+def test_claim_docs_rejects_oversized_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftq_cluster.core.handlers.doc_claims.CLAIM_BYTES_MAX", 1_000)
@@ -394,7 +392,7 @@ def test_a_claim_whose_docs_are_too_large_for_an_answer_is_refused(
 # --- with tasks ----------------------------------------------------------------------------------------------------
 
 
-def test_tasks_and_docs_are_changed_together_or_not_at_all() -> None:
+def test_transact_changes_tasks_and_docs_atomically() -> None:
     table = DocTable()
     made = table.transact(inserts=[op.Insert("/q", "t")], doc_inserts=[doc("d")])
     assert (made.inserted[0].id, made.docs_inserted[0].id) == ("t", "d")
@@ -406,7 +404,7 @@ def test_tasks_and_docs_are_changed_together_or_not_at_all() -> None:
     assert (done.changed[0].queue, done.docs_changed[0].value) == ("/done", b"1")
 
 
-def test_a_task_that_is_not_in_the_named_queue_does_not_exist() -> None:
+def test_transact_treats_task_in_other_queue_as_missing() -> None:
     table = DocTable()
     for id_ in "abcd":
         table.insert("/q", id_)
@@ -424,7 +422,7 @@ def test_a_task_that_is_not_in_the_named_queue_does_not_exist() -> None:
     table.transact(queues=[(id_, "/q") for id_ in "abcd"], **parts)
 
 
-def test_claims_can_begin_at_0_again() -> None:
+def test_transact_resets_claim_count() -> None:
     table = DocTable()
     table.insert("/q", "t")
     row = table.claim_one("/q")
@@ -436,7 +434,7 @@ def test_claims_can_begin_at_0_again() -> None:
     assert table.claim_one("/q").claims == 1
 
 
-def test_a_preview_tells_what_would_be_answered_and_does_nothing() -> None:
+def test_transact_dry_run_predicts_outcome_and_changes_nothing() -> None:
     table = DocTable()
     table.insert("/q", "t")
     table.put_doc("d")
@@ -456,7 +454,7 @@ def test_a_preview_tells_what_would_be_answered_and_does_nothing() -> None:
     assert table.ask(queries.DryRun(operation)).code == "dependency"
 
 
-def test_a_refusal_names_what_another_task_holds() -> None:
+def test_transact_failure_names_claimant_of_held_task() -> None:
     table = DocTable()
     table.insert("/q", "t")
     table.claim_one("/q", claimant="w2")

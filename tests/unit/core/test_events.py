@@ -16,7 +16,7 @@ GONE = {ev.DELETED, ev.COLLECTED}
 
 
 @pytest.mark.slow
-def test_events_alone_tell_where_every_task_is_and_in_which_version() -> None:
+def test_events_reconstruct_queue_and_version_of_every_task() -> None:
     machine, tasks = Machine(), dict[str, tuple[str, int]]()
     for data in read_log(LOG.read_bytes()):
         for raw in machine.apply(machine.index + 1, *decode_entry(data)).events:
@@ -31,7 +31,7 @@ def test_events_alone_tell_where_every_task_is_and_in_which_version() -> None:
         }
 
 
-def test_a_task_that_fails_twice_tells_its_story() -> None:
+def test_events_trace_task_through_retry_and_failure() -> None:
     table, story = TaskTable(), list[Event]()
     row = table.insert(Q, "a", arrival=op.DELAY, ms=50)
     story += table.events
@@ -54,7 +54,7 @@ def test_a_task_that_fails_twice_tells_its_story() -> None:
     ]
 
 
-def test_work_is_done_when_its_holder_ends_it_or_passes_it_on() -> None:
+def test_events_report_done_when_holder_deletes_or_moves_task() -> None:
     table = TaskTable()
     table.insert(Q, "a")
     passed = table.change(table.claim_one(Q), queue=NEXT, arrival=op.DELAY)
@@ -68,7 +68,7 @@ def test_work_is_done_when_its_holder_ends_it_or_passes_it_on() -> None:
     assert table.events == [Event(ev.DONE, Q, "b", 1, "w1")]
 
 
-def test_work_is_not_done_when_somebody_else_ends_it_in_the_name_of_its_holder() -> None:
+def test_events_omit_done_when_acting_on_behalf_of_holder() -> None:
     table = TaskTable()
     table.insert(Q, "a")
     table.delete(table.claim_one(Q), claimant="w1 eve")
@@ -78,9 +78,7 @@ def test_work_is_not_done_when_somebody_else_ends_it_in_the_name_of_its_holder()
     assert table.events == [Event(ev.MOVED, Q, "b", 2, "eve", 0, NEXT)]
 
 
-def test_work_is_not_done_when_somebody_else_moves_or_deletes_a_task_whose_lease_has_expired() -> (
-    None
-):
+def test_events_omit_done_when_other_client_ends_expired_task() -> None:
     table = TaskTable()
     table.insert(Q, "a")
     held = table.claim_one(Q, lease_ms=10)
@@ -94,7 +92,7 @@ def test_work_is_not_done_when_somebody_else_moves_or_deletes_a_task_whose_lease
     assert table.events == [Event(ev.DELETED, Q, "b", 1, "eve")]
 
 
-def test_a_lease_is_renewed_given_back_or_runs_out() -> None:
+def test_events_report_lease_renewal_release_and_expiry() -> None:
     table = TaskTable()
     table.enq(Q)
     table.deq(Q)
@@ -112,7 +110,7 @@ def test_a_lease_is_renewed_given_back_or_runs_out() -> None:
     assert [event.kind for event in table.events] == [ev.RELEASED]
 
 
-def test_settings_tell_whether_queues_stop_or_go_on() -> None:
+def test_events_report_configure_pause_and_resume() -> None:
     table, kinds = TaskTable(), list[int]()
     for paused, order in ((None, "fifo"), (True, "fifo"), (True, "random"), (None, None)):
         table.configure("/q*", paused=paused, order=order)

@@ -34,7 +34,7 @@ def ids(table: TaskTable, queue: str) -> list[str]:
     return sorted(row.id for row in table.tasks(queue))
 
 
-def test_a_task_that_nobody_claims_in_time_is_deleted(table: TaskTable) -> None:
+def test_expiry_deletes_task_not_claimed_in_time(table: TaskTable) -> None:
     table.insert("/a", "code", rare=SOON)
     table.insert("/a", "other")
     table.insert("/a", "without an end", rare=RareFields(keep_ms=5))
@@ -46,7 +46,7 @@ def test_a_task_that_nobody_claims_in_time_is_deleted(table: TaskTable) -> None:
     assert (event.kind, event.id, event.by, event.error) == (DELETED, "code", "", REASON)
 
 
-def test_it_can_be_kept_for_a_time_among_the_finished_jobs(table: TaskTable) -> None:
+def test_expiry_can_retain_task_in_done_queue(table: TaskTable) -> None:
     table.insert("/a", "code", rare=KEPT)
     table.pass_ms(1_000)
     (event,) = table.events
@@ -57,7 +57,7 @@ def test_it_can_be_kept_for_a_time_among_the_finished_jobs(table: TaskTable) -> 
     assert ids(table, "/a/done/gc=0") == ["code"]  # until it is collected
 
 
-def test_the_time_begins_when_the_task_is_ready(table: TaskTable) -> None:
+def test_expiry_timer_starts_when_task_is_ready(table: TaskTable) -> None:
     table.insert("/a", "parent")
     table.insert("/a", "delayed", arrival=op.DELAY, ms=5_000, rare=SOON)
     follower = op.Insert("/a", "follower", rare=SOON)
@@ -72,7 +72,7 @@ def test_the_time_begins_when_the_task_is_ready(table: TaskTable) -> None:
     assert ids(table, "/a") == []
 
 
-def test_tasks_that_wait_for_it_go_on_as_if_it_had_been_deleted(table: TaskTable) -> None:
+def test_expiry_unblocks_dependents(table: TaskTable) -> None:
     for id_, rare in (("gone", SOON), ("kept", KEPT)):
         table.insert("/a", id_, rare=rare)
         table.do(transact(inserts=[op.Insert("/b", f"after {id_}")], links=[(0, (id_,))]))
@@ -80,7 +80,7 @@ def test_tasks_that_wait_for_it_go_on_as_if_it_had_been_deleted(table: TaskTable
     assert table.stats("/b").ready == 2
 
 
-def test_a_task_that_was_claimed_does_not_expire_unless_its_claims_are_set_back(
+def test_expiry_skips_claimed_task_unless_claims_are_reset(
     table: TaskTable,
 ) -> None:
     for id_ in ("lost", "unclaimed"):
@@ -92,7 +92,7 @@ def test_a_task_that_was_claimed_does_not_expire_unless_its_claims_are_set_back(
     assert ids(table, "/a") == ["lost"]
 
 
-def test_a_moved_task_expires_in_its_new_queue(table: TaskTable) -> None:
+def test_expiry_follows_task_to_new_queue(table: TaskTable) -> None:
     row = table.insert("/a", "code", rare=SOON)
     table.do(modify(changes=[change(row, queue="/b")]))
     table.pass_ms(1_000)
@@ -103,7 +103,7 @@ def test_a_moved_task_expires_in_its_new_queue(table: TaskTable) -> None:
     assert table.events == []
 
 
-def test_an_entry_ends_a_limited_number_and_a_restored_node_goes_on_alike(
+def test_expiry_is_batched_and_deterministic_across_restore(
     table: TaskTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(expiry, "EXPIRED_TASKS_MAX", 2)

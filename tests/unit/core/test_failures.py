@@ -25,7 +25,7 @@ def fail(table: TaskTable, id_: str, err: str) -> None:
     table.change(table.claim_one("/q"), queue=ERRORS, arrival=op.DELAY, err=err)
 
 
-def test_errors_that_differ_in_ids_only_are_one_and_tell_when_and_whom() -> None:
+def test_failures_groups_errors_differing_only_in_ids() -> None:
     table = TaskTable()
     began_ms = table.now_ms
     fail(table, "a", "Timeout: order A-17 took 10 s\nat line 1")
@@ -68,13 +68,11 @@ def test_errors_that_differ_in_ids_only_are_one_and_tell_when_and_whom() -> None
         ("\x1b[31mred alarm", "… alarm"),
     ],
 )  # fmt: skip
-def test_codes_and_servers_tell_errors_apart_and_single_cases_do_not(
-    line: str, counted_as: str
-) -> None:
+def test_mask_error_keeps_codes_and_hosts_and_masks_ids(line: str, counted_as: str) -> None:
     assert mask_error(line) == counted_as
 
 
-def test_a_task_that_runs_again_is_no_example_any_more() -> None:
+def test_failures_drops_requeued_task_from_examples() -> None:
     table = TaskTable()
     fail(table, "a", "KeyError")
     fail(table, "b", "KeyError")
@@ -83,7 +81,7 @@ def test_a_task_that_runs_again_is_no_example_any_more() -> None:
     assert (row.tasks, row.examples) == (1, ("a",))
 
 
-def test_one_error_is_found_by_its_text_and_told_with_more_of_its_tasks() -> None:
+def test_one_failure_finds_error_by_text_with_more_examples() -> None:
     table = TaskTable()
     for number in range(2 * reads.EXAMPLES):
         fail(table, f"a{number:02}", f"Timeout after {number} s")
@@ -111,7 +109,7 @@ def test_failures_query_scans_many_errors_in_steps(monkeypatch: pytest.MonkeyPat
     assert (steps, [(row.error, row.tasks) for row in rows]) == (2, [("two", 2), ("one", 1)])
 
 
-def test_failed_tasks_that_are_collected_are_counted_no_more() -> None:
+def test_failures_excludes_collected_tasks() -> None:
     table = TaskTable()
     table.insert("/q", "a")
     table.change(table.claim_one("/q"), queue="/err/gc=0", arrival=op.DELAY, err="boom")
@@ -120,7 +118,7 @@ def test_failed_tasks_that_are_collected_are_counted_no_more() -> None:
     assert table.ask(Failures((), 1)) == []
 
 
-def test_errors_of_tasks_that_are_tried_again_are_counted_apart() -> None:
+def test_failures_counts_retrying_tasks_separately() -> None:
     table = TaskTable()
     for id_, err in (("a", "status 503"), ("b", "status 503"), ("c", "KeyError")):
         table.insert("/q", id_)

@@ -73,7 +73,7 @@ def made_up(random: Random) -> Cut:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, bounded(160, 400), 20))
-def test_a_made_up_file_is_refused_or_lived_with(first: int) -> None:
+def test_import_rejects_or_tolerates_forged_file(first: int) -> None:
     for seed in range(first, first + 20):
         random = Random(seed)
         state = made_up(random)
@@ -88,7 +88,7 @@ def test_a_made_up_file_is_refused_or_lived_with(first: int) -> None:
 
 
 @pytest.mark.parametrize(("kind", "claimant"), [(READY, ""), (WAITING, "w1")])
-def test_a_blocked_task_that_is_ready_or_held_is_refused(kind: int, claimant: str) -> None:
+def test_import_rejects_blocked_task_that_is_ready_or_claimed(kind: int, claimant: str) -> None:
     row = TaskRow("t", 1, "/a", BLOCKED_FROM_MS, b"", 0, claimant, 1, 0, 0, "", 1, 1, 0, after="u")
     records: Any = [Q, (kind, 1, row.stored())]
     state, table = Cut([], "0" * 32), DocTable()
@@ -98,7 +98,7 @@ def test_a_blocked_task_that_is_ready_or_held_is_refused(kind: int, claimant: st
     assert not table.machine.tasks
 
 
-def test_a_restored_node_agrees_after_a_blocked_task_with_an_early_time_was_refused() -> None:
+def test_import_rejection_of_blocked_task_is_deterministic_across_restore() -> None:
     row = TaskRow("t", 0, "/a", START_MS + 1_000, b"", 0, "", 0, 0, 0, "", 1, 1, 0, after="u")
     records: Any = [Q, (WAITING, 1, row.stored())]
     state, table = Cut([], "0" * 32), DocTable()

@@ -24,7 +24,7 @@ def is_store_full(outcome: Any) -> bool:
     )
 
 
-def test_finished_work_may_leave_a_smaller_result_behind() -> None:
+def test_when_full_accepts_replacing_task_with_smaller_result() -> None:
     table = TaskTable()
     table.insert("/pages", value=b"x" * 50)
     page = table.claim_one("/pages")
@@ -39,7 +39,7 @@ def test_finished_work_may_leave_a_smaller_result_behind() -> None:
     [[op.Insert("/sums", "a", value=b"x" * 51)], [op.Insert("/sums", "a"), op.Insert("/sums", "b")]],
     ids=["larger", "more"],
 )  # fmt: skip
-def test_finished_work_that_leaves_more_behind_must_wait(inserts: list[op.Insert]) -> None:
+def test_when_full_rejects_replacing_task_with_larger_result(inserts: list[op.Insert]) -> None:
     table = TaskTable()
     page = table.insert("/pages", value=b"x" * 50)
     outcome = table.do(when_full(modify(inserts=inserts, deletes=[target(page)])))
@@ -47,21 +47,21 @@ def test_finished_work_that_leaves_more_behind_must_wait(inserts: list[op.Insert
     assert table.stats("/pages").tasks == 1
 
 
-def test_a_refused_modification_can_be_repeated_with_its_key_once_there_is_room() -> None:
+def test_when_full_rejection_can_be_retried_with_same_key() -> None:
     table = TaskTable()
     insert = modify(inserts=[op.Insert("/a", "x")])
     assert is_store_full(table.do(when_full(insert, key="k")))
     assert isinstance(table.do(insert._replace(key="k")), Modified)
 
 
-def test_a_change_of_a_task_that_is_gone_is_told_as_that() -> None:
+def test_when_full_reports_missing_task_as_dependency_error() -> None:
     late = op.Change("gone", 0, value=b"x" * 1_000)
     outcome = TaskTable().do(when_full(modify(changes=[late])))
     assert isinstance(outcome, Refused)
     assert outcome.code == "dependency"
 
 
-def test_a_value_may_change_but_not_grow_much() -> None:
+def test_when_full_accepts_value_change_but_not_large_growth() -> None:
     table = TaskTable()
     row = table.insert("/a", value=b"9")
     assert isinstance(table.do(when_full(modify(changes=[change(row, value=b"10")]))), Modified)
@@ -71,14 +71,14 @@ def test_a_value_may_change_but_not_grow_much() -> None:
     assert isinstance(table.do(when_full(modify(changes=[change(row, value=b"")]))), Modified)
 
 
-def test_a_failed_task_is_set_aside_with_its_whole_error() -> None:
+def test_when_full_accepts_dead_lettering_with_full_error() -> None:
     table = TaskTable()
     row = table.insert("/a")
     moved = change(row, queue="/a/err", err="x" * 60_000)
     assert isinstance(table.do(when_full(modify(changes=[moved]))), Modified)
 
 
-def test_what_does_not_hold_is_told_before_the_limit() -> None:
+def test_when_full_reports_failed_dependency_before_limit() -> None:
     table = TaskTable()
     operation = modify(inserts=[op.Insert("/a", "x")], deletes=[op.Target("gone", 1)])
     outcome = table.do(when_full(operation))
@@ -86,7 +86,7 @@ def test_what_does_not_hold_is_told_before_the_limit() -> None:
     assert outcome.code == "dependency"
 
 
-def test_docs_that_are_gone_are_told_before_the_limit() -> None:
+def test_when_full_reports_missing_docs_before_limit() -> None:
     table = DocTable()
     change = op.DocChange("/ns", "gone", 0, value=b"x" * 900)
     parts = transact(
@@ -97,7 +97,7 @@ def test_docs_that_are_gone_are_told_before_the_limit() -> None:
     assert outcome.code == "dependency"
 
 
-def test_who_may_not_see_a_task_does_not_learn_its_size_from_the_limit() -> None:
+def test_when_full_does_not_leak_size_of_unreadable_task() -> None:
     table = TaskTable()
     secret = table.insert("/secret", value=b"x" * 500)
     for size in (1, 1_000):
@@ -109,7 +109,7 @@ def test_who_may_not_see_a_task_does_not_learn_its_size_from_the_limit() -> None
         assert outcome.code == "dependency"
 
 
-def test_docs_may_be_replaced_by_smaller_ones() -> None:
+def test_when_full_accepts_replacing_docs_with_smaller_ones() -> None:
     table = DocTable()
     table.do(transact(doc_inserts=[doc("d", value=b"x" * 900), doc("e")]))
     assert is_store_full(table.do(when_full(transact(doc_inserts=[doc("f")]))))
@@ -132,7 +132,7 @@ def test_when_full_counts_the_id_of_a_new_doc_as_growth() -> None:
     assert is_store_full(table.do(when_full(larger)))
 
 
-def test_an_operation_that_cannot_grow_is_done_as_without_a_limit() -> None:
+def test_when_full_passes_through_operation_that_cannot_grow() -> None:
     table = TaskTable()
     row = table.insert("/a")
     renew = op.Renew(op.RENEW, "", b"", "w1", (target(row),), 5)
@@ -154,7 +154,7 @@ def test_an_operation_that_cannot_grow_is_done_as_without_a_limit() -> None:
         (transact(doc_changes=[op.DocChange("/ns", "d", 0)]), False, False),
     ],
 )
-def test_new_work_and_growth_are_told_from_an_operation_alone(
+def test_is_new_work_and_can_grow_classify_wrapped_operations(
     operation: Any, is_new: bool, grows: bool
 ) -> None:
     for wrapped in (

@@ -46,7 +46,7 @@ def collectable(table: DocTable, limit: int = 100, turn: int = 0) -> Collectable
     return found
 
 
-def test_a_due_queue_is_emptied_of_what_is_ready() -> None:
+def test_collect_deletes_ready_tasks_of_due_queue() -> None:
     table = DocTable()
     for _ in range(3):
         table.insert(DUE)
@@ -57,7 +57,7 @@ def test_a_due_queue_is_emptied_of_what_is_ready() -> None:
     assert len(table.machine.gc_index) == 0
 
 
-def test_claimed_and_delayed_tasks_stay_until_they_are_ready() -> None:
+def test_collect_skips_claimed_and_delayed_tasks() -> None:
     table = DocTable()
     table.insert(DUE, "a", value=b"12")
     table.insert(DUE, "b", value=b"345", arrival=op.DELAY, ms=40_000)
@@ -73,7 +73,7 @@ def test_claimed_and_delayed_tasks_stay_until_they_are_ready() -> None:
     assert table.machine.usage()[:2] == (0, 0)
 
 
-def test_a_queue_is_not_collected_before_its_time() -> None:
+def test_collect_skips_queue_before_its_gc_time() -> None:
     table = DocTable()
     table.insert(LATER)
     table.pass_ms(LATER_MS - START_MS - 1)
@@ -85,7 +85,7 @@ def test_a_queue_is_not_collected_before_its_time() -> None:
 
 
 @pytest.mark.parametrize("queue", ["/plain", "/t/gc=whenever", "/nobody/gc=0"])
-def test_other_queues_are_never_collected(queue: str) -> None:
+def test_collect_ignores_queue_without_gc_parameter(queue: str) -> None:
     table = DocTable()
     if queue != "/nobody/gc=0":
         table.insert(queue)
@@ -95,7 +95,7 @@ def test_other_queues_are_never_collected(queue: str) -> None:
     assert len(table.tasks(queue)) == (queue != "/nobody/gc=0")
 
 
-def test_malformed_names_are_counted() -> None:
+def test_collectables_counts_malformed_names() -> None:
     table = DocTable()
     table.insert("/t/gc=whenever", "a")
     table.insert("/u/gc=2026-07-02", "b")
@@ -105,7 +105,7 @@ def test_malformed_names_are_counted() -> None:
     assert collectable(table).malformed == 2
 
 
-def test_a_paused_queue_is_not_collected() -> None:
+def test_collect_skips_paused_queue() -> None:
     table = DocTable()
     table.insert(DUE)
     table.configure("/t*", paused=True)
@@ -116,7 +116,7 @@ def test_a_paused_queue_is_not_collected() -> None:
 
 
 @pytest.mark.parametrize("order", ["random", "fifo", "priority"])
-def test_a_piece_has_its_limit(order: str) -> None:
+def test_collect_respects_limit(order: str) -> None:
     table = DocTable()
     table.configure("*", order=order)
     for number in range(5):
@@ -127,9 +127,7 @@ def test_a_piece_has_its_limit(order: str) -> None:
     assert table.claim_one(DUE).queue == DUE
 
 
-def test_tasks_that_a_group_limit_holds_back_do_not_keep_other_queues_from_being_collected() -> (
-    None
-):
+def test_collectables_is_not_starved_by_group_limited_tasks() -> None:
     table = DocTable()
     table.do(change_settings("/a/*", running_max_per_group=1))
     for _ in range(3):
@@ -140,7 +138,7 @@ def test_tasks_that_a_group_limit_holds_back_do_not_keep_other_queues_from_being
     assert collectable(table, limit=2).queues == ((DUE, 1),)
 
 
-def test_what_was_collected_leaves_nothing_behind() -> None:
+def test_collect_leaves_no_state_behind() -> None:
     table = DocTable()
     row = table.enq(DUE, b"x")
     table.deq(DUE)
@@ -152,7 +150,7 @@ def test_what_was_collected_leaves_nothing_behind() -> None:
     assert refused.reason == "missing"
 
 
-def test_the_limit_of_a_question_is_for_all_names() -> None:
+def test_collectables_limit_spans_all_names() -> None:
     table = DocTable()
     for queue in ("/a/gc=", "/b/gc=", "/c/gc="):
         for _ in range(3):
@@ -166,7 +164,7 @@ def test_the_limit_of_a_question_is_for_all_names() -> None:
 
 
 @pytest.mark.slow
-def test_very_many_names_are_looked_at_in_turns() -> None:
+def test_collectables_scans_many_names_round_robin() -> None:
     table = DocTable()
     names = [f"/q/gc=0/{number:06}" for number in range(2 * SCANNED_MAX)]
     late = [op.Insert(name, name, op.DELAY, 10**6) for name in names]
@@ -185,7 +183,7 @@ def test_very_many_names_are_looked_at_in_turns() -> None:
 # --- docs ---------------------------------------------------------------------------------------------
 
 
-def test_a_set_goes_as_a_whole() -> None:
+def test_collect_docs_deletes_whole_set() -> None:
     table = DocTable()
     for id_ in ("a", "b"):
         row = table.put_doc(id_, "k", namespace=DOCS, value=b"123")
@@ -198,7 +196,7 @@ def test_a_set_goes_as_a_whole() -> None:
     assert (lock.version, lock.claimant) == (row.version + 1, "")
 
 
-def test_a_held_set_stays_until_its_lease_ends() -> None:
+def test_collect_docs_skips_held_set_until_lease_expires() -> None:
     table = DocTable()
     table.put_doc("a", "k", namespace=DOCS)
     table.do(claim_docs(held("k", namespace=DOCS), lease_ms=20_000))
@@ -209,7 +207,7 @@ def test_a_held_set_stays_until_its_lease_ends() -> None:
     assert docs_collected(table, "k") == 1
 
 
-def test_a_key_does_not_opt_in_and_a_namespace_waits_for_its_time() -> None:
+def test_collect_docs_ignores_gc_in_key_and_waits_for_namespace_time() -> None:
     table = DocTable()
     later = f"/docs/gc={LATER_MS // 1_000}"
     table.put_doc("a", "/gc=0")
@@ -224,7 +222,7 @@ def test_a_key_does_not_opt_in_and_a_namespace_waits_for_its_time() -> None:
     assert docs_collected(table, "k", namespace=later) == 1
 
 
-def test_a_large_set_goes_in_pieces() -> None:
+def test_collect_docs_deletes_large_set_in_batches() -> None:
     table = DocTable()
     for id_ in "edcba":
         table.put_doc(id_, "k", namespace=DOCS)
@@ -250,7 +248,7 @@ def marked_of(machine: Machine) -> tuple[list[str], int, int]:
 
 
 @pytest.mark.slow
-def test_restored_machines_collect_alike() -> None:
+def test_collect_is_deterministic_across_restore() -> None:
     random = Random(5)
     table = DocTable()
     other = table.machine
@@ -291,7 +289,7 @@ def records_of(table: DocTable) -> list[Record]:
     return [record for chunk in table.machine.snapshot() for record in chunk]
 
 
-def test_a_running_snapshot_has_what_is_collected_meanwhile() -> None:
+def test_open_snapshot_keeps_concurrently_collected_tasks() -> None:
     table = DocTable()
     table.insert(DUE, "a")
     whole = records_of(table)
@@ -301,7 +299,7 @@ def test_a_running_snapshot_has_what_is_collected_meanwhile() -> None:
     assert first + [record for chunk in snapshot for record in chunk] == whole
 
 
-def test_a_state_that_begins_anew_knows_no_names() -> None:
+def test_discard_clears_gc_index() -> None:
     table = DocTable()
     table.insert(DUE)
     table.put_doc("a", namespace=DOCS)

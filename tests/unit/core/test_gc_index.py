@@ -15,14 +15,14 @@ def marked_with(moments: dict[str, int]) -> GcIndex:
     return gc_index
 
 
-def test_names_are_due_from_their_time_on_and_in_its_order_by_buckets() -> None:
+def test_gc_index_due_returns_names_in_bucket_order() -> None:
     gc_index = marked_with({"late": 9 * HOUR_MS, "b": HOUR_MS, "always": 0, "c": HOUR_MS + 1})
     assert gc_index.due(HOUR_MS - 1, 0) == (["always"], 0)
     assert gc_index.due(HOUR_MS, 0) == (["always", "b"], 0)
     assert gc_index.due(9 * HOUR_MS, 7) == (["always", "b", "c", "late"], 7)
 
 
-def test_names_that_say_no_time_are_counted_and_never_due() -> None:
+def test_gc_index_counts_malformed_names_but_never_returns_them() -> None:
     gc_index = marked_with({"a": MALFORMED, "b": MALFORMED, "c": 0})
     assert (gc_index.malformed, len(gc_index)) == (2, 3)
     assert gc_index.due(MALFORMED - 1, 0)[0] == ["c"]
@@ -30,7 +30,7 @@ def test_names_that_say_no_time_are_counted_and_never_due() -> None:
     assert (gc_index.malformed, len(gc_index)) == (1, 2)
 
 
-def test_names_that_have_gone_leave_nothing_behind() -> None:
+def test_gc_index_remove_leaves_no_buckets() -> None:
     moments = {f"n{number}": number * HOUR_MS // 7 for number in range(40)}
     gc_index = marked_with(moments)
     for name, from_ms in moments.items():
@@ -43,7 +43,7 @@ def test_names_that_have_gone_leave_nothing_behind() -> None:
 
 
 @pytest.mark.parametrize("count", [SCANNED_MAX, 2 * SCANNED_MAX, 2 * SCANNED_MAX + 7])
-def test_one_question_looks_at_so_many_names_and_all_have_their_turn(count: int) -> None:
+def test_gc_index_due_is_bounded_and_round_robin(count: int) -> None:
     gc_index = marked_with({str(number): number * 1_000 for number in range(count)})
     rounds = -(-count // SCANNED_MAX)
     seen: list[str] = []
@@ -56,7 +56,7 @@ def test_one_question_looks_at_so_many_names_and_all_have_their_turn(count: int)
     assert gc_index.due(count * 1_000, rounds)[1] == 1
 
 
-def test_each_window_of_names_meets_each_window_of_what_they_have() -> None:
+def test_gc_index_rotation_pairs_every_name_window_with_every_item_window() -> None:
     """Both counts are above the limit, and one turn serves both."""
     names = marked_with({str(number): 0 for number in range(2 * SCANNED_MAX)})
     met = set()

@@ -36,7 +36,7 @@ SEVEN_O_CLOCK_MS = 1_783_004_645_000  # 2026-07-02T15:04:05Z
         ("0001-01-01T00:00:00Z", -62_135_596_800_000),
     ],
 )
-def test_a_value_is_a_moment(value: str, ms: int) -> None:
+def test_parse_gc_time_returns_timestamp(value: str, ms: int) -> None:
     assert parse_gc_time(value) == ms
 
 
@@ -50,7 +50,7 @@ def test_a_value_is_a_moment(value: str, ms: int) -> None:
         "2026-07-02T15:04:05+02:60", "2026-07-02T15:04:05Z\n", "\u0662026-07-02T15:04:05Z",
     ],
 )  # fmt: skip
-def test_what_says_no_time_is_malformed(value: str) -> None:
+def test_parse_gc_time_flags_malformed_value(value: str) -> None:
     assert parse_gc_time(value) == MALFORMED
 
 
@@ -75,7 +75,9 @@ def test_what_says_no_time_is_malformed(value: str) -> None:
         ("/key=1\\", [("key", "1")]),
     ],
 )  # fmt: skip
-def test_the_parameters_of_a_path(name: str, parameters: list[tuple[str, str]]) -> None:
+def test_path_parameters_extracts_key_value_pairs(
+    name: str, parameters: list[tuple[str, str]]
+) -> None:
     assert path_parameters(name) == parameters
 
 
@@ -95,12 +97,12 @@ def test_the_parameters_of_a_path(name: str, parameters: list[tuple[str, str]]) 
         ("/gc=whenever/sub/gc=200", 200_000),
     ],
 )
-def test_the_last_gc_of_a_name_counts(name: str, from_ms: int | None) -> None:
+def test_gc_after_ms_uses_last_gc_parameter(name: str, from_ms: int | None) -> None:
     assert gc_after_ms(name) == from_ms
 
 
 @given(st.text(alphabet="/;=\\gc01TZ:-x", max_size=30))
-def test_any_name_means_something(name: str) -> None:
+def test_gc_after_ms_accepts_any_name(name: str) -> None:
     from_ms = gc_after_ms(name)
     gcs = [value for key, value in path_parameters(name) if key == "gc"]
     assert (from_ms is None) == (not gcs)

@@ -32,7 +32,7 @@ def taken(table: TaskTable) -> list[str]:
     return [row.id for row in table.claim("/a", limit=1_000, lease_ms=90_000)]
 
 
-def test_each_group_has_its_own_tokens_and_tasks_without_a_group_need_none() -> None:
+def test_rate_per_group_limits_each_group_and_exempts_ungrouped_tasks() -> None:
     table = table_of(*"xxxxyyy", "", "", "")
     assert taken(table) == ["x0", "y4", "7", "x1", "y5", "8", "9"]
     assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
@@ -44,7 +44,7 @@ def test_each_group_has_its_own_tokens_and_tasks_without_a_group_need_none() -> 
     assert taken(table) == ["x2", "y6"]
 
 
-def test_a_group_tells_what_it_uses_of_its_limits() -> None:
+def test_group_use_reports_usage_of_limits() -> None:
     table = table_of("x", "x", rate="1/m")
     assert table.ask(GroupUse("/a", "x")) == (0, 0)
     table.claim_one("/a")
@@ -55,7 +55,7 @@ def test_a_group_tells_what_it_uses_of_its_limits() -> None:
     assert table.ask(GroupUse("/b", "x")) == (0, 0)
 
 
-def test_a_task_of_a_resting_group_waits_wherever_it_comes_from() -> None:
+def test_rate_per_group_throttles_inserted_and_moved_tasks() -> None:
     table = table_of("x", rate="1/m")
     table.delete(table.claim_one("/a"))  # the queue has no tasks now
     table.insert("/a", "new", group="x")
@@ -67,7 +67,7 @@ def test_a_task_of_a_resting_group_waits_wherever_it_comes_from() -> None:
     assert taken(table) == ["moved"]
 
 
-def test_a_change_with_a_lease_needs_a_token_and_a_late_renewal_does_not() -> None:
+def test_rate_per_group_charges_leasing_change_but_not_late_renewal() -> None:
     table = table_of(*"xxxy", rate="1/m")
     both = [change(table.task(id_), **LEASE) for id_ in ("x0", "x1", "y3")]
     (failed,) = table.refused(modify(changes=both))
@@ -79,7 +79,7 @@ def test_a_change_with_a_lease_needs_a_token_and_a_late_renewal_does_not() -> No
     assert taken(table) == []
 
 
-def test_another_rate_counts_at_once() -> None:
+def test_rate_per_group_change_applies_immediately() -> None:
     table = table_of(*"xxxx", rate="1/h")
     assert taken(table) == ["x0"]
     table.pass_ms(1_000)
@@ -90,7 +90,7 @@ def test_another_rate_counts_at_once() -> None:
     assert taken(table) == ["x2", "x3"]
 
 
-def test_a_restored_machine_has_the_same_resting_groups() -> None:
+def test_rate_per_group_throttling_survives_restore() -> None:
     table = table_of(*"xxyyz", rate="1/m")
     assert taken(table) == ["x0", "y2", "z4"]
     table.insert("/a", "z", group="w")
@@ -102,7 +102,7 @@ def test_a_restored_machine_has_the_same_resting_groups() -> None:
     assert taken(table) == ["x1", "y3"]
 
 
-def test_of_very_many_groups_the_first_ones_get_a_token_early(
+def test_rate_per_group_evicts_oldest_groups_above_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rate_tokens, "KEPT_MAX", 1)
@@ -112,7 +112,9 @@ def test_of_very_many_groups_the_first_ones_get_a_token_early(
     assert taken(table) == ["x1"]
 
 
-def test_of_very_many_groups_some_go_on_with_each_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rate_per_group_unthrottles_bounded_number_of_groups_per_entry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Machine, "groups_max", 2)
     table = table_of(*"vvwwxxyyzz", rate="1/m")
     assert len(taken(table)) == 5
@@ -124,7 +126,7 @@ def test_of_very_many_groups_some_go_on_with_each_entry(monkeypatch: pytest.Monk
     assert free == [2, 4, 5]
 
 
-def test_of_very_many_groups_some_follow_another_rate_with_each_entry(
+def test_rate_per_group_change_updates_bounded_number_of_groups_per_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Machine, "groups_max", 2)
@@ -136,14 +138,14 @@ def test_of_very_many_groups_some_follow_another_rate_with_each_entry(
     assert (table.ready, table.machine.is_behind()) == ({"/a": 3}, False)
 
 
-def test_a_snapshot_with_a_token_of_no_queue_is_refused() -> None:
+def test_restore_rejects_rate_token_of_unknown_queue() -> None:
     head, *_ = next(iter(Machine().snapshot()))
     assert head[0] == HEAD
     with pytest.raises(MachineError, match="unknown queue waits for a rate token"):
         restore([[head, (QUEUE_THROTTLED, "/a", 5), (END, 2)]])
 
 
-def test_an_import_does_not_ask_for_entries_that_let_groups_go_on(
+def test_import_begin_clears_pending_group_unthrottling(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Machine, "groups_max", 1)

@@ -26,31 +26,31 @@ def taken(table: TaskTable, limit: int = 1_000) -> Sequence[str]:
     return [row.id for row in table.claim("/a", limit=limit)]
 
 
-def test_groups_take_turns_and_keep_the_order_within() -> None:
+def test_claim_serves_groups_round_robin_in_fifo_order() -> None:
     table = table_of(*"xxxxyyz")
     assert taken(table, 2) == ["x0", "y4"]
     assert taken(table) == ["z6", "x1", "y5", "x2", "x3"]
 
 
-def test_a_group_that_comes_back_stands_behind_the_others() -> None:
+def test_claim_serves_returning_group_last() -> None:
     table = table_of(*"xyy")
     assert taken(table, 1) == ["x0"]
     table.insert("/a", "x9", group="x")
     assert taken(table) == ["y1", "x9", "y2"]
 
 
-def test_priority_counts_within_a_group() -> None:
+def test_claim_applies_priority_within_group() -> None:
     table = table_of("x", "x", "y", order="priority")
     table.insert("/a", "urgent", group="x", priority=9)
     assert taken(table) == ["urgent", "y2", "x0", "x1"]
 
 
-def test_tasks_without_a_group_take_turns_as_one() -> None:
+def test_claim_treats_ungrouped_tasks_as_one_group() -> None:
     table = table_of("", "", "", "x", "x")
     assert taken(table) == ["0", "x3", "1", "x4", "2"]
 
 
-def test_any_task_of_a_group_is_next_in_random_order() -> None:
+def test_claim_in_random_order_picks_any_task_of_next_group() -> None:
     firsts = set()
     for seed in range(20):
         table = TaskTable(seed)
@@ -62,7 +62,7 @@ def test_any_task_of_a_group_is_next_in_random_order() -> None:
     assert firsts == {"0", "2", "4"}
 
 
-def test_another_order_keeps_the_turns() -> None:
+def test_order_change_keeps_group_rotation() -> None:
     table = table_of(*"xxyy", order="random")
     table.configure("/a", order="fifo")
     assert taken(table, 2) == ["x0", "y2"]
@@ -70,7 +70,7 @@ def test_another_order_keeps_the_turns() -> None:
     assert {id_[0] for id_ in taken(table)} == {"x", "y"}
 
 
-def test_no_more_tasks_of_a_group_are_held_than_may_be() -> None:
+def test_max_running_per_group_caps_claimed_tasks() -> None:
     table = table_of(*"xxxyy", "", "", group_max=1)
     assert taken(table) == ["x0", "y3", "5", "6"]
     assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
@@ -81,7 +81,7 @@ def test_no_more_tasks_of_a_group_are_held_than_may_be() -> None:
     assert taken(table) == ["x1"]
 
 
-def test_another_limit_counts_at_once() -> None:
+def test_max_running_per_group_change_applies_immediately() -> None:
     table = table_of(*"xxxx", group_max=1)
     assert len(taken(table)) == 1
     limit = op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, running_max_per_group=3)
@@ -92,7 +92,7 @@ def test_another_limit_counts_at_once() -> None:
     assert len(taken(table)) == 1
 
 
-def test_another_limit_moves_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_max_running_per_group_change_moves_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
     table = table_of(*[f"g{number}." for number in range(50)] * 3)
     assert len(taken(table, 20)) == 20
     moved: list[str] = []
@@ -106,7 +106,7 @@ def test_another_limit_moves_no_group(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not moved
 
 
-def test_groups_that_may_go_on_by_another_limit_keep_their_turns() -> None:
+def test_max_running_per_group_increase_keeps_rotation() -> None:
     table = table_of(*"xxyyz", group_max=1)
     assert taken(table, 2) == ["x0", "y2"]
     table.do(op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, running_max_per_group=2))
@@ -114,7 +114,7 @@ def test_groups_that_may_go_on_by_another_limit_keep_their_turns() -> None:
 
 
 @pytest.mark.parametrize("arrival", [op.LEASE, dialect.HOLD_UNTIL])
-def test_a_change_cannot_hold_one_task_of_a_group_too_many(arrival: int) -> None:
+def test_max_running_per_group_rejects_leasing_change_over_limit(arrival: int) -> None:
     table = table_of(*"xxy", group_max=1)
     lease = {"arrival": arrival, "ms": table.now_ms + 9}
     both = [change(table.task(id_), **lease) for id_ in ("x0", "x1", "y2")]
@@ -124,7 +124,7 @@ def test_a_change_cannot_hold_one_task_of_a_group_too_many(arrival: int) -> None
     assert taken(table) == []
 
 
-def test_a_lease_that_has_ended_is_not_renewed_if_its_group_is_at_its_limit() -> None:
+def test_max_running_per_group_rejects_late_renewal_at_limit() -> None:
     table = table_of(*"xx", group_max=1)
     late = table.claim_one("/a", lease_ms=10)
     table.pass_ms(10)
@@ -132,7 +132,7 @@ def test_a_lease_that_has_ended_is_not_renewed_if_its_group_is_at_its_limit() ->
     assert table.do(renew(target(late))).lost == (LostTask(late.id, "claimed"),)
 
 
-def test_a_task_keeps_its_group_in_another_queue() -> None:
+def test_move_keeps_task_group() -> None:
     table = table_of(*"xxy")
     for id_ in ("x0", "x1", "y2"):
         table.change(table.task(id_), queue="/b", err="boom")
@@ -143,7 +143,7 @@ def test_a_task_keeps_its_group_in_another_queue() -> None:
     assert {row.group for row in table.claim("/b", limit=2)} == {"x", "y"}
 
 
-def test_a_queue_collects_what_can_be_claimed() -> None:
+def test_collect_respects_max_running_per_group() -> None:
     table = TaskTable()
     limit = op.Configure(op.CONFIGURE, "", b"", "*", None, None, None, running_max_per_group=1)
     table.do(limit)

@@ -22,7 +22,7 @@ def chains(*tables: TaskTable) -> set[int]:
     return {table.machine.applied_hash for table in tables}
 
 
-def test_every_entry_gives_another_chain_also_one_of_nothing() -> None:
+def test_applied_hash_changes_with_every_entry_even_empty() -> None:
     table = TaskTable()
     seen = {table.machine.applied_hash}
     for _ in range(3):
@@ -44,7 +44,7 @@ def test_every_entry_gives_another_chain_also_one_of_nothing() -> None:
     ],
     ids=lambda other: next(iter(other)),
 )
-def test_an_entry_that_differs_in_anything_gives_another_chain(other: dict[str, object]) -> None:
+def test_applied_hash_depends_on_every_entry_field(other: dict[str, object]) -> None:
     one, two = Machine(), Machine()
     entry = {"index": 1, "now_ms": 5, "seed": 7, "segments": [[op.Tick()]], "checksum": 0}
     one.apply(**entry)
@@ -52,7 +52,7 @@ def test_an_entry_that_differs_in_anything_gives_another_chain(other: dict[str, 
     assert one.applied_hash != two.applied_hash
 
 
-def test_an_entry_that_is_not_for_the_machine_is_in_the_chain_by_its_place_and_its_bytes() -> None:
+def test_applied_hash_covers_index_and_bytes_of_non_machine_entry() -> None:
     machines = [Machine() for _ in range(4)]
     for machine, entry in zip(machines, [(1, 2), (1, 2), (1, 3), (2, 2)], strict=True):
         machine.skip_entry(*entry)
@@ -62,20 +62,20 @@ def test_an_entry_that_is_not_for_the_machine_is_in_the_chain_by_its_place_and_i
 
 @pytest.mark.parametrize("seed", [2**64 - 1, 0])
 @pytest.mark.parametrize("now_ms", [2**64 - 1, 0, 2**70])
-def test_no_number_in_an_entry_is_too_large_for_a_link(seed: int, now_ms: int) -> None:
+def test_applied_hash_stays_in_range_for_huge_numbers(seed: int, now_ms: int) -> None:
     machine = Machine()
     machine.apply(1, now_ms, seed, [], 2**70)
     assert 0 <= machine.applied_hash <= CHAIN_MAX
 
 
-def test_a_lost_idempotency_key_is_found_in_its_entry() -> None:
+def test_applied_hash_detects_lost_idempotency_key() -> None:
     tables = pair("loses a key")
     for table in tables:
         table.do(modify(inserts=[op.Insert("/q", "a")], key="k"))
     assert len(chains(*tables)) == 2
 
 
-def test_another_choice_among_ready_tasks_is_found_in_the_entry_of_the_claim() -> None:
+def test_applied_hash_detects_different_claim_choice() -> None:
     tables = pair("chooses another task")
     for table in tables:
         table.insert("/q", "a")
@@ -86,7 +86,7 @@ def test_another_choice_among_ready_tasks_is_found_in_the_entry_of_the_claim() -
     assert len(chains(*tables)) == 2
 
 
-def test_a_skipped_expiry_is_found_in_the_entry_in_which_the_lease_ends() -> None:
+def test_applied_hash_detects_skipped_lease_expiry() -> None:
     tables = pair("skips an expiry")
     for table in tables:
         table.insert("/q", "a")
@@ -97,7 +97,7 @@ def test_a_skipped_expiry_is_found_in_the_entry_in_which_the_lease_ends() -> Non
     assert len(chains(*tables)) == 2
 
 
-def test_a_change_or_refusal_on_one_side_only_is_found() -> None:
+def test_applied_hash_detects_one_sided_change_or_rejection() -> None:
     for doing in (
         modify(inserts=[op.Insert("/q", "b")]),
         modify(changes=[op.Change("a", 0, attempt=1)]),
@@ -113,7 +113,7 @@ def test_a_change_or_refusal_on_one_side_only_is_found() -> None:
         assert len(chains(right, other)) == 2, doing
 
 
-def test_two_tasks_claimed_the_other_way_round_are_found() -> None:
+def test_applied_hash_detects_swapped_claims() -> None:
     tables = pair()
     for table in tables:
         for id_ in ("a", "b"):
@@ -126,7 +126,7 @@ def test_two_tasks_claimed_the_other_way_round_are_found() -> None:
     assert len(chains(*tables)) == 2
 
 
-def test_what_is_kept_wrongly_is_for_the_digest() -> None:
+def test_digest_detects_wrong_stored_value_that_applied_hash_misses() -> None:
     tables = pair("keeps a wrong value")
     for table in tables:
         table.insert("/q", "a", value=b"12")
@@ -134,7 +134,7 @@ def test_what_is_kept_wrongly_is_for_the_digest() -> None:
     assert tables[0].machine.digest() != tables[1].machine.digest()
 
 
-def test_a_restored_machine_goes_on_with_the_chain() -> None:
+def test_applied_hash_continues_across_restore() -> None:
     table, twin = pair()
     for one in (table, twin):
         row = one.insert("/q", "a")

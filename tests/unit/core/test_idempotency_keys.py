@@ -33,7 +33,7 @@ def refusal_code(outcome: Any) -> str:
     return outcome.code
 
 
-def test_a_repeated_modification_is_done_once_and_answered_alike() -> None:
+def test_modify_retry_is_applied_once_with_same_outcome() -> None:
     table = TaskTable()
     first = table.do(INSERT)
     table.claim_one("/a")
@@ -41,13 +41,13 @@ def test_a_repeated_modification_is_done_once_and_answered_alike() -> None:
     assert table.task("x").version == 1
 
 
-def test_a_repeat_within_one_entry_is_answered_alike() -> None:
+def test_modify_retry_within_one_entry_gets_same_outcome() -> None:
     first, second = TaskTable().entry(INSERT, INSERT)
     assert isinstance(first, Modified)
     assert second == first
 
 
-def test_a_repeat_is_told_by_key_and_mark_and_may_differ_in_generated_ids() -> None:
+def test_modify_retry_matches_by_key_and_fingerprint_not_generated_ids() -> None:
     table = TaskTable()
     first = table.do(INSERT)
     other_id = modify(inserts=[op.Insert("/a", "y")], key="k", mark=b"m")
@@ -55,14 +55,14 @@ def test_a_repeat_is_told_by_key_and_mark_and_may_differ_in_generated_ids() -> N
     assert table.tasks(ids=["y"]) == []
 
 
-def test_a_key_used_for_another_request_is_refused() -> None:
+def test_idempotency_key_reuse_for_other_request_is_rejected() -> None:
     table = TaskTable()
     table.do(INSERT)
     assert refusal_code(table.do(claim("/a", key="k", mark=b"n"))) == "idempotency_key_reused"
     assert table.task("x").version == 0
 
 
-def test_a_repeated_claim_gets_the_tasks_it_took() -> None:
+def test_claim_retry_returns_same_tasks() -> None:
     table = TaskTable()
     table.insert("/a")
     table.insert("/a")
@@ -71,7 +71,7 @@ def test_a_repeated_claim_gets_the_tasks_it_took() -> None:
     assert table.stats("/a").claimed == 1
 
 
-def test_a_claim_that_found_nothing_is_not_remembered() -> None:
+def test_claim_without_result_is_not_cached() -> None:
     table = TaskTable()
     assert table.do(claim("/a", key="k")) == Claimed(())
     assert table.machine.usage()[2] == 0
@@ -79,7 +79,7 @@ def test_a_claim_that_found_nothing_is_not_remembered() -> None:
     assert len(table.do(claim("/a", key="k")).tasks) == 1
 
 
-def test_a_repeated_renewal_gets_its_first_answer() -> None:
+def test_renew_retry_returns_first_outcome() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a")
@@ -88,7 +88,7 @@ def test_a_repeated_renewal_gets_its_first_answer() -> None:
     assert table.do(renew(target(held), key="k")) == first
 
 
-def test_a_refused_modification_is_remembered_with_its_failing_parts() -> None:
+def test_modify_rejection_is_cached_with_failed_parts() -> None:
     table = TaskTable()
     delete = modify(deletes=[op.Target("x", 0)], key="k")
     first = table.do(delete)
@@ -97,7 +97,7 @@ def test_a_refused_modification_is_remembered_with_its_failing_parts() -> None:
     assert len(first.failed) == 1
 
 
-def test_a_settle_and_a_configure_are_done_once() -> None:
+def test_settle_and_configure_retries_are_applied_once() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
@@ -112,7 +112,7 @@ def test_a_settle_and_a_configure_are_done_once() -> None:
     assert not table.stats("q").paused
 
 
-def test_a_key_is_forgotten_after_its_window_and_not_before() -> None:
+def test_idempotency_key_expires_exactly_after_window() -> None:
     table = TaskTable()
     table.do(INSERT)
     table.now_ms += idempotency.WINDOW_MS - 1
@@ -121,7 +121,7 @@ def test_a_key_is_forgotten_after_its_window_and_not_before() -> None:
     assert refusal_code(table.do(INSERT)) == "dependency"
 
 
-def test_a_repeat_does_not_make_the_window_longer() -> None:
+def test_idempotency_window_is_not_extended_by_retry() -> None:
     table = TaskTable()
     table.do(INSERT)
     table.now_ms += idempotency.WINDOW_MS // 2
@@ -130,7 +130,7 @@ def test_a_repeat_does_not_make_the_window_longer() -> None:
     assert refusal_code(table.do(INSERT)) == "dependency"
 
 
-def test_a_caller_may_have_its_keys_forgotten() -> None:
+def test_forget_drops_idempotency_keys() -> None:
     table = TaskTable()
     table.do(INSERT)
     assert table.do(op.Forget(op.FORGET, ("none", "k", "k"))) == Done()
@@ -138,7 +138,7 @@ def test_a_caller_may_have_its_keys_forgotten() -> None:
     assert refusal_code(table.do(INSERT)) == "dependency"
 
 
-def test_the_tasks_of_a_claim_whose_client_is_gone_are_released() -> None:
+def test_withdraw_releases_tasks_of_abandoned_claim() -> None:
     table = TaskTable()
     for id_ in ("x", "y", "z"):
         table.insert("/a", id_)
@@ -151,7 +151,7 @@ def test_the_tasks_of_a_claim_whose_client_is_gone_are_released() -> None:
     assert [row.id for row in table.do(first).tasks] == ["x"]  # the key is free again
 
 
-def test_a_first_claim_that_is_withdrawn_is_not_counted() -> None:
+def test_withdraw_does_not_count_first_claim() -> None:
     table = TaskTable()
     table.insert("/a", "x")
     table.do(claim("/a", key="k"))
@@ -159,7 +159,7 @@ def test_a_first_claim_that_is_withdrawn_is_not_counted() -> None:
     assert [row.claims for row in table.claim("/a")] == [1]
 
 
-def test_a_later_claim_that_is_withdrawn_leaves_the_earlier_ones_counted() -> None:
+def test_withdraw_keeps_earlier_claims_counted() -> None:
     table = TaskTable()
     table.insert("/a", "x")
     table.change(table.claim_one("/a"), arrival=op.DELAY)
@@ -168,7 +168,7 @@ def test_a_later_claim_that_is_withdrawn_leaves_the_earlier_ones_counted() -> No
     assert table.task("x").claims == 2
 
 
-def test_a_client_keeps_the_tasks_that_it_got_by_repeating_its_claim() -> None:
+def test_withdraw_spares_tasks_delivered_by_retry() -> None:
     table = TaskTable()
     table.insert("/a", "x")
     first = claim("/a", key="k")
@@ -180,7 +180,7 @@ def test_a_client_keeps_the_tasks_that_it_got_by_repeating_its_claim() -> None:
     assert table.task("x").version == again.tasks[0].version
 
 
-def test_only_a_claim_can_be_withdrawn() -> None:
+def test_withdraw_ignores_non_claim_key() -> None:
     table = TaskTable()
     first = table.do(INSERT)
     for key in ("k", "none"):
@@ -188,7 +188,7 @@ def test_only_a_claim_can_be_withdrawn() -> None:
     assert table.do(INSERT) == first
 
 
-def test_keys_forgotten_out_of_order_leave_the_others_to_their_time() -> None:
+def test_forget_out_of_order_keeps_expiry_of_other_keys() -> None:
     table = TaskTable()
     for key in ("k1", "k2", "k3"):
         table.do(configure("/a", paused=True, key=key))
@@ -202,7 +202,7 @@ def test_keys_forgotten_out_of_order_leave_the_others_to_their_time() -> None:
     assert table.machine.usage()[2:] == (0, 0)
 
 
-def test_a_full_table_refuses_new_keys_and_answers_known_ones(
+def test_full_key_table_rejects_new_keys_and_serves_known_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
@@ -215,7 +215,7 @@ def test_a_full_table_refuses_new_keys_and_answers_known_ones(
     assert isinstance(table.do(other._replace(key="")), Modified)
 
 
-def test_when_the_table_is_full_work_that_is_under_way_can_be_finished(
+def test_full_key_table_lets_running_work_finish(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     table = TaskTable()
@@ -229,7 +229,7 @@ def test_when_the_table_is_full_work_that_is_under_way_can_be_finished(
     assert refusal_code(table.do(configure("/b", paused=False, key="k5"))) == "store_full"
 
 
-def test_an_insert_with_limited_rights_is_new_work_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_key_table_rejects_restricted_insert(monkeypatch: pytest.MonkeyPatch) -> None:
     table = TaskTable()
     table.do(configure("/b", paused=True, key="k1"))
     monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
@@ -238,7 +238,9 @@ def test_an_insert_with_limited_rights_is_new_work_too(monkeypatch: pytest.Monke
     assert refusal_code(table.do(guarded)) == "store_full"
 
 
-def test_a_new_doc_is_new_work_and_a_deleted_one_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_key_table_rejects_doc_insert_but_not_doc_delete(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     table = TaskTable()
     table.do(transact(doc_inserts=[doc("d", "k")]))
     table.do(configure("/b", paused=True, key="k1"))
@@ -249,7 +251,7 @@ def test_a_new_doc_is_new_work_and_a_deleted_one_is_not(monkeypatch: pytest.Monk
     assert isinstance(done, Transacted)
 
 
-def test_an_answer_to_a_large_batch_takes_little_and_comes_back_whole() -> None:
+def test_cached_outcome_of_large_batch_is_compact_and_complete() -> None:
     table = TaskTable()
     batch = modify(
         inserts=[op.Insert("/a", f"task-{n}", op.DELAY, n % 3) for n in range(1_000)],
@@ -261,7 +263,7 @@ def test_an_answer_to_a_large_batch_takes_little_and_comes_back_whole() -> None:
     assert restore(table.machine.snapshot()).keys.get("k") == table.machine.keys.get("k")
 
 
-def test_a_refusal_for_want_of_room_is_not_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_key_table_rejection_is_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     table = TaskTable()
     table.do(configure("/a", paused=True, key="first"))
     monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
@@ -270,7 +272,7 @@ def test_a_refusal_for_want_of_room_is_not_remembered(monkeypatch: pytest.Monkey
     assert isinstance(table.do(INSERT), Modified)
 
 
-def test_the_bytes_of_remembered_answers_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_table_bounds_bytes_of_cached_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
     table = TaskTable()
     table.do(modify(inserts=[op.Insert("/a", f"task-{n}") for n in range(1_000)], key="k1"))
     key_bytes = table.machine.usage()[3]
@@ -281,7 +283,7 @@ def test_the_bytes_of_remembered_answers_are_bounded(monkeypatch: pytest.MonkeyP
     assert refused.limit == key_bytes
 
 
-def test_a_repeated_claim_gives_the_tasks_that_nobody_has_changed_since() -> None:
+def test_claim_retry_returns_only_unmodified_tasks() -> None:
     table = TaskTable()
     table.insert("/a", "x", value=b"x" * 10_000)
     table.insert("/a", "y", value=b"y" * 10_000)
@@ -296,9 +298,7 @@ def test_a_repeated_claim_gives_the_tasks_that_nobody_has_changed_since() -> Non
     assert table.do(both) == Claimed(())
 
 
-def test_a_repeated_claim_tells_the_rest_of_the_lease_and_gives_no_task_whose_lease_has_expired() -> (
-    None
-):
+def test_claim_retry_reports_remaining_lease_and_omits_expired_tasks() -> None:
     """A worker counts the lease from the answer on. If it counted the whole lease, another worker would have the task, too."""
     table = TaskTable()
     table.insert("/a", "x")
@@ -310,7 +310,7 @@ def test_a_repeated_claim_tells_the_rest_of_the_lease_and_gives_no_task_whose_le
     assert table.do(claim("/a", key="k", mark=b"m", lease_ms=30_000)).tasks == ()
 
 
-def test_the_values_of_inserted_and_changed_tasks_are_not_kept_with_the_answer() -> None:
+def test_cached_outcome_omits_task_values() -> None:
     """No answer to a modification carries them: they would only fill the table."""
     table = TaskTable()
     large = b"x" * 10_000
@@ -325,7 +325,7 @@ def test_the_values_of_inserted_and_changed_tasks_are_not_kept_with_the_answer()
     assert table.do(change).changed[0].version == 1
 
 
-def test_error_texts_are_not_kept_with_the_answer() -> None:
+def test_cached_outcome_omits_error_texts() -> None:
     """A release in which each job fails with a traceback would fill the table."""
     table = TaskTable()
     table.insert("/a", "x")
@@ -339,7 +339,7 @@ def test_error_texts_are_not_kept_with_the_answer() -> None:
     assert table.do(fail).changed[0].err == "x" * 16_000  # from the request
 
 
-def test_every_kind_of_answer_is_remembered_across_a_snapshot() -> None:
+def test_cached_outcomes_of_every_kind_survive_restore() -> None:
     table = TaskTable()
     for id_ in ("a1", "a2", "a3"):
         table.insert("/a", id_, value=b"\x00", kind=op.BYTES)
@@ -364,7 +364,7 @@ def test_every_kind_of_answer_is_remembered_across_a_snapshot() -> None:
     assert table.machine.usage()[2:] == (0, 0)
 
 
-def test_a_dismantled_table_keeps_no_block_to_be_freed_with_it() -> None:
+def test_key_table_free_memory_drops_all_blocks() -> None:
     table = TaskTable()
     table.do(modify(inserts=[op.Insert("/a", "x")], key="k"))
     keys = table.machine.keys
@@ -372,7 +372,7 @@ def test_a_dismantled_table_keeps_no_block_to_be_freed_with_it() -> None:
     assert (len(keys), keys.blocks()) == (0, [])
 
 
-def test_keys_of_a_store_whose_clock_was_ahead_hold_up_no_others() -> None:
+def test_imported_keys_from_future_clock_do_not_block_expiry() -> None:
     ahead_ms = 10**10
     source = fresh(START_MS + ahead_ms)
     for number in range(3):
@@ -386,7 +386,7 @@ def test_keys_of_a_store_whose_clock_was_ahead_hold_up_no_others() -> None:
     assert len(target.machine.keys) == 0
 
 
-def test_a_snapshot_has_the_keys_of_its_moment_whatever_becomes_of_them(
+def test_snapshot_of_keys_is_isolated_from_later_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency, "BLOCK_RECORDS", 2)
@@ -403,7 +403,7 @@ def test_a_snapshot_has_the_keys_of_its_moment_whatever_becomes_of_them(
     assert [restore(snapshot).digest() for snapshot in snapshots] == [then, later]
 
 
-def test_the_keys_of_a_discarded_state_stay_in_its_snapshot(
+def test_snapshot_keeps_keys_of_discarded_state(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(idempotency, "BLOCK_RECORDS", 2)

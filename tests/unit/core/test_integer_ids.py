@@ -15,12 +15,12 @@ def is_unknown(table: TaskTable, action: str, queue: str, serial: int) -> bool:
     return isinstance(outcome, Refused) and outcome.code == "task_not_found"
 
 
-def test_ids_count_from_one_in_each_queue() -> None:
+def test_enq_numbers_tasks_from_one_per_queue() -> None:
     table = TaskTable()
     assert [table.enq(queue).serial for queue in ("q1", "q1", "q2", "q1", "q2")] == [1, 2, 1, 3, 2]
 
 
-def test_deq_is_first_in_first_out_when_nothing_expired() -> None:
+def test_deq_is_fifo_without_expiry() -> None:
     table = TaskTable()
     for _ in range(4):
         table.enq("q")
@@ -28,14 +28,14 @@ def test_deq_is_first_in_first_out_when_nothing_expired() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"a\n\x00 b\n", b" ", bytes(range(256))])
-def test_bodies_survive_byte_for_byte(body: bytes) -> None:
+def test_deq_returns_body_byte_for_byte(body: bytes) -> None:
     table = TaskTable()
     table.enq("q", body)
     row = table.deq("q")
     assert (row.value, row.kind) == (body, op.BYTES)
 
 
-def test_deq_of_an_empty_or_unknown_queue_finds_nothing() -> None:
+def test_deq_of_empty_or_unknown_queue_returns_nothing() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
@@ -44,7 +44,7 @@ def test_deq_of_an_empty_or_unknown_queue_finds_nothing() -> None:
 
 
 @pytest.mark.parametrize("action", [dialect.ACK, dialect.TOUCH, dialect.NACK])
-def test_an_unknown_a_never_dequeued_and_an_acked_id_cannot_be_settled(action: str) -> None:
+def test_settle_rejects_unknown_undelivered_and_acked_ids(action: str) -> None:
     table = TaskTable()
     table.enq("q")
     table.enq("q")
@@ -56,7 +56,7 @@ def test_an_unknown_a_never_dequeued_and_an_acked_id_cannot_be_settled(action: s
     assert is_unknown(table, action, "q", 1)
 
 
-def test_ack_ends_the_task_whoever_took_it() -> None:
+def test_ack_deletes_task_regardless_of_claimant() -> None:
     table = TaskTable()
     table.enq("q")
     row = table.claim_one("q", claimant="w9")
@@ -64,7 +64,7 @@ def test_ack_ends_the_task_whoever_took_it() -> None:
     assert table.tasks("q") == []
 
 
-def test_an_unacked_task_comes_back_after_the_lease_ahead_of_newer_ones() -> None:
+def test_deq_redelivers_expired_task_before_newer_ones() -> None:
     table = TaskTable()
     for _ in range(3):
         table.enq("q")
@@ -74,7 +74,7 @@ def test_an_unacked_task_comes_back_after_the_lease_ahead_of_newer_ones() -> Non
     assert [table.deq("q").serial for _ in range(4)] == [1, 2, 3, 4]
 
 
-def test_tasks_that_expired_together_come_back_in_the_order_of_their_ids() -> None:
+def test_deq_redelivers_expired_tasks_in_id_order() -> None:
     """However they were taken, and however many buckets of time lie between their leases."""
     table = TaskTable()
     for _ in range(6):
@@ -85,7 +85,7 @@ def test_tasks_that_expired_together_come_back_in_the_order_of_their_ids() -> No
     assert [table.deq("q").serial for _ in range(6)] == [1, 2, 3, 4, 5, 6]
 
 
-def test_ack_of_an_expired_task_that_nobody_took_ends_it_for_good() -> None:
+def test_ack_deletes_expired_task_not_yet_redelivered() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
@@ -95,7 +95,7 @@ def test_ack_of_an_expired_task_that_nobody_took_ends_it_for_good() -> None:
     assert table.claim("q") == ()
 
 
-def test_ack_after_redelivery_ends_the_task() -> None:
+def test_ack_deletes_task_after_redelivery() -> None:
     """An ack carries no lease token: TaskQ's server lets the slow first worker end the task."""
     table = TaskTable()
     table.enq("q")
@@ -106,7 +106,7 @@ def test_ack_after_redelivery_ends_the_task() -> None:
     assert table.tasks("q") == []
 
 
-def test_touch_holds_the_task_for_the_queues_lease_from_now() -> None:
+def test_touch_extends_lease_by_queue_default() -> None:
     table = TaskTable()
     table.enq("q")
     taken = table.deq("q")
@@ -117,7 +117,7 @@ def test_touch_holds_the_task_for_the_queues_lease_from_now() -> None:
     assert table.claim("q") == ()
 
 
-def test_touch_of_an_expired_task_says_so() -> None:
+def test_touch_rejects_expired_task() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
@@ -125,7 +125,7 @@ def test_touch_of_an_expired_task_says_so() -> None:
     assert is_unknown(table, dialect.TOUCH, "q", 1)
 
 
-def test_nack_gives_the_task_back_at_once_or_after_its_delay() -> None:
+def test_nack_releases_task_immediately_or_after_delay() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
@@ -138,7 +138,7 @@ def test_nack_gives_the_task_back_at_once_or_after_its_delay() -> None:
     assert table.deq("q").claims == 3
 
 
-def test_an_unknown_way_to_settle_is_refused_and_changes_nothing() -> None:
+def test_settle_rejects_unknown_action() -> None:
     table = TaskTable()
     table.enq("q")
     taken = table.deq("q")
@@ -148,7 +148,7 @@ def test_an_unknown_way_to_settle_is_refused_and_changes_nothing() -> None:
     assert table.tasks("q") == [taken]
 
 
-def test_a_task_without_an_integer_id_gets_one_when_it_is_dequeued_and_keeps_it() -> None:
+def test_deq_assigns_stable_integer_id_to_task_without_one() -> None:
     table = TaskTable()
     table.insert("q", "named")
     assert table.deq("q").serial == 1
@@ -157,7 +157,7 @@ def test_a_task_without_an_integer_id_gets_one_when_it_is_dequeued_and_keeps_it(
     assert table.settle(dialect.ACK, "q", 1).id == "named"
 
 
-def test_a_queue_first_used_with_integer_ids_is_fifo_unless_settings_say_otherwise() -> None:
+def test_enq_makes_new_queue_fifo_unless_configured() -> None:
     table = TaskTable()
     table.configure("p", order="priority")
     for queue in ("q", "p"):
@@ -169,7 +169,7 @@ def test_a_queue_first_used_with_integer_ids_is_fifo_unless_settings_say_otherwi
     assert table.stats("p").order == "fifo"
 
 
-def test_ids_never_repeat_after_the_queue_was_empty() -> None:
+def test_enq_never_reuses_id_after_queue_empties() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
@@ -179,7 +179,7 @@ def test_ids_never_repeat_after_the_queue_was_empty() -> None:
     assert table.stats("q").order == "fifo"
 
 
-def test_ids_never_repeat_after_a_restored_snapshot_of_the_empty_queue() -> None:
+def test_enq_never_reuses_id_after_restore_of_empty_queue() -> None:
     table = TaskTable()
     table.enq("q")
     table.deq("q")
@@ -189,7 +189,7 @@ def test_ids_never_repeat_after_a_restored_snapshot_of_the_empty_queue() -> None
     assert table.stats("q").order == "fifo"
 
 
-def test_a_task_that_leaves_its_queue_loses_its_integer_id() -> None:
+def test_move_drops_integer_id() -> None:
     table = TaskTable()
     table.enq("q")
     taken = table.deq("q")
@@ -200,7 +200,7 @@ def test_a_task_that_leaves_its_queue_loses_its_integer_id() -> None:
     assert (back.serial, table.deq("q").serial) == (0, 2)
 
 
-def test_a_refused_enq_uses_no_id() -> None:
+def test_rejected_enq_consumes_no_id() -> None:
     table = TaskTable()
     table.insert("other", "mine")
     serial = op.Insert("q", "mine", serial=True)
@@ -208,7 +208,7 @@ def test_a_refused_enq_uses_no_id() -> None:
     assert table.enq("q").serial == 1
 
 
-def test_queues_of_a_moment_take_no_memory_for_ever_and_repeat_no_id(
+def test_numbered_queues_are_bounded_and_never_reuse_ids(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(numbered_queues, "KEPT_MAX", 3)

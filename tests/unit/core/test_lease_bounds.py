@@ -47,14 +47,14 @@ def granted_ms(table: DocTable, queue: str, lease_ms: int) -> int:
         (5_000, 9_000, 3_000, 3_000),
     ],
 )
-def test_a_lease_is_brought_within_its_bounds(
+def test_clamp_lease_ms_applies_bounds(
     asked_ms: int, low: int | None, high: int | None, lease_ms: int
 ) -> None:
     bounds = SettingsRow(lease_ms_min=low, lease_ms_max=high)
     assert bounds.clamp_lease_ms(asked_ms) == lease_ms
 
 
-def test_claims_are_held_to_the_bounds_of_their_queue() -> None:
+def test_claim_clamps_lease_to_queue_bounds() -> None:
     table = DocTable()
     bound(table, "/a*", 10_000, 20_000)
     assert granted_ms(table, "/a", 5_000) == 10_000
@@ -65,7 +65,7 @@ def test_claims_are_held_to_the_bounds_of_their_queue() -> None:
     assert granted_ms(table, "/a", 0) == 20_000  # of who names none: the queue's 60 s, cut
 
 
-def test_bounds_count_for_queues_that_exist_and_those_that_come() -> None:
+def test_lease_bounds_apply_to_existing_and_new_queues() -> None:
     table = DocTable()
     table.insert("/a", "first")
     bound(table, "/a", None, 3_000)
@@ -74,7 +74,7 @@ def test_bounds_count_for_queues_that_exist_and_those_that_come() -> None:
     assert granted_ms(table, "/a", 9_000) == 9_000
 
 
-def test_bounds_come_from_the_most_specific_pattern_each() -> None:
+def test_lease_bounds_each_resolve_from_most_specific_pattern() -> None:
     table = DocTable()
     bound(table, "*", 2_000, 8_000)
     bound(table, "/a*", 4_000, None)
@@ -82,7 +82,7 @@ def test_bounds_come_from_the_most_specific_pattern_each() -> None:
     assert granted_ms(table, "/a", 10_000) == 8_000
 
 
-def test_renewals_and_touches_are_held_to_them() -> None:
+def test_renew_and_touch_clamp_lease_to_bounds() -> None:
     table = DocTable()
     bound(table, "/a", 10_000, 20_000)
     table.insert("/a")
@@ -96,7 +96,7 @@ def test_renewals_and_touches_are_held_to_them() -> None:
     assert table.settle(dialect.TOUCH, "/a", serial).at == table.now_ms + 20_000
 
 
-def test_arrivals_and_leases_of_changes_are_free() -> None:
+def test_lease_bounds_do_not_apply_to_changes() -> None:
     table = DocTable()
     bound(table, "/a", 10_000, 20_000)
     table.insert("/a")
@@ -104,7 +104,7 @@ def test_arrivals_and_leases_of_changes_are_free() -> None:
     assert table.change(row, arrival=op.LEASE, ms=90_000).at == table.now_ms + 90_000
 
 
-def test_claims_of_docs_are_held_to_the_bounds_of_all_their_namespaces() -> None:
+def test_claim_docs_clamps_lease_to_bounds_of_all_namespaces() -> None:
     table = DocTable()
     bound(table, "/a*", 10_000, 40_000)
     bound(table, "/b", 15_000, 20_000)
@@ -121,7 +121,7 @@ def test_claims_of_docs_are_held_to_the_bounds_of_all_their_namespaces() -> None
     assert until(held("k", namespace="/c"), lease_ms=-1) == 1_000
 
 
-def test_bounds_are_in_snapshots_and_in_the_digest() -> None:
+def test_lease_bounds_are_in_snapshot_and_digest() -> None:
     table = DocTable()
     table.configure("/b", lease_ms=5)
     before = table.machine.digest()
@@ -134,7 +134,7 @@ def test_bounds_are_in_snapshots_and_in_the_digest() -> None:
     assert restored.digest() == table.machine.digest() != before
 
 
-def test_a_configuration_without_bounds_removes_them() -> None:
+def test_configure_without_lease_bounds_removes_them() -> None:
     table = DocTable()
     bound(table, "/a", 10_000, None)
     table.configure("/a", paused=True)

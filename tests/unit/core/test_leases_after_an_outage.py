@@ -23,7 +23,7 @@ def outage(table: TaskTable, ms: int) -> None:
     table.now_ms += ms
 
 
-def test_a_healthy_worker_renews_its_lease_after_an_outage_of_any_length(table: TaskTable) -> None:
+def test_grace_period_allows_renewal_after_outage_of_any_length(table: TaskTable) -> None:
     held = table.claim_one("/a", lease_ms=10_000)
     outage(table, 3_600_000)
     table.pass_ms(0)
@@ -32,7 +32,7 @@ def test_a_healthy_worker_renews_its_lease_after_an_outage_of_any_length(table: 
     assert renewed.expired_leases == 0
 
 
-def test_the_task_of_a_dead_worker_is_ready_when_the_outage_has_passed_a_second_time(
+def test_grace_period_lasts_as_long_as_outage(
     table: TaskTable,
 ) -> None:
     table.claim("/a", lease_ms=10_000)
@@ -44,7 +44,7 @@ def test_the_task_of_a_dead_worker_is_ready_when_the_outage_has_passed_a_second_
     assert table.task("t").queue == "/a/err"
 
 
-def test_leases_that_end_later_and_those_granted_after_it_are_as_long_as_ever(
+def test_grace_period_does_not_extend_later_or_new_leases(
     table: TaskTable,
 ) -> None:
     table.insert("/b", "long")
@@ -57,21 +57,21 @@ def test_leases_that_end_later_and_those_granted_after_it_are_as_long_as_ever(
     assert table.stats("/b").ready == 1
 
 
-def test_the_first_entry_of_a_log_follows_no_outage() -> None:
+def test_grace_period_does_not_start_at_first_entry() -> None:
     table = TaskTable()
     table.machine.grace.interrupt()
     table.insert("/a", "t")
     assert table.machine.grace.records(0) == []
 
 
-def test_delayed_tasks_arrive_by_the_clock(table: TaskTable) -> None:
+def test_grace_period_does_not_postpone_delayed_tasks(table: TaskTable) -> None:
     table.insert("/b", "late", arrival=op.DELAY, ms=5_000)
     outage(table, 5_000)
     table.pass_ms(0)
     assert table.stats("/b").ready == 1
 
 
-def test_a_second_outage_soon_after_the_first_takes_nothing_back(table: TaskTable) -> None:
+def test_grace_period_is_not_shortened_by_second_outage(table: TaskTable) -> None:
     table.claim("/a", lease_ms=10_000)
     outage(table, 12_000)
     table.pass_ms(0)
@@ -81,7 +81,7 @@ def test_a_second_outage_soon_after_the_first_takes_nothing_back(table: TaskTabl
 
 
 @pytest.mark.parametrize("is_over", [False, True])
-def test_a_node_that_begins_with_a_snapshot_agrees(table: TaskTable, *, is_over: bool) -> None:
+def test_grace_period_is_deterministic_across_restore(table: TaskTable, *, is_over: bool) -> None:
     table.claim("/a", lease_ms=10_000)
     outage(table, 12_000)
     if is_over:
@@ -100,7 +100,7 @@ def test_a_node_that_begins_with_a_snapshot_agrees(table: TaskTable, *, is_over:
     assert copy.machine.digest() == table.machine.digest()
 
 
-def test_a_snapshot_that_is_read_meanwhile_has_the_lease_as_it_was(table: TaskTable) -> None:
+def test_grace_period_does_not_alter_open_snapshot(table: TaskTable) -> None:
     table.claim("/a", lease_ms=10_000)
     before, snapshot = table.machine.digest(), table.machine.snapshot(1)
     outage(table, 12_000)

@@ -42,7 +42,7 @@ def take_half_and_add(tasks: ReadyTasks) -> None:
 @pytest.mark.parametrize("order", [RANDOM, FIFO])
 @pytest.mark.parametrize("change", [take_all, take_half_and_add])
 @pytest.mark.parametrize("read", [0, 1, COUNT // 2, COUNT])
-def test_a_view_gives_the_members_by_position_as_they_were(
+def test_ready_tasks_view_is_isolated_from_changes(
     order: str, change: Callable[[ReadyTasks], None], read: int
 ) -> None:
     tasks = ready_tasks(order, COUNT)
@@ -55,7 +55,7 @@ def test_a_view_gives_the_members_by_position_as_they_were(
 
 
 @pytest.mark.parametrize("read", [0, 1, COUNT // 2, COUNT])
-def test_a_view_of_waiting_tasks_gives_them_as_they_were(read: int) -> None:
+def test_waiting_tasks_view_is_isolated_from_changes(read: int) -> None:
     tasks = WaitingTasks()
     for seq in range(COUNT):
         tasks.add(member(seq))
@@ -68,7 +68,7 @@ def test_a_view_of_waiting_tasks_gives_them_as_they_were(read: int) -> None:
     assert [*given, *members] == then
 
 
-def test_a_view_marks_the_members_that_do_not_follow_the_order_yet() -> None:
+def test_marked_view_delimits_unsorted_members() -> None:
     tasks = ready_tasks(FIFO, COUNT)
     tasks.add_unsorted(member(0))
     *others, last = tasks
@@ -77,7 +77,7 @@ def test_a_view_marks_the_members_that_do_not_follow_the_order_yet() -> None:
     assert list(view) == [*others, None, last, None]
 
 
-def test_a_view_that_nobody_reads_any_more_costs_nothing() -> None:
+def test_marked_view_is_dropped_when_unreferenced() -> None:
     tasks = ready_tasks(RANDOM, COUNT)
     tasks.marked_view()
     view = tasks.marked_view()

@@ -27,57 +27,57 @@ def counts(rows: list[QueueStats]) -> dict[str, int]:
     return {row.name: row.tasks for row in rows}
 
 
-def test_a_queue_that_matches_twice_is_listed_once() -> None:
+def test_queues_query_deduplicates_matches() -> None:
     found = filled().queues("/a/t", "/a", "/a/", names=["/c", "/a/one", "/c"])
     assert [row.name for row in found] == ["/a/one", "/a/two", "/c"]
 
 
-def test_queues_are_listed_by_name_with_their_counts() -> None:
+def test_queues_query_returns_counts_sorted_by_name() -> None:
     assert [(row.name, row.tasks) for row in filled().queues()] == [
         ("/a/one", 1), ("/a/two", 2), ("/b/key=value", 3), ("/c", 4),
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_an_exact_name_lists_that_queue_alone(name: str) -> None:
+def test_queues_query_by_exact_name_returns_only_that_queue(name: str) -> None:
     assert counts(filled().queues(names=[name])) == {name: NAMES.index(name) + 1}
 
 
-def test_of_several_names_those_that_exist_are_listed() -> None:
+def test_queues_query_skips_unknown_names() -> None:
     assert counts(filled().queues(names=["/c", "/none", "/a/one"])) == {"/a/one": 1, "/c": 4}
 
 
-def test_a_prefix_lists_all_that_begin_with_it() -> None:
+def test_queues_query_matches_prefix() -> None:
     assert counts(filled().queues("/a")) == {"/a/one": 1, "/a/two": 2}
 
 
-def test_prefixes_and_names_are_alternatives() -> None:
+def test_queues_query_unites_prefixes_and_names() -> None:
     assert set(counts(filled().queues("/b", "/a/t", names=["/c"]))) == set(NAMES[1:])
 
 
-def test_a_prefix_that_nothing_begins_with_lists_nothing() -> None:
+def test_queues_query_with_unmatched_prefix_is_empty() -> None:
     assert filled().queues("/x") == []
 
 
 @pytest.mark.parametrize("limit", [0, 2, 4, 9])
-def test_the_limit_bounds_the_queues_and_keeps_the_first_names(limit: int) -> None:
+def test_queues_query_limit_keeps_first_names(limit: int) -> None:
     assert [row.name for row in filled().queues(limit=limit)] == list(NAMES[:limit])
 
 
-def test_a_queue_that_is_empty_again_is_not_listed() -> None:
+def test_queues_query_omits_emptied_queue() -> None:
     table = TaskTable()
     table.delete(table.insert("/a"))
     assert table.queues() == []
     assert table.queues(names=["/a"]) == []
 
 
-def test_a_queue_that_has_settings_only_is_not_listed() -> None:
+def test_queues_query_omits_queue_with_only_settings() -> None:
     table = TaskTable()
     table.configure("/a", paused=True)
     assert table.queues(names=["/a"]) == []
 
 
-def test_statistics_tell_ready_claimed_and_delayed_apart() -> None:
+def test_stats_separate_ready_claimed_and_delayed() -> None:
     table = TaskTable()
     table.insert("/a")
     table.insert("/a")
@@ -91,7 +91,7 @@ def test_statistics_tell_ready_claimed_and_delayed_apart() -> None:
     assert stats.max_claims == 1
 
 
-def test_the_largest_claim_count_follows_claims_moves_and_deletions() -> None:
+def test_stats_max_expired_leases_tracks_claims_moves_and_deletes() -> None:
     table = TaskTable()
     table.insert("/a", "often")
     table.insert("/b", "once")
@@ -106,7 +106,7 @@ def test_the_largest_claim_count_follows_claims_moves_and_deletions() -> None:
     assert table.stats("/b").max_claims == 1
 
 
-def test_waiting_tasks_are_listed_as_delayed_or_as_claimed() -> None:
+def test_tasks_query_separates_delayed_from_claimed() -> None:
     table = TaskTable()
     table.insert("/a", "late", arrival=op.DELAY, ms=2_000)
     for number in range(10):
@@ -117,7 +117,7 @@ def test_waiting_tasks_are_listed_as_delayed_or_as_claimed() -> None:
     assert len(table.ask(queries.Tasks("/a", "", (), 99, omit_values=True, state="claimed"))) == 10
 
 
-def test_a_held_task_given_back_later_counts_as_delayed() -> None:
+def test_stats_count_task_released_with_delay_as_delayed() -> None:
     table = TaskTable()
     table.insert("/a")
     table.change(table.claim_one("/a"), arrival=op.DELAY, ms=5_000)
@@ -125,7 +125,7 @@ def test_a_held_task_given_back_later_counts_as_delayed() -> None:
     assert (stats.ready, stats.claimed, stats.delayed) == (0, 0, 1)
 
 
-def test_the_age_of_the_oldest_ready_task_is_told_to_about_a_second() -> None:
+def test_stats_oldest_ready_at_is_accurate_to_a_second() -> None:
     table = TaskTable()
     assert table.insert("/a", "old").at == START_MS
     table.now_ms += 60_000
@@ -141,7 +141,7 @@ def test_the_age_of_the_oldest_ready_task_is_told_to_about_a_second() -> None:
     assert table.stats("/a").oldest_ready_at is None
 
 
-def test_tasks_can_be_listed_by_their_state() -> None:
+def test_tasks_query_filters_by_state() -> None:
     table = TaskTable()
     for id_ in ("held", "ready"):
         table.insert("/a", id_)
@@ -154,7 +154,7 @@ def test_tasks_can_be_listed_by_their_state() -> None:
             assert [row.id for row in rows] == [id_]
 
 
-def test_queues_are_stuck_that_are_paused_or_whose_tasks_nobody_claims() -> None:
+def test_stuck_query_finds_paused_and_unclaimed_queues() -> None:
     table = TaskTable()
     table.insert("/paused")
     table.pass_ms(1)
@@ -169,7 +169,7 @@ def test_queues_are_stuck_that_are_paused_or_whose_tasks_nobody_claims() -> None
     assert [row.name for row in table.ask(query._replace(limit=1))] == ["/old"]
 
 
-def test_stuck_queues_are_looked_for_step_by_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stuck_query_scans_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "SCANNED_MAX", 2)
     table = filled()
     table.configure("*", paused=True)
@@ -180,7 +180,7 @@ def test_stuck_queues_are_looked_for_step_by_step(monkeypatch: pytest.MonkeyPatc
     assert [row.name for row in found] == ["/a/two", "/b/key=value"]
 
 
-def test_the_largest_queues_are_found_and_all_tasks_counted_step_by_step(
+def test_largest_queues_query_ranks_and_totals_incrementally(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reads, "SCANNED_MAX", 3)
@@ -198,7 +198,7 @@ def test_the_largest_queues_are_found_and_all_tasks_counted_step_by_step(
     assert total == QueueTotals(6, 6, 3, 1, 0, 1, 1, oldest)
 
 
-def test_a_long_listing_is_made_step_by_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queues_query_scans_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads, "ROWS_MAX", 2)
     table = filled()
     last = table.tasks("/b/key=value")
@@ -217,7 +217,7 @@ def rest_of(listing: Generator[None, None, Any]) -> Any:
             return ended.value
 
 
-def test_a_long_listing_has_all_tasks_that_are_there_all_the_time() -> None:
+def test_tasks_query_includes_task_that_changes_state_during_scan() -> None:
     table = TaskTable()
     for number in range(3 * reads.TASK_BATCH_MIN):
         table.insert("/a", f"{number:03d}", arrival=op.DELAY, ms=1_000 if number == 150 else 9_000)
@@ -232,28 +232,28 @@ def test_a_long_listing_has_all_tasks_that_are_there_all_the_time() -> None:
     assert "held" in [row.id for row in rest_of(listing)]
 
 
-def test_tasks_of_a_queue_are_those_inserted_whatever_their_state() -> None:
+def test_tasks_query_returns_tasks_in_every_state() -> None:
     table = TaskTable()
     rows = [table.insert("/a", arrival=op.DELAY, ms=ms) for ms in (0, 10, 5_000)]
     table.insert("/b")
     assert sorted(table.tasks("/a")) == sorted(rows)
 
 
-def test_tasks_by_ids_come_in_the_order_asked_for_across_queues() -> None:
+def test_tasks_query_by_ids_keeps_request_order_across_queues() -> None:
     table = TaskTable()
     rows = {name: table.insert(f"/{name}", name, value=name.encode()) for name in ("a", "b", "c")}
     assert table.tasks(ids=["c", "none", "a"]) == [rows["c"], rows["a"]]
     assert table.tasks("/a", ids=["c", "a"]) == [rows["a"]]
 
 
-def test_values_are_left_out_on_demand_and_nothing_else() -> None:
+def test_tasks_query_omit_values_keeps_other_fields() -> None:
     table = TaskTable()
     row = table.insert("/a", value=b"12")
     assert table.tasks("/a", omit_values=True) == [row._replace(value=b"")]
     assert table.tasks("/a") == [row]
 
 
-def test_the_limit_bounds_what_matches_and_not_what_is_looked_at() -> None:
+def test_tasks_query_limit_applies_after_filter() -> None:
     table = TaskTable()
     for _ in range(5):
         table.insert("/a")
@@ -262,7 +262,7 @@ def test_the_limit_bounds_what_matches_and_not_what_is_looked_at() -> None:
     assert len(table.tasks("/a", limit=3)) == 3
 
 
-def test_a_claimants_tasks_are_those_under_a_live_lease() -> None:
+def test_tasks_query_by_claimant_returns_only_live_leases() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", claimant="w2", lease_ms=1_000)
@@ -274,11 +274,11 @@ def test_a_claimants_tasks_are_those_under_a_live_lease() -> None:
     assert table.tasks(claimant="w2", ids=[held.id]) == []
 
 
-def test_neither_queue_nor_ids_lists_nothing() -> None:
+def test_tasks_query_without_queue_or_ids_is_empty() -> None:
     assert filled().tasks() == []
 
 
-def test_time_never_goes_back() -> None:
+def test_time_query_is_monotonic() -> None:
     table = TaskTable()
     table.pass_ms(5_000)
     assert table.ask(queries.Time()) == START_MS + 5_000
@@ -288,7 +288,7 @@ def test_time_never_goes_back() -> None:
     assert table.ask(queries.Time()) == START_MS + 9_000
 
 
-def test_load_counts_tasks_and_the_bytes_of_values_and_errors() -> None:
+def test_usage_counts_tasks_and_bytes_of_values_and_errors() -> None:
     table = TaskTable()
     row = table.insert("/a", value=b"12345", err="é!")
     assert table.machine.usage() == (1, 7, 0, 0)
@@ -298,7 +298,7 @@ def test_load_counts_tasks_and_the_bytes_of_values_and_errors() -> None:
     assert table.machine.usage() == (0, 0, 0, 0)
 
 
-def test_the_digest_can_be_asked_for() -> None:
+def test_digest_query_returns_machine_digest() -> None:
     table = TaskTable()
     assert table.ask(queries.Digest()) == table.machine.digest()
     assert len(table.machine.digest()) == 32

@@ -12,14 +12,14 @@ from raftq_cluster.core.state import MachineError
 
 
 @pytest.mark.parametrize("index", [0, 4, 5])
-def test_an_entry_that_is_not_the_next_stops_the_machine(index: int) -> None:
+def test_apply_raises_on_non_increasing_index(index: int) -> None:
     machine = Machine()
     machine.apply(5, START_MS, 0, [])
     with pytest.raises(MachineError, match="after entry 5"):
         machine.apply(index, START_MS, 0, [])
 
 
-def test_indexes_may_be_left_out() -> None:
+def test_apply_accepts_index_gaps() -> None:
     """Some log entries are none of the machine's."""
     machine = Machine()
     machine.apply(5, START_MS, 0, [])
@@ -27,14 +27,14 @@ def test_indexes_may_be_left_out() -> None:
     assert machine.index == 9
 
 
-def test_there_is_one_outcome_per_operation_by_segment() -> None:
+def test_apply_returns_one_outcome_per_operation_by_segment() -> None:
     tick = op.Tick()
     applied = Machine().apply(1, START_MS, 0, [[tick], [], [claim("/a"), tick]])
     assert [len(outcomes) for outcomes in applied.outcomes] == [1, 0, 2]
     assert applied.outcomes[0] == [Done()]
 
 
-def test_a_node_that_does_not_answer_a_request_can_answer_its_repetition() -> None:
+def test_apply_caches_outcome_of_request_served_elsewhere() -> None:
     insert = modify(inserts=[op.Insert("/a", "t")], key="k")
     answering, other = Machine(), Machine()
     segments = [[modify(inserts=[op.Insert("/b", "u")]), insert]]
@@ -44,7 +44,7 @@ def test_a_node_that_does_not_answer_a_request_can_answer_its_repetition() -> No
 
 
 @pytest.mark.parametrize("kind", [-1, op.WITHDRAW + 1, 99, "claim", None])
-def test_an_unknown_kind_of_operation_is_refused_alone(kind: Any) -> None:
+def test_apply_rejects_only_the_unknown_operation(kind: Any) -> None:
     table = TaskTable()
     refused, done = table.entry((kind, "k", b"m"), op.Tick())
     assert isinstance(refused, Refused)
@@ -53,7 +53,7 @@ def test_an_unknown_kind_of_operation_is_refused_alone(kind: Any) -> None:
     assert table.machine.usage()[2] == 0
 
 
-def test_later_operations_of_an_entry_see_the_earlier_ones() -> None:
+def test_apply_runs_operations_of_entry_in_order() -> None:
     table = TaskTable()
     inserted, claimed, deleted = table.entry(
         modify(inserts=[op.Insert("/a", "x")]), claim("/a"), modify(deletes=[op.Target("x", 1)])
@@ -63,21 +63,21 @@ def test_later_operations_of_an_entry_see_the_earlier_ones() -> None:
     assert not isinstance(deleted, Refused)
 
 
-def test_an_outcome_is_a_copy_that_later_operations_do_not_change() -> None:
+def test_apply_outcome_is_unaffected_by_later_operations() -> None:
     table = TaskTable()
     row = table.insert("/a")
     table.claim_one("/a")
     assert row.version == 0
 
 
-def test_time_that_goes_back_counts_as_the_logs() -> None:
+def test_apply_clamps_backwards_time_to_log_time() -> None:
     table = TaskTable()
     table.pass_ms(5_000)
     table.now_ms -= 60_000
     assert table.insert("/a").created == START_MS + 5_000
 
 
-def test_effects_tell_how_many_tasks_became_claimable_per_queue() -> None:
+def test_apply_reports_newly_claimable_tasks_per_queue() -> None:
     table = TaskTable()
     table.entry(
         modify(
@@ -95,7 +95,7 @@ def test_effects_tell_how_many_tasks_became_claimable_per_queue() -> None:
     assert table.ready == {"/c": 1}
 
 
-def test_a_lease_that_ends_is_an_effect() -> None:
+def test_apply_reports_task_claimable_after_lease_expiry() -> None:
     table = TaskTable()
     table.insert("/a")
     table.claim_one("/a", lease_ms=1_000)
@@ -105,14 +105,14 @@ def test_a_lease_that_ends_is_an_effect() -> None:
     assert table.ready == {"/a": 1}
 
 
-def test_nothing_is_due_when_nothing_waits() -> None:
+def test_next_due_ms_is_none_without_waiting_tasks() -> None:
     table = TaskTable()
     table.insert("/a")
     assert table.machine.next_due_ms() is None
     assert not table.machine.has_work_due(table.now_ms + 10**12)
 
 
-def test_the_next_arrival_is_known_within_a_second_and_exactly_once_it_is_near() -> None:
+def test_next_due_ms_is_within_a_second_and_exact_when_near() -> None:
     table = TaskTable()
     row = table.insert("/a", arrival=op.DELAY, ms=50_000)
     due_ms = table.machine.next_due_ms()
@@ -127,7 +127,7 @@ def test_the_next_arrival_is_known_within_a_second_and_exactly_once_it_is_near()
     assert table.machine.claim_needs_entry(("/a",), row.at)
 
 
-def test_a_waiting_task_that_left_is_not_waited_for() -> None:
+def test_next_due_ms_ignores_deleted_task() -> None:
     table = TaskTable()
     near = table.insert("/a", arrival=op.DELAY, ms=5)
     far = table.insert("/a", arrival=op.DELAY, ms=90_000)
@@ -140,7 +140,7 @@ def test_a_waiting_task_that_left_is_not_waited_for() -> None:
 
 
 @pytest.mark.slow
-def test_ten_thousand_leases_that_are_given_up_leave_the_last_one_on_time() -> None:
+def test_lease_expires_on_time_after_many_released_leases() -> None:
     """Numbers of vanished buckets are swept away now and then."""
     table = TaskTable()
     row = table.insert("/a")
@@ -153,7 +153,7 @@ def test_ten_thousand_leases_that_are_given_up_leave_the_last_one_on_time() -> N
     assert len(table.claim("/a")) == 1
 
 
-def test_claimable_is_told_before_an_entry_has_noticed_an_arrival() -> None:
+def test_claim_needs_entry_sees_arrival_before_it_is_applied() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", lease_ms=10)
@@ -161,7 +161,7 @@ def test_claimable_is_told_before_an_entry_has_noticed_an_arrival() -> None:
     assert table.machine.claim_needs_entry(("/a",), held.at)
 
 
-def test_an_entry_says_that_a_digest_is_wanted_and_the_next_one_does_not() -> None:
+def test_verify_sets_wants_digest_for_its_entry_only() -> None:
     machine = Machine()
     applied = machine.apply(1, 1, 1, [[op.Verify()], [op.Tick()]])
     assert applied.wants_digest

@@ -87,19 +87,19 @@ def walk(seed: int, entries: int, ids: Sequence[str]) -> Pair:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(bounded(2, 8)))
-def test_a_long_log_over_few_tasks_keeps_machine_and_model_together(seed: int) -> None:
+def test_machine_matches_model_over_few_tasks(seed: int) -> None:
     walk(seed, bounded(300, 2_000), FEW_IDS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(bounded(2, 8)))
-def test_a_long_log_over_many_tasks_keeps_machine_and_model_together(seed: int) -> None:
+def test_machine_matches_model_over_many_tasks(seed: int) -> None:
     walk(seed, bounded(150, 2_000), MANY_IDS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shift", [0, 5, 13, 40])
-def test_the_width_of_the_calendars_buckets_decides_nothing(
+def test_machine_is_independent_of_calendar_bucket_width(
     shift: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = walk(7, 300, FEW_IDS).log

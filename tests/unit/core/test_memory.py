@@ -16,12 +16,12 @@ BYTES_MAX = 330 if machine.__file__.endswith(".py") else 270  # the compiled bui
 
 @pytest.mark.parametrize("fields", [{}, {"priority": 7}, {"group": "a customer"}])
 @pytest.mark.slow
-def test_a_waiting_task_needs_few_bytes_besides_its_value(fields: dict[str, Any]) -> None:
+def test_waiting_task_memory_overhead_is_bounded(fields: dict[str, Any]) -> None:
     assert bytes_a_task(fields) <= BYTES_MAX
 
 
 @pytest.mark.slow
-def test_an_integer_id_needs_no_more_than_the_number_and_a_place_in_the_order() -> None:
+def test_integer_id_memory_overhead_is_bounded() -> None:
     assert bytes_a_task({"serial": True}) <= bytes_a_task({}) + 32 + 16
 
 

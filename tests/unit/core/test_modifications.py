@@ -11,7 +11,7 @@ from raftq_cluster.core import queries
 from raftq_cluster.core.outcomes import FailedPart, Modified, Refused, TaskRow
 
 
-def test_inserts_are_answered_in_the_order_of_the_request() -> None:
+def test_insert_returns_tasks_in_request_order() -> None:
     table = TaskTable()
     inserts = [op.Insert("/a", "now", value=b'"v"'), op.Insert("/a", "later", op.DELAY, 2_000)]
     modified = table.do(modify(inserts=inserts))
@@ -20,7 +20,7 @@ def test_inserts_are_answered_in_the_order_of_the_request() -> None:
     assert modified == Modified((now, later), ())
 
 
-def test_an_insert_keeps_the_attempt_the_error_the_priority_and_the_kind_it_came_with() -> None:
+def test_insert_keeps_attempt_error_priority_and_kind() -> None:
     row = TaskTable().insert("/a", attempt=3, err="boom", priority=-2, kind=op.BYTES, value=b"\x00")
     assert (row.attempt, row.err, row.priority, row.kind, row.value) == (
         3,
@@ -32,7 +32,7 @@ def test_an_insert_keeps_the_attempt_the_error_the_priority_and_the_kind_it_came
 
 
 @pytest.mark.parametrize("queue", ["/a", "/b"])
-def test_an_id_that_exists_cannot_be_inserted_again_in_any_queue(queue: str) -> None:
+def test_insert_rejects_id_existing_in_any_queue(queue: str) -> None:
     table = TaskTable()
     row = table.insert("/a", "mine", value=b"1")
     (failed,) = table.refused(modify(inserts=[op.Insert(queue, "mine", value=b"2")]))
@@ -40,14 +40,14 @@ def test_an_id_that_exists_cannot_be_inserted_again_in_any_queue(queue: str) -> 
     assert table.tasks(ids=["mine"]) == [row]
 
 
-def test_an_id_is_free_again_once_its_task_is_deleted() -> None:
+def test_insert_reuses_id_of_deleted_task() -> None:
     table = TaskTable()
     table.delete(table.insert("/a", "mine"))
     assert table.insert("/b", "mine").version == 1  # and goes on counting
 
 
 @pytest.mark.parametrize("part", ["changes", "deletes", "depends"])
-def test_a_part_on_an_unknown_id_fails_as_missing(part: str) -> None:
+def test_modify_reports_unknown_id_as_missing(part: str) -> None:
     given: Any = [op.Change("none", 0) if part == "changes" else op.Target("none", 0)]
     failed = TaskTable().refused(modify(**{part: given}))
     assert failed == (FailedPart(part.removesuffix("s"), 0, "none", "missing"),)
@@ -55,7 +55,7 @@ def test_a_part_on_an_unknown_id_fails_as_missing(part: str) -> None:
 
 @pytest.mark.parametrize("part", ["changes", "deletes", "depends"])
 @pytest.mark.parametrize("off", [-1, 1])
-def test_a_part_on_another_version_fails_and_names_the_tasks_own(part: str, off: int) -> None:
+def test_modify_rejects_wrong_version_and_reports_current(part: str, off: int) -> None:
     table = TaskTable()
     row = table.change(table.insert("/a", "mine"), attempt=1)
     make: Any = op.Change if part == "changes" else op.Target
@@ -64,7 +64,7 @@ def test_a_part_on_another_version_fails_and_names_the_tasks_own(part: str, off:
 
 
 @pytest.mark.parametrize("part", ["changes", "deletes"])
-def test_a_part_on_a_task_that_another_holds_fails_and_says_who_and_until_when(part: str) -> None:
+def test_modify_rejects_claimed_task_and_reports_holder_and_expiry(part: str) -> None:
     table = TaskTable()
     table.insert("/a", "mine")
     held = table.claim_one("/a", claimant="w2")
@@ -77,7 +77,7 @@ def test_a_part_on_a_task_that_another_holds_fails_and_says_who_and_until_when(p
     assert isinstance(table.do(operation), Modified)
 
 
-def test_a_task_that_another_holds_can_be_depended_on() -> None:
+def test_depend_accepts_task_claimed_by_other() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", claimant="w2")
@@ -85,7 +85,7 @@ def test_a_task_that_another_holds_can_be_depended_on() -> None:
     assert table.task(held.id) == held
 
 
-def test_a_wrong_version_is_told_rather_than_the_holder() -> None:
+def test_modify_reports_wrong_version_before_holder() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", claimant="w2")
@@ -93,7 +93,7 @@ def test_a_wrong_version_is_told_rather_than_the_holder() -> None:
     assert failed.reason == "version"
 
 
-def test_every_failing_part_is_reported_at_once_and_nothing_happens() -> None:
+def test_modify_reports_every_failed_part_and_changes_nothing() -> None:
     table = TaskTable()
     for id_ in ("taken", "stale", "held", "fine", "moved"):
         table.insert(f"/{id_}", id_)
@@ -131,7 +131,7 @@ def test_every_failing_part_is_reported_at_once_and_nothing_happens() -> None:
         {"inserts": [op.Insert("/a", "x")], "deletes": [op.Target("x", 0)]},
     ],
 )
-def test_an_id_that_stands_in_two_parts_is_refused(parts: dict[str, Any]) -> None:
+def test_modify_rejects_id_in_two_parts(parts: dict[str, Any]) -> None:
     table = TaskTable()
     row = table.insert("/a", "x")
     refused = table.do(modify(**parts))
@@ -140,7 +140,7 @@ def test_an_id_that_stands_in_two_parts_is_refused(parts: dict[str, Any]) -> Non
     assert table.task("x") == row
 
 
-def test_a_change_of_queue_keeps_id_value_claims_and_birth() -> None:
+def test_move_keeps_id_value_claims_and_creation_time() -> None:
     table = TaskTable()
     born = table.insert("/a", value=b"1")
     held = table.claim_one("/a")
@@ -152,7 +152,7 @@ def test_a_change_of_queue_keeps_id_value_claims_and_birth() -> None:
     assert (table.tasks("/a"), table.tasks("/b")) == ([], [moved])
 
 
-def test_a_task_that_an_error_moves_keeps_the_name_of_the_queue_it_failed_in() -> None:
+def test_move_with_error_records_origin_queue() -> None:
     table = TaskTable()
     table.insert("/a")
     failed = table.change(table.claim_one("/a"), queue="/a/err", arrival=op.DELAY, err="boom")
@@ -163,7 +163,7 @@ def test_a_task_that_an_error_moves_keeps_the_name_of_the_queue_it_failed_in() -
     assert table.change(table.task(held.id), queue="/worst", err="!").origin == "/a/err"
 
 
-def test_a_task_that_is_moved_without_an_error_has_no_origin() -> None:
+def test_move_without_error_has_no_origin() -> None:
     table = TaskTable()
     failed = table.change(table.insert("/a"), queue="/a/err", err="boom")
     assert table.change(failed, queue="/a").origin == ""
@@ -171,7 +171,7 @@ def test_a_task_that_is_moved_without_an_error_has_no_origin() -> None:
     assert table.change(failed, queue="/a", err="").origin == ""
 
 
-def test_a_held_task_that_is_moved_stays_held() -> None:
+def test_move_keeps_lease() -> None:
     table = TaskTable()
     table.insert("/a")
     moved = table.change(table.claim_one("/a"), queue="/b")
@@ -179,14 +179,14 @@ def test_a_held_task_that_is_moved_stays_held() -> None:
     assert table.claim("/b", claimant="w2") == ()
 
 
-def test_a_change_that_says_nothing_only_counts_the_version_up() -> None:
+def test_empty_change_only_bumps_version() -> None:
     table = TaskTable()
     row = table.insert("/a", value=b"1", attempt=2, err="boom", priority=4)
     table.now_ms += 10
     assert table.change(row) == row._replace(version=1, modified=table.now_ms)
 
 
-def test_a_change_can_empty_value_and_error() -> None:
+def test_change_can_clear_value_and_error() -> None:
     table = TaskTable()
     row = table.insert("/a", value=b"1", attempt=2, err="boom", priority=4)
     changed = table.change(row, value=b"", kind=op.BYTES, attempt=0, err="", priority=0)
@@ -196,7 +196,7 @@ def test_a_change_can_empty_value_and_error() -> None:
     assert table.machine.usage()[1] == 0
 
 
-def test_the_kind_of_a_value_changes_only_with_the_value() -> None:
+def test_change_sets_kind_only_with_value() -> None:
     table = TaskTable()
     row = table.insert("/a", value=b"\xff", kind=op.BYTES)
     assert table.change(row, kind=op.JSON).kind == op.BYTES
@@ -221,7 +221,7 @@ FREE = ("", 0)
         (dialect.HOLD_UNTIL, START_MS - 1, 0, FREE),
     ],
 )
-def test_a_change_by_the_holder_keeps_or_gives_back_as_its_arrival_says(
+def test_change_by_holder_keeps_or_releases_lease_per_arrival(
     arrival: int, ms: int, at: int, holder: tuple[str, int]
 ) -> None:
     table = TaskTable()
@@ -233,7 +233,7 @@ def test_a_change_by_the_holder_keeps_or_gives_back_as_its_arrival_says(
 
 
 @pytest.mark.parametrize(("arrival", "ms"), [(op.LEASE, 500), (dialect.HOLD_UNTIL, START_MS + 500)])
-def test_a_change_can_hold_a_task_that_was_never_claimed(arrival: int, ms: int) -> None:
+def test_change_can_lease_unclaimed_task(arrival: int, ms: int) -> None:
     table = TaskTable()
     held = table.change(table.insert("/a"), claimant="w2", arrival=arrival, ms=ms)
     assert (held.claimant, held.claims, held.at) == ("w2", 0, START_MS + 500)
@@ -241,21 +241,21 @@ def test_a_change_can_hold_a_task_that_was_never_claimed(arrival: int, ms: int) 
     assert table.claim("/a") == ()
 
 
-def test_a_delayed_task_can_be_changed_by_anyone() -> None:
+def test_change_of_delayed_task_is_open_to_any_claimant() -> None:
     table = TaskTable()
     row = table.insert("/a", arrival=op.DELAY, ms=5_000)
     assert table.change(row, claimant="w2", err="x").at == row.at
 
 
-def test_an_insert_in_the_past_arrives_now() -> None:
+def test_insert_clamps_past_arrival_time_to_now() -> None:
     assert TaskTable().insert("/a", arrival=op.AT, ms=5).at == START_MS
 
 
-def test_an_insert_at_a_time_arrives_then() -> None:
+def test_insert_keeps_future_arrival_time() -> None:
     assert TaskTable().insert("/a", arrival=op.AT, ms=START_MS + 5).at == START_MS + 5
 
 
-def test_one_modification_deletes_changes_inserts_and_depends() -> None:
+def test_modify_combines_delete_change_insert_and_depend() -> None:
     table = TaskTable()
     for id_ in ("old", "log", "seen"):
         table.insert("/a", id_, value=b"1")
@@ -276,7 +276,7 @@ def test_one_modification_deletes_changes_inserts_and_depends() -> None:
     assert table.machine.usage()[:2] == (3, 3)
 
 
-def test_the_anonymous_may_change_what_the_anonymous_hold() -> None:
+def test_modify_without_claimant_may_change_anonymous_lease() -> None:
     table = TaskTable()
     table.insert("/a")
     held = table.claim_one("/a", claimant="")
@@ -284,7 +284,7 @@ def test_the_anonymous_may_change_what_the_anonymous_hold() -> None:
     assert table.tasks("/a") == []
 
 
-def test_a_dry_run_answers_what_would_happen_and_changes_nothing() -> None:
+def test_dry_run_predicts_outcome_and_changes_nothing() -> None:
     table = TaskTable()
     row = table.insert("/a", "mine")
     operation = modify(inserts=[op.Insert("/b", "new")], changes=[change(row, queue="/b")])
@@ -294,7 +294,7 @@ def test_a_dry_run_answers_what_would_happen_and_changes_nothing() -> None:
     assert table.do(operation) == foretold
 
 
-def test_a_dry_run_tells_every_part_that_would_fail() -> None:
+def test_dry_run_reports_every_failed_part() -> None:
     operation = modify(deletes=[op.Target("x", 0), op.Target("y", 0)])
     refused = TaskTable().ask(queries.DryRun(operation))
     assert [part.id for part in refused.failed] == ["x", "y"]

@@ -22,23 +22,23 @@ def filled(order: str, *priorities: int) -> TaskTable:
     return table
 
 
-def test_fifo_gives_tasks_in_the_order_of_their_insertion() -> None:
+def test_fifo_order_follows_insertion() -> None:
     assert list(drained(filled("fifo", 0, 5, 1, 9))) == ["t0", "t1", "t2", "t3"]
 
 
-def test_fifo_within_one_claim_and_one_modification() -> None:
+def test_fifo_order_holds_within_one_batch() -> None:
     table = filled("fifo")
     inserts = [op.Insert("/a", f"t{number}") for number in range(5)]
     table.do(op.Modify(op.MODIFY, "", b"", "w1", inserts, (), (), ()))
     assert [row.id for row in table.claim("/a", limit=9)] == ["t0", "t1", "t2", "t3", "t4"]
 
 
-def test_priority_gives_the_highest_first_and_equals_in_the_order_of_their_insertion() -> None:
+def test_priority_order_is_highest_first_then_fifo() -> None:
     assert list(drained(filled("priority", 0, 5, -3, 5, 0))) == ["t1", "t3", "t0", "t4", "t2"]
 
 
 @pytest.mark.parametrize("order", ["fifo", "priority"])
-def test_a_task_given_back_is_next_again(order: str) -> None:
+def test_order_puts_released_task_first_again(order: str) -> None:
     table = filled(order, 0, 0, 0)
     first = table.claim_one("/a")
     assert first.id == "t0"
@@ -46,7 +46,7 @@ def test_a_task_given_back_is_next_again(order: str) -> None:
     assert list(drained(table)) == ["t0", "t1", "t2"]
 
 
-def test_expired_tasks_come_back_before_younger_ones() -> None:
+def test_fifo_order_puts_expired_tasks_before_newer_ones() -> None:
     table = filled("fifo", 0, 0, 0, 0)
     table.claim("/a", limit=2, lease_ms=1_000)
     table.insert("/a", "young")
@@ -54,7 +54,7 @@ def test_expired_tasks_come_back_before_younger_ones() -> None:
     assert list(drained(table)) == ["t0", "t1", "t2", "t3", "young"]
 
 
-def test_a_delayed_task_is_in_turn_by_its_insertion_once_it_has_arrived() -> None:
+def test_fifo_order_ranks_delayed_task_by_insertion() -> None:
     table = filled("fifo")
     table.insert("/a", "late", arrival=op.DELAY, ms=1_000)
     table.insert("/a", "next")
@@ -64,7 +64,7 @@ def test_a_delayed_task_is_in_turn_by_its_insertion_once_it_has_arrived() -> Non
     assert list(drained(table)) == ["late", "last"]
 
 
-def test_a_task_moved_to_another_queue_and_back_is_given_once() -> None:
+def test_fifo_order_delivers_task_once_after_move_and_back() -> None:
     table = filled("fifo", 0, 0)
     row = table.task("t0")
     for queue in ("/b", "/a", "/b", "/a"):
@@ -73,7 +73,7 @@ def test_a_task_moved_to_another_queue_and_back_is_given_once() -> None:
     assert table.stats("/a").claimed == 2
 
 
-def test_a_changed_priority_counts_at_once_and_a_changed_back_one_gives_the_task_once() -> None:
+def test_priority_change_applies_immediately_without_duplicates() -> None:
     table = filled("priority", 1, 2, 3)
     row = table.task("t0")
     for priority in (9, 1, 9):
@@ -82,14 +82,14 @@ def test_a_changed_priority_counts_at_once_and_a_changed_back_one_gives_the_task
     assert table.claim("/a") == ()
 
 
-def test_a_deleted_task_is_passed_over() -> None:
+def test_fifo_order_skips_deleted_task() -> None:
     table = filled("fifo", 0, 0, 0)
     table.delete(table.task("t0"))
     assert list(drained(table)) == ["t1", "t2"]
 
 
 @pytest.mark.parametrize("order", ["fifo", "priority", "random"])
-def test_an_id_born_again_is_given_once(order: str) -> None:
+def test_order_delivers_reinserted_id_once(order: str) -> None:
     table = filled(order, 0, 0)
     table.delete(table.task("t0"))
     table.insert("/a", "t0")
@@ -98,7 +98,7 @@ def test_an_id_born_again_is_given_once(order: str) -> None:
 
 @pytest.mark.parametrize("order", ["fifo", "priority"])
 @pytest.mark.slow
-def test_thousands_of_changes_of_ready_tasks_leave_each_in_its_turn(order: str) -> None:
+def test_order_survives_thousands_of_changes(order: str) -> None:
     """Entries of tasks that left are swept away now and then; none of the others may go with them."""
     table = filled(order, *range(50, 0, -1))
     for turn in range(2_000):
@@ -108,7 +108,7 @@ def test_thousands_of_changes_of_ready_tasks_leave_each_in_its_turn(order: str) 
 
 
 @pytest.mark.parametrize("order", ["fifo", "priority"])
-def test_deleting_nearly_all_of_a_long_queue_leaves_the_rest_in_order(order: str) -> None:
+def test_order_survives_deleting_most_of_queue(order: str) -> None:
     table = filled(order, *([1] * 500))
     for number in range(500):
         if number % 100:
@@ -116,7 +116,7 @@ def test_deleting_nearly_all_of_a_long_queue_leaves_the_rest_in_order(order: str
     assert list(drained(table)) == ["t0", "t100", "t200", "t300", "t400"]
 
 
-def test_a_queue_follows_its_order_when_that_is_changed_under_it() -> None:
+def test_order_change_applies_to_existing_tasks() -> None:
     table = filled("random", 1, 3, 2, 3)
     table.configure("/a", order="priority")
     assert table.claim_one("/a").id == "t1"
@@ -127,7 +127,7 @@ def test_a_queue_follows_its_order_when_that_is_changed_under_it() -> None:
     assert list(drained(table)) == ["t3"]
 
 
-def test_changing_the_order_loses_and_doubles_no_task() -> None:
+def test_order_change_neither_loses_nor_duplicates_tasks() -> None:
     table = filled("fifo", *([0] * 100))
     held = table.claim("/a", limit=10, lease_ms=1_000)
     for order in ("random", "priority", "fifo", "random"):

@@ -20,13 +20,13 @@ def table() -> TaskTable:
     return table
 
 
-def test_a_claim_takes_no_more_than_may_be_held(table: TaskTable) -> None:
+def test_max_running_caps_claim(table: TaskTable) -> None:
     assert len(table.claim("/a", limit=10)) == 2
     assert table.claim("/a") == table.claim("/a", "/b", limit=3) == ()
     assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
 
 
-def test_a_task_that_ends_makes_room_and_somebody_hears_of_it(table: TaskTable) -> None:
+def test_max_running_announces_freed_slot(table: TaskTable) -> None:
     first, second = table.claim("/a", limit=2)
     table.delete(first)
     assert table.ready == {"/a": 1}
@@ -37,13 +37,13 @@ def test_a_task_that_ends_makes_room_and_somebody_hears_of_it(table: TaskTable) 
     assert table.ready == {"/a": 2}
 
 
-def test_arrivals_in_a_full_queue_wake_nobody(table: TaskTable) -> None:
+def test_max_running_suppresses_wakeups_at_limit(table: TaskTable) -> None:
     table.claim("/a", limit=2)
     table.insert("/a")
     assert table.ready == {}
 
 
-def test_a_lease_that_has_ended_is_not_renewed_in_a_full_queue(table: TaskTable) -> None:
+def test_max_running_rejects_late_renewal_at_limit(table: TaskTable) -> None:
     late = table.claim_one("/a", lease_ms=10)
     table.pass_ms(10)
     others = table.claim("/a", limit=2)
@@ -54,7 +54,7 @@ def test_a_lease_that_has_ended_is_not_renewed_in_a_full_queue(table: TaskTable)
     assert table.stats("/a").claimed == 2
 
 
-def test_a_change_cannot_hold_one_task_too_many(table: TaskTable) -> None:
+def test_max_running_rejects_leasing_change_over_limit(table: TaskTable) -> None:
     held = table.claim_one("/a")
     free = [change(table.task(id_), **LEASE) for id_ in ("t3", "t4")]
     (failed,) = table.refused(modify(changes=free))
@@ -66,7 +66,7 @@ def test_a_change_cannot_hold_one_task_too_many(table: TaskTable) -> None:
     assert table.change(table.task("t4"), arrival=dialect.HOLD_UNTIL, ms=0)
 
 
-def test_a_held_task_needs_room_where_it_goes(table: TaskTable) -> None:
+def test_max_running_applies_to_claimed_task_moved_in(table: TaskTable) -> None:
     table.insert("/b", "other")
     elsewhere = table.claim_one("/b")
     assert table.change(elsewhere, queue="/a/new").queue == "/a/new"
@@ -76,7 +76,7 @@ def test_a_held_task_needs_room_where_it_goes(table: TaskTable) -> None:
     assert table.change(table.task("other"), queue="/c", priority=1).queue == "/c"
 
 
-def test_a_higher_limit_lets_more_be_claimed_and_a_lower_one_waits(table: TaskTable) -> None:
+def test_max_running_increase_frees_slots_and_decrease_drains(table: TaskTable) -> None:
     held = table.claim("/a", limit=2)
     raised = op.Configure(op.CONFIGURE, "", b"", "/a*", "fifo", None, None, running_max=4)
     table.do(raised)
@@ -88,7 +88,7 @@ def test_a_higher_limit_lets_more_be_claimed_and_a_lower_one_waits(table: TaskTa
     assert len(table.do(claim("/a", limit=9)).tasks) == 3
 
 
-def test_a_full_queue_takes_a_task_only_for_another_that_leaves(table: TaskTable) -> None:
+def test_max_tasks_accepts_insert_only_if_another_task_leaves(table: TaskTable) -> None:
     table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", None, None, None, tasks_max=5))
     one_more = op.Insert("/a", "x")
     refused = table.do(modify(inserts=[one_more]))

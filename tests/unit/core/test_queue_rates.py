@@ -26,7 +26,7 @@ def take(table: TaskTable) -> int:
     return len(table.claim("/a", limit=1_000))
 
 
-def test_the_tokens_of_a_second_are_saved_and_then_come_one_by_one() -> None:
+def test_rate_bursts_one_second_of_tokens_then_paces() -> None:
     table = table_of("10/s")
     assert take(table) == 10
     assert [(table.pass_ms(50), take(table))[1] for _ in range(6)] == [0, 1, 0, 1, 0, 1]
@@ -35,7 +35,7 @@ def test_the_tokens_of_a_second_are_saved_and_then_come_one_by_one() -> None:
 
 
 @pytest.mark.parametrize(("rate", "next_ms"), [("20/m", 3_000), ("5000/h", 720), ("7/h", 514_286)])
-def test_a_slow_rate_saves_one_token(rate: str, next_ms: int) -> None:
+def test_rate_below_one_per_second_has_burst_of_one(rate: str, next_ms: int) -> None:
     table = table_of(rate)
     assert take(table) == 1
     table.pass_ms(next_ms - 1)
@@ -45,7 +45,7 @@ def test_a_slow_rate_saves_one_token(rate: str, next_ms: int) -> None:
 
 
 @pytest.mark.parametrize("rate", ["3/s", "7/s", "999/s", "999999/s", "61/m", "999999/h"])
-def test_no_more_is_handed_out_than_the_rate_says(rate: str) -> None:
+def test_parse_rate_never_exceeds_requested_rate(rate: str) -> None:
     count, unit = rate.split("/")
     made = parse_rate(rate)
     unit_us = {"s": 10**6, "m": 60 * 10**6, "h": 3_600 * 10**6}[unit]
@@ -53,7 +53,7 @@ def test_no_more_is_handed_out_than_the_rate_says(rate: str) -> None:
     assert made.capacity == max(1, int(count) * 10**6 // unit_us)
 
 
-def test_claims_of_one_task_and_of_several_queues_count_alike() -> None:
+def test_rate_counts_single_and_multi_queue_claims_alike() -> None:
     table = table_of("2/s")
     table.insert("/b")
     assert table.claim_one("/a").id == "t0"
@@ -63,7 +63,7 @@ def test_claims_of_one_task_and_of_several_queues_count_alike() -> None:
     assert table.machine.claim_needs_entry(["/a"], table.now_ms + 500)
 
 
-def test_the_next_token_is_announced_when_it_is_there() -> None:
+def test_rate_announces_next_token_when_available() -> None:
     table = table_of("10/s")
     take(table)
     assert table.ready == {}
@@ -77,7 +77,7 @@ def test_the_next_token_is_announced_when_it_is_there() -> None:
     assert take(table) == 4
 
 
-def test_tokens_that_come_closely_are_announced_together() -> None:
+def test_rate_coalesces_wakeups_for_close_tokens() -> None:
     table = table_of("1000/s", tasks=1_010)
     take(table)
     assert table.machine.next_due_ms() == table.now_ms + rate_tokens.WAKE_MS
@@ -85,7 +85,7 @@ def test_tokens_that_come_closely_are_announced_together() -> None:
     assert table.ready == {"/a": 10}
 
 
-def test_no_time_passes_for_tokens_that_no_task_waits_for() -> None:
+def test_rate_schedules_no_wakeup_without_ready_tasks() -> None:
     table = table_of("2/s", tasks=2)
     held = table.claim("/a", limit=2)
     lease_end_ms = held[0].at
@@ -96,7 +96,7 @@ def test_no_time_passes_for_tokens_that_no_task_waits_for() -> None:
     assert table.machine.next_due_ms() > lease_end_ms - 2_000
 
 
-def test_an_emptied_queue_does_not_begin_with_new_tokens() -> None:
+def test_rate_is_not_reset_by_emptying_queue() -> None:
     table = table_of("1/h", tasks=1)
     table.delete(table.claim_one("/a"))
     table.insert("/a")
@@ -107,7 +107,7 @@ def test_an_emptied_queue_does_not_begin_with_new_tokens() -> None:
     assert len(table.claim("/a")) == 1
 
 
-def test_queues_that_have_all_their_tokens_again_are_forgotten(
+def test_rate_state_is_dropped_for_refilled_queues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rate_tokens, "KEPT_MAX", 2)
@@ -122,7 +122,7 @@ def test_queues_that_have_all_their_tokens_again_are_forgotten(
     assert list(table.machine.rate_limits.items()) == []
 
 
-def test_a_changed_rate_goes_on_from_what_is_spent() -> None:
+def test_rate_change_carries_over_spent_tokens() -> None:
     table = table_of("1/h")
     take(table)
     table.pass_ms(100)
@@ -133,7 +133,7 @@ def test_a_changed_rate_goes_on_from_what_is_spent() -> None:
     assert take(table) == 48
 
 
-def test_a_change_with_a_lease_needs_a_token_and_a_late_renewal_does_not() -> None:
+def test_rate_charges_leasing_change_but_not_late_renewal() -> None:
     table = table_of("1/m", tasks=3)
     late = table.claim_one("/a", lease_ms=10)
     other = change(table.task("t1"), **LEASE)
@@ -148,7 +148,7 @@ def test_a_change_with_a_lease_needs_a_token_and_a_late_renewal_does_not() -> No
     assert table.claim("/a") == ()
 
 
-def test_a_held_task_needs_a_token_where_it_goes() -> None:
+def test_rate_charges_claimed_task_moved_in() -> None:
     table = table_of("1/m", tasks=0)
     for _ in range(2):
         table.insert("/b")
@@ -159,7 +159,7 @@ def test_a_held_task_needs_a_token_where_it_goes() -> None:
     assert table.refused(modify(changes=[change(second, queue="/a")]))
 
 
-def test_a_restored_machine_goes_on_with_the_same_tokens() -> None:
+def test_rate_tokens_survive_restore() -> None:
     table = table_of("20/m")
     take(table)
     set_rate(table, "1/h", "/b")
@@ -175,7 +175,7 @@ def test_a_restored_machine_goes_on_with_the_same_tokens() -> None:
     assert table.ready == {"/a": 1}
 
 
-def test_a_queue_tells_its_rate_and_when_the_next_task_goes() -> None:
+def test_stats_report_rate_and_next_claim_at() -> None:
     table = table_of("1/m")
     assert (table.stats("/a").rate, table.stats("/a").next_claim_at) == ("1/m", None)
     take(table)

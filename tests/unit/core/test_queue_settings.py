@@ -18,7 +18,7 @@ def lease_ms(table: TaskTable, queue: str) -> int:
     return table.claim_one(queue, lease_ms=0).at - table.now_ms
 
 
-def test_the_name_decides_before_any_prefix_and_a_longer_prefix_before_a_shorter() -> None:
+def test_settings_prefer_exact_name_then_longest_prefix() -> None:
     table = TaskTable()
     for pattern, ms in (("*", 1), ("/a/b", 4), ("/a*", 2), ("/a/b*", 3)):
         table.configure(pattern, lease_ms=ms)
@@ -26,7 +26,7 @@ def test_the_name_decides_before_any_prefix_and_a_longer_prefix_before_a_shorter
     assert [lease_ms(table, queue) for queue in queues] == [1, 2, 2, 3, 4]
 
 
-def test_each_field_is_decided_by_the_most_specific_pattern_that_has_it() -> None:
+def test_settings_resolve_each_field_from_most_specific_pattern() -> None:
     table = TaskTable()
     table.configure("*", order="fifo", paused=True, lease_ms=9)
     table.configure("/a*", order="priority")
@@ -39,13 +39,13 @@ def test_each_field_is_decided_by_the_most_specific_pattern_that_has_it() -> Non
     assert lease_ms(table, "/a") == 9
 
 
-def test_a_name_that_ends_in_a_star_is_matched_as_itself_and_as_a_prefix() -> None:
+def test_settings_pattern_with_star_matches_literal_and_prefix() -> None:
     table = TaskTable()
     table.configure("/a*", lease_ms=5)
     assert [lease_ms(table, queue) for queue in ("/a*", "/a", "/b")] == [5, 5, 60_000]
 
 
-def test_settings_are_replaced_whole_and_removed_by_having_no_field() -> None:
+def test_configure_replaces_settings_and_removes_empty_ones() -> None:
     table = TaskTable()
     table.configure("/b", paused=True)
     table.configure("/a", order="fifo", lease_ms=5)
@@ -57,7 +57,7 @@ def test_settings_are_replaced_whole_and_removed_by_having_no_field() -> None:
     assert table.ask(queries.AllSettings()) == rows[1:]
 
 
-def test_a_change_of_some_settings_keeps_the_others() -> None:
+def test_change_settings_keeps_other_fields() -> None:
     table = TaskTable()
     table.configure("/a", order="fifo", paused=True, lease_ms=5)
     assert table.do(change_settings("/a", "paused", lease_ms=7)) == Done()
@@ -66,7 +66,7 @@ def test_a_change_of_some_settings_keeps_the_others() -> None:
     assert table.ask(queries.AllSettings()) == []
 
 
-def test_a_change_that_leaves_no_lease_is_refused_and_any_other_is_not() -> None:
+def test_change_settings_rejects_only_changes_that_invert_lease_bounds() -> None:
     table = TaskTable()
     table.do(change_settings("/a", lease_ms_max=10))
     refused = table.do(change_settings("/a", lease_ms_min=11))
@@ -77,7 +77,7 @@ def test_a_change_that_leaves_no_lease_is_refused_and_any_other_is_not() -> None
     assert table.do(change_settings("/a", paused=True)) == Done()
 
 
-def test_settings_of_other_patterns_leave_a_queue_alone() -> None:
+def test_configure_of_other_patterns_leaves_queue_unchanged() -> None:
     table = TaskTable()
     table.insert("/a")
     table.configure("/a", paused=True)
@@ -88,7 +88,7 @@ def test_settings_of_other_patterns_leave_a_queue_alone() -> None:
     assert not table.stats("/a").paused
 
 
-def test_a_paused_queue_gives_nothing_and_takes_everything() -> None:
+def test_paused_queue_blocks_claims_and_accepts_writes() -> None:
     table = TaskTable()
     table.insert("/a", "before")
     held = table.claim_one("/a")
@@ -102,7 +102,7 @@ def test_a_paused_queue_gives_nothing_and_takes_everything() -> None:
     assert (table.stats("/a").ready, table.stats("/a").paused) == (2, True)
 
 
-def test_a_paused_queue_does_not_hide_the_others_of_a_claim() -> None:
+def test_claim_skips_paused_queue_and_serves_others() -> None:
     table = TaskTable()
     table.insert("/a")
     table.insert("/b", "b")
@@ -110,7 +110,7 @@ def test_a_paused_queue_does_not_hide_the_others_of_a_claim() -> None:
     assert [row.id for row in table.claim("/a", "/b", limit=9)] == ["b"]
 
 
-def test_tasks_of_a_paused_queue_arrive_in_it_and_are_offered_when_it_goes_on() -> None:
+def test_resume_announces_tasks_that_arrived_while_paused() -> None:
     table = TaskTable()
     table.configure("/a", paused=True)
     table.insert("/a")
@@ -122,7 +122,7 @@ def test_tasks_of_a_paused_queue_arrive_in_it_and_are_offered_when_it_goes_on() 
     assert len(table.claim("/a", limit=9)) == 2
 
 
-def test_a_queue_that_was_not_paused_offers_nothing_anew() -> None:
+def test_configure_without_resume_announces_nothing() -> None:
     table = TaskTable()
     table.insert("/a")
     table.configure("/a", lease_ms=5)
@@ -132,7 +132,7 @@ def test_a_queue_that_was_not_paused_offers_nothing_anew() -> None:
     assert table.ready == {}
 
 
-def test_an_empty_queue_that_goes_on_offers_nothing() -> None:
+def test_resume_of_queue_without_ready_tasks_announces_nothing() -> None:
     table = TaskTable()
     table.insert("/a")
     table.claim_one("/a")
@@ -141,7 +141,7 @@ def test_an_empty_queue_that_goes_on_offers_nothing() -> None:
     assert table.ready == {}
 
 
-def test_a_queue_made_by_an_insert_or_a_move_follows_settings_made_before() -> None:
+def test_settings_apply_to_queue_created_later() -> None:
     table = TaskTable()
     table.configure("/a", order="fifo")
     table.configure("/b", order="priority")
@@ -151,7 +151,7 @@ def test_a_queue_made_by_an_insert_or_a_move_follows_settings_made_before() -> N
     assert table.stats("/b").order == "priority"
 
 
-def test_there_is_a_limit_to_patterns_and_known_ones_can_still_be_changed_and_removed(
+def test_configure_at_pattern_limit_still_changes_and_removes_patterns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(settings_table, "PATTERNS_MAX", 2)
@@ -167,7 +167,7 @@ def test_there_is_a_limit_to_patterns_and_known_ones_can_still_be_changed_and_re
     assert [row.pattern for row in table.ask(queries.AllSettings())] == ["/a", "/c"]
 
 
-def test_a_refused_setting_can_be_retried_with_its_key(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configure_rejection_can_be_retried_with_same_key(monkeypatch: pytest.MonkeyPatch) -> None:
     """``store_full`` is retryable: its answer must not be kept."""
     monkeypatch.setattr(settings_table, "PATTERNS_MAX", 1)
     table = TaskTable()
@@ -178,7 +178,7 @@ def test_a_refused_setting_can_be_retried_with_its_key(monkeypatch: pytest.Monke
     assert not isinstance(table.do(configure("/b", lease_ms=5, key="k")), Refused)
 
 
-def test_a_claim_of_a_paused_queue_with_a_key_is_not_remembered() -> None:
+def test_claim_of_paused_queue_is_not_cached() -> None:
     table = TaskTable()
     table.insert("/a")
     table.configure("/a", paused=True)
@@ -187,7 +187,7 @@ def test_a_claim_of_a_paused_queue_with_a_key_is_not_remembered() -> None:
     assert len(table.do(claim("/a", key="k")).tasks) == 1
 
 
-def test_a_new_setting_does_not_look_at_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_table_put_does_not_scan_other_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     table = settings_table.SettingsTable()
     for number in range(9):
         table.put(SettingsRow(f"/a{number}*", "fifo", None, None, running_max=number))
@@ -204,7 +204,7 @@ def test_a_new_setting_does_not_look_at_the_others(monkeypatch: pytest.MonkeyPat
     assert looked_at == [None]
 
 
-def test_all_queues_of_a_prefix_share_its_settings_until_a_pattern_changes() -> None:
+def test_settings_table_resolve_caches_until_pattern_changes() -> None:
     table = settings_table.SettingsTable()
     table.put(SettingsRow("/a*", "fifo", None, None))
     table.put(SettingsRow("*", None, None, 5))

@@ -59,7 +59,7 @@ def old_queues(table: TaskTable) -> list[str]:
     ]
 
 
-def test_an_entry_changes_only_so_many_queues(table: TaskTable) -> None:
+def test_configure_updates_bounded_number_of_queues_per_entry(table: TaskTable) -> None:
     table.configure("/a*", paused=True)
     left = [len(old_queues(table))]
     while table.machine.is_behind():
@@ -68,7 +68,7 @@ def test_an_entry_changes_only_so_many_queues(table: TaskTable) -> None:
     assert left == [7, 5, 3, 1, 0]
 
 
-def test_what_a_client_names_has_its_new_settings_at_once(table: TaskTable) -> None:
+def test_configure_applies_immediately_to_accessed_queue(table: TaskTable) -> None:
     table.configure("/a*", paused=True, order="fifo")
     assert table.claim(*QUEUES, limit=9) == ()
     table.configure("/a*", lease_ms=7)
@@ -80,7 +80,7 @@ def test_what_a_client_names_has_its_new_settings_at_once(table: TaskTable) -> N
     assert last not in old_queues(table)
 
 
-def test_a_lease_that_expires_counts_by_the_new_settings(table: TaskTable) -> None:
+def test_lease_expiry_uses_pending_settings(table: TaskTable) -> None:
     last = QUEUES[-1]
     table.claim(last, lease_ms=500)
     table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", None, None, None, claims_max=1))
@@ -89,7 +89,7 @@ def test_a_lease_that_expires_counts_by_the_new_settings(table: TaskTable) -> No
     assert table.task(f"in{last}").queue == f"{last}/err"
 
 
-def test_listings_show_the_new_settings_at_once(table: TaskTable) -> None:
+def test_queues_query_shows_pending_settings(table: TaskTable) -> None:
     table.now_ms += 60_000
     table.configure("/a*", paused=True, order="fifo")
     for found in (table.queues(*QUEUES), table.ask(queries.StuckQueues(table.now_ms, 99))):
@@ -98,7 +98,7 @@ def test_listings_show_the_new_settings_at_once(table: TaskTable) -> None:
         ]
 
 
-def test_all_waiting_claims_hear_of_queues_that_go_on(table: TaskTable) -> None:
+def test_resume_of_many_queues_announces_each(table: TaskTable) -> None:
     table.configure("/a*", paused=True)
     while table.machine.is_behind():
         table.pass_ms(0)
@@ -111,7 +111,7 @@ def test_all_waiting_claims_hear_of_queues_that_go_on(table: TaskTable) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_step_by_step_gives_the_same_answers_as_at_once(
+def test_incremental_configure_matches_immediate_configure(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     random = Random(seed)
@@ -131,7 +131,7 @@ def test_step_by_step_gives_the_same_answers_as_at_once(
 @pytest.mark.parametrize("choices", [CHOICES | OF_LIMITS, {"rate": ["1/s"]}], ids=["all", "rate"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.slow
-def test_a_restored_node_goes_on_exactly_as_the_others(
+def test_incremental_configure_is_deterministic_across_restore(
     seed: int, choices: dict[str, list[Any]]
 ) -> None:
     random = Random(seed)
@@ -149,7 +149,7 @@ def test_a_restored_node_goes_on_exactly_as_the_others(
     assert table.machine.digest() == copy.machine.digest()
 
 
-def test_a_restored_node_knows_which_tokens_claims_wait_for(table: TaskTable) -> None:
+def test_restore_keeps_pending_rate_token_wakeups(table: TaskTable) -> None:
     rate = op.Configure(op.CONFIGURE, "", b"", "*", **NONE, rate="1/s")
     last = QUEUES[-1]
     table.insert(last)
@@ -192,7 +192,7 @@ def _anything(
     return random.sample(found, len(found))
 
 
-def test_a_snapshot_with_old_settings_of_no_queue_is_refused(table: TaskTable) -> None:
+def test_restore_rejects_old_settings_of_unknown_queue(table: TaskTable) -> None:
     table.configure("/a*", paused=True)
     records = [record for chunk in table.machine.snapshot() for record in chunk]
     last = next(n for n, record in enumerate(records) if record[:2] == (QUEUE, QUEUES[-1]))
@@ -201,7 +201,7 @@ def test_a_snapshot_with_old_settings_of_no_queue_is_refused(table: TaskTable) -
         restore([[*records[:last], end]])
 
 
-def test_a_queue_that_expires_before_it_loses_its_rate_awaits_no_token(table: TaskTable) -> None:
+def test_queue_dropped_before_rate_removal_awaits_no_token(table: TaskTable) -> None:
     table.do(configure("/a*")._replace(rate="1/s"))
     while table.machine.is_behind():
         table.pass_ms(0)

@@ -43,7 +43,7 @@ UNUSED = getrefcount(bytes(9)) + 1  # references to a value that only a variable
 RECORDS: list[Record] = list(chain.from_iterable(filled().machine.snapshot()))
 
 
-def test_a_restored_machine_has_the_same_digest_and_load() -> None:
+def test_restore_keeps_digest_and_usage() -> None:
     machine = filled().machine
     restored = restore(machine.snapshot())
     assert (restored.index, restored.now_ms) == (machine.index, machine.now_ms)
@@ -51,17 +51,17 @@ def test_a_restored_machine_has_the_same_digest_and_load() -> None:
     assert restored.usage() == machine.usage()
 
 
-def test_an_empty_machine_can_be_restored() -> None:
+def test_restore_accepts_empty_machine() -> None:
     assert restore(Machine().snapshot()).digest() == Machine().digest()
 
 
-def test_a_snapshot_of_a_restored_machine_restores_the_same_again() -> None:
+def test_restore_round_trips_twice() -> None:
     machine = restore(filled().machine.snapshot())
     assert restore(machine.snapshot()).digest() == machine.digest()
 
 
 @pytest.mark.parametrize("chunk_records", [1, 7, 10_000])
-def test_chunks_hold_as_many_records_as_asked_for(chunk_records: int) -> None:
+def test_snapshot_respects_chunk_size(chunk_records: int) -> None:
     chunks = list(filled().machine.snapshot(chunk_records))
     assert {len(chunk) for chunk in chunks[:-1]} <= {chunk_records}
     assert 0 < len(chunks[-1]) <= chunk_records
@@ -69,7 +69,7 @@ def test_chunks_hold_as_many_records_as_asked_for(chunk_records: int) -> None:
 
 
 @pytest.mark.parametrize("copied_max", [0, 1_000])
-def test_a_snapshot_shows_the_state_of_its_index_whatever_happens_while_it_is_read(
+def test_snapshot_is_isolated_from_concurrent_writes(
     copied_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(list_view, "COPIED_MAX", copied_max)
@@ -90,7 +90,7 @@ def test_a_snapshot_shows_the_state_of_its_index_whatever_happens_while_it_is_re
     assert restored.index == snapshot.index < table.machine.index
 
 
-def test_a_snapshot_shows_nothing_of_an_import_that_goes_on_while_it_is_read() -> None:
+def test_snapshot_is_isolated_from_concurrent_import() -> None:
     source, target = TaskTable(), TaskTable()
     source.entry(modify(inserts=[op.Insert("/a", f"t{number}") for number in range(600)]))
     begin, first_part, *others = moves.cut(source.machine).steps()
@@ -102,7 +102,7 @@ def test_a_snapshot_shows_nothing_of_an_import_that_goes_on_while_it_is_read() -
     assert restore(snapshot).digest() == then
 
 
-def test_a_snapshot_that_was_closed_gives_nothing_more() -> None:
+def test_snapshot_yields_nothing_after_close() -> None:
     machine = filled().machine
     snapshot = machine.snapshot(1)
     snapshot.close()
@@ -133,7 +133,7 @@ class Reading:
 
 @pytest.mark.parametrize("seed", range(12))
 @pytest.mark.slow
-def test_any_number_of_snapshots_are_taken_at_once_each_of_its_own_moment(
+def test_concurrent_snapshots_are_each_point_in_time(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(digest, "SLICE_RECORDS", 2)
@@ -166,7 +166,7 @@ def test_any_number_of_snapshots_are_taken_at_once_each_of_its_own_moment(
     assert table.machine.copies is None
 
 
-def test_a_slice_of_a_digest_ends_with_many_bytes() -> None:
+def test_start_digest_ends_slice_at_byte_limit() -> None:
     table = TaskTable()
     for _ in range(3):
         table.insert("/a", value=bytes(digest.SLICE_BYTES))
@@ -175,13 +175,13 @@ def test_a_slice_of_a_digest_ends_with_many_bytes() -> None:
     assert digesting.result == table.machine.digest()
 
 
-def test_a_finished_snapshot_makes_room_for_the_next() -> None:
+def test_snapshot_can_be_taken_again_after_finishing() -> None:
     machine = filled().machine
     first = list(machine.snapshot())
     assert list(machine.snapshot()) == first
 
 
-def test_closing_a_finished_snapshot_leaves_a_later_one_alone() -> None:
+def test_snapshot_close_does_not_affect_later_snapshot() -> None:
     table = filled()
     first = table.machine.snapshot()
     list(first)
@@ -192,7 +192,7 @@ def test_closing_a_finished_snapshot_leaves_a_later_one_alone() -> None:
     assert list(chain.from_iterable([head, *second])) == RECORDS
 
 
-def test_a_snapshot_that_is_abandoned_leaves_the_next_one_right() -> None:
+def test_abandoned_snapshot_does_not_corrupt_next() -> None:
     table = filled()
     snapshot = table.machine.snapshot(1)
     for _ in range(6):
@@ -214,30 +214,30 @@ def replaced(position: int, record: Any) -> list[Any]:
     return [record if number == position else kept for number, kept in enumerate(RECORDS)]
 
 
-def test_a_snapshot_of_another_version_is_refused() -> None:
+def test_restore_rejects_unsupported_version() -> None:
     for version in (VERSION - 2, VERSION + 1):
         with pytest.raises(MachineError, match=f"version {version}"):
             restore([replaced(0, (0, version, *RECORDS[0][2:]))])
 
 
 @pytest.mark.parametrize("position", range(len(RECORDS)))
-def test_a_snapshot_without_any_one_of_its_records_is_refused(position: int) -> None:
+def test_restore_rejects_missing_record(position: int) -> None:
     with pytest.raises(MachineError):
         restore([without(position)])
 
 
 @pytest.mark.parametrize("position", range(len(RECORDS)))
-def test_a_snapshot_with_any_record_twice_is_refused(position: int) -> None:
+def test_restore_rejects_duplicate_record(position: int) -> None:
     with pytest.raises(MachineError):
         restore([[*RECORDS[: position + 1], *RECORDS[position:]]])
 
 
-def test_nothing_may_follow_the_end() -> None:
+def test_restore_rejects_records_after_end() -> None:
     with pytest.raises(MachineError):
         restore([RECORDS, [(1, "/z", "fifo", None, None)]])
 
 
-def test_no_records_are_no_snapshot() -> None:
+def test_restore_rejects_empty_snapshot() -> None:
     for chunks in ([], [[]], [[(6, 0)]]):
         with pytest.raises(MachineError):
             restore(chunks)
@@ -246,17 +246,17 @@ def test_no_records_are_no_snapshot() -> None:
 @pytest.mark.parametrize(
     "record", [(99,), (), 5, None, "text", (3,), (3, 1, ("x",)), ({}, 1), ([], 1)]
 )
-def test_what_is_no_record_is_refused(record: Any) -> None:
+def test_restore_rejects_non_record(record: Any) -> None:
     with pytest.raises(MachineError):
         restore([replaced(3, record)])
 
 
-def test_a_token_that_belongs_to_no_lock_is_refused() -> None:
+def test_restore_rejects_token_without_lock() -> None:
     with pytest.raises(MachineError, match="a token stands where it cannot"):
         restore([replaced(3, (LOCKED_BY, "shop"))])
 
 
-def test_a_task_that_stands_in_another_queue_is_refused() -> None:
+def test_restore_rejects_task_under_wrong_queue() -> None:
     position = next(number for number, record in enumerate(RECORDS) if record[0] == 3)
     _, seq, row = RECORDS[position]
     with pytest.raises(MachineError, match="stands where it cannot"):
@@ -271,7 +271,7 @@ PLAIN = st.recursive(
 
 
 @given(st.integers(0, len(RECORDS) - 1), st.integers(0, 6), st.lists(PLAIN, max_size=7))
-def test_a_malformed_record_is_refused_and_breaks_nothing_else(
+def test_restore_raises_only_machine_error_on_malformed_record(
     position: int, kind: int, fields: list[Any]
 ) -> None:
     try:
@@ -298,7 +298,7 @@ def with_leaf(value: Any, number: int, new: Any) -> Any:
 
 
 @given(st.integers(0, len(RECORDS) - 1), st.integers(0, 20), PLAIN)
-def test_a_record_with_one_other_value_is_refused_or_makes_a_machine(
+def test_restore_rejects_or_accepts_record_with_mutated_field(
     position: int, number: int, value: Any
 ) -> None:
     record = with_leaf(RECORDS[position], number % leaves(RECORDS[position]), value)
@@ -313,7 +313,7 @@ def test_a_record_with_one_other_value_is_refused_or_makes_a_machine(
     st.integers(0, 9),
     st.lists(PLAIN, max_size=3).map(tuple),
 )
-def test_an_outcome_is_read_back_or_refused(number: int, fields: tuple[Any, ...]) -> None:
+def test_unpack_outcome_round_trips_or_raises(number: int, fields: tuple[Any, ...]) -> None:
     try:
         outcome = unpack_outcome(number, fields)
     except (KeyError, IndexError, TypeError, ValueError):
@@ -330,7 +330,7 @@ def restored(machine: Machine) -> Machine:
 
 
 @pytest.mark.parametrize("through", [the_same, restored])
-def test_a_restored_machine_makes_the_same_choices(through: Callable[[Machine], Machine]) -> None:
+def test_restore_keeps_claim_choices(through: Callable[[Machine], Machine]) -> None:
     table = filled()
     table.machine = through(table.machine)
     table.now_ms += 20_000
@@ -343,7 +343,7 @@ _table.now_ms += 20_000
 SAME_CHOICES = [row.id for row in _table.do(claim("/a", "/b", "q", limit=9)).tasks]
 
 
-def test_settings_are_kept() -> None:
+def test_restore_keeps_settings() -> None:
     table = filled()
     table.machine = restore(table.machine.snapshot())
     assert table.stats("/b").order == "priority"
@@ -351,7 +351,7 @@ def test_settings_are_kept() -> None:
     assert table.stats("/b").order == "fifo"
 
 
-def test_a_dismantled_machine_gives_its_tasks_back_without_the_collector() -> None:
+def test_free_memory_releases_tasks_without_gc() -> None:
     gc.disable()
     try:
         machine, value = machine_with_a_value()
@@ -361,7 +361,7 @@ def test_a_dismantled_machine_gives_its_tasks_back_without_the_collector() -> No
         gc.enable()
 
 
-def test_the_collector_finds_the_tasks_of_a_machine_that_was_dropped() -> None:
+def test_dropped_machine_is_garbage_collected() -> None:
     machine, value = machine_with_a_value()
     assert getrefcount(value) > UNUSED
     del machine
@@ -379,7 +379,7 @@ def machine_with_a_value() -> tuple[Machine, bytes]:
 
 
 @pytest.mark.parametrize("bounds", [(0, 0), (None, 0), (5, None), (1, 9), (None, None)])
-def test_bounds_of_leases_survive_whatever_they_are(bounds: tuple[int | None, int | None]) -> None:
+def test_restore_keeps_any_lease_bounds(bounds: tuple[int | None, int | None]) -> None:
     machine = Machine()
     head = (op.CONFIGURE, "", b"", "/q*", None, True, None)
     machine.apply(1, 1_000, 1, [[op.Configure(*head, *bounds)]])

@@ -77,7 +77,7 @@ def refused(outcome: Any) -> str:
     return outcome.detail
 
 
-def test_everything_is_carried() -> None:
+def test_import_transfers_entire_state() -> None:
     source = full()
     state = cut(source.machine)
     target = moved(state)
@@ -92,7 +92,7 @@ def test_everything_is_carried() -> None:
     assert target.machine.usage() == source.machine.usage()
 
 
-def test_the_order_of_queues_and_integer_ids_go_on() -> None:
+def test_import_keeps_queue_order_and_integer_ids() -> None:
     target = moved(cut(full().machine))
     assert [target.claim_one("/fifo/x").id for _ in range(5)] == [f"f{n}" for n in range(5)]
     target.insert("/fifo/x", "new")
@@ -103,7 +103,7 @@ def test_the_order_of_queues_and_integer_ids_go_on() -> None:
     assert target.deq("/taskq").serial == 2
 
 
-def test_leases_and_delays_end_when_they_would_have() -> None:
+def test_import_keeps_lease_and_delay_deadlines() -> None:
     target = moved(cut(full().machine), START_MS + 1_000)
     assert not target.claim("/later")
     target.pass_ms(58_999)
@@ -115,14 +115,14 @@ def test_leases_and_delays_end_when_they_would_have() -> None:
     assert target.stats("/a").claimed == held - 1
 
 
-def test_a_lease_that_ended_on_the_way_is_over_at_the_target() -> None:
+def test_import_expires_lease_that_ended_in_transit() -> None:
     target = moved(cut(full().machine), START_MS + 90_001)
     target.pass_ms(0)
     assert target.stats("/a").claimed == 0
     assert target.claim_one("/later").id == "later"
 
 
-def test_a_repeated_request_is_answered_as_it_was_before_the_move() -> None:
+def test_import_keeps_cached_outcomes() -> None:
     source = full()
     target = moved(cut(source.machine))
     repeats = [
@@ -137,13 +137,13 @@ def test_a_repeated_request_is_answered_as_it_was_before_the_move() -> None:
     assert again.code == "idempotency_key_reused"
 
 
-def test_a_key_whose_window_passed_on_the_way_is_free_again() -> None:
+def test_import_frees_key_that_expired_in_transit() -> None:
     target = moved(cut(full().machine), START_MS + 400_000)
     done = target.do(modify(inserts=[op.Insert("/a", "new")], key="k1", mark=b"other"))
     assert done.inserted[0].id == "new"
 
 
-def test_very_many_keys_that_are_due_together_are_forgotten_bit_by_bit() -> None:
+def test_imported_keys_expire_in_bounded_batches() -> None:
     source = TaskTable()
     count = 2 * EXPIRED_MAX + 10
     source.entry(*[modify(key=f"k{number}") for number in range(count)])
@@ -155,7 +155,7 @@ def test_very_many_keys_that_are_due_together_are_forgotten_bit_by_bit() -> None
     assert left == [count, count - EXPIRED_MAX, 10, 0]
 
 
-def test_a_key_that_is_over_and_not_forgotten_yet_is_free_again() -> None:
+def test_expired_key_is_reusable_before_eviction() -> None:
     source = TaskTable()
     source.entry(*[modify(key=f"k{number}") for number in range(2 * EXPIRED_MAX)])
     target = moved(cut(source.machine), START_MS + 400_000)
@@ -167,7 +167,7 @@ def test_a_key_that_is_over_and_not_forgotten_yet_is_free_again() -> None:
     assert len(target.machine.keys) == 1
 
 
-def test_nothing_else_is_done_before_the_end() -> None:
+def test_import_blocks_other_operations_until_end() -> None:
     state = cut(full().machine)
     target = fresh()
     for step in state.steps()[:-1]:
@@ -187,7 +187,7 @@ def test_nothing_else_is_done_before_the_end() -> None:
     assert isinstance(target.do(claim("/a")), Claimed)
 
 
-def test_nothing_is_forgotten_before_the_end() -> None:
+def test_import_expires_nothing_until_end() -> None:
     state = cut(full().machine)
     target = fresh(START_MS + 400_000)
     for step in state.steps()[:-1]:
@@ -196,7 +196,7 @@ def test_nothing_is_forgotten_before_the_end() -> None:
     assert cut(target.machine).said == state.said
 
 
-def test_steps_can_be_said_again() -> None:
+def test_import_steps_are_idempotent() -> None:
     state = cut(full().machine)
     target = fresh()
     count = len(state.cut)
@@ -206,7 +206,7 @@ def test_steps_can_be_said_again() -> None:
     assert cut(target.machine).said == state.said
 
 
-def test_a_part_that_comes_too_early_waits_for_its_turn() -> None:
+def test_import_rejects_early_part_as_retryable() -> None:
     state = cut(many().machine)
     target = fresh()
     target.do(moves.begin(state))
@@ -223,7 +223,7 @@ def many(tasks: int = 600) -> TaskTable:
     return table
 
 
-def test_an_end_that_comes_too_early_is_refused() -> None:
+def test_import_rejects_early_end() -> None:
     state = cut(many().machine)
     target = fresh()
     target.do(moves.begin(state))
@@ -232,7 +232,7 @@ def test_an_end_that_comes_too_early_is_refused() -> None:
     assert target.do(claim("/a")) == UNFINISHED
 
 
-def test_a_store_that_is_not_empty_takes_nothing() -> None:
+def test_import_rejects_non_empty_store() -> None:
     state = cut(full().machine)
     target = full()
     said = refused(target.do(moves.begin(state)))
@@ -244,12 +244,12 @@ def test_a_store_that_is_not_empty_takes_nothing() -> None:
     assert cut(target.machine).said == cut(full().machine).said
 
 
-def test_a_second_import_of_the_same_file_is_told_so() -> None:
+def test_import_rejects_already_imported_file() -> None:
     state = cut(full().machine)
     assert "imported here already" in refused(moved(state).do(moves.begin(state)))
 
 
-def test_the_import_of_another_file_waits_for_the_unfinished_one() -> None:
+def test_import_rejects_other_file_while_unfinished() -> None:
     state = cut(full().machine)
     other = cut(full().machine, "0" * 32)
     target = fresh()
@@ -259,7 +259,7 @@ def test_the_import_of_another_file_waits_for_the_unfinished_one() -> None:
     refused(target.do(moves.end(other)))
 
 
-def test_an_abandoned_import_leaves_nothing_and_another_one_may_come() -> None:
+def test_import_abandon_clears_state_for_next_import() -> None:
     state = cut(full().machine)
     target = fresh()
     for step in state.steps()[:-1]:
@@ -273,12 +273,12 @@ def test_an_abandoned_import_leaves_nothing_and_another_one_may_come() -> None:
     assert cut(target.machine).said == state.said
 
 
-def test_there_may_be_nothing_to_abandon() -> None:
+def test_import_abandon_fails_without_unfinished_import() -> None:
     assert "no import is unfinished" in refused(full().do(moves.abandon()))
     assert "no import is unfinished" in refused(moved(cut(full().machine)).do(moves.abandon()))
 
 
-def test_what_is_abandoned_is_given_back_bit_by_bit() -> None:
+def test_import_abandon_frees_memory_incrementally() -> None:
     state = cut(many(2 * FREED_MAX + 10).machine)
     target = fresh()
     for step in state.steps()[:-1]:
@@ -292,7 +292,7 @@ def test_what_is_abandoned_is_given_back_bit_by_bit() -> None:
     assert left[:4] == [2 * FREED_MAX + 10, FREED_MAX + 10, 10, 0]
 
 
-def test_a_snapshot_keeps_what_is_abandoned_while_it_is_read() -> None:
+def test_import_abandon_does_not_alter_open_snapshot() -> None:
     target = fresh()
     for step in cut(many().machine).steps()[:-1]:
         target.do(step)
@@ -302,7 +302,7 @@ def test_a_snapshot_keeps_what_is_abandoned_while_it_is_read() -> None:
     assert restore(snapshot).digest() == then
 
 
-def test_a_snapshot_in_the_middle_goes_on() -> None:
+def test_import_resumes_after_restore() -> None:
     state = cut(many().machine)
     target = fresh()
     for step in state.steps()[:-2]:
@@ -319,7 +319,7 @@ def test_a_snapshot_in_the_middle_goes_on() -> None:
     assert cut(target.machine).said == state.said
 
 
-def test_a_snapshot_after_the_end_knows_which_file_it_was() -> None:
+def test_import_id_survives_restore() -> None:
     state = cut(full().machine)
     target = moved(state)
     restored = restore([list(chunk) for chunk in target.machine.snapshot(7)])
@@ -329,7 +329,7 @@ def test_a_snapshot_after_the_end_knows_which_file_it_was() -> None:
     assert target.do(moves.end(state)) == Imported(len(state.cut))
 
 
-def test_a_snapshot_of_a_failed_import_has_failed_too() -> None:
+def test_import_failure_survives_restore() -> None:
     state = cut(full().machine)
     target = failing(state, [(QUEUE, "/q")])
     target.machine = restore([list(chunk) for chunk in target.machine.snapshot(7)])
@@ -374,9 +374,7 @@ Q: Record = (QUEUE, "/q", 1, False)
         ([(1, f"/p{number}", "fifo", None, None) for number in range(1_001)], "too many settings"),
     ],
 )
-def test_parts_that_cannot_be_make_it_an_import_that_can_only_be_abandoned(
-    records: list[Record], says: str
-) -> None:
+def test_import_with_invalid_part_can_only_be_abandoned(records: list[Record], says: str) -> None:
     state = cut(full().machine)
     target = failing(state, records)
     assert says in refused(target.do(moves.begin(state)))
@@ -387,11 +385,11 @@ def test_parts_that_cannot_be_make_it_an_import_that_can_only_be_abandoned(
     assert target.machine.usage() == (0, 0, 0, 0)
 
 
-def test_a_step_that_is_none_is_refused() -> None:
+def test_import_rejects_unknown_step() -> None:
     assert fresh().do(op.Import(op.IMPORT, "dance", "")).code == "invalid"
 
 
-def test_a_large_record_goes_alone() -> None:
+def test_export_puts_large_record_in_own_part() -> None:
     source = TaskTable()
     source.configure("/a", order="fifo")
     sizes = (10, 300_000, 10, 200_000, 100_000)
@@ -404,7 +402,7 @@ def test_a_large_record_goes_alone() -> None:
     assert cut(moved(state).machine).said == state.said
 
 
-def test_a_large_set_of_docs_goes_on_in_the_next_part() -> None:
+def test_export_splits_large_doc_set_across_parts() -> None:
     source = DocTable()
     docs = [doc(f"d{number}", value=b"x" * 1_000) for number in range(400)]
     source.transact(doc_inserts=docs)
@@ -413,21 +411,21 @@ def test_a_large_set_of_docs_goes_on_in_the_next_part() -> None:
     assert moved(state).docs() == source.docs()
 
 
-def test_what_a_store_has_of_its_own_is_not_in_the_digest() -> None:
+def test_export_digest_excludes_store_local_records() -> None:
     digest = ExportDigest()
     for record in full().machine.snapshot(1):
         digest.add(record[0])
     assert digest.result == cut(full().machine).said
 
 
-def test_the_state_of_nothing_is_no_part() -> None:
+def test_export_of_empty_state_has_no_parts() -> None:
     state = cut(Machine())
     assert (state.cut, state.said) == ([], "0" * 32)
     target = moved(state)
     assert target.do(moves.end(state)) == Imported(0)
 
 
-def test_a_file_that_was_written_once_can_be_read_for_ever() -> None:
+def test_import_reads_golden_export() -> None:
     reader, target = Reader(), fresh()
     target.do(moves.begin(Cut([], golden_export.EXPORT_ID)))
     for frame in reader.feed(golden_export.EXPORT.read_bytes()):
@@ -447,11 +445,11 @@ def test_a_file_that_was_written_once_can_be_read_for_ever() -> None:
     assert cut(target.machine).counts == msgspec.to_builtins(footer.counts)
 
 
-def test_a_state_is_written_as_it_was_once() -> None:
+def test_export_matches_golden_file() -> None:
     assert golden_export.export_file() == golden_export.EXPORT.read_bytes()
 
 
-def test_what_differs_has_another_digest() -> None:
+def test_export_digest_distinguishes_states() -> None:
     digests = {cut(full().machine).said}
     for change_it in (
         lambda table: table.insert("/a", "one more"),
@@ -467,7 +465,7 @@ def test_what_differs_has_another_digest() -> None:
     assert len(digests) == 7
 
 
-def test_of_docs_with_one_id_the_namespace_and_the_key_count() -> None:
+def test_export_digest_covers_doc_namespace_and_key() -> None:
     digests = set()
     for namespace in ("/n1", "/n2"):
         for key in ("a", "b"):
@@ -478,7 +476,7 @@ def test_of_docs_with_one_id_the_namespace_and_the_key_count() -> None:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_whatever_state_there_is_arrives(seed: int) -> None:
+def test_import_round_trips_random_state(seed: int) -> None:
     random = Random(seed)
     pair = Pair(random.choice, EVERY_TASK.ids)
     for _ in range(60):

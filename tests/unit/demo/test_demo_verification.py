@@ -50,7 +50,7 @@ def raw(path: Path) -> msgspec.Raw:
     return msgspec.Raw(msgspec.json.encode(str(path)))
 
 
-def test_a_right_result_is_verified(right: Finished, good: list[Path], poisoned: Path) -> None:
+def test_verify_accepts_correct_result(right: Finished, good: list[Path], poisoned: Path) -> None:
     assert verify(right, good, poisoned)
 
 
@@ -63,7 +63,7 @@ def test_a_right_result_is_verified(right: Finished, good: list[Path], poisoned:
         {"lost_leases": 0},
     ],
 )
-def test_a_result_that_is_off_by_one_anywhere_is_not(
+def test_verify_rejects_any_off_by_one(
     wrong: dict[str, object], right: Finished, good: list[Path], poisoned: Path
 ) -> None:
     result = replace(right.result, **wrong)
@@ -76,19 +76,19 @@ def test_verify_rejects_a_poisoned_file_that_was_not_dead_lettered(
     assert not verify(replace(right, dead_lettered=[]), good, poisoned)
 
 
-def test_a_poisoned_file_without_its_error_is_noticed(
+def test_verify_rejects_poisoned_file_without_error(
     right: Finished, good: list[Path], poisoned: Path
 ) -> None:
     silent = [msgspec.structs.replace(task, err="") for task in right.dead_lettered]
     assert not verify(replace(right, dead_lettered=silent), good, poisoned)
 
 
-def test_a_lease_that_ran_out_on_the_poisoned_file_counts_too(right: Finished) -> None:
+def test_lost_leases_includes_poisoned_file(right: Finished) -> None:
     failed = [msgspec.structs.replace(task, claims=5) for task in right.dead_lettered]
     assert replace(right, dead_lettered=failed).lost_leases == 1 + 2
 
 
-def test_the_report_counts_files_and_merged_parts_as_tasks(
+def test_report_counts_files_and_merged_results_as_tasks(
     right: Finished, capsys: pytest.CaptureFixture[str]
 ) -> None:
     report(right)
@@ -100,7 +100,7 @@ def test_the_report_counts_files_and_merged_parts_as_tasks(
     ("waiting", "partials", "done"),
     [(0, 1, True), (1, 1, False), (0, 2, False), (0, 0, False)],
 )
-def test_the_job_is_done_when_nothing_waits_and_one_result_is_left(
+def test_progress_is_done_with_nothing_waiting_and_one_result(
     waiting: int, partials: int, done: bool
 ) -> None:
     assert Progress(waiting=waiting, partials=partials, dead_lettered=0).is_done is done

@@ -6,7 +6,7 @@ from raftq_cluster.dialects.entroq import protojson
 from raftq_cluster.service.refusals import Refusal
 
 
-def test_an_integer_has_the_whole_range_of_its_type() -> None:
+def test_protojson_accepts_full_integer_range() -> None:
     assert protojson.TASKS.read(b'{"limit": -2147483648}')["limit"] == -(2**31)
     with pytest.raises(Refusal, match="allowed range"):
         protojson.TASKS.read(b'{"limit": -2147483649}')
@@ -16,6 +16,6 @@ def test_an_integer_has_the_whole_range_of_its_type() -> None:
     "text",
     [b'{"claimantId": null, "claimant_id": "a"}', b'{"claimantId": "a", "claimant_id": null}'],
 )
-def test_a_field_in_both_spellings_is_refused(text: bytes) -> None:
+def test_protojson_rejects_field_in_both_spellings(text: bytes) -> None:
     with pytest.raises(Refusal, match="given twice"):
         protojson.TASKS.read(text)

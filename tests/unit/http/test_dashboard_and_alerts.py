@@ -70,7 +70,7 @@ async def shown() -> set[tuple[str, frozenset[str]]]:
 
 
 @pytest.mark.asyncio
-async def test_alerts_and_dashboard_ask_for_metrics_and_labels_that_there_are() -> None:
+async def test_alerts_and_dashboard_use_only_existing_metrics_and_labels() -> None:
     there = await shown()
     asked = {each for text in expressions() for each in asked_for(promql.parse(text))}
     assert len(asked) > 10
@@ -81,7 +81,7 @@ async def test_alerts_and_dashboard_ask_for_metrics_and_labels_that_there_are() 
     ]
 
 
-def test_no_panel_adds_up_two_clusters() -> None:
+def test_dashboard_panels_filter_by_cluster() -> None:
     asked = [each for text in of_panels() for each in asked_for(promql.parse(text))]
     assert [metric for metric, labels in asked if "cluster" not in labels] == []
 
@@ -91,14 +91,14 @@ def test_no_panel_adds_up_two_clusters() -> None:
     "expression",
     ["raftq_missing", 'raftq_tasks{queue="/a"}', "sum by (queue) (rate(raftq_tasks[1m]))"],
 )
-async def test_what_no_node_shows_is_found(expression: str) -> None:
+async def test_metric_check_detects_unknown_metric_or_label(expression: str) -> None:
     there = await shown()
     ((metric, labels),) = asked_for(promql.parse(expression))
     assert not any(metric == name and labels <= has | OF_PROMETHEUS for name, has in there)
 
 
 @pytest.mark.asyncio
-async def test_page_command_metrics_and_alerts_know_each_kind_of_problem(
+async def test_problem_kinds_are_covered_by_dashboard_cli_metrics_and_alerts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     kinds = set(get_args(NeedKind))

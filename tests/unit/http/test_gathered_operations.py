@@ -37,7 +37,7 @@ def id_of(outcome: Any) -> str:
 
 
 @pytest.mark.asyncio
-async def test_operations_that_come_together_share_batches_of_limited_size() -> None:
+async def test_gathered_operations_share_bounded_batches() -> None:
     service, gathered = CountingService(), GatheredOperations()
     ids = [f"t{number}" for number in range(BATCH_OPERATIONS_MAX + 2)]
     results = await asyncio.gather(*[gathered.add(service, insert(id_)) for id_ in ids])
@@ -46,7 +46,7 @@ async def test_operations_that_come_together_share_batches_of_limited_size() -> 
 
 
 @pytest.mark.asyncio
-async def test_an_operation_that_comes_later_has_a_batch_of_its_own() -> None:
+async def test_gathered_operations_start_new_batch_for_later_operation() -> None:
     service, gathered = CountingService(), GatheredOperations()
     await gathered.add(service, insert("a"))
     await gathered.add(service, insert("b"))
@@ -54,7 +54,7 @@ async def test_an_operation_that_comes_later_has_a_batch_of_its_own() -> None:
 
 
 @pytest.mark.asyncio
-async def test_clients_with_different_rights_share_no_batch() -> None:
+async def test_gathered_operations_separate_clients_with_different_permissions() -> None:
     gathered = GatheredOperations()
     one, other = CountingService(), CountingService()
     await asyncio.gather(gathered.add(one, insert("a")), gathered.add(other, insert("a")))
@@ -62,7 +62,7 @@ async def test_clients_with_different_rights_share_no_batch() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_caller_that_is_gone_disturbs_no_other() -> None:
+async def test_gathered_operations_tolerate_cancelled_caller() -> None:
     service, gathered = CountingService(), GatheredOperations()
     gone, stays = gathered.add(service, insert("a")), gathered.add(service, insert("b"))
     gone.cancel()
@@ -71,7 +71,7 @@ async def test_a_caller_that_is_gone_disturbs_no_other() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_fault_of_one_batch_reaches_its_callers_alone() -> None:
+async def test_gathered_operations_isolate_batch_failure() -> None:
     class FaultyService(CountingService):
         def submit(self, operations: Any, sink: Any) -> None:
             raise ValueError("no")

@@ -24,7 +24,7 @@ HEAD = b"POST /v1/claim HTTP/1.1\r\nHost: n\r\nContent-Type: application/json\r\
 
 
 @pytest.mark.asyncio
-async def test_a_head_that_does_not_end_is_refused_and_hung_up_on() -> None:
+async def test_header_timeout_returns_408_and_closes() -> None:
     async with serving(timeouts=SLOW_HEAD_ONLY) as node, node.peer() as peer:
         await peer.send(b"GET /livez HTTP/1.1\r\nHost: n\r\nX-Slow: ")
         answer = await peer.answer()
@@ -35,7 +35,7 @@ async def test_a_head_that_does_not_end_is_refused_and_hung_up_on() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_head_that_comes_byte_by_byte_gains_no_time() -> None:
+async def test_header_timeout_is_not_extended_by_trickled_bytes() -> None:
     async with serving(timeouts=SLOW_HEAD_ONLY) as node, node.peer() as peer:
         await peer.send(b"GET /livez HTTP/1.1\r\nHost: n\r\nX-Slow: ")
         answering = asyncio.create_task(peer.answer())
@@ -49,7 +49,7 @@ async def test_a_head_that_comes_byte_by_byte_gains_no_time() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_body_that_does_not_come_is_refused_and_hung_up_on() -> None:
+async def test_body_timeout_returns_408_and_closes() -> None:
     timeouts = Timeouts(body_s=0.05, linger_s=0.05)
     async with serving(timeouts=timeouts) as node, node.peer() as peer:
         await peer.send(HEAD + b"Content-Length: 100\r\n\r\n{")
@@ -60,14 +60,14 @@ async def test_a_body_that_does_not_come_is_refused_and_hung_up_on() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_silent_connection_is_closed() -> None:
+async def test_idle_timeout_closes_silent_connection() -> None:
     async with serving(timeouts=Timeouts(idle_s=0.05, sweep_s=0.01)) as node, node.peer() as peer:
         said = await peer.end()
     assert said == b""
 
 
 @pytest.mark.asyncio
-async def test_a_connection_is_kept_between_requests_and_closed_when_nothing_follows() -> None:
+async def test_keep_alive_lasts_between_requests_until_idle_timeout() -> None:
     async with serving() as node, node.peer() as peer:
         answers = [await peer.ask("GET", "/livez") for _ in range(3)]
         ending = asyncio.create_task(peer.end())
@@ -81,7 +81,7 @@ async def test_a_connection_is_kept_between_requests_and_closed_when_nothing_fol
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_waiting_claim_is_not_hurried() -> None:
+async def test_long_poll_is_exempt_from_timeouts() -> None:
     claim = {"queues": ["/a"], "wait_ms": 200}
     async with serving() as node, node.peer() as peer:
         answering = asyncio.create_task(peer.ask("POST", "/v1/claim", document=claim))
@@ -93,7 +93,7 @@ async def test_a_waiting_claim_is_not_hurried() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_takes_no_answer_is_hung_up_on() -> None:
+async def test_idle_timeout_closes_peer_that_does_not_read() -> None:
     async with serving(timeouts=Timeouts(idle_s=0.05, sweep_s=0.01)) as node:
         for number in range(20):
             insert = op.Insert("/big", f"t{number}", value=b"1" * 2**20)
@@ -106,7 +106,7 @@ async def test_a_peer_that_takes_no_answer_is_hung_up_on() -> None:
 
 
 @pytest.mark.asyncio
-async def test_connections_beyond_the_limit_are_told_so() -> None:
+async def test_connection_over_limit_gets_error_response() -> None:
     limits = Limits(connections_max=1)
     async with serving(limits=limits) as node, node.peer() as first, node.peer() as second:
         served = await first.ask("GET", "/livez")
@@ -125,7 +125,7 @@ async def test_connections_beyond_the_limit_are_told_so() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_refused_peer_that_goes_on_talking_is_cut_off() -> None:
+async def test_rejected_connection_is_aborted_after_linger() -> None:
     limits = Limits(connections_max=0)
     async with serving(limits=limits) as node, node.peer() as peer:
         assert (await peer.answer()).code == "too_busy"
@@ -136,7 +136,7 @@ async def test_a_refused_peer_that_goes_on_talking_is_cut_off() -> None:
 
 
 @pytest.mark.asyncio
-async def test_so_many_refused_peers_are_told_and_the_others_just_closed() -> None:
+async def test_rejected_connections_get_response_only_up_to_limit() -> None:
     timeouts = Timeouts(linger_s=3_600)  # nobody leaves, and makes room, meanwhile
     async with serving(limits=Limits(connections_max=0), timeouts=timeouts) as node:
         peers = [node.peer() for _ in range(REFUSED_MAX + 3)]
@@ -149,7 +149,7 @@ async def test_so_many_refused_peers_are_told_and_the_others_just_closed() -> No
 
 
 @pytest.mark.asyncio
-async def test_a_body_that_is_announced_as_too_large_is_refused_before_it_is_sent() -> None:
+async def test_expect_continue_rejects_oversized_body_before_upload() -> None:
     async with serving(limits=Limits(body_bytes_max=10)) as node, node.peer() as peer:
         await peer.send(HEAD + b"Content-Length: 11\r\nExpect: 100-continue\r\n\r\n")
         answer = await peer.answer()
@@ -157,7 +157,7 @@ async def test_a_body_that_is_announced_as_too_large_is_refused_before_it_is_sen
 
 
 @pytest.mark.asyncio
-async def test_a_body_that_is_announced_and_small_enough_is_asked_for() -> None:
+async def test_expect_continue_accepts_body_within_limit() -> None:
     body = b'{"queues":["/a"]}'
     async with serving() as node, node.peer() as peer:
         await peer.send(HEAD + b"Content-Length: %d\r\nExpect: 100-continue\r\n\r\n" % len(body))
@@ -170,7 +170,7 @@ async def test_a_body_that_is_announced_and_small_enough_is_asked_for() -> None:
 
 @pytest.mark.parametrize("size", [10, 300_000])
 @pytest.mark.asyncio
-async def test_a_body_may_come_in_chunks(size: int) -> None:
+async def test_chunked_body_is_accepted(size: int) -> None:
     body = b'{"queues":["/a"]' + b" " * size + b"}"
     chunks = b"".join(b"%x\r\n%b\r\n" % (len(part), part) for part in (body[:7], body[7:]))
     async with serving() as node, node.peer() as peer:
@@ -180,7 +180,7 @@ async def test_a_body_may_come_in_chunks(size: int) -> None:
 
 
 @pytest.mark.asyncio
-async def test_chunks_that_are_too_long_together_are_refused_though_they_came_at_once() -> None:
+async def test_chunked_body_over_limit_is_rejected_in_single_read() -> None:
     chunks = b"6\r\n      \r\n" * 2 + b"0\r\n\r\n"
     async with serving(limits=Limits(body_bytes_max=10)) as node, node.peer() as peer:
         await peer.send(HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + chunks)
@@ -189,7 +189,7 @@ async def test_chunks_that_are_too_long_together_are_refused_though_they_came_at
 
 
 @pytest.mark.asyncio
-async def test_chunks_that_turn_into_nonsense_are_refused_and_hung_up_on(
+async def test_malformed_chunk_returns_400_and_closes(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with serving() as node, node.peer() as peer:
@@ -203,7 +203,7 @@ async def test_chunks_that_turn_into_nonsense_are_refused_and_hung_up_on(
 
 
 @pytest.mark.asyncio
-async def test_requests_may_be_sent_without_waiting_and_are_answered_in_order() -> None:
+async def test_pipelined_requests_get_responses_in_order() -> None:
     paths = ["/livez", "/v1/time", "/nowhere", "/v1/tasks/x", "/livez"] * 20
     async with serving() as node, node.peer() as peer:
         await peer.send(b"".join(request("GET", path) for path in paths))
@@ -212,7 +212,7 @@ async def test_requests_may_be_sent_without_waiting_and_are_answered_in_order() 
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_vanishes_in_its_body_leaves_no_trace(
+async def test_disconnect_mid_body_leaves_no_state_or_log(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with serving() as node, node.peer() as bystander:
@@ -227,7 +227,7 @@ async def test_a_peer_that_vanishes_in_its_body_leaves_no_trace(
 
 
 @pytest.mark.asyncio
-async def test_a_drain_answers_waiting_claims_and_closes_idle_connections() -> None:
+async def test_drain_ends_long_polls_and_closes_idle_connections() -> None:
     async with serving() as node, node.peer() as waiting, node.peer() as idle:
         await idle.ask("GET", "/livez")
         claim = {"queues": ["/a"], "wait_ms": 60_000}
@@ -243,7 +243,7 @@ async def test_a_drain_answers_waiting_claims_and_closes_idle_connections() -> N
 
 
 @pytest.mark.asyncio
-async def test_a_drain_lets_a_request_end_that_has_begun_to_arrive() -> None:
+async def test_drain_responds_503_to_partially_received_request() -> None:
     body = b'{"queues":["/a"]}'
     async with serving() as node, node.peer() as peer:
         await peer.send(HEAD + b"Content-Length: %d\r\nExpect: 100-continue\r\n\r\n" % len(body))
@@ -258,7 +258,7 @@ async def test_a_drain_lets_a_request_end_that_has_begun_to_arrive() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_drains_is_not_ready() -> None:
+async def test_drain_makes_node_not_ready() -> None:
     async with serving() as node, node.peer() as peer, node.peer() as other:
         await peer.send(b"GET /readyz HTTP/1.1\r\n")
         await other.ask("GET", "/livez")  # what was sent before it has been received
@@ -272,7 +272,7 @@ async def test_a_node_that_drains_is_not_ready() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_drain_does_not_wait_long_for_the_rest_of_a_head() -> None:
+async def test_drain_does_not_wait_long_for_partial_headers() -> None:
     timeouts = Timeouts(head_s=3_600, linger_s=0.05, sweep_s=0.01)
     async with serving(timeouts=timeouts) as node, node.peer() as peer, node.peer() as other:
         await peer.send(b"GET /livez HT")
@@ -283,7 +283,7 @@ async def test_a_drain_does_not_wait_long_for_the_rest_of_a_head() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_drain_has_an_end() -> None:
+async def test_drain_closes_connections_at_timeout() -> None:
     async with serving() as node, node.peer() as peer:
         await peer.send(HEAD + b"Content-Length: 100\r\nExpect: 100-continue\r\n\r\n")
         assert (await peer.answer()).status == 100
@@ -293,7 +293,7 @@ async def test_a_drain_has_an_end() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_stopped_server_takes_no_connection() -> None:
+async def test_stopped_server_refuses_connections() -> None:
     async with serving() as node:
         peer = node.peer()
         await node.server.stop(drain_s=1)
@@ -302,7 +302,7 @@ async def test_a_stopped_server_takes_no_connection() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_port_that_is_taken_is_an_error_of_the_start() -> None:
+async def test_start_raises_os_error_for_port_in_use() -> None:
     async with serving() as node:
         host, port = node.server.address
         second = HttpServer(Authenticator(node.service), host, port, metrics=Metrics("0"))
@@ -312,7 +312,7 @@ async def test_a_port_that_is_taken_is_an_error_of_the_start() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_fault_outside_of_every_handler_is_answered_and_logged_too(
+async def test_error_outside_handlers_returns_internal_and_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(*_: object) -> None:
@@ -326,7 +326,7 @@ async def test_a_fault_outside_of_every_handler_is_answered_and_logged_too(
 
 
 @pytest.mark.asyncio
-async def test_a_client_that_hangs_up_while_it_is_answered_is_no_fault(
+async def test_disconnect_during_response_is_not_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def find_no_peer(*_: object) -> None:
@@ -340,7 +340,7 @@ async def test_a_client_that_hangs_up_while_it_is_answered_is_no_fault(
 
 
 @pytest.mark.asyncio
-async def test_stopping_twice_is_stopping_once() -> None:
+async def test_stop_is_idempotent() -> None:
     async with serving() as node:
         await node.server.stop(drain_s=1)
         await node.server.stop(drain_s=1)
@@ -358,18 +358,18 @@ async def can_talk(peer: Peer) -> bool:
 @pytest.mark.parametrize(
     "scenario",
     [
-        test_a_head_that_does_not_end_is_refused_and_hung_up_on,
-        test_a_body_that_does_not_come_is_refused_and_hung_up_on,
-        test_a_silent_connection_is_closed,
-        test_a_peer_that_takes_no_answer_is_hung_up_on,
-        test_connections_beyond_the_limit_are_told_so,
-        test_a_refused_peer_that_goes_on_talking_is_cut_off,
-        test_so_many_refused_peers_are_told_and_the_others_just_closed,
-        test_requests_may_be_sent_without_waiting_and_are_answered_in_order,
-        test_a_drain_answers_waiting_claims_and_closes_idle_connections,
-        test_a_drain_has_an_end,
+        test_header_timeout_returns_408_and_closes,
+        test_body_timeout_returns_408_and_closes,
+        test_idle_timeout_closes_silent_connection,
+        test_idle_timeout_closes_peer_that_does_not_read,
+        test_connection_over_limit_gets_error_response,
+        test_rejected_connection_is_aborted_after_linger,
+        test_rejected_connections_get_response_only_up_to_limit,
+        test_pipelined_requests_get_responses_in_order,
+        test_drain_ends_long_polls_and_closes_idle_connections,
+        test_drain_closes_connections_at_timeout,
     ],
     ids=lambda scenario: scenario.__name__.removeprefix("test_"),
 )
-def test_uvloop_makes_no_difference(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def test_http_server_works_on_uvloop(scenario: Callable[[], Coroutine[Any, Any, None]]) -> None:
     uvloop.run(scenario())

@@ -56,7 +56,7 @@ class Stream:
 
 
 @pytest.mark.asyncio
-async def test_a_long_poll_tells_what_happened_and_then_what_happens() -> None:
+async def test_events_long_poll_returns_past_then_new_events() -> None:
     async with serving() as node, node.peer() as peer, node.peer() as other:
         await insert(peer, "t1")
         claimed = await peer.ask("POST", "/v1/claim", document={"queues": ["/a"], "claimant": "w1"})
@@ -78,7 +78,7 @@ async def test_a_long_poll_tells_what_happened_and_then_what_happens() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_stream_goes_on_where_it_broke_off() -> None:
+async def test_event_stream_resumes_from_last_event_id() -> None:
     async with serving() as node, node.peer() as peer:
         async with node.peer() as reader:
             stream = Stream(reader)
@@ -101,7 +101,7 @@ async def test_a_stream_goes_on_where_it_broke_off() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_reader_that_comes_too_late_hears_so_and_goes_on(
+async def test_event_stream_reports_missed_events_and_continues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(window, "WINDOW_BYTES", 1)
@@ -120,7 +120,7 @@ async def test_a_reader_that_comes_too_late_hears_so_and_goes_on(
 
 
 @pytest.mark.asyncio
-async def test_a_stream_ends_when_the_node_stops_and_a_bad_id_is_refused() -> None:
+async def test_event_stream_ends_on_stop_and_rejects_invalid_id() -> None:
     async with serving() as node, node.peer() as peer, node.peer() as reader:
         answer = await peer.ask("GET", "/v1/events", STREAM, ("Last-Event-ID", "x"))
         assert (answer.status, answer.code) == (400, "invalid")
@@ -132,7 +132,7 @@ async def test_a_stream_ends_when_the_node_stops_and_a_bad_id_is_refused() -> No
 
 
 @pytest.mark.asyncio
-async def test_a_token_hears_of_the_queues_that_it_may_read(tmp_path: Path) -> None:
+async def test_events_are_filtered_by_read_permission(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, app=["insert,delete,change,claim:*"], reader=["read:/a"])
     as_app = ("Authorization", f"Bearer {secret_of('app')}")
     as_reader = ("Authorization", f"Bearer {secret_of('reader')}")
@@ -166,7 +166,7 @@ async def test_a_token_hears_of_the_queues_that_it_may_read(tmp_path: Path) -> N
 
 
 @pytest.mark.asyncio
-async def test_a_stream_ends_in_order_when_its_token_is_removed(tmp_path: Path) -> None:
+async def test_event_stream_ends_cleanly_when_token_is_removed(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, app=["insert:*"], reader=["read:*"])
     as_app = ("Authorization", f"Bearer {secret_of('app')}")
     as_reader = ("Authorization", f"Bearer {secret_of('reader')}")
@@ -181,7 +181,7 @@ async def test_a_stream_ends_in_order_when_its_token_is_removed(tmp_path: Path) 
 
 
 @pytest.mark.asyncio
-async def test_the_history_of_a_task_and_the_work_of_an_hour() -> None:
+async def test_history_and_series_report_task_events_and_hourly_counts() -> None:
     async with serving() as node, node.peer() as peer:
         for id_ in ("t1", "t2"):
             await insert(peer, id_)
@@ -200,7 +200,7 @@ async def test_the_history_of_a_task_and_the_work_of_an_hour() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_quiet_stream_shows_signs_of_life_and_brings_newer_ids(
+async def test_idle_event_stream_sends_keepalives_with_newer_ids(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(stream_module, "PING_MS", 1)
@@ -214,7 +214,7 @@ async def test_a_quiet_stream_shows_signs_of_life_and_brings_newer_ids(
 
 
 @pytest.mark.asyncio
-async def test_a_reader_that_takes_nothing_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_event_stream_aborts_stalled_reader(monkeypatch: pytest.MonkeyPatch) -> None:
     async def never(_answer: web.StreamResponse, _data: bytes) -> None:
         await asyncio.Event().wait()
 
@@ -229,7 +229,7 @@ async def test_a_reader_that_takes_nothing_is_cut_off(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.asyncio
-async def test_who_changes_settings_is_told_by_claimant_or_else_by_token(tmp_path: Path) -> None:
+async def test_settings_event_names_claimant_or_token(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, ada=["all:*"])
     asks = ("Authorization", f"Bearer {secret_of('ada')}")
     async with serving(tokens=tokens.store) as node, node.peer() as peer:

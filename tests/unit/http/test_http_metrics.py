@@ -35,7 +35,7 @@ def exposition(*queues: QueueStats) -> list[str]:
     return lines_of(Reading(Load(0, 0, 0, 0), STATUS, queues, waiting=0, connections=0, now_ms=0))
 
 
-def test_each_metric_tells_its_cluster_for_a_prometheus_that_watches_two() -> None:
+def test_metrics_all_have_cluster_label() -> None:
     reading = Reading(
         Load(0, 0, 0, 0), STATUS, [queue("/a", 1)], waiting=0, connections=0, now_ms=0
     )
@@ -46,7 +46,7 @@ def test_each_metric_tells_its_cluster_for_a_prometheus_that_watches_two() -> No
     assert {sample.labels["cluster"] for sample in samples} == {"c"}
 
 
-def test_the_largest_queues_are_shown_and_the_others_in_one_series() -> None:
+def test_metrics_show_largest_queues_and_aggregate_rest() -> None:
     small = [queue(f"/small/{number}", 2) for number in range(50)]
     large = [queue(f"/large/{number}", 9) for number in range(QUEUES_SHOWN_MAX)]
     lines = exposition(*small, *large)
@@ -56,7 +56,7 @@ def test_the_largest_queues_are_shown_and_the_others_in_one_series() -> None:
     assert not [line for line in ready if "/small/" in line]
 
 
-def test_among_many_queues_failed_tasks_and_the_longest_wait_are_still_seen() -> None:
+def test_metrics_keep_failed_tasks_and_oldest_age_among_many_queues() -> None:
     many = [queue(f"/q/{number}", 9) for number in range(QUEUES_SHOWN_MAX)]
     lines = exposition(
         *many, queue("/refund/err", 1), queue("/old", 1)._replace(oldest_ready_at=-60_000)
@@ -65,16 +65,16 @@ def test_among_many_queues_failed_tasks_and_the_longest_wait_are_still_seen() ->
     assert f'raftq_queue_oldest_ready_age_seconds{{queue="{OTHER_QUEUES}"}} 60.0' in lines
 
 
-def test_no_series_stands_for_others_where_there_are_none() -> None:
+def test_metrics_omit_aggregate_series_without_other_queues() -> None:
     assert not [line for line in exposition(queue("/a", 1)) if OTHER_QUEUES in line]
 
 
-def test_a_queue_may_have_any_name() -> None:
+def test_metrics_escape_queue_name() -> None:
     lines = exposition(queue('a"b\\c', 1))
     assert 'raftq_queue_tasks{queue="a\\"b\\\\c",state="ready"} 1.0' in lines
 
 
-def test_comparisons_with_other_nodes_are_counted() -> None:
+def test_metrics_count_state_comparisons() -> None:
     member = MemberStatus("n1", "leader", "", "", "", 7, 0, 0, "1", verified=5)
     status = replace(STATUS, members=(member,), comparisons=3)
     reading = Reading(Load(0, 0, 0, 0), status, [], waiting=0, connections=0, now_ms=0)
@@ -84,7 +84,7 @@ def test_comparisons_with_other_nodes_are_counted() -> None:
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_a_node_that_refuses_new_tasks_says_so(is_full: bool) -> None:
+def test_metrics_report_full_store(is_full: bool) -> None:
     reading = Reading(
         Load(0, 0, 0, 0), STATUS, [], waiting=0, connections=0, now_ms=0, is_full=is_full
     )
@@ -92,7 +92,7 @@ def test_a_node_that_refuses_new_tasks_says_so(is_full: bool) -> None:
     assert f"raftq_full {float(is_full)}" in lines
 
 
-def test_what_was_collected_is_counted() -> None:
+def test_metrics_count_gc_work() -> None:
     sweeps = Sweeps(tasks=5, docs=2, malformed=1, sweeps=3, seconds=0.5)
     reading = Reading(
         Load(0, 0, 0, 0), STATUS, [], waiting=0, connections=0, now_ms=0, sweeps=sweeps
@@ -105,12 +105,12 @@ def test_what_was_collected_is_counted() -> None:
     assert "raftq_gc_sweep_seconds_total 0.5" in lines
 
 
-def test_the_age_of_a_task_that_has_just_arrived_is_not_negative() -> None:
+def test_metrics_never_report_negative_age() -> None:
     early = QueueStats("/a", 1, 1, 0, 0, 0, 5_000, "random", False)
     assert 'raftq_queue_oldest_ready_age_seconds{queue="/a"} 0.0' in exposition(early)
 
 
-def test_a_reading_is_not_shown_twice() -> None:
+def test_metrics_render_drops_previous_reading() -> None:
     metrics = Metrics("1")
     full = Reading(Load(5, 0, 0, 0), STATUS, [queue("/a", 5)], waiting=0, connections=0, now_ms=0)
     empty = Reading(Load(0, 0, 0, 0), STATUS, [], waiting=0, connections=0, now_ms=0)
@@ -118,7 +118,7 @@ def test_a_reading_is_not_shown_twice() -> None:
     assert b"/a" not in metrics.render(empty, "")[0]
 
 
-def test_work_before_a_queue_has_counters_of_its_own_is_no_news_of_others() -> None:
+def test_metrics_do_not_add_past_work_of_new_queue_to_aggregate() -> None:
     metrics = Metrics("1")
 
     def others(**queues: int) -> str:
@@ -136,7 +136,7 @@ def test_work_before_a_queue_has_counters_of_its_own_is_no_news_of_others() -> N
     assert others(**many, old=907, new=5_000) == "807.0"
 
 
-def test_work_is_counted_by_queue_and_of_many_queues_together() -> None:
+def test_metrics_count_work_per_queue_and_aggregate_rest() -> None:
     work = {
         f"/q{number:03}": (1_000 - number, 0, 0, 0, 0) for number in range(QUEUES_SHOWN_MAX + 2)
     }
@@ -180,7 +180,7 @@ def measured(durations: dict[str, tuple[TimeHistogram, TimeHistogram]]) -> dict[
     return found
 
 
-def test_how_long_tasks_wait_and_run_is_told_in_histograms_of_seconds() -> None:
+def test_metrics_report_wait_and_run_histograms_in_seconds() -> None:
     name = 'a "queue"\\n'
     found = measured({name: spent(500)})
     waited, ran = (
@@ -194,7 +194,7 @@ def test_how_long_tasks_wait_and_run_is_told_in_histograms_of_seconds() -> None:
 
 
 @pytest.mark.slow
-def test_the_histograms_of_many_queues_are_added_up() -> None:
+def test_metrics_aggregate_histograms_of_many_queues() -> None:
     many = {f"/q{number:03}": spent(1_000) for number in range(QUEUES_SHOWN_MAX + 2)}
     samples = measured(many | {OTHERS: spent(1_000)})["raftq_queue_wait_seconds"]
     sums = {

@@ -22,7 +22,7 @@ from raftq_cluster.servers.http.negotiation import answer_format, body_format
         ("", None),
     ],
 )
-def test_a_content_type_names_a_format_or_none(content_type: str, expected: Format | None) -> None:
+def test_body_format_maps_content_type(content_type: str, expected: Format | None) -> None:
     assert body_format(content_type) == expected
 
 
@@ -48,7 +48,7 @@ def test_a_content_type_names_a_format_or_none(content_type: str, expected: Form
         (", ".join(["text/html"] * 40 + ["application/json"]), None),
     ],
 )
-def test_an_answer_has_the_format_that_is_accepted_most(
+def test_response_format_picks_most_preferred_accept_type(
     accept: str, expected: Format | None
 ) -> None:
     assert answer_format(accept, "msgpack") == expected

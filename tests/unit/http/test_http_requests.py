@@ -38,7 +38,7 @@ def read(query: str) -> TasksRequest:
         ("queue=10", {"queue": "10"}),
     ],
 )
-def test_a_query_is_read_by_the_types_of_its_fields(query: str, expected: dict[str, Any]) -> None:
+def test_query_string_is_parsed_by_field_type(query: str, expected: dict[str, Any]) -> None:
     assert read(query) == TasksRequest(**expected)
 
 
@@ -55,13 +55,13 @@ def test_a_query_is_read_by_the_types_of_its_fields(query: str, expected: dict[s
         ("queue=%c3", "bad_request", ""),
     ],
 )
-def test_a_query_that_cannot_be_read_is_refused(query: str, code: str, field: str) -> None:
+def test_query_string_is_rejected_when_invalid(query: str, code: str, field: str) -> None:
     with pytest.raises(Refusal) as refused:
         read(query)
     assert (refused.value.code, refused.value.field) == (code, field)
 
 
-def test_a_long_parameter_name_is_not_repeated_whole() -> None:
+def test_query_string_error_truncates_long_parameter_name() -> None:
     with pytest.raises(Refusal) as refused:
         read("x" * 50_000 + "=1")
     assert len(refused.value.detail) < 200
@@ -74,7 +74,7 @@ async def begin_body(peer: Peer, length: int) -> None:
 
 
 @pytest.mark.asyncio
-async def test_all_bodies_on_their_way_are_bounded_together() -> None:
+async def test_receiving_byte_limit_spans_request_bodies() -> None:
     limits = Limits(receiving_bytes_max=1_000)
     async with serving(limits=limits) as node, node.peer() as first, node.peer() as second:
         await begin_body(first, 600)

@@ -16,7 +16,7 @@ from raftq_cluster.servers.http.responses import COPIED_BYTES_MAX
     ],
 )
 @pytest.mark.asyncio
-async def test_a_response_says_whether_its_connection_stays_open(
+async def test_response_sets_connection_header(
     version: str, asked: str, told: str | None, *, stays: bool
 ) -> None:
     async with serving() as node, node.peer() as peer:
@@ -28,7 +28,7 @@ async def test_a_response_says_whether_its_connection_stays_open(
 
 
 @pytest.mark.asyncio
-async def test_a_response_to_head_has_the_length_of_the_body_and_no_body() -> None:
+async def test_head_response_has_content_length_and_no_body() -> None:
     async with serving() as node, node.peer() as peer:
         answer = await peer.ask("HEAD", "/livez")
         next_answer = await peer.ask("GET", "/livez")
@@ -39,7 +39,7 @@ async def test_a_response_to_head_has_the_length_of_the_body_and_no_body() -> No
 @pytest.mark.parametrize("tasks", [1, 5])
 @pytest.mark.parametrize("accept", ["application/json", "application/msgpack"])
 @pytest.mark.asyncio
-async def test_a_long_listing_arrives_whole(accept: str, tasks: int) -> None:
+async def test_large_listing_response_arrives_complete(accept: str, tasks: int) -> None:
     value = "x" * 4 * COPIED_BYTES_MAX
     listing, wanted = "/v1/tasks?queue=/a&consistency=stale", ("Accept", accept)
     async with serving() as node, node.peer() as peer:

@@ -61,7 +61,7 @@ async def ask(node: text_node.Node, context: ssl.SSLContext | None) -> bytes:
         return await peer.ask(PING, len(PONG))
 
 
-def test_both_protocols_are_served_over_tls(runner: asyncio.Runner, certified: Certified) -> None:
+def test_tls_serves_http_and_text(runner: asyncio.Runner, certified: Certified) -> None:
     async def scenario() -> None:
         context = context_of(certified.files())
         async with text_node.serving(tls=context) as text, http_node.serving(tls=context) as http:
@@ -74,7 +74,7 @@ def test_both_protocols_are_served_over_tls(runner: asyncio.Runner, certified: C
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_versions_from_1_2_on_are_spoken(
+def test_tls_accepts_version_1_2_and_later(
     runner: asyncio.Runner, certified: Certified, version: ssl.TLSVersion
 ) -> None:
     async def scenario() -> None:
@@ -87,7 +87,7 @@ def test_versions_from_1_2_on_are_spoken(
 
 
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion:DeprecationWarning")
-def test_an_older_version_is_refused(runner: asyncio.Runner, certified: Certified) -> None:
+def test_tls_rejects_older_version(runner: asyncio.Runner, certified: Certified) -> None:
     async def scenario() -> None:
         client = certified.trusting()
         client.minimum_version = ssl.TLSVersion.TLSv1
@@ -102,7 +102,7 @@ def test_an_older_version_is_refused(runner: asyncio.Runner, certified: Certifie
     runner.run(scenario())
 
 
-def test_with_an_authority_only_certified_clients_are_served(
+def test_tls_with_ca_requires_client_certificate(
     runner: asyncio.Runner, certified: Certified, tmp_path: Path
 ) -> None:
     async def scenario() -> None:
@@ -117,7 +117,7 @@ def test_with_an_authority_only_certified_clients_are_served(
     runner.run(scenario())
 
 
-def test_whoever_speaks_plainly_is_told_so(runner: asyncio.Runner, certified: Certified) -> None:
+def test_tls_port_explains_plaintext_request(runner: asyncio.Runner, certified: Certified) -> None:
     async def scenario() -> None:
         context = context_of(certified.files())
         async with text_node.serving(tls=context) as text, http_node.serving(tls=context) as http:
@@ -139,7 +139,7 @@ def test_whoever_speaks_plainly_is_told_so(runner: asyncio.Runner, certified: Ce
     "garbage", [b"\x16" + b"\xff" * 2_000, b"\x16\x03\x01\x00\x05hello", b"\x16"]
 )
 @pytest.mark.slow
-def test_garbage_ends_its_own_connection_only(
+def test_tls_garbage_ends_only_its_connection(
     runner: asyncio.Runner,
     certified: Certified,
     garbage: bytes,
@@ -162,7 +162,7 @@ def test_garbage_ends_its_own_connection_only(
 
 
 @pytest.mark.slow
-def test_those_who_say_nothing_have_some_seconds(
+def test_tls_handshake_times_out(
     runner: asyncio.Runner, certified: Certified, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -176,7 +176,7 @@ def test_those_who_say_nothing_have_some_seconds(
     runner.run(scenario())
 
 
-def test_a_flood_of_strangers_keeps_nobody_out(
+def test_tls_handshake_flood_does_not_block_clients(
     runner: asyncio.Runner, certified: Certified, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
@@ -192,9 +192,7 @@ def test_a_flood_of_strangers_keeps_nobody_out(
     runner.run(scenario())
 
 
-def test_connections_have_their_limit_under_tls(
-    runner: asyncio.Runner, certified: Certified
-) -> None:
+def test_tls_enforces_connection_limit(runner: asyncio.Runner, certified: Certified) -> None:
     async def scenario() -> None:
         limits, trusting = Limits(connections_max=1), certified.trusting()
         context = context_of(certified.files())
@@ -213,9 +211,7 @@ def test_connections_have_their_limit_under_tls(
 
 
 @pytest.mark.slow
-def test_a_peer_that_takes_no_replies_is_held_back_and_loses_none(
-    runner: asyncio.Runner, certified: Certified
-) -> None:
+def test_tls_backpressure_loses_no_replies(runner: asyncio.Runner, certified: Certified) -> None:
     async def scenario() -> None:
         async with (
             text_node.serving(tls=context_of(certified.files())) as node,
@@ -241,7 +237,7 @@ def test_a_peer_that_takes_no_replies_is_held_back_and_loses_none(
     runner.run(scenario())
 
 
-def test_renewed_files_count_for_new_contexts(certified: Certified) -> None:
+def test_server_tls_refresh_loads_renewed_files(certified: Certified) -> None:
     tls = ServerTls(certified.files())
     before = tls.context
     tls.refresh()
@@ -252,7 +248,9 @@ def test_renewed_files_count_for_new_contexts(certified: Certified) -> None:
 
 
 @pytest.mark.parametrize("broken", ["cert", "key"])
-def test_files_that_do_not_fit_change_nothing(certified: Certified, broken: str) -> None:
+def test_server_tls_refresh_keeps_context_for_mismatched_files(
+    certified: Certified, broken: str
+) -> None:
     tls = ServerTls(certified.files())
     before = tls.context
     getattr(certified.node, broken).write_bytes(getattr(certified.client, broken).read_bytes())
@@ -264,7 +262,7 @@ def test_files_that_do_not_fit_change_nothing(certified: Certified, broken: str)
     assert "cannot be read" in tls.failure
 
 
-def test_each_file_that_cannot_be_used_is_named(certified: Certified, tmp_path: Path) -> None:
+def test_server_tls_names_unusable_file(certified: Certified, tmp_path: Path) -> None:
     cert, key, ca = *certified.node, certified.ca
     none, empty, locked = tmp_path / "none", tmp_path / "empty", tmp_path / "locked.key"
     empty.write_bytes(b"")
@@ -301,7 +299,7 @@ def _encrypted(key: bytes) -> bytes:
     )
 
 
-def test_a_lack_of_descriptors_is_waited_out(
+def test_tls_listener_retries_after_descriptor_exhaustion(
     runner: asyncio.Runner, certified: Certified, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Exhausted(socket.socket):

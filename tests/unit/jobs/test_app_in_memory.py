@@ -42,7 +42,7 @@ def nothing_ran() -> None:
     ran.clear()
 
 
-def test_retries_and_schedules_run_on_the_way(raftq_jobs):
+def test_advance_runs_retries_and_schedules(raftq_jobs):
     jobs = raftq_jobs(app)
     approve.enqueue()
     job = fail.enqueue(7)
@@ -54,15 +54,13 @@ def test_retries_and_schedules_run_on_the_way(raftq_jobs):
         job.result()
 
 
-def test_a_result_that_cannot_come_while_the_clock_stands_is_not_waited_for(monkeypatch):
+def test_result_times_out_while_clock_is_stopped(monkeypatch):
     monkeypatch.setattr(jobs, "PATIENCE_S", 0.01)
     with AppInMemory(app), pytest.raises(TimeoutError, match="is not over yet"):
         fail.enqueue(7).result()
 
 
-def test_who_waits_for_a_result_survives_an_outage_and_hears_the_last_error(
-    raftq_jobs, monkeypatch
-):
+def test_result_survives_outage_and_reports_last_error(raftq_jobs, monkeypatch):
     events, read = [Unavailable("no leader"), TimeoutError()], AsyncClient.task
 
     async def read_or_fail(self, id_, *, newer_than=-1, **options):
@@ -80,7 +78,7 @@ def test_who_waits_for_a_result_survives_an_outage_and_hears_the_last_error(
 
 
 @pytest.mark.asyncio
-async def test_time_passes_in_an_event_loop_too():
+async def test_aadvance_works_in_event_loop():
     before = app.client
     with AppInMemory(app) as jobs:
         await jobs.aadvance("6h")
@@ -88,7 +86,7 @@ async def test_time_passes_in_an_event_loop_too():
     assert app.client is before
 
 
-def test_a_job_for_a_time_of_the_calendar_runs_when_the_clock_gets_there(raftq_jobs):
+def test_advance_runs_job_at_its_calendar_time(raftq_jobs):
     other = App("/calendar")
     remind = other.job(name="remind")(lambda: ran.append("remind"))
     tested = raftq_jobs(other)
@@ -99,7 +97,7 @@ def test_a_job_for_a_time_of_the_calendar_runs_when_the_clock_gets_there(raftq_j
     assert ran == ["remind"]
 
 
-def test_a_test_can_choose_the_time_at_which_it_begins(raftq_jobs):
+def test_app_in_memory_accepts_start_time(raftq_jobs):
     other = App("/other")
 
     @other.job(schedule="0 3 * * *")
@@ -113,7 +111,7 @@ def test_a_test_can_choose_the_time_at_which_it_begins(raftq_jobs):
     assert ran == ["report"]
 
 
-def test_jobs_with_a_rate_begin_while_time_passes():
+def test_advance_starts_rate_limited_jobs():
     other = App("/rated")
 
     @other.job(rate="2/s")
@@ -130,7 +128,7 @@ def test_jobs_with_a_rate_begin_while_time_passes():
 
 
 @pytest.mark.asyncio
-async def test_in_an_event_loop_the_error_names_the_method_to_await():
+async def test_advance_in_event_loop_points_to_aadvance():
     with (
         AppInMemory(App("/other")) as tested,
         pytest.raises(raftq.MisuseError, match="await aadvance"),
@@ -140,7 +138,7 @@ async def test_in_an_event_loop_the_error_names_the_method_to_await():
 
 @pytest.mark.usefixtures("waiting_threads")
 @pytest.mark.slow
-def test_a_job_that_does_not_end_is_an_error(monkeypatch):
+def test_advance_times_out_on_job_that_never_ends(monkeypatch):
     monkeypatch.setattr(jobs, "JOBS_TIMEOUT_S", 0.05)
     other, go_on = App("/other"), threading.Event()
 
@@ -155,7 +153,7 @@ def test_a_job_that_does_not_end_is_an_error(monkeypatch):
         go_on.set()
 
 
-def test_the_error_names_the_queue_of_a_job_that_another_client_holds(monkeypatch):
+def test_advance_timeout_names_queue_of_job_held_elsewhere(monkeypatch):
     monkeypatch.setattr(jobs, "JOBS_TIMEOUT_S", 0.0)
     other = App("/other")
     held = other.job(name="held")(lambda: None)
@@ -166,7 +164,7 @@ def test_the_error_names_the_queue_of_a_job_that_another_client_holds(monkeypatc
             tested.advance()
 
 
-def test_jobs_of_several_apps_use_each_other(raftq_jobs):
+def test_app_in_memory_runs_jobs_across_apps(raftq_jobs):
     pictures, pages = App("/pictures"), App("/pages")
 
     @pictures.job(keep="1h")
@@ -183,7 +181,7 @@ def test_jobs_of_several_apps_use_each_other(raftq_jobs):
     assert page.result() == "small cat"
 
 
-def test_jobs_share_an_event_loop_and_what_they_open_in_it_until_the_end_of_the_block():
+def test_app_in_memory_shares_loop_and_resources_until_exit():
     other, loops, opened = App("/loops"), set(), []
 
     @other.resource
@@ -205,7 +203,7 @@ def test_jobs_share_an_event_loop_and_what_they_open_in_it_until_the_end_of_the_
     assert opened == ["open", "closed"]
 
 
-def test_a_block_can_be_entered_again(raftq_jobs):
+def test_app_in_memory_can_be_entered_again(raftq_jobs):
     tested = AppInMemory(app)
     for _ in range(2):
         with tested:
@@ -214,7 +212,7 @@ def test_a_block_can_be_entered_again(raftq_jobs):
     assert ran == ["tidy", "tidy"]
 
 
-def test_a_result_is_kept_for_as_long_as_the_job_says(raftq_jobs):
+def test_app_in_memory_keeps_result_for_retention_time(raftq_jobs):
     tested = raftq_jobs(app)
     job = approve.enqueue()
     job.finish(True)
@@ -225,7 +223,7 @@ def test_a_result_is_kept_for_as_long_as_the_job_says(raftq_jobs):
         job.result()
 
 
-def test_jobs_whose_time_is_over_fail_as_at_a_worker():
+def test_app_in_memory_enforces_job_timeout():
     other = App("/slow")
 
     @other.job(timeout="10ms", attempts=1)
@@ -246,7 +244,7 @@ def test_jobs_whose_time_is_over_fail_as_at_a_worker():
 @pytest.mark.parametrize(
     ("result", "why"), [("x" * 2**20, "value_bytes_max"), ([float("inf")], "JSON")]
 )
-def test_middlewares_hear_of_a_result_that_no_node_takes(result, why):
+def test_middleware_sees_failure_for_oversized_result(result, why):
     other, heard = App("/large"), []
 
     @other.middleware
@@ -273,14 +271,14 @@ def test_middlewares_hear_of_a_result_that_no_node_takes(result, why):
     assert heard == [("def", True, True), ("async", True, True), ("async", True, True)]
 
 
-def test_a_wrong_duration_leaves_the_wait_for_results_limited():
+def test_advance_with_invalid_duration_keeps_result_timeout():
     with AppInMemory(app) as in_memory:
         with pytest.raises(ValueError, match="nonsense"):
             in_memory.advance("nonsense")
         assert app.in_memory.max_wait_s == jobs.PATIENCE_S
 
 
-def test_an_app_that_had_no_client_has_none_afterwards():
+def test_app_in_memory_restores_absent_client():
     other = App("/films")
     with AppInMemory(other) as tested:
         pass

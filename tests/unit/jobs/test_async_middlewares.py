@@ -12,7 +12,7 @@ from raftq.testing import AppInMemory
 
 
 @pytest.mark.asyncio
-async def test_a_middleware_can_wait_around_jobs_that_can_too() -> None:
+async def test_async_middleware_wraps_async_jobs() -> None:
     other, seen = App("/waits"), list[str]()
 
     @other.middleware
@@ -45,7 +45,7 @@ async def test_a_middleware_can_wait_around_jobs_that_can_too() -> None:
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_job_that_exits_has_failed_even_if_a_middleware_swallows_everything(is_async):
+def test_middleware_cannot_swallow_system_exit(is_async):
     other = App("/exits")
 
     @other.middleware

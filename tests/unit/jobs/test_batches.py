@@ -43,7 +43,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[AppInMemory]:
 
 
 @pytest.mark.asyncio
-async def test_a_task_that_outlives_the_block_enqueues_its_job_itself(jobs: AppInMemory) -> None:
+async def test_batch_does_not_capture_enqueue_from_task_outliving_it(jobs: AppInMemory) -> None:
     is_over = asyncio.Event()
 
     async def later() -> None:
@@ -59,7 +59,7 @@ async def test_a_task_that_outlives_the_block_enqueues_its_job_itself(jobs: AppI
     assert sorted(runs) == ["in time", "late"]
 
 
-def test_a_job_whose_batch_is_not_enqueued_yet_says_so(jobs: AppInMemory) -> None:
+def test_status_inside_batch_says_job_is_not_yet_enqueued(jobs: AppInMemory) -> None:
     with app.batch():
         job = note.enqueue("soon")
         with pytest.raises(JobNotFound, match="are enqueued at the end of its block"):
@@ -67,7 +67,7 @@ def test_a_job_whose_batch_is_not_enqueued_yet_says_so(jobs: AppInMemory) -> Non
     assert job.status().state == "waiting"
 
 
-def test_a_batch_that_is_used_again_sends_only_what_is_new(jobs: AppInMemory) -> None:
+def test_batch_reuse_sends_only_new_jobs(jobs: AppInMemory) -> None:
     batch = app.batch()
     for text in ("one", "two"):
         with batch:
@@ -76,7 +76,7 @@ def test_a_batch_that_is_used_again_sends_only_what_is_new(jobs: AppInMemory) ->
     assert runs == ["one", "two"]
 
 
-def test_options_can_be_given_one_after_the_other(jobs: AppInMemory) -> None:
+def test_options_can_be_chained(jobs: AppInMemory) -> None:
     later = note.options(delay="1h", priority=3)
     later.options(key="a").enqueue("in an hour")
     later.options(delay="2h").enqueue("in two hours")
@@ -92,7 +92,7 @@ def test_options_can_be_given_one_after_the_other(jobs: AppInMemory) -> None:
     assert sorted(runs) == ["at a time", "in an hour", "in two hours"]
 
 
-def test_a_key_that_occurs_twice_in_a_batch_belongs_to_the_first_job(jobs: AppInMemory) -> None:
+def test_batch_keeps_first_job_of_duplicate_key(jobs: AppInMemory) -> None:
     keyed = note.options(key="a")
     with app.batch():
         made = [keyed.enqueue("first"), note.enqueue("other"), keyed.enqueue("second")]
@@ -101,7 +101,7 @@ def test_a_key_that_occurs_twice_in_a_batch_belongs_to_the_first_job(jobs: AppIn
 
 
 @pytest.mark.parametrize("number", [0, 1])
-def test_a_batch_takes_jobs_of_other_apps_that_wait_for_its_own(number: int) -> None:
+def test_batch_accepts_dependent_jobs_of_other_apps(number: int) -> None:
     pictures, pages = apps = App("/pictures"), App("/pages")
 
     @pictures.job(keep="1h")
@@ -120,7 +120,7 @@ def test_a_batch_takes_jobs_of_other_apps_that_wait_for_its_own(number: int) -> 
         assert page.result() == "small cat"
 
 
-def test_a_job_for_other_nodes_is_left_to_their_own_batch(jobs: AppInMemory) -> None:
+def test_batch_skips_jobs_for_other_cluster(jobs: AppInMemory) -> None:
     other = App("/other")
     send = other.job(note.function)
     with AppInMemory(other) as elsewhere, app.batch(), other.batch():
@@ -131,7 +131,7 @@ def test_a_job_for_other_nodes_is_left_to_their_own_batch(jobs: AppInMemory) -> 
     assert found.name == "/batches/note"
 
 
-def test_a_batch_in_a_worker_takes_jobs_of_apps_whose_workers_are_elsewhere() -> None:
+def test_batch_in_worker_accepts_jobs_of_unserved_apps() -> None:
     pictures, pages = App("/pictures"), App("/pages", timeout="1ms")
     adopt_client(pictures, Client())
     publish = pages.job(note.function)
@@ -149,7 +149,7 @@ def enqueue(count: int) -> None:
             note.enqueue(str(number))
 
 
-def test_a_batch_that_is_enqueued_in_part_says_so_and_can_enqueue_the_rest(
+def test_batch_raises_partly_enqueued_and_can_enqueue_rest(
     jobs: AppInMemory,
 ) -> None:
     app.client.configure(note.queue, tasks_max=11)
@@ -165,7 +165,7 @@ def test_a_batch_that_is_enqueued_in_part_says_so_and_can_enqueue_the_rest(
 
 
 @pytest.mark.asyncio
-async def test_the_rest_of_a_batch_can_be_awaited(jobs: AppInMemory) -> None:
+async def test_aenqueue_rest_completes_partial_batch(jobs: AppInMemory) -> None:
     app.client.configure(note.queue, tasks_max=10)
 
     async def aenqueue() -> None:
@@ -181,7 +181,7 @@ async def test_the_rest_of_a_batch_can_be_awaited(jobs: AppInMemory) -> None:
     assert queue.tasks == 11
 
 
-def test_a_batch_of_which_nothing_is_enqueued_raises_the_error_itself(jobs: AppInMemory) -> None:
+def test_batch_raises_original_error_if_nothing_was_enqueued(jobs: AppInMemory) -> None:
     jobs.queue.fail_next("modify", Unavailable())
     with pytest.raises(Unavailable):
         enqueue(12)
@@ -193,7 +193,7 @@ def test_a_batch_of_which_nothing_is_enqueued_raises_the_error_itself(jobs: AppI
     ("lost", "says"),
     [(1, "^Some of 12 jobs may be enqueued"), (2, "^10 of 12 jobs are enqueued")],
 )
-def test_jobs_that_may_be_enqueued_are_not_enqueued_again(
+def test_enqueue_rest_does_not_duplicate_jobs_of_unknown_outcome(
     jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch, lost: int, says: str
 ) -> None:
     modify, calls = AsyncClient.modify, count(1)
@@ -215,7 +215,7 @@ def test_jobs_that_may_be_enqueued_are_not_enqueued_again(
     assert len(runs) == 12
 
 
-def test_after_an_unknown_outcome_no_later_error_says_that_nothing_is_enqueued(
+def test_enqueue_rest_after_unknown_outcome_keeps_raising_partly_enqueued(
     jobs: AppInMemory,
 ) -> None:
     jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))
@@ -226,13 +226,13 @@ def test_after_an_unknown_outcome_no_later_error_says_that_nothing_is_enqueued(
         partly.value.enqueue_rest()
 
 
-def test_the_unknown_outcome_of_a_single_request_is_raised_itself(jobs: AppInMemory) -> None:
+def test_batch_of_one_request_raises_outcome_unknown(jobs: AppInMemory) -> None:
     jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))
     with pytest.raises(OutcomeUnknown):
         enqueue(10)
 
 
-def test_a_batch_for_which_the_queue_never_has_room_says_so(jobs: AppInMemory) -> None:
+def test_batch_over_queue_capacity_raises_too_large(jobs: AppInMemory) -> None:
     full = Overloaded(f"the limit tasks_max is 5 for the queue {note.queue}", code="store_full")
     full.limit, full.limit_name = 5, "tasks_max"
     jobs.queue.fail_next("modify", full)

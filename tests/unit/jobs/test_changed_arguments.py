@@ -45,7 +45,7 @@ def new(queue: MemoryQueue) -> New:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_job_with_new_arguments_waits_for_a_new_worker(old, new, client, clock):
+async def test_incompatible_job_waits_for_new_worker(old, new, client, clock):
     job = await new.mail.aenqueue("ada", "hi")
     async with serving(old.worker(client=client)):
         await clock.advance(HOUR_MS - 60_000)
@@ -60,7 +60,7 @@ async def test_a_job_with_new_arguments_waits_for_a_new_worker(old, new, client,
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_the_pauses_grow_up_to_a_minute(old, new, client, clock):
+async def test_incompatible_job_backs_off_up_to_a_minute(old, new, client, clock):
     await new.mail.aenqueue("ada", "hi")
     worker = old.worker(client=client)
     async with serving(worker):
@@ -72,7 +72,7 @@ async def test_the_pauses_grow_up_to_a_minute(old, new, client, clock):
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_a_job_that_fits_no_worker_for_an_hour_fails_for_good(old, new, client, clock):
+async def test_incompatible_job_fails_permanently_after_an_hour(old, new, client, clock):
     job = await new.mail.aenqueue("ada", "hi")
     async with serving(old.worker(client=client)):
         await clock.advance(HOUR_MS + 60_000)
@@ -85,7 +85,7 @@ async def test_a_job_that_fits_no_worker_for_an_hour_fails_for_good(old, new, cl
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_the_hour_begins_anew_after_the_function_has_begun(old, new, client, clock):
+async def test_incompatible_job_deadline_resets_after_function_starts(old, new, client, clock):
     job = await new.mail.aenqueue("ada", "later")
     async with serving(old.worker(client=client)):
         await clock.advance(HOUR_MS // 2)
@@ -104,7 +104,7 @@ async def test_the_hour_begins_anew_after_the_function_has_begun(old, new, clien
 @pytest.mark.parametrize("is_handed_back_first", [False, True])
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_job_that_fits_no_worker_still_expires_unless_it_has_begun(
+async def test_incompatible_job_still_expires_unless_started(
     old, new, client, clock, is_handed_back_first
 ):
     job = await new.mail.options(expires="10m", keep="1h").aenqueue("ada", "hi")
@@ -117,7 +117,7 @@ async def test_a_job_that_fits_no_worker_still_expires_unless_it_has_begun(
 
 
 @pytest.mark.asyncio
-async def test_what_is_no_object_fits_no_version_and_fails_at_once(old, client, clock):
+async def test_job_with_non_object_value_fails_immediately(old, client, clock):
     await client.put("/shop/mail", "ada", id="t")
     async with serving(old.worker(client=client)):
         await clock.advance(1_000)

@@ -40,9 +40,7 @@ async def settle() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("keep", [None, "1h"])
-async def test_a_cancelled_job_keeps_its_place_until_its_function_has_ended(
-    app, client, clock, keep
-):
+async def test_cancel_keeps_concurrency_slot_until_function_returns(app, client, clock, keep):
     index = Index()
 
     @app.job(running_max=1, keep=keep)
@@ -72,7 +70,7 @@ async def test_a_cancelled_job_keeps_its_place_until_its_function_has_ended(
 
 
 @pytest.mark.asyncio
-async def test_what_a_cancelled_job_wanted_to_do_at_its_end_is_not_done(app, client):
+async def test_cancel_discards_completion_writes_of_running_job(app, client):
     index = Index()
 
     @app.job(keep="1h")
@@ -93,7 +91,7 @@ async def test_what_a_cancelled_job_wanted_to_do_at_its_end_is_not_done(app, cli
 
 
 @pytest.mark.asyncio
-async def test_a_job_whose_worker_died_after_it_was_cancelled_does_not_run(app, client, clock):
+async def test_cancelled_job_does_not_run_after_worker_crash(app, client, clock):
     index = Index()
 
     @app.job
@@ -111,7 +109,7 @@ async def test_a_job_whose_worker_died_after_it_was_cancelled_does_not_run(app, 
 
 
 @pytest.mark.asyncio
-async def test_a_job_with_rerun_runs_once_more_after_the_run_that_is_going_on(app, client):
+async def test_rerun_runs_once_more_after_current_run(app, client):
     index = Index()
 
     @app.job
@@ -135,7 +133,7 @@ async def test_a_job_with_rerun_runs_once_more_after_the_run_that_is_going_on(ap
 
 
 @pytest.mark.asyncio
-async def test_after_a_crash_a_job_runs_with_the_arguments_of_the_last_call(app, client, clock):
+async def test_rerun_uses_latest_arguments_after_crash(app, client, clock):
     index = Index()
     index.gates[0].set()
 
@@ -156,9 +154,7 @@ async def test_after_a_crash_a_job_runs_with_the_arguments_of_the_last_call(app,
 
 
 @pytest.mark.asyncio
-async def test_a_job_that_is_enqueued_or_requeued_while_it_is_being_cancelled_runs_afterwards(
-    app, client
-):
+async def test_enqueue_or_requeue_during_cancellation_runs_job_afterwards(app, client):
     index = Index()
 
     @app.job(keep="1h")
@@ -181,9 +177,7 @@ async def test_a_job_that_is_enqueued_or_requeued_while_it_is_being_cancelled_ru
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("limit", [None, "1h"])
-async def test_a_program_that_undoes_a_cancellation_has_the_job_run_again(
-    app, client, clock, limit
-):
+async def test_reverted_cancellation_runs_job_again(app, client, clock, limit):
     began, may_end = list[int](), asyncio.Event()
 
     @app.job(timeout=limit)
@@ -212,9 +206,7 @@ async def test_a_program_that_undoes_a_cancellation_has_the_job_run_again(
 
 
 @pytest.mark.asyncio
-async def test_a_job_that_waits_after_a_failure_begins_at_once_if_it_is_enqueued_again(
-    app, client, clock
-):
+async def test_enqueue_during_backoff_runs_job_immediately(app, client, clock):
     tried = []
 
     @app.job(backoff="1h")
@@ -232,7 +224,7 @@ async def test_a_job_that_waits_after_a_failure_begins_at_once_if_it_is_enqueued
 
 
 @pytest.mark.asyncio
-async def test_a_job_that_fails_while_it_is_enqueued_again_begins_anew_at_once(app, client):
+async def test_rerun_starts_immediately_when_current_run_fails(app, client):
     index = Index()
 
     @app.job(attempts=1)
@@ -253,7 +245,7 @@ async def test_a_job_that_fails_while_it_is_enqueued_again_begins_anew_at_once(a
 
 
 @pytest.mark.asyncio
-async def test_a_note_does_not_undo_what_others_have_changed(app, client, clock):
+async def test_progress_note_does_not_overwrite_concurrent_change(app, client, clock):
     index = Index()
 
     @app.job
@@ -275,7 +267,7 @@ async def test_a_note_does_not_undo_what_others_have_changed(app, client, clock)
         assert index.ended == ["old", "new"]
 
 
-def test_rerun_needs_a_key_and_a_job_that_can_begin_at_once(app):
+def test_rerun_requires_key_and_immediately_runnable_job(app):
     @app.job
     def reindex(page: str) -> None: ...
 
@@ -292,7 +284,7 @@ def test_rerun_needs_a_key_and_a_job_that_can_begin_at_once(app):
 
 
 @pytest.mark.asyncio
-async def test_a_job_that_would_not_wait_for_others_cannot_replace_a_running_one(app, client):
+async def test_enqueue_with_after_cannot_replace_running_job(app, client):
     @app.job
     def charge(order: int) -> None: ...
 
@@ -305,7 +297,7 @@ async def test_a_job_that_would_not_wait_for_others_cannot_replace_a_running_one
 
 
 @pytest.mark.asyncio
-async def test_a_cancelled_job_that_still_runs_cannot_be_finished(app, client):
+async def test_finish_returns_false_for_cancelled_running_job(app, client):
     @app.job(keep="1h")
     def charge(order: int) -> None: ...
 
@@ -317,7 +309,7 @@ async def test_a_cancelled_job_that_still_runs_cannot_be_finished(app, client):
 
 
 @pytest.mark.asyncio
-async def test_a_job_that_replaces_a_requeued_running_one_has_a_unique_id_of_its_own(app, client):
+async def test_rerun_of_requeued_running_job_gets_new_unique_id(app, client):
     @app.job
     def charge(order: int) -> None: ...
 
@@ -334,7 +326,7 @@ async def test_a_job_that_replaces_a_requeued_running_one_has_a_unique_id_of_its
 
 
 @pytest.mark.asyncio
-async def test_a_follow_up_waits_for_the_cancelled_job_with_its_key(app, client, monkeypatch):
+async def test_follow_up_job_waits_for_cancelled_job_with_same_key(app, client, monkeypatch):
     @app.job
     def charge(order: int) -> None: ...
 

@@ -9,7 +9,7 @@ from raftq import App, CurrentJob, current_job
 from raftq.worker.interrupts import FunctionStopped
 
 
-def test_a_middleware_and_the_function_have_the_same_job_and_the_function_has_steps():
+def test_current_job_is_shared_by_middleware_and_function():
     app, seen = App("/shop"), list[object]()
 
     @app.middleware
@@ -26,7 +26,7 @@ def test_a_middleware_and_the_function_have_the_same_job_and_the_function_has_st
     assert seen == [seen[0], seen[0], 3]
 
 
-def test_a_middleware_has_no_steps():
+def test_step_is_unavailable_in_middleware():
     app, calls = App("/shop"), list[str]()
 
     @app.middleware
@@ -46,7 +46,7 @@ def test_a_middleware_has_no_steps():
     assert calls == ["function"]
 
 
-def test_code_that_asks_for_its_job_only_after_the_end_gets_it_without_steps():
+def test_current_job_after_completion_rejects_steps():
     app, left_behind = App("/shop"), list[Context]()
 
     @app.job

@@ -8,7 +8,7 @@ from raftq.testing import ManualClock
 
 
 @pytest.mark.asyncio
-async def test_a_cluster_without_workers_cancels_expired_jobs(
+async def test_expires_cancels_job_without_any_worker(
     app: App, client: AsyncClient, clock: ManualClock
 ) -> None:
     @app.job(expires="10m")

@@ -58,7 +58,7 @@ def inline() -> Any:
         yield
 
 
-def test_a_job_that_has_run_is_finished() -> None:
+def test_inline_job_is_finished_after_enqueue() -> None:
     job = add.enqueue(1)
     status = job.status()
     assert (status.state, status.why, status.note) == ("finished", "", "adding")
@@ -68,7 +68,7 @@ def test_a_job_that_has_run_is_finished() -> None:
 
 
 @pytest.mark.asyncio
-async def test_handles_answer_in_an_event_loop_too() -> None:
+async def test_inline_job_handle_works_in_event_loop() -> None:
     job = await add.aenqueue(1)
     assert (await job.astatus()).state == job.status().state == "finished"
     await job.arequeue()
@@ -76,21 +76,21 @@ async def test_handles_answer_in_an_event_loop_too() -> None:
     assert await (await double.aenqueue(job)).aresult() == 2
 
 
-def test_a_finished_job_runs_again_when_it_is_requeued() -> None:
+def test_inline_requeue_runs_finished_job_again() -> None:
     job = add.enqueue(1, 2)
     job.requeue()
     assert ran == [1, 1]
     assert job.result() == 3
 
 
-def test_a_job_that_is_not_kept_is_gone() -> None:
+def test_inline_job_without_keep_is_not_found() -> None:
     job = forget.enqueue(1)
     with pytest.raises(JobNotFound, match="keep="):
         job.status()
     assert not job.cancel()
 
 
-def test_a_job_that_puts_itself_off_waits_for_its_time() -> None:
+def test_inline_snoozed_job_stays_scheduled() -> None:
     job = put_off.enqueue()
     assert job.status().state == "scheduled"
     with pytest.raises(TimeoutError, match="is not over yet: it is due in"):
@@ -101,7 +101,7 @@ def test_a_job_that_puts_itself_off_waits_for_its_time() -> None:
         job.result()
 
 
-def test_a_job_that_raises_has_failed() -> None:
+def test_inline_job_that_raises_is_failed() -> None:
     with pytest.raises(ValueError, match="7"):
         fail.options(key="report").enqueue()
     status = fail.job("report").status()
@@ -110,7 +110,7 @@ def test_a_job_that_raises_has_failed() -> None:
         fail.job("report").result()
 
 
-def test_a_job_that_a_person_does_waits_and_so_do_those_that_need_it() -> None:
+def test_inline_external_job_blocks_dependents_until_finished() -> None:
     approval = approve.enqueue(7)
     price = double.enqueue(approval)
     assert (approval.status().state, price.status().state) == ("waiting", "blocked")
@@ -118,7 +118,7 @@ def test_a_job_that_a_person_does_waits_and_so_do_those_that_need_it() -> None:
     assert price.result() == 42
 
 
-def test_a_key_is_taken_as_long_as_its_job_is_kept() -> None:
+def test_inline_key_is_taken_while_job_is_kept() -> None:
     def enqueue(function: JobFunction[[int], Any]) -> bool:
         return function.options(key="order-7").enqueue(1).is_new
 
@@ -127,7 +127,7 @@ def test_a_key_is_taken_as_long_as_its_job_is_kept() -> None:
     assert ran == [1, 1, 1]
 
 
-def test_a_job_runs_also_after_a_test_has_set_the_clock_back(
+def test_inline_job_runs_after_clock_is_set_back(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     forget.enqueue(1)
@@ -136,7 +136,7 @@ def test_a_job_runs_also_after_a_test_has_set_the_clock_back(
     assert ran == [1, 2]
 
 
-def test_an_async_job_can_enqueue_another_one_without_await() -> None:
+def test_inline_async_job_can_call_sync_enqueue() -> None:
     @app.job
     async def follow(number: int) -> None:
         ran.append(number)
@@ -147,7 +147,7 @@ def test_an_async_job_can_enqueue_another_one_without_await() -> None:
     assert ran == [2, 1, 0]
 
 
-def test_a_job_that_runs_is_running() -> None:
+def test_inline_job_status_is_running_during_run() -> None:
     states = []
 
     @app.middleware
@@ -163,7 +163,7 @@ def test_a_job_that_runs_is_running() -> None:
     assert states == ["running", "running"]
 
 
-def test_jobs_of_several_apps_use_each_other() -> None:
+def test_inline_runs_jobs_across_apps() -> None:
     pictures, pages = App("/pictures"), App("/pages")
 
     @pictures.job(keep="1h")
@@ -184,7 +184,7 @@ def test_jobs_of_several_apps_use_each_other() -> None:
         assert publish.job("cat").result() == "small cat"
 
 
-def test_a_job_can_be_cancelled_or_enqueued_again_while_it_runs() -> None:
+def test_inline_job_can_be_cancelled_or_rerun_while_running() -> None:
     app, began = App("/shop"), list[int]()
 
     @app.job(keep="1h")
@@ -204,7 +204,7 @@ def test_a_job_can_be_cancelled_or_enqueued_again_while_it_runs() -> None:
 
 
 @pytest.mark.parametrize("keep", [None, "1h"])
-def test_a_job_that_is_cancelled_while_it_runs_asks_no_question(keep: str | None) -> None:
+def test_inline_job_cancelled_while_running_opens_no_signal(keep: str | None) -> None:
     app = App("/shop")
 
     @app.job(keep=keep)
@@ -220,7 +220,7 @@ def test_a_job_that_is_cancelled_while_it_runs_asks_no_question(keep: str | None
     )
 
 
-def test_a_rerun_does_not_wait_for_the_question_of_the_run_before() -> None:
+def test_inline_rerun_does_not_wait_for_signal_of_previous_run() -> None:
     app = App("/shop")
 
     @app.job(keep="1h")
@@ -234,7 +234,7 @@ def test_a_rerun_does_not_wait_for_the_question_of_the_run_before() -> None:
         assert order.options(key="a").enqueue(1).result() == 2
 
 
-def test_the_jobs_of_a_batch_run_at_its_end_unless_it_is_given_up() -> None:
+def test_inline_batch_runs_on_exit_unless_aborted() -> None:
     with app.batch():
         first = add.enqueue(1)
         after = add.options(after=[first]).enqueue(2)
@@ -247,14 +247,14 @@ def test_the_jobs_of_a_batch_run_at_its_end_unless_it_is_given_up() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_batch_of_an_event_loop_runs_in_it_at_the_end() -> None:
+async def test_inline_async_batch_runs_on_exit() -> None:
     async with app.batch():
         job = await add.aenqueue(1)
         assert ran == []
     assert await job.aresult() == 1
 
 
-def test_a_job_that_takes_longer_than_its_timeout_fails() -> None:
+def test_inline_job_fails_on_timeout() -> None:
     other = App("/slow")
 
     @other.job(timeout="10ms", attempts=1)
@@ -271,14 +271,14 @@ def test_a_job_that_takes_longer_than_its_timeout_fails() -> None:
             job.enqueue()
 
 
-def test_an_inline_batch_leaves_the_jobs_of_other_apps_to_their_nodes() -> None:
+def test_inline_batch_sends_jobs_of_other_apps_to_their_cluster() -> None:
     other = App("/films", "raftq://127.0.0.1:1", timeout=0)
     show = other.job(name="show")(lambda: None)
     with app.batch(), pytest.raises(raftq.ConnectionLost):
         show.enqueue()
 
 
-def test_a_job_may_read_the_result_of_a_finished_job_whose_key_it_uses() -> None:
+def test_inline_job_can_read_result_of_finished_keyed_job() -> None:
     other = App("/reports")
 
     @other.job(keep="1h")
@@ -290,7 +290,7 @@ def test_a_job_may_read_the_result_of_a_finished_job_whose_key_it_uses() -> None
         assert report.enqueue().result() == 1
 
 
-def test_all_jobs_that_wait_for_a_job_run_however_many_pages_they_fill(
+def test_inline_runs_all_dependents_across_pages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(raftq.AsyncClient, "page", partialmethod(raftq.AsyncClient.page, limit=1))

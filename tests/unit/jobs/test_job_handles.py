@@ -39,7 +39,7 @@ class LostTransport:
 
 
 @pytest.mark.parametrize("method", ["status", "cancel", "requeue", "finish"])
-def test_a_handle_tries_no_longer_to_reach_a_node_than_the_app_says(method: str) -> None:
+def test_job_methods_respect_app_connection_timeout(method: str) -> None:
     transport = LostTransport()
     with Client(transport=transport, timeout=1) as client:
         report = App("/shop", client).job(keep="1h")(print)
@@ -48,7 +48,7 @@ def test_a_handle_tries_no_longer_to_reach_a_node_than_the_app_says(method: str)
     assert transport.tried_s == [1]
 
 
-def test_a_job_that_no_worker_runs_does_not_ask_for_one() -> None:
+def test_status_of_external_job_does_not_ask_for_worker() -> None:
     app = App("/shop")
 
     @app.job(external=True)
@@ -59,7 +59,7 @@ def test_a_job_that_no_worker_runs_does_not_ask_for_one() -> None:
         assert approve.options(delay="1h").enqueue(7).status().why.startswith("it is due in")
 
 
-def test_a_job_that_ends_while_it_is_looked_at_has_no_reason_to_wait(monkeypatch) -> None:
+def test_status_has_no_wait_reason_if_job_ends_during_lookup(monkeypatch) -> None:
     app = App("/shop")
     report = app.job(print)
     ended = AsyncMock(return_value=Reason(code="ended", text="it has ended, and is kept"))
@@ -71,7 +71,7 @@ def test_a_job_that_ends_while_it_is_looked_at_has_no_reason_to_wait(monkeypatch
         assert (job.status().state, job.status().why) == ("running", "")
 
 
-def test_a_program_in_another_language_finishes_a_job_by_moving_its_task() -> None:
+def test_result_reflects_external_job_finished_by_task_move() -> None:
     """The changes are those of docs/jobs.md."""
     app = App("/shop")
 
@@ -95,16 +95,14 @@ def test_a_program_in_another_language_finishes_a_job_by_moving_its_task() -> No
 @pytest.mark.parametrize(
     ("kind", "code"), [(JobFailed, "job_failed"), (JobNotFound, "job_not_found")]
 )
-def test_what_became_of_a_job_is_told_by_an_error_like_all_others(
-    kind: type[Exception], code: str
-) -> None:
+def test_job_errors_follow_raftq_error_interface(kind: type[Exception], code: str) -> None:
     error = kind("ValueError: 7")
     assert isinstance(error, RaftqError)
     told = (error.detail, str(error), error.code, error.retryable)
     assert told == ("ValueError: 7", "ValueError: 7", code, False)
 
 
-def test_a_job_that_is_gone_when_the_wait_ends_is_not_called_unfinished(
+def test_result_raises_not_found_if_job_is_gone_at_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     find = AsyncClient.task
@@ -123,13 +121,13 @@ def test_a_job_that_is_gone_when_the_wait_ends_is_not_called_unfinished(
             job.result()
 
 
-def test_the_signature_of_a_method_has_only_what_callers_pass() -> None:
+def test_job_method_signatures_hide_internal_parameters() -> None:
     job = App("/shop").job(name="a")(lambda: None).job("key")
     assert list(inspect.signature(job.result).parameters) == ["timeout"]
     assert list(inspect.signature(job.asend).parameters) == ["name", "value"]
 
 
-def test_a_result_that_is_there_needs_no_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_result_with_zero_timeout_returns_available_result(monkeypatch: pytest.MonkeyPatch) -> None:
     find = AsyncClient.task
 
     async def over_a_network(client: AsyncClient, id_: str, **options: Any) -> Any:
@@ -144,7 +142,7 @@ def test_a_result_that_is_there_needs_no_timeout(monkeypatch: pytest.MonkeyPatch
         assert job.result(timeout=0) == 7
 
 
-def test_a_job_that_ends_at_the_timeout_is_not_said_to_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_result_timeout_reports_job_that_just_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     find = AsyncClient.task
 
     async def task(client: AsyncClient, id_: str, **options: Any) -> Any:

@@ -11,7 +11,7 @@ from raftq.wire.queue_settings import Settings
 
 
 @pytest.mark.asyncio
-async def test_no_more_jobs_of_a_function_run_at_once_than_it_allows() -> None:
+async def test_max_running_caps_concurrent_jobs() -> None:
     other = App("/limited", queue.client())
     running: list[int] = []
 
@@ -37,7 +37,7 @@ async def test_no_more_jobs_of_a_function_run_at_once_than_it_allows() -> None:
         await client.configure(sync.queue)
 
 
-def test_a_worker_that_may_not_set_limits_says_how_to_set_them() -> None:
+def test_write_limits_without_permission_suggests_command() -> None:
     client = RecordingClient(configure=PermissionDenied("no"))
     limited = App("/limited").job(running_max=2, rate="20/m")(ship.function)
     with pytest.raises(
@@ -46,7 +46,7 @@ def test_a_worker_that_may_not_set_limits_says_how_to_set_them() -> None:
         run_on(client, lambda client: write_limits(client, [limited]))
 
 
-def test_a_limit_that_only_the_queue_has_stays_and_the_log_says_how_to_remove_it(caplog) -> None:
+def test_write_limits_keeps_queue_only_limit_and_logs_removal_command(caplog) -> None:
     left = Settings(pattern="/left/ship", order="fifo", running_max=1, rate="2/s")
     client = RecordingClient(settings=[left])
     function = App("/left").job(rate="5/s")(ship.function)
@@ -59,13 +59,13 @@ def test_a_limit_that_only_the_queue_has_stays_and_the_log_says_how_to_remove_it
     assert "remove it: raftq queues set /left/ship --running-max 0" in caplog.text
 
 
-def test_a_worker_without_limits_needs_no_right_to_read_settings() -> None:
+def test_write_limits_without_limits_needs_no_read_permission() -> None:
     client = RecordingClient(settings=PermissionDenied("no"))
     run_on(client, lambda client: write_limits(client, [ship]))
 
 
 @pytest.mark.asyncio
-async def test_no_more_jobs_of_a_function_begin_in_a_time_than_it_allows() -> None:
+async def test_rate_caps_job_starts() -> None:
     other = App("/rated", queue.client())
     begun: list[int] = []
 
@@ -88,7 +88,7 @@ async def test_no_more_jobs_of_a_function_begin_in_a_time_than_it_allows() -> No
 
 
 @pytest.mark.asyncio
-async def test_groups_of_jobs_take_turns_and_have_a_limit() -> None:
+async def test_job_groups_run_round_robin_within_limit() -> None:
     other = App("/grouped", queue.client())
     running: list[str] = []
 
@@ -116,7 +116,7 @@ async def test_groups_of_jobs_take_turns_and_have_a_limit() -> None:
 
 
 @pytest.mark.asyncio
-async def test_jobs_come_by_priority_if_their_function_says_so() -> None:
+async def test_order_priority_runs_jobs_by_priority() -> None:
     other = App("/ordered", queue.client())
     runs: list[int] = []
 

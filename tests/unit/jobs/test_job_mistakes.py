@@ -77,7 +77,7 @@ async def orders_from_a_group(order: str) -> None:
 @pytest.mark.parametrize(
     ("function", "kind"), [(awaited_by_nobody, "coroutine"), (yields, "generator")]
 )
-def test_a_job_whose_function_has_not_run_is_not_over(
+def test_job_fails_if_function_returns_unstarted_generator_or_awaitable(
     jobs: AppInMemory, function: Any, kind: str
 ) -> None:
     job = function.options(key="job").enqueue()
@@ -85,7 +85,7 @@ def test_a_job_whose_function_has_not_run_is_not_over(
     assert f"returned a {kind}, and nothing runs that" in job.status().error
 
 
-def test_work_is_not_done_again_because_its_result_cannot_be_kept(jobs: AppInMemory) -> None:
+def test_job_with_unserializable_result_is_not_retried(jobs: AppInMemory) -> None:
     job = returns_an_object.enqueue()
     jobs.advance("1d")
     assert runs == ["ran"]
@@ -93,14 +93,14 @@ def test_work_is_not_done_again_because_its_result_cannot_be_kept(jobs: AppInMem
         job.result()
 
 
-def test_arguments_of_another_version_are_left_to_its_workers(jobs: AppInMemory) -> None:
+def test_job_with_incompatible_arguments_uses_no_attempt(jobs: AppInMemory) -> None:
     app.client.put(takes_more.queue, {"first": 1}, id="old")
     jobs.advance()
     (task,) = app.client.tasks(takes_more.queue)
     assert (task.attempt, task.err.partition(";")[0]) == (0, "the argument second is missing")
 
 
-def test_jobs_at_once_raise_what_the_function_raised() -> None:
+def test_inline_job_reraises_function_error() -> None:
     @App("/inline").job
     def reject() -> None:
         raise raftq.Reject("no such address")
@@ -109,14 +109,14 @@ def test_jobs_at_once_raise_what_the_function_raised() -> None:
         reject.enqueue()
 
 
-def test_a_function_that_is_a_job_can_go_to_other_processes_as_any_function() -> None:
+def test_job_function_can_be_pickled_and_copied() -> None:
     assert pickle.loads(pickle.dumps(yields)) is yields
     assert copy.deepcopy(yields) is yields
     job = pickle.loads(pickle.dumps(yields.job("key")))
     assert (job.function, job.id) == (yields, yields.id_of("key"))
 
 
-def test_what_stands_around_jobs_is_a_generator() -> None:
+def test_middleware_and_resource_must_be_generators() -> None:
     async def opened(_job: raftq.CurrentJob) -> None: ...
 
     with pytest.raises(TypeError, match="a middleware is a def or async def with one yield"):
@@ -125,7 +125,7 @@ def test_what_stands_around_jobs_is_a_generator() -> None:
         app.resource(list)
 
 
-def test_a_middleware_that_forgets_to_raise_an_error_again_hides_no_failure() -> None:
+def test_middleware_cannot_swallow_job_failure() -> None:
     quiet = App("/quiet")
 
     @quiet.middleware
@@ -141,7 +141,7 @@ def test_a_middleware_that_forgets_to_raise_an_error_again_hides_no_failure() ->
         call.enqueue()
 
 
-def test_a_function_can_be_written_anew_at_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_can_be_redefined_in_repl(monkeypatch: pytest.MonkeyPatch) -> None:
     prompted = App("/prompt")
     prompted.job(print)
     with pytest.raises(ValueError, match="there are two jobs /prompt/print"):
@@ -152,9 +152,7 @@ def test_a_function_can_be_written_anew_at_a_prompt(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("order", [raftq.Reject("no such address"), raftq.Snooze("1h")])
-def test_a_job_can_say_what_happens_to_it_from_a_task_group(
-    jobs: AppInMemory, order: Exception
-) -> None:
+def test_job_honors_reject_and_snooze_from_task_group(jobs: AppInMemory, order: Exception) -> None:
     job = orders_from_a_group.options(key="job").enqueue(type(order).__name__)
     jobs.advance()
     status = job.status()
@@ -164,7 +162,7 @@ def test_a_job_can_say_what_happens_to_it_from_a_task_group(
     assert (status.state, status.error) == expected
 
 
-def test_an_async_job_that_runs_inline_can_put_itself_off() -> None:
+def test_inline_async_job_can_snooze() -> None:
     other = App("/inline")
 
     @other.job
@@ -177,12 +175,12 @@ def test_an_async_job_that_runs_inline_can_put_itself_off() -> None:
         orders_from_a_group.enqueue("Snooze")
 
 
-def test_a_state_that_does_not_exist_selects_no_jobs() -> None:
+def test_jobs_rejects_unknown_state() -> None:
     with pytest.raises(ValueError, match="no job is ever done; the states are waiting, scheduled"):
         list(app.jobs("done"))  # type: ignore[arg-type]
 
 
-def test_a_class_is_no_job() -> None:
+def test_job_decorator_rejects_class() -> None:
     with pytest.raises(TypeError, match="Mail is a class"):
         app.job(type("Mail", (), {}))
 
@@ -198,7 +196,7 @@ def test_a_class_is_no_job() -> None:
         ({"schedule": {"minute": 0}}, "{'minute': 0} is not a valid schedule"),
     ],
 )
-def test_options_that_would_fail_only_with_the_first_error_are_refused_at_once(
+def test_job_decorator_rejects_invalid_retry_options_early(
     options: dict[str, Any], error: str
 ) -> None:
     with pytest.raises((TypeError, ValueError), match=error):
@@ -213,24 +211,24 @@ def test_options_that_would_fail_only_with_the_first_error_are_refused_at_once(
         ({"after": yields.job("key")}, "after= is a list of jobs"),
     ],
 )
-def test_options_of_other_kinds_are_refused(options: dict[str, Any], error: str) -> None:
+def test_options_rejects_wrong_types(options: dict[str, Any], error: str) -> None:
     with pytest.raises(TypeError, match=error):
         yields.options(**options)
 
 
-def test_the_jobs_to_wait_for_can_come_from_a_generator() -> None:
+def test_options_after_accepts_generator() -> None:
     options: dict[str, Any] = {"after": (yields.job(id=id_) for id_ in "ab")}
     _, insert = yields.options(**options).prepare((), {})
     assert insert.after == ["a", "b"]
 
 
-def test_exceptions_can_stand_in_a_list_and_what_is_off_can_be_none_or_0() -> None:
+def test_job_decorator_accepts_exception_list_and_none_or_0_as_off() -> None:
     options: dict[str, Any] = {"retry_on": [OSError, KeyError], "schedule": None, "timeout": 0}
     rules = App("/options").job(**options)(print).rules
     assert (rules.retry_on, rules.schedule, rules.timeout_s) == ((OSError, KeyError), None, None)
 
 
-def test_a_method_is_no_job() -> None:
+def test_job_decorator_rejects_method() -> None:
     class Mail:
         @App("/methods").job
         def send(self, to: str) -> None:
@@ -240,16 +238,16 @@ def test_a_method_is_no_job() -> None:
         Mail.send.enqueue("ada@example.org")  # type: ignore[call-arg, arg-type]
 
 
-def test_a_function_without_a_name_needs_one() -> None:
+def test_job_decorator_requires_name_for_nameless_callable() -> None:
     with pytest.raises(ValueError, match=r"has no name: give it one with @app.job\(name=…\)"):
         app.job(functools.partial(print, "hello"))
 
 
-def test_frameworks_see_that_a_job_is_to_be_awaited() -> None:
+def test_async_job_call_is_detected_as_coroutine_function() -> None:
     assert inspect.iscoroutinefunction(orders_from_a_group.__call__)
 
 
-def test_a_job_fails_if_its_result_is_not_what_the_type_hint_says(jobs: AppInMemory) -> None:
+def test_job_fails_if_result_violates_type_hint(jobs: AppInMemory) -> None:
     forgetful = App("/forgetful")
 
     @forgetful.job(keep="1h")
@@ -264,7 +262,7 @@ def test_a_job_fails_if_its_result_is_not_what_the_type_hint_says(jobs: AppInMem
     assert runs == ["ran"]
 
 
-def test_a_middleware_hears_of_a_result_that_cannot_be_kept() -> None:
+def test_middleware_sees_unstorable_result_as_final_failure() -> None:
     strict, told = App("/strict"), list[bool]()
 
     @strict.middleware
@@ -296,7 +294,7 @@ def test_a_middleware_hears_of_a_result_that_cannot_be_kept() -> None:
         ExceptionGroup("tasks", [raftq.Reject("no such address")]),
     ],
 )
-def test_a_middleware_can_ask_whether_a_failure_is_final(error: Exception) -> None:
+def test_middleware_can_ask_whether_failure_is_final(error: Exception) -> None:
     strict, told = App("/strict"), list[bool]()
 
     @strict.middleware
@@ -323,7 +321,7 @@ def test_a_middleware_can_ask_whether_a_failure_is_final(error: Exception) -> No
     ("name", "start"),
     [("a" * 60, "a" * 31), ("я" * 5 + "a" * 50, "я" * 5 + "a" * 26), ("я" * 31, "я" * 21)],
 )
-def test_ids_fit_however_many_bytes_the_name_of_the_function_has(name, start) -> None:
+def test_job_ids_fit_limit_for_any_function_name(name, start) -> None:
     shop = App("/shop")
     function = shop.job(name=name)(lambda: None)
     with AppInMemory(shop):
@@ -335,7 +333,7 @@ def test_ids_fit_however_many_bytes_the_name_of_the_function_has(name, start) ->
 def forgotten() -> None: ...
 
 
-def test_a_job_that_is_over_and_not_kept_differs_from_one_that_never_was(jobs):
+def test_job_not_found_distinguishes_ended_from_never_enqueued(jobs):
     job = forgotten.enqueue()
     jobs.advance()
     jobs.advance("3s")
@@ -348,12 +346,12 @@ def test_a_job_that_is_over_and_not_kept_differs_from_one_that_never_was(jobs):
     assert raised.value.ended_at is None
 
 
-def test_an_inline_job_that_is_over_says_so():
+def test_job_not_found_says_inline_job_has_ended():
     with app.inline(), pytest.raises(raftq.JobNotFound, match="a worker ended"):
         forgotten.enqueue().status()
 
 
-def test_enqueue_refuses_a_connection_that_answers_with_any_awaitable():
+def test_enqueue_rejects_connection_returning_any_awaitable():
     class Answer:
         def __await__(self) -> Iterator[None]:
             yield

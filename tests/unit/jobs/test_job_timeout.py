@@ -26,9 +26,7 @@ class Place:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_no_two_runs_of_a_queue_with_one_place_overlap_because_of_a_timeout(
-    app, client, clock
-):
+async def test_timeout_does_not_overlap_runs_with_max_running_1(app, client, clock):
     place = Place()
 
     @app.job(running_max=1, timeout="1s", attempts=2, backoff="100ms")
@@ -50,7 +48,7 @@ async def test_no_two_runs_of_a_queue_with_one_place_overlap_because_of_a_timeou
 
 
 @pytest.mark.asyncio
-async def test_a_middleware_hears_of_no_failure_if_a_job_is_cancelled(app, client, clock):
+async def test_middleware_sees_no_failure_when_job_is_cancelled(app, client, clock):
     place, seen = Place(), list[str]()
 
     @app.middleware
@@ -79,7 +77,7 @@ async def test_a_middleware_hears_of_no_failure_if_a_job_is_cancelled(app, clien
 
 
 @pytest.mark.asyncio
-async def test_a_middleware_is_not_interrupted_and_learns_of_the_timeout(app, client, clock):
+async def test_timeout_is_reported_to_middleware_without_interrupting_it(app, client, clock):
     place, seen = Place(), list[str]()
 
     @app.middleware
@@ -113,7 +111,7 @@ async def test_a_middleware_is_not_interrupted_and_learns_of_the_timeout(app, cl
 
 
 @pytest.mark.asyncio
-async def test_a_middleware_learns_of_the_timeout_of_an_async_job(app, client, clock):
+async def test_timeout_of_async_job_is_reported_to_middleware(app, client, clock):
     seen = list[str]()
 
     @app.middleware

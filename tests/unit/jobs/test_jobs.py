@@ -104,7 +104,7 @@ async def worker() -> AsyncIterator[None]:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_a_job_runs_with_its_arguments_and_is_gone() -> None:
+async def test_job_runs_with_arguments_and_is_deleted() -> None:
     job = await send_mail.aenqueue("ada@example.org", subject="Hi")
     await clock.advance(0)
     assert runs == [("ada@example.org", "Hi")]
@@ -115,7 +115,7 @@ async def test_a_job_runs_with_its_arguments_and_is_gone() -> None:
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
 @pytest.mark.slow
-async def test_arguments_and_results_have_the_types_of_the_function() -> None:
+async def test_job_arguments_and_result_follow_type_hints() -> None:
     when, order = datetime(2027, 1, 1, 9, tzinfo=UTC), Order(7, ["tea", "cups"])
     job = await total.aenqueue(order, when, Path("/tmp"), 1, 2, extra=3)
     await clock.advance(0)
@@ -127,7 +127,7 @@ async def test_arguments_and_results_have_the_types_of_the_function() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_strings_and_numbers_of_other_classes_are_what_they_are() -> None:
+async def test_enqueue_accepts_subclasses_of_str_and_numbers() -> None:
     class Markup(str):
         """As templates of web frameworks have them."""
 
@@ -141,7 +141,7 @@ async def test_strings_and_numbers_of_other_classes_are_what_they_are() -> None:
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
 @pytest.mark.slow
-async def test_any_program_can_enqueue_and_a_bad_argument_fails_the_job() -> None:
+async def test_raw_task_runs_as_job_and_fails_on_unknown_argument() -> None:
     async with queue.async_client() as client:
         await client.put("/shop/send_mail", {"to": "ada@example.org"})
         await client.put("/shop/add", {"more": [2, 3]})
@@ -152,7 +152,7 @@ async def test_any_program_can_enqueue_and_a_bad_argument_fails_the_job() -> Non
     assert "unknown argument who; expected one of: how" in failed.err
 
 
-def test_a_call_that_the_function_does_not_take_is_refused_at_once() -> None:
+def test_enqueue_rejects_arguments_not_matching_signature() -> None:
     with pytest.raises(
         TypeError, match="missing a required argument: 'to'; expected one of: to, subject"
     ):
@@ -163,9 +163,7 @@ def test_a_call_that_the_function_does_not_take_is_refused_at_once() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_a_job_fails_for_good_after_its_attempts_or_at_once_and_runs_again_on_request() -> (
-    None
-):
+async def test_job_fails_after_attempts_or_reject_and_can_be_requeued() -> None:
     crashing = await fail.options(key="crash").aenqueue("crash")
     rejected = await fail.aenqueue("reject")
     await clock.advance(60_000)
@@ -186,7 +184,7 @@ async def test_a_job_fails_for_good_after_its_attempts_or_at_once_and_runs_again
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_a_job_can_put_itself_off_without_having_failed() -> None:
+async def test_snooze_reschedules_job_without_using_attempt() -> None:
     job = await fail.aenqueue("later")
     await clock.advance(599_000)
     status = await job.astatus()
@@ -197,7 +195,7 @@ async def test_a_job_can_put_itself_off_without_having_failed() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_what_follows_is_enqueued_exactly_if_the_job_finishes() -> None:
+async def test_follow_up_jobs_are_enqueued_only_on_success() -> None:
     await charge.aenqueue(7)
     await charge.aenqueue(-1)
     await clock.advance(0)
@@ -206,7 +204,7 @@ async def test_what_follows_is_enqueued_exactly_if_the_job_finishes() -> None:
         assert [task.value for task in await client.tasks("/audit")] == [7]
 
 
-def test_a_key_is_taken_while_its_job_lives() -> None:
+def test_enqueue_deduplicates_by_key_while_job_exists() -> None:
     first = send_mail.options(key="welcome-7", delay="10m").enqueue("ada@example.org")
     second = send_mail.options(key="welcome-7").enqueue("bob@example.org")
     assert (first.is_new, second.is_new, second.id) == (True, False, first.id)
@@ -221,14 +219,14 @@ def test_a_key_is_taken_while_its_job_lives() -> None:
     assert len(long.id) <= 64
 
 
-def test_a_job_whose_id_a_task_elsewhere_has_is_not_taken_for_enqueued() -> None:
+def test_enqueue_raises_if_task_in_other_queue_has_its_id() -> None:
     key = "taken" * 20  # with so long a key, the id is a hash
     queue.client().put("/blog/comments", id=send_mail.job(key).id)
     with pytest.raises(DependencyError, match="in the queue /blog/comments has its id"):
         send_mail.options(key=key).enqueue("ada@example.org")
 
 
-def test_an_enqueue_ends_although_its_key_is_taken_by_a_task_that_the_token_may_not_read(
+def test_enqueue_raises_if_unreadable_task_has_its_id(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     send_mail.options(key="hidden", delay="10m").enqueue("ada@example.org")
@@ -243,7 +241,7 @@ def test_an_enqueue_ends_although_its_key_is_taken_by_a_task_that_the_token_may_
 
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("worker")
-async def test_a_key_is_free_after_its_job_was_cancelled_even_if_that_job_is_kept() -> None:
+async def test_enqueue_reuses_key_of_cancelled_retained_job() -> None:
     keyed = add.options(key="7", keep="1h")
     assert await (await keyed.options(delay="10m").aenqueue(1)).acancel()
     again = await keyed.aenqueue(2)
@@ -251,7 +249,7 @@ async def test_a_key_is_free_after_its_job_was_cancelled_even_if_that_job_is_kep
     assert (again.is_new, runs, (await again.astatus()).state) == (True, [(2, ())], "finished")
 
 
-def test_a_job_is_found_by_its_id_but_not_as_one_of_another_function() -> None:
+def test_job_lookup_by_id_rejects_job_of_other_function() -> None:
     job = send_mail.enqueue("ada@example.org")
     assert send_mail.job(id=job.id).status().state == "waiting"
     for function, id_ in ((total, job.id), (send_mail, "no id"), (send_mail, "long" * 99)):
@@ -264,7 +262,7 @@ def test_a_job_is_found_by_its_id_but_not_as_one_of_another_function() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_job_is_found_by_its_id_whatever_its_function_is() -> None:
+async def test_find_returns_job_of_any_function() -> None:
     job = await send_mail.aenqueue("ada@example.org")
     found = await app.afind(job.id)
     assert (found.function, found.id) == (send_mail, job.id)
@@ -277,7 +275,7 @@ async def test_a_job_is_found_by_its_id_whatever_its_function_is() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_running_job_can_be_cancelled() -> None:
+async def test_cancel_stops_running_job() -> None:
     began, ended = asyncio.Event(), asyncio.Event()
     other = App("/other", queue.client())
 
@@ -302,7 +300,7 @@ async def test_a_running_job_can_be_cancelled() -> None:
 
 
 @pytest.mark.asyncio
-async def test_only_what_is_worth_another_try_is_tried_again() -> None:
+async def test_retry_on_retries_only_listed_exceptions() -> None:
     other = App("/other", queue.client())
     asked: list[int] = []
 
@@ -322,7 +320,7 @@ async def test_only_what_is_worth_another_try_is_tried_again() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_job_that_no_worker_began_in_time_is_not_begun() -> None:
+async def test_expires_skips_job_not_started_in_time() -> None:
     order, folder = Order(1, []), Path("/")
     late = await total.options(expires="10m", delay="1h").aenqueue(order, datetime.now(UTC), folder)
     mail = await send_mail.options(expires="10m").aenqueue("ada@example.org")
@@ -339,7 +337,7 @@ async def test_a_job_that_no_worker_began_in_time_is_not_begun() -> None:
         assert (await late.astatus()).state == "finished"
 
 
-def test_a_person_can_end_a_job_with_a_result() -> None:
+def test_finish_completes_external_job_with_result() -> None:
     job = approval.options(key="order-7").enqueue(7)
     with pytest.raises(TypeError, match="Expected `bool`, got `str`"):
         job.finish("yes")
@@ -351,7 +349,7 @@ def test_a_person_can_end_a_job_with_a_result() -> None:
 
 
 @pytest.mark.slow
-def test_a_batch_is_enqueued_together_or_not_at_all() -> None:
+def test_batch_is_atomic() -> None:
     send_mail.options(key="taken").enqueue("ada")
     with app.batch():
         jobs = [send_mail.enqueue(f"{number}@example.org") for number in range(1_500)]
@@ -366,7 +364,7 @@ def test_a_batch_is_enqueued_together_or_not_at_all() -> None:
         assert [found.name for found in client.queues()] == ["/shop/send_mail"]
 
 
-def test_jobs_run_at_once_in_tests() -> None:
+def test_inline_runs_jobs_immediately() -> None:
     with app.inline():
         send_mail.enqueue("ada@example.org")
         job = total.enqueue(Order(1, []), datetime.now(UTC), Path("/"))
@@ -380,7 +378,7 @@ def test_jobs_run_at_once_in_tests() -> None:
     assert ship(3) is None  # type: ignore[func-returns-value]
 
 
-def test_middlewares_stand_around_each_run_and_resources_are_opened_once() -> None:
+def test_middleware_wraps_each_run_and_resource_opens_once() -> None:
     other = App("/more", queue.client())
     seen: list[str] = []
 
@@ -413,7 +411,7 @@ def test_middlewares_stand_around_each_run_and_resources_are_opened_once() -> No
     ]
 
 
-def test_jobs_enqueue_where_their_worker_works_unless_the_app_says_where() -> None:
+def test_app_adopts_worker_client_unless_it_has_one() -> None:
     with queue.client() as client:
         silent, other = App("/silent"), App("/other", queue.client())
         for given in (silent, other):
@@ -422,12 +420,12 @@ def test_jobs_enqueue_where_their_worker_works_unless_the_app_says_where() -> No
         assert (silent.client is client, other.client is client) == (True, False)
 
 
-def test_an_address_is_no_path() -> None:
+def test_app_rejects_url_as_prefix() -> None:
     with pytest.raises(ValueError, match=r'App\("/shop", "raftq://'):
         App("raftq://127.0.0.1:7979")
 
 
-def test_a_worker_refuses_apps_whose_jobs_share_a_queue() -> None:
+def test_worker_rejects_apps_sharing_a_queue() -> None:
     apps = [App("/silent"), App("/silent/")]
     for given in apps:
         given.job(ship.function)
@@ -435,7 +433,7 @@ def test_a_worker_refuses_apps_whose_jobs_share_a_queue() -> None:
         worker_of(apps)
 
 
-def test_two_functions_of_one_name_are_refused() -> None:
+def test_job_decorator_rejects_duplicate_name() -> None:
     with pytest.raises(ValueError, match="two jobs /shop/ship"):
         app.job(ship.function)
     with pytest.raises(raftq.MisuseError):
@@ -444,7 +442,7 @@ def test_two_functions_of_one_name_are_refused() -> None:
 
 
 @pytest.mark.asyncio
-async def test_all_that_has_failed_can_run_again() -> None:
+async def test_requeue_runs_all_listed_failed_jobs_again() -> None:
     for how in ("reject", "reject"):
         await fail.aenqueue(how)
     kept = await total.aenqueue(Order(1, []), datetime.now(UTC), Path("/"))
@@ -457,7 +455,7 @@ async def test_all_that_has_failed_can_run_again() -> None:
     assert runs.count("reject") == 4
 
 
-def test_jobs_are_listed_by_state_to_the_last_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_lists_by_state_across_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "raftq.client.async_client.AsyncClient.page", partialmethod(AsyncClient.page, limit=2)
     )

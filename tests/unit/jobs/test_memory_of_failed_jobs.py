@@ -53,7 +53,7 @@ def nothing_collects(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ["raises", "rejects", "takes too long", "raises in async def", "in a step", "in an async step"],
 )
 @pytest.mark.slow
-async def test_the_variables_of_a_failed_run_are_freed_at_once(how: str) -> None:
+async def test_failed_run_frees_locals_immediately(how: str) -> None:
     app = App("/shop", queue.client())
 
     @app.job(attempts=1, timeout="1s" if how == "takes too long" else None)
@@ -85,7 +85,7 @@ async def test_the_variables_of_a_failed_run_are_freed_at_once(how: str) -> None
 
 @pytest.mark.usefixtures("nothing_collects")
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_run_that_never_asks_for_its_job_leaves_nothing_behind(fails: bool) -> None:
+def test_run_leaves_no_current_job_object_behind(fails: bool) -> None:
     app = App("/shop")
 
     @app.job(attempts=1, keep="1h")

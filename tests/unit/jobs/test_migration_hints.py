@@ -32,7 +32,7 @@ def publish(pictures: list[Job[str]]) -> None: ...
         (lambda: app.tusk, "an App has no tusk$"),
     ],
 )
-def test_a_name_of_another_library_is_answered_with_ours(write: Any, told: str) -> None:
+def test_attribute_error_suggests_equivalent_of_other_library_name(write: Any, told: str) -> None:
     with pytest.raises(AttributeError, match=told):
         write()
 
@@ -51,13 +51,13 @@ def test_a_name_of_another_library_is_answered_with_ours(write: Any, told: str) 
         (lambda: send_mail.enqueue("ada", colour=3), "'colour'; expected one of: to, retries"),
     ],
 )
-def test_an_option_of_another_library_is_answered_with_ours(write: Any, told: str) -> None:
+def test_type_error_suggests_equivalent_of_other_library_option(write: Any, told: str) -> None:
     with pytest.raises(TypeError, match=told):
         write()
 
 
 @pytest.mark.parametrize("option", inspect.signature(send_mail.options).parameters)
-def test_an_option_among_the_arguments_is_sent_to_its_place(option: str) -> None:
+def test_enqueue_points_misplaced_option_to_options(option: str) -> None:
     with pytest.raises(TypeError, match=f"options go before the call.* {option}=$"):
         send_mail.enqueue("ada", **{option: 1})
 
@@ -70,12 +70,12 @@ def test_an_option_among_the_arguments_is_sent_to_its_place(option: str) -> None
         (lambda: publish.enqueue(["a.png"]), "pictures: it takes a job, as enqueue returns it"),
     ],
 )
-def test_an_argument_that_no_worker_could_read_is_not_enqueued(write: Any, told: str) -> None:
+def test_enqueue_rejects_undecodable_argument(write: Any, told: str) -> None:
     with pytest.raises(TypeError, match=told):
         write()
 
 
-def test_hints_that_say_little_take_what_json_says() -> None:
+def test_enqueue_accepts_json_values_for_loose_type_hints() -> None:
     taken: list[object] = []
 
     @app.job
@@ -89,11 +89,11 @@ def test_hints_that_say_little_take_what_json_says() -> None:
     assert taken == [[1, 2], {"a": [None]}]
 
 
-def test_an_argument_may_have_a_name_that_others_use_for_an_option() -> None:
+def test_enqueue_accepts_argument_named_like_foreign_option() -> None:
     with app.inline():
         send_mail.options(priority=1).enqueue("ada", retries=2)
 
 
-def test_an_option_of_the_decorator_among_the_arguments_is_not_sent_to_options() -> None:
+def test_enqueue_points_misplaced_decorator_option_to_decorator() -> None:
     with pytest.raises(TypeError, match=r"'timeout'.*; in raftq it is @app\.job\(timeout="):
         send_mail.enqueue("ada", timeout=3)  # type: ignore[call-arg]

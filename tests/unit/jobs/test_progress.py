@@ -43,7 +43,7 @@ def empty() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_others_see_how_far_a_job_is_and_it_stays_in_hand() -> None:
+async def test_progress_note_is_visible_and_keeps_lease() -> None:
     async with queue.async_client() as client, serving(app.worker(client=client, concurrency=4)):
         job = await convert.aenqueue(100)
         await clock.advance(20_100)
@@ -56,7 +56,7 @@ async def test_others_see_how_far_a_job_is_and_it_stays_in_hand() -> None:
 
 
 @pytest.mark.asyncio
-async def test_the_next_attempt_goes_on_where_the_last_one_was() -> None:
+async def test_progress_note_is_passed_to_next_attempt() -> None:
     async with queue.async_client() as client, serving(app.worker(client=client, concurrency=4)):
         job = await convert.options(expires="1h").aenqueue(10, fails_at=7)
         await clock.advance(60_000)
@@ -68,7 +68,7 @@ async def test_the_next_attempt_goes_on_where_the_last_one_was() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_job_hears_that_its_worker_stops_and_leaves_the_rest_to_another() -> None:
+async def test_job_sees_worker_shutdown_and_hands_over_progress() -> None:
     other = App("/films", queue.client())
     notes: list[Any] = []
 
@@ -96,7 +96,7 @@ async def test_a_job_hears_that_its_worker_stops_and_leaves_the_rest_to_another(
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_job_that_ends_its_workers_is_set_aside_although_it_tells_how_far_it_is() -> None:
+async def test_progress_note_does_not_prevent_dead_lettering_after_crashes() -> None:
     job = await convert.aenqueue(10)
     for _ in range(10):
         async with queue.async_client() as client:
@@ -118,7 +118,7 @@ async def test_a_job_that_ends_its_workers_is_set_aside_although_it_tells_how_fa
         assert (await job.astatus()).state == "running"
 
 
-def test_a_full_node_takes_the_longest_note() -> None:
+def test_progress_note_of_maximum_size_fits_full_store() -> None:
     task = Task(id="x", version=1, queue="q", at=0, expired_leases=9, value_json=Raw(b'{"a":1}'))
     value = base_value(task)
     value["#"][NOTE] = "x" * (NOTE_BYTES_MAX - 2)
@@ -128,7 +128,7 @@ def test_a_full_node_takes_the_longest_note() -> None:
 @pytest.mark.parametrize(
     ("note", "told"), [(object(), "note cannot be written"), ("x" * 299, "301 bytes; it may have")]
 )
-def test_a_note_is_short_and_json(note: object, told: str) -> None:
+def test_progress_note_must_be_short_json(note: object, told: str) -> None:
     other = App("/other", queue.client())
 
     @other.job

@@ -29,7 +29,7 @@ def empty() -> Iterator[None]:
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("how", ["the client", "a change, as over HTTP"])
-async def test_a_job_that_a_node_has_set_aside_runs_when_it_is_requeued(how: str) -> None:
+async def test_requeue_runs_job_dead_lettered_by_node(how: str) -> None:
     job = await total.options(expires="10m").aenqueue([1, 2])
     async with queue.async_client() as client:
         await client.configure(total.queue, claims_max=1)
@@ -47,7 +47,7 @@ async def test_a_job_that_a_node_has_set_aside_runs_when_it_is_requeued(how: str
             assert (await job.astatus()).state == "finished"
 
 
-def test_a_job_that_has_not_run_yet_is_not_requeued() -> None:
+def test_requeue_ignores_job_that_has_not_run() -> None:
     first = send_mail.options(delay="1h").enqueue("ada")
     blocked = send_mail.options(after=[first]).enqueue("ada")
     for job in (first, blocked):
@@ -56,7 +56,7 @@ def test_a_job_that_has_not_run_yet_is_not_requeued() -> None:
         assert job.status().state == before
 
 
-def test_a_key_of_a_failed_job_brings_the_priority_and_the_group_of_the_new_one() -> None:
+def test_enqueue_over_failed_job_applies_new_priority_and_group() -> None:
     with queue.client() as client:
         client.quarantine(client.task(send_mail.options(key="k").enqueue("ada").id))
         later = send_mail.options(key="k", priority=3, group="u1").enqueue("bob")

@@ -36,9 +36,7 @@ def fetch_in_thread() -> None:
     pool()
 
 
-def test_jobs_of_an_event_loop_share_a_resource_that_can_be_opened_late_and_is_closed_with_the_loop() -> (
-    None
-):
+def test_async_resource_is_shared_retried_and_closed_with_loop() -> None:
     with AppInMemory(app) as jobs:
         fetch.enqueue(0)
         fetch.enqueue(0)
@@ -46,7 +44,7 @@ def test_jobs_of_an_event_loop_share_a_resource_that_can_be_opened_late_and_is_c
     assert seen == ["opened", "opened", "fetched 0", "fetched 0", "closed"]
 
 
-def test_a_job_without_an_event_loop_hears_that_it_cannot_use_the_resource() -> None:
+def test_async_resource_is_rejected_in_sync_job() -> None:
     with (
         app.inline(),
         pytest.raises(raftq.MisuseError, match="only async def jobs can use"),
@@ -54,7 +52,7 @@ def test_a_job_without_an_event_loop_hears_that_it_cannot_use_the_resource() -> 
         fetch_in_thread.enqueue()
 
 
-def test_a_forked_child_does_not_close_the_resource_of_its_parent(
+def test_resource_is_not_closed_by_forked_child(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     exit_hooks, closed = list[Callable[[], object]](), list[str]()

@@ -28,7 +28,7 @@ def times(line: str, zone: str, after: str, count: int) -> list[str]:
 @pytest.mark.parametrize(
     ("line", "start"), [("99999999999d", None), ("0 3 * * *", "9999-12-31T23:59Z")]
 )
-def test_a_schedule_beyond_the_end_of_the_calendar_never_runs(line: str, start: str | None) -> None:
+def test_next_times_is_empty_beyond_end_of_calendar(line: str, start: str | None) -> None:
     schedule = Schedule(line, start=start and datetime.fromisoformat(start))
     assert schedule.next_times(datetime(2026, 1, 1, tzinfo=UTC)) == []
 
@@ -51,13 +51,13 @@ def test_a_schedule_beyond_the_end_of_the_calendar_never_runs(line: str, start: 
         ("15m", "UTC", "2026-01-01T00:07+00:00", ["2026-01-01T00:15+00:00", "2026-01-01T00:30+00:00"]),
     ],
 )  # fmt: skip
-def test_the_next_times_of_a_schedule(
+def test_next_times_matches_expected_times(
     line: str, zone: str, after: str, expected: list[str]
 ) -> None:
     assert times(line, zone, after, len(expected)) == expected
 
 
-def test_intervals_and_time_zones_can_be_objects_of_python() -> None:
+def test_schedule_accepts_timedelta_and_zoneinfo() -> None:
     after = datetime(2026, 1, 1, tzinfo=UTC)
     (time,) = Schedule(timedelta(minutes=15)).next_times(after, 1)
     assert time == after + timedelta(minutes=15)
@@ -68,19 +68,19 @@ def test_intervals_and_time_zones_can_be_objects_of_python() -> None:
     ("line", "zone"),
     [("often", "UTC"), ("0 0 31 2 *", "UTC"), ("61 * * * *", "UTC"), ("0s", "UTC"), ("@daily", "Moon/Base")],
 )  # fmt: skip
-def test_what_is_no_schedule_is_refused_where_it_is_written(line: str, zone: str) -> None:
+def test_schedule_rejects_invalid_expression_or_zone(line: str, zone: str) -> None:
     with pytest.raises(ValueError, match=r"not a valid schedule|not a duration|no time zone"):
         Schedule(line, zone)
 
 
-def test_bounds_hold_and_a_schedule_can_end() -> None:
+def test_next_times_respects_start_and_end() -> None:
     day = datetime(2026, 1, 1, tzinfo=UTC)
     bounded = Schedule("@daily", start=day + timedelta(days=7), end=day + timedelta(days=9))
     assert [time.day for time in bounded.next_times(day)] == [8, 9, 10]
     assert bounded.next_times(day + timedelta(days=9)) == []
 
 
-def test_jitter_delays_each_run_by_another_time_and_loses_none() -> None:
+def test_jitter_varies_delay_and_skips_no_run() -> None:
     day = datetime(2026, 1, 1, tzinfo=UTC)
     found = Schedule("1h", jitter="10m").next_times(day, 100, "/shop/report")
     assert [time.hour for time in found] == [hour % 24 for hour in range(100)]
@@ -132,7 +132,7 @@ class Hourly:
 
 
 @pytest.mark.asyncio
-async def test_each_time_has_one_run_whatever_number_of_workers_there_are() -> None:
+async def test_schedule_fires_once_regardless_of_worker_count() -> None:
     hourly = Hourly()
     first = hourly.clock.time_ms() // HOUR_MS + 1
     await hourly.work(3, *[hourly.app() for _ in range(3)])
@@ -140,7 +140,7 @@ async def test_each_time_has_one_run_whatever_number_of_workers_there_are() -> N
 
 
 @pytest.mark.asyncio
-async def test_a_job_with_the_key_schedule_is_not_taken_for_the_schedule() -> None:
+async def test_job_with_key_schedule_does_not_collide_with_schedule() -> None:
     hourly = Hourly()
     report: Any = hourly.app().functions["/shop/report"]
     await report.options(key="schedule", delay="1d").aenqueue()
@@ -149,7 +149,7 @@ async def test_a_job_with_the_key_schedule_is_not_taken_for_the_schedule() -> No
 
 
 @pytest.mark.asyncio
-async def test_times_without_a_worker_are_made_up_for_by_one_run() -> None:
+async def test_schedule_coalesces_missed_runs() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app())
     hourly.clock.jump(5 * HOUR_MS)
@@ -160,7 +160,7 @@ async def test_times_without_a_worker_are_made_up_for_by_one_run() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_schedule_follows_the_code() -> None:
+async def test_schedule_follows_code_changes() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app())
     await hourly.work(0, hourly.app("30m"))
@@ -175,7 +175,7 @@ async def test_a_schedule_follows_the_code() -> None:
         assert await client.tasks("/shop/schedules") == []
 
 
-def test_a_year_of_nights_has_each_fixed_time_once() -> None:
+def test_next_times_fires_once_per_day_across_dst() -> None:
     found = Schedule("30 2 * * *", "Europe/Berlin").next_times(
         datetime(2026, 1, 1, tzinfo=UTC), 365
     )
@@ -183,7 +183,7 @@ def test_a_year_of_nights_has_each_fixed_time_once() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_run_is_skipped_while_the_last_one_is_not_over() -> None:
+async def test_schedule_without_overlap_skips_run_while_previous_is_active() -> None:
     hourly = Hourly()
     app = hourly.app(Schedule("1h", overlap=False), external=True)  # nobody finishes its jobs
     both = hourly.other_app()
@@ -197,7 +197,7 @@ async def test_a_run_is_skipped_while_the_last_one_is_not_over() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_run_that_comes_too_late_is_left_out_if_the_function_expires() -> None:
+async def test_schedule_skips_late_run_with_expires() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app("@daily", expires="1h"))
     hourly.clock.jump(36 * HOUR_MS)
@@ -209,7 +209,7 @@ async def test_a_run_that_comes_too_late_is_left_out_if_the_function_expires() -
 
 
 @pytest.mark.asyncio
-async def test_the_schedule_of_a_function_that_no_code_has_any_more_ends_after_a_week() -> None:
+async def test_orphaned_schedule_is_deleted_after_a_week() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app("@daily"))
     with hourly.queue.client() as client:
@@ -223,9 +223,7 @@ async def test_the_schedule_of_a_function_that_no_code_has_any_more_ends_after_a
 
 
 @pytest.mark.asyncio
-async def test_a_schedule_that_is_paused_past_its_end_is_still_paused_when_it_gets_a_later_one() -> (
-    None
-):
+async def test_paused_schedule_stays_paused_when_end_is_extended() -> None:
     hourly = Hourly()
     now = datetime.fromtimestamp(hourly.clock.time_ms() / 1_000, UTC)
     until = [hourly.app(Schedule("1h", end=now + timedelta(hours=hours))) for hours in (2, 50)]
@@ -272,14 +270,14 @@ async def test_run_due_keeps_a_paused_schedule_while_another_worker_has_its_func
 
 
 @pytest.mark.asyncio
-async def test_a_worker_without_the_function_enqueues_its_jobs_too() -> None:
+async def test_schedule_is_fired_by_worker_without_the_function() -> None:
     hourly = Hourly()
     await hourly.work(2, hourly.app(), hourly.other_app(), hourly.other_app())
     assert len(hourly.runs) == 2
 
 
 @pytest.mark.asyncio
-async def test_any_program_can_insert_a_schedule() -> None:
+async def test_schedule_can_be_inserted_as_raw_task() -> None:
     hourly = Hourly()
     with hourly.queue.client() as client:
         value = {"queue": "/shop/report", "schedule": "1h", "arguments": {"number": 7}}
@@ -294,7 +292,7 @@ async def test_any_program_can_insert_a_schedule() -> None:
     "wrong",
     [{"start": 10**15}, {"end": 10**18}, {"jitter_ms": 10**18}, {"schedule": "x"}, {"queue": 5}],
 )
-def test_a_task_that_is_no_schedule_hides_no_other_one(wrong: dict[str, Any]) -> None:
+def test_schedules_command_skips_malformed_task(wrong: dict[str, Any]) -> None:
     queue = MemoryQueue()
     with queue.client() as client:
         good = {"queue": "/shop/report", "schedule": "1h"}
@@ -306,7 +304,7 @@ def test_a_task_that_is_no_schedule_hides_no_other_one(wrong: dict[str, Any]) ->
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("queue", ["/bank/pay", "/shopping/pay", "/shop"])
-async def test_a_schedule_enqueues_nothing_outside_of_its_app(queue: str) -> None:
+async def test_schedule_cannot_enqueue_outside_its_app(queue: str) -> None:
     hourly = Hourly()
     with hourly.queue.client() as client:
         client.put("/shop/schedules", {"queue": queue, "schedule": "1h"})
@@ -316,21 +314,21 @@ async def test_a_schedule_enqueues_nothing_outside_of_its_app(queue: str) -> Non
     assert f"only below /shop/, not in {queue}" in failed.err
 
 
-def test_a_function_that_needs_arguments_cannot_run_by_itself() -> None:
+def test_schedule_rejects_function_with_required_arguments() -> None:
     with pytest.raises(TypeError, match=r"'to'; .* A schedule gives no arguments: .* calls mail"):
 
         @raftq.App("/shop").job(schedule="1h")
         def mail(to: str) -> None: ...
 
 
-def test_a_time_zone_beside_a_schedule_is_refused() -> None:
+def test_job_decorator_rejects_timezone_with_schedule_object() -> None:
     with pytest.raises(ValueError, match="time zone"):
         Hourly().app(Schedule("@daily"), timezone="Europe/Berlin")
 
 
 @pytest.mark.parametrize("overlap", [True, False])
 @pytest.mark.slow
-def test_a_run_that_waits_after_a_failure_neither_holds_up_nor_accompanies_the_next_ones(
+def test_scheduled_run_in_backoff_neither_blocks_nor_duplicates_next(
     overlap: bool,
 ) -> None:
     app, succeeded = raftq.App("/feeds"), list[datetime]()
@@ -350,7 +348,7 @@ def test_a_run_that_waits_after_a_failure_neither_holds_up_nor_accompanies_the_n
 
 
 @pytest.mark.asyncio
-async def test_a_missed_run_is_made_up_for_by_code_with_other_options() -> None:
+async def test_schedule_catches_up_missed_run_after_option_change() -> None:
     hourly = Hourly()
     await hourly.work(0, hourly.app())
     hourly.clock.jump(HOUR_MS)
@@ -359,7 +357,7 @@ async def test_a_missed_run_is_made_up_for_by_code_with_other_options() -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_update_does_not_create_a_schedule_that_was_just_deleted(
+async def test_schedule_update_does_not_recreate_deleted_schedule(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     hourly, runner = Hourly(), ScheduleRunner({})

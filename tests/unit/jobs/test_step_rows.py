@@ -3,7 +3,7 @@
 from raftq.jobs.workflows.history import Step, StepRows
 
 
-def test_a_cancelled_sequential_step_does_not_free_the_number_of_a_concurrent_one() -> None:
+def test_record_cancellation_of_sequential_step_keeps_concurrent_number() -> None:
     rows = StepRows(())
     assert rows.assign_number("pay()") == 0
     rows.record_cancellation(Step(call="pay()"), is_concurrent=False, was_cancelled_before=False)

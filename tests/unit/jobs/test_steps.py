@@ -68,7 +68,7 @@ async def async_order(number: int) -> str:
 
 
 @pytest.mark.parametrize("function", [order, async_order])
-def test_a_job_goes_on_after_its_pause_with_what_it_has_done(jobs, function):
+def test_sleep_resumes_job_without_repeating_steps(jobs, function):
     job = function.enqueue(7)
     jobs.advance("2d")
     assert (job.status().state, job.status().why) == ("scheduled", "it is due in 1d0h")
@@ -79,7 +79,7 @@ def test_a_job_goes_on_after_its_pause_with_what_it_has_done(jobs, function):
 
 
 @pytest.mark.parametrize("function", [order, async_order])
-def test_a_step_that_fails_is_tried_again_and_the_others_are_not(jobs, function):
+def test_step_failure_retries_only_that_step(jobs, function):
     broken[:] = [ConnectionError("bank"), ConnectionError("bank")]
     job = function.enqueue(7)
     jobs.advance("0s")
@@ -102,7 +102,7 @@ def careful(number: int) -> str:
     return "over"
 
 
-def test_the_function_hears_of_a_failure_only_when_the_step_is_not_tried_again(jobs):
+def test_step_raises_step_failed_only_after_last_attempt(jobs):
     broken[:] = [ConnectionError("bank")] * 2
     job = careful.enqueue(7)
     jobs.advance("1d")
@@ -110,7 +110,7 @@ def test_the_function_hears_of_a_failure_only_when_the_step_is_not_tried_again(j
     assert done == ["charge", "charge", "refund StepFailed"]
 
 
-def test_a_job_whose_step_has_failed_for_good_tries_it_again_when_it_is_requeued(jobs):
+def test_requeue_retries_permanently_failed_step(jobs):
     broken[:] = [ConnectionError("bank")] * 3
     job = order.enqueue(7)
     jobs.advance("1h")
@@ -132,7 +132,7 @@ def undone_order(number: int) -> str:
         raise
 
 
-def test_a_requeued_job_forgets_the_steps_that_have_undone_the_failed_one(jobs):
+def test_requeue_discards_compensation_steps(jobs):
     broken[:] = [ConnectionError("bank")] * 3
     job = undone_order.enqueue(7)
     jobs.advance("1h")
@@ -155,7 +155,7 @@ def with_a_job_as_step() -> str:
         return str(error).partition("\n")[0]
 
 
-def test_the_options_of_a_job_hold_when_it_is_a_step(jobs):
+def test_step_applies_options_of_job_function(jobs):
     broken[:] = [ConnectionError("bank")]
     retried = with_a_job_as_step.enqueue()
     jobs.advance("1m")
@@ -166,7 +166,7 @@ def test_the_options_of_a_job_hold_when_it_is_a_step(jobs):
     assert failed.result() == "pay(7) has failed: ValueError: odd"
 
 
-def test_a_step_can_ask_to_run_later(jobs):
+def test_step_can_snooze(jobs):
     broken[:] = [Snooze("1h")]
     job = order.enqueue(7)
     jobs.advance("30m")
@@ -175,7 +175,7 @@ def test_a_step_can_ask_to_run_later(jobs):
     assert job.result() == "refunded"
 
 
-def test_a_pause_ends_when_somebody_wants_the_job_now(jobs):
+def test_sleep_ends_early_when_task_is_made_ready(jobs):
     job = order.enqueue(7)
     jobs.advance("1h")
     app.client.modify(changes=[app.client.task(job.id).change(delay=0)])  # as the web page does
@@ -214,7 +214,7 @@ def weigh(runs: int) -> list[str]:
     return [type(value).__name__ for value in given]
 
 
-def test_every_run_gets_the_same_result_from_any_kind_of_function(jobs):
+def test_step_result_is_identical_in_every_run(jobs):
     job = weigh.enqueue(runs=2)
     jobs.advance("5m")
     assert job.result() == ["Parcel", "list", "Parcel", "list", "int"]
@@ -237,7 +237,7 @@ def catches_everything() -> str:
     return "over"
 
 
-def test_a_function_that_catches_everything_does_not_skip_its_pause(jobs):
+def test_sleep_is_not_skipped_by_catching_base_exception(jobs):
     job = catches_everything.enqueue()
     jobs.advance("30m")
     assert job.status().state == "scheduled"
@@ -259,7 +259,7 @@ def tell(job):
         raise
 
 
-def test_middlewares_see_that_a_job_only_pauses(jobs):
+def test_middleware_sees_sleep_as_snooze(jobs):
     ended.clear()
     order.enqueue(7)
     jobs.advance("4d")
@@ -277,7 +277,7 @@ def counts() -> object:
     return job.note
 
 
-def test_notes_and_steps_do_not_overwrite_each_other(jobs):
+def test_progress_notes_and_steps_do_not_overwrite_each_other(jobs):
     job = counts.enqueue()
     jobs.advance("1m")
     assert job.status().note == "charged"
@@ -286,7 +286,7 @@ def test_notes_and_steps_do_not_overwrite_each_other(jobs):
 
 
 @pytest.mark.slow
-def test_a_function_does_not_see_that_the_outcome_of_a_write_was_unknown(jobs):
+def test_step_hides_unknown_write_outcome_from_function(jobs):
     job = careful.enqueue(7)
     for _ in range(3):
         jobs.queue.fail_next("modify", OutcomeUnknown(idempotency_key="k"))
@@ -296,7 +296,7 @@ def test_a_function_does_not_see_that_the_outcome_of_a_write_was_unknown(jobs):
 
 @pytest.mark.parametrize("verb", ["time", "tasks", "modify"])
 @pytest.mark.slow
-def test_a_function_does_not_see_that_no_node_answers(jobs, verb):
+def test_wait_for_hides_outage_from_function(jobs, verb):
     @app.job(name=f"careful_{verb}", keep="1d")
     def careful_twin() -> str:
         try:
@@ -369,9 +369,7 @@ async def wrong_twin() -> None:
         ("no job", "map runs jobs: write @app.job above charge"),
     ],
 )
-def test_a_step_that_could_never_be_stored_moves_the_job_to_the_error_queue(
-    jobs, monkeypatch, how, why
-):
+def test_unstorable_step_dead_letters_job(jobs, monkeypatch, how, why):
     monkeypatch.setattr(steps, "STEPS_MAX", 3)
     job = wrong.enqueue(how)
     jobs.advance("1m")
@@ -379,13 +377,13 @@ def test_a_step_that_could_never_be_stored_moves_the_job_to_the_error_queue(
     assert why in job.status().error
 
 
-def test_an_async_job_is_told_to_await_its_steps(jobs):
+def test_step_in_async_job_points_to_astep(jobs):
     job = wrong_twin.enqueue()
     jobs.advance()
     assert "write await job.astep(…)" in job.status().error
 
 
-def test_a_value_that_grows_too_large_for_the_node_ends_the_job(jobs):
+def test_step_result_exceeding_value_limit_fails_job(jobs):
     @app.job(name=f"with_much_{time.monotonic_ns()}")
     def with_much(_text: str) -> None:
         current_job().step(large, 200)
@@ -396,7 +394,7 @@ def test_a_value_that_grows_too_large_for_the_node_ends_the_job(jobs):
     assert done == [200]
 
 
-def test_a_job_has_one_unique_id_in_all_its_runs_and_the_next_one_with_its_key_another(jobs):
+def test_unique_id_is_stable_across_runs_and_new_per_job(jobs):
     @app.job(name=f"keyed_{time.monotonic_ns()}", keep="1d")
     def keyed() -> str:
         job = current_job()
@@ -414,7 +412,7 @@ def test_a_job_has_one_unique_id_in_all_its_runs_and_the_next_one_with_its_key_a
     assert done[2] == done[3] != done[0]
 
 
-def test_inline_jobs_do_their_steps_at_once():
+def test_inline_job_runs_steps_immediately():
     done.clear()
     with app.inline():
         job = order.enqueue(7)
@@ -439,7 +437,7 @@ def test_inline_retries_a_step_until_its_attempts_are_used_up():
 
 
 @pytest.mark.asyncio
-async def test_inline_jobs_do_their_steps_in_an_event_loop():
+async def test_inline_job_runs_steps_in_event_loop():
     done.clear()
     with app.inline():
         job = await async_order.aenqueue(7)
@@ -462,7 +460,7 @@ def changes_what_it_gets() -> list[list[int]]:
     return lists
 
 
-def test_a_function_that_changes_a_result_gets_the_first_one_in_its_next_run(jobs):
+def test_step_result_is_unaffected_by_mutation_in_earlier_run(jobs):
     job = changes_what_it_gets.enqueue()
     job.send("more", [3])
     jobs.advance("5m")

@@ -46,7 +46,7 @@ def order() -> str:
 
 
 @pytest.mark.slow
-def test_another_step_in_the_place_of_one_that_is_done_stops_the_job(jobs):
+def test_replay_stops_at_changed_step(jobs):
     code[:] = [lambda job: job.step(pack, 7)]
     job = order.enqueue()
     jobs.advance("1h")
@@ -60,7 +60,7 @@ def test_another_step_in_the_place_of_one_that_is_done_stops_the_job(jobs):
 
 
 @pytest.mark.slow
-def test_after_an_hour_it_is_in_the_error_queue_and_can_run_again_from_a_step(jobs):
+def test_replay_mismatch_dead_letters_after_an_hour_and_requeues_from_step(jobs):
     code[:] = [lambda job: job.step(pack, 7)]
     job = order.enqueue()
     jobs.advance("1h")
@@ -74,7 +74,7 @@ def test_after_an_hour_it_is_in_the_error_queue_and_can_run_again_from_a_step(jo
 
 
 @pytest.mark.slow
-def test_a_result_that_does_not_fit_the_new_type_hint_stops_the_job(jobs):
+def test_replay_stops_at_result_violating_new_type_hint(jobs):
     def weight() -> int:
         return 5
 
@@ -92,7 +92,7 @@ def test_a_result_that_does_not_fit_the_new_type_hint_stops_the_job(jobs):
 
 
 @pytest.mark.slow
-def test_results_of_parts_that_do_not_fit_the_new_type_hint_stop_the_job(jobs):
+def test_replay_stops_at_child_result_violating_new_type_hint(jobs):
     @app.job
     def part(number: int) -> int:
         return number
@@ -112,7 +112,7 @@ def test_results_of_parts_that_do_not_fit_the_new_type_hint_stop_the_job(jobs):
     assert done == []
 
 
-def test_new_jobs_can_have_a_new_step(jobs):
+def test_job_created_lets_only_new_jobs_run_added_step(jobs):
     def with_new_step(job: raftq.CurrentJob) -> None:
         if job.created > datetime(2030, 1, 2, tzinfo=UTC):
             job.step(weigh, 7)
@@ -130,7 +130,7 @@ def test_new_jobs_can_have_a_new_step(jobs):
 
 
 @pytest.mark.slow
-def test_long_arguments_are_compared_to_their_end(jobs):
+def test_replay_compares_long_arguments_fully(jobs):
     code[:] = [lambda job: job.step(len, "x" * 500 + "a")]
     job = order.enqueue()
     jobs.advance("1h")
@@ -140,7 +140,7 @@ def test_long_arguments_are_compared_to_their_end(jobs):
 
 
 @pytest.mark.asyncio
-async def test_a_worker_that_stops_begins_no_new_step():
+async def test_stopping_worker_starts_no_new_step():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     shop = App("/deployed", queue.client())
@@ -171,7 +171,7 @@ async def test_a_worker_that_stops_begins_no_new_step():
 
 
 @pytest.mark.slow
-def test_the_arguments_of_a_partial_are_compared(jobs):
+def test_replay_compares_arguments_of_partial(jobs):
     code[:] = [lambda job: job.step(partial(pack, number=7))]
     job = order.enqueue()
     jobs.advance("1h")
@@ -204,7 +204,7 @@ def uses_threads() -> None:
     [([7, 9], "step 2 was pack(8) and is now pack(9)"), ([7, 8, 9], "step 3 was sleep(")],
 )
 @pytest.mark.slow
-def test_another_step_among_those_side_by_side_stops_the_job(jobs, function, changed, said):
+def test_replay_stops_at_changed_concurrent_step(jobs, function, changed, said):
     items[:] = [7, 8]
     job = function.enqueue()
     jobs.advance("1h")

@@ -109,7 +109,7 @@ class Mortal:
 @pytest.mark.asyncio
 @pytest.mark.parametrize("seed", range(2 * REQUESTS * bounded(1, 200)))
 @pytest.mark.slow
-async def test_each_step_has_one_result_whenever_workers_die(seed: int) -> None:
+async def test_step_has_one_result_despite_worker_crashes(seed: int) -> None:
     chance, clock = Random(seed), ManualClock()
     queue = MemoryQueue(clock=clock)
     app = App("/killed", queue.client())

@@ -74,7 +74,7 @@ def encoded(*args: Any) -> dict[str, Any]:
     return Arguments(remind).encode(args, {}, encode_custom, decode_custom)
 
 
-def test_a_hint_that_only_type_checkers_know_does_not_hide_the_others() -> None:
+def test_arguments_resolve_other_hints_despite_unresolvable_one() -> None:
     document = encoded(date(2026, 12, 22), ["ada"], "7")
     positional, _ = Arguments(remind).decode(document, decode_custom)
     assert positional == [date(2026, 12, 22), ["ada"], "7"]
@@ -91,24 +91,24 @@ class Late:
     name: str
 
 
-def test_a_type_hint_can_name_a_class_that_comes_later() -> None:
+def test_arguments_resolve_forward_reference() -> None:
     with introduce.app.inline():
         assert introduce.enqueue(Late("Ada")).result() == Late("Ada")
 
 
-def test_an_argument_that_would_silently_become_a_text_is_refused() -> None:
+def test_arguments_reject_lossy_value_for_unresolvable_hint() -> None:
     with pytest.raises(TypeError, match=r"user: .* type hint cannot be found at run time"):
         encoded(date(2026, 12, 22), ("ada",), date(2026, 12, 22))
 
 
-def test_a_model_with_other_names_in_json_is_written_as_it_reads_it() -> None:
+def test_arguments_encode_model_by_alias() -> None:
     ada = Customer.model_validate({"firstName": "Ada"})
     document = Arguments(greet).encode((ada,), {}, encode_custom, decode_custom)
     assert document == {"customer": {"firstName": "Ada"}}
     assert Arguments(greet).decode(document, decode_custom) == ([ada], {})
 
 
-def test_values_of_many_types_arrive_as_they_were() -> None:
+def test_arguments_round_trip_many_types() -> None:
     def book(
         stays: dict[str, Stay | None],
         nights: list[Night],
@@ -129,7 +129,7 @@ def test_values_of_many_types_arrive_as_they_were() -> None:
 
 
 @pytest.mark.parametrize("hint", [str | Path, list[date | str], Guest, Customer | int])
-def test_types_that_look_alike_in_json_are_refused_where_the_function_is_written(hint: Any) -> None:
+def test_job_decorator_rejects_union_ambiguous_in_json(hint: Any) -> None:
     def take(value: Any) -> None: ...
     def give() -> Any: ...
 
@@ -142,7 +142,7 @@ def test_types_that_look_alike_in_json_are_refused_where_the_function_is_written
         app.job(keep="1h")(give)
 
 
-def test_an_enum_whose_values_json_does_not_have_is_refused_for_that_reason() -> None:
+def test_arguments_reject_enum_with_non_json_values() -> None:
     def take(size: Any) -> None: ...
 
     take.__annotations__["size"] = Enum("Size", {"SMALL": (1, 2)})
@@ -150,7 +150,7 @@ def test_an_enum_whose_values_json_does_not_have_is_refused_for_that_reason() ->
         Arguments(take)
 
 
-def test_a_field_whose_type_only_type_checkers_know_is_refused() -> None:
+def test_arguments_reject_field_with_unresolvable_type() -> None:
     def pay(bill: Bill) -> None: ...
 
     with pytest.raises(TypeError, match=r"bill: name 'UUID' is not defined.*TYPE_CHECKING"):
@@ -167,7 +167,7 @@ def store(picture: bytes | None) -> None:
     """Have bytes."""
 
 
-def test_arguments_and_results_are_refused_that_would_arrive_as_something_else() -> None:
+def test_job_rejects_arguments_and_results_that_would_change_in_transit() -> None:
     with pytest.raises(TypeError, match=r"login .* pass what its get_secret_value\(\) returns"):
         sign_up.enqueue(Login(name="ada", password=SecretStr("pi")))
     with pytest.raises(TypeError, match=r"result cannot be written .* pass what its get_secret"):
@@ -176,13 +176,13 @@ def test_arguments_and_results_are_refused_that_would_arrive_as_something_else()
         store.enqueue("text")  # type: ignore[arg-type]
 
 
-def test_a_model_can_have_stars_that_are_no_secret() -> None:
+def test_arguments_accept_asterisks_that_are_not_masked_secret() -> None:
     _, insert = sign_up.prepare((Login(name="*****", password=SecretStr("")),), {})
     assert insert.value == {"login": {"name": "*****", "password": ""}}
 
 
 @pytest.mark.parametrize("hint", [Iterable, Iterable[int]])
-def test_a_list_is_a_result_that_can_be_iterated_over(hint: Any) -> None:
+def test_decode_result_accepts_list_for_iterable_hint(hint: Any) -> None:
     def count() -> Any: ...
 
     count.__annotations__["return"] = hint

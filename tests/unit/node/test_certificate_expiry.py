@@ -21,7 +21,7 @@ def write(folder: Path, days: int) -> Path:
     return authority.certify_node("n1", ["127.0.0.1"], days).cert
 
 
-def test_a_certificate_that_ends_soon_is_told_once_in_the_log(tmp_path: Path) -> None:
+def test_certificate_expiry_logs_upcoming_expiry_once(tmp_path: Path) -> None:
     path = write(tmp_path, 100)
     now_s = [dt.datetime.now(dt.UTC).timestamp()]
     expiry = CertificateExpiry([path, path, tmp_path / "missing"], now_s=lambda: now_s[0])
@@ -42,7 +42,7 @@ def test_a_certificate_that_ends_soon_is_told_once_in_the_log(tmp_path: Path) ->
     assert list(expiry.warnings()) == ["the certificate n1.pem has expired"]
 
 
-def test_a_file_that_has_not_changed_is_not_read_again(
+def test_certificate_expiry_skips_unchanged_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expiry = CertificateExpiry([write(tmp_path, 100)])
@@ -51,7 +51,7 @@ def test_a_file_that_has_not_changed_is_not_read_again(
     assert expiry.seconds_left()
 
 
-def test_the_certificates_of_a_file_count_all_in_a_chain_and_the_last_of_authorities(
+def test_certificate_expiry_uses_earliest_of_chain_and_latest_of_cas(
     tmp_path: Path,
 ) -> None:
     texts = [write(tmp_path / str(days), days).read_text() for days in (100, 400)]
@@ -67,7 +67,7 @@ def test_the_certificates_of_a_file_count_all_in_a_chain_and_the_last_of_authori
 @pytest.mark.parametrize(
     ("days", "left", "is_told"), [(10, 3, False), (10, 1, True), (90, 20, False)]
 )
-def test_a_short_certificate_is_told_when_a_fifth_of_its_life_is_left(
+def test_certificate_expiry_warns_at_last_fifth_of_short_lifetime(
     tmp_path: Path, days: int, left: int, *, is_told: bool
 ) -> None:
     path = write(tmp_path, days)
@@ -75,7 +75,7 @@ def test_a_short_certificate_is_told_when_a_fifth_of_its_life_is_left(
     assert bool(list(CertificateExpiry([path], now_s=lambda: now_s).warnings())) == is_told
 
 
-def test_without_a_temporary_directory_the_log_says_that_the_expiry_is_unknown(
+def test_certificate_expiry_logs_unknown_without_temp_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = write(tmp_path, 100)

@@ -15,7 +15,7 @@ ANY_PORT = "127.0.0.1:0"
 ONE_NODE = DevOptions(True, None, 1, ANY_PORT, ANY_PORT, ANY_PORT)
 
 
-def test_a_taken_peer_port_of_the_previous_run_is_not_blamed_on_a_flag(tmp_path):
+def test_dev_blames_data_dir_not_flag_for_taken_peer_port(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as other:
         (tmp_path / "dev-peers").write_text(f"127.0.0.1:{other.getsockname()[1]}\n")
         with (
@@ -29,7 +29,7 @@ def test_a_taken_peer_port_of_the_previous_run_is_not_blamed_on_a_flag(tmp_path)
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_other_output_before_the_ready_line_is_skipped(tmp_path):
+async def test_wait_until_ready_skips_other_output(tmp_path):
     (tmp_path / "noisy.py").write_text(
         "import signal\nprint('hello\\nraftq ready ', flush=True)\nsignal.pause()\n"
     )
@@ -42,7 +42,7 @@ async def test_other_output_before_the_ready_line_is_skipped(tmp_path):
 
 
 @pytest.mark.asyncio
-async def test_a_process_that_was_not_started_yet_is_not_restarted(tmp_path, monkeypatch):
+async def test_dev_does_not_restart_unstarted_process(tmp_path, monkeypatch):
     started = []
 
     async def restart(_session, child):
@@ -56,7 +56,7 @@ async def test_a_process_that_was_not_started_yet_is_not_restarted(tmp_path, mon
     assert started == []
 
 
-def test_the_wait_for_a_leader_ends(monkeypatch):
+def test_find_leader_times_out(monkeypatch):
     connection = Mock()
     connection.getresponse().read.side_effect = [b'{"leader": ""}']
     monkeypatch.setattr(session, "HTTPConnection", Mock(return_value=connection))
@@ -65,17 +65,17 @@ def test_the_wait_for_a_leader_ends(monkeypatch):
         session._find_leader(Address("127.0.0.1", 1))
 
 
-def test_two_nodes_cannot_get_the_same_port(tmp_path):
+def test_reserve_ports_rejects_port_used_twice(tmp_path):
     options = ONE_NODE._replace(nodes=3, http="127.0.0.1:28000", text="127.0.0.1:28010")
     with pytest.raises(StartError, match="28010 twice"), reserve_ports(options, tmp_path):
         pass
 
 
-def test_a_signal_without_a_name_is_told_by_its_number():
+def test_exit_message_reports_unnamed_signal_by_number():
     assert messages.exit_message("n1", -35) == "n1 was ended by signal 35"
 
 
-def test_ten_nodes_can_start_again_on_their_data(tmp_path):
+def test_dev_accepts_existing_data_of_ten_nodes(tmp_path):
     for number in range(1, 11):
         (tmp_path / f"n{number}").mkdir()
         (tmp_path / f"n{number}" / "node.toml").touch()

@@ -8,7 +8,7 @@ from raftq_cluster.observability.disk_wait import DiskWait
 
 
 @pytest.mark.parametrize(("states", "lines"), [("DDSDDR", 0), ("SDDDDD", 1), ("DDDSDDD", 2)])
-def test_each_long_wait_for_a_disk_is_logged_once(
+def test_disk_wait_logs_each_long_wait_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, states: str, lines: int
 ) -> None:
     watch = DiskWait(tmp_path / "stat")

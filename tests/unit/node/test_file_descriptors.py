@@ -20,7 +20,7 @@ INFINITE = resource.RLIM_INFINITY
         (1_024, 1_024, 1_024, 256),
     ],
 )
-def test_the_soft_limit_is_raised_and_connections_leave_descriptors_for_files(
+def test_connections_that_fit_raises_soft_limit_and_reserves_descriptors(
     monkeypatch: pytest.MonkeyPatch, soft: int, hard: int, soft_after: int, connections: int
 ) -> None:
     limits = [(soft, hard)]

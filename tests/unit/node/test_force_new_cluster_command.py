@@ -36,7 +36,7 @@ def make_old_directory(tmp_path, *addresses):
     data_dir.close()
 
 
-def test_it_warns_names_the_lost_nodes_and_says_how_to_start(run, tmp_path):
+def test_force_new_cluster_warns_names_lost_nodes_and_next_step(run, tmp_path):
     lost = free_address()
     make_old_directory(tmp_path, lost, free_address())
     result = run("--yes")
@@ -47,7 +47,7 @@ def test_it_warns_names_the_lost_nodes_and_says_how_to_start(run, tmp_path):
     assert (tmp_path / "new" / "node.toml").exists()
 
 
-def test_it_refuses_while_another_member_listens(run, tmp_path):
+def test_force_new_cluster_refuses_while_other_member_listens(run, tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as alive:
         address = f"127.0.0.1:{alive.getsockname()[1]}"
         make_old_directory(tmp_path, address, free_address())
@@ -57,7 +57,7 @@ def test_it_refuses_while_another_member_listens(run, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
-def test_it_writes_nothing_without_a_yes(run, tmp_path):
+def test_force_new_cluster_requires_confirmation(run, tmp_path):
     make_old_directory(tmp_path, free_address(), free_address())
     result = run()
     assert result.exit_code == 2
@@ -65,12 +65,12 @@ def test_it_writes_nothing_without_a_yes(run, tmp_path):
     assert not (tmp_path / "new").exists()
 
 
-def test_it_refuses_for_the_only_member_of_a_cluster(run, tmp_path):
+def test_force_new_cluster_refuses_single_member_cluster(run, tmp_path):
     make_old_directory(tmp_path, free_address())
     assert "n1 is the only member of its cluster already: start it" in run("--yes").stderr
 
 
-def test_it_refuses_while_the_node_itself_runs(run, tmp_path):
+def test_force_new_cluster_refuses_while_node_runs(run, tmp_path):
     make_old_directory(tmp_path, free_address(), free_address())
     running = DataDir.open(DiskFiles(), tmp_path / "old")
     result = run("--yes")

@@ -25,7 +25,7 @@ def _logging_as_before():
     structlog.reset_defaults()
 
 
-def test_a_pipe_gets_one_json_document_a_record():
+def test_logs_are_json_lines_on_pipe():
     out = io.StringIO()
     logs.configure("info", stream=out)
     structlog.get_logger().info("node ready", http="127.0.0.1:1", tasks=3)
@@ -36,7 +36,7 @@ def test_a_pipe_gets_one_json_document_a_record():
     }  # fmt: skip
 
 
-def test_a_terminal_gets_keys_and_values_with_the_time_first():
+def test_logs_are_key_value_with_time_first_on_terminal():
     out = Terminal()
     logs.configure("info", stream=out)
     structlog.get_logger().info("node ready", tasks=3)
@@ -44,14 +44,14 @@ def test_a_terminal_gets_keys_and_values_with_the_time_first():
     assert out.getvalue().endswith(' level=info event="node ready" tasks=3\n')
 
 
-def test_a_format_that_was_asked_for_wins_over_the_terminal():
+def test_logs_prefer_explicit_format_to_terminal_detection():
     out = Terminal()
     logs.configure("info", "json", out)
     structlog.get_logger().info("x")
     assert json.loads(out.getvalue())["event"] == "x"
 
 
-def test_lines_of_libraries_take_the_same_shape():
+def test_logs_format_library_records_alike():
     out = io.StringIO()
     logs.configure("info", stream=out)
     logging.getLogger("some.library").warning("lost %d", 3)
@@ -60,14 +60,14 @@ def test_lines_of_libraries_take_the_same_shape():
 
 
 @pytest.mark.parametrize("fmt", ["text", "json"])
-def test_what_a_stranger_sent_stays_text_on_one_line(fmt):
+def test_logs_escape_untrusted_text(fmt):
     out = io.StringIO()
     logs.configure("info", fmt, out)
     structlog.get_logger().info("refused", claimant="a\n\x1b[2J\x9b\u202e")
     assert out.getvalue().removesuffix("\n").isprintable()
 
 
-def test_records_below_the_level_are_dropped():
+def test_logs_drop_records_below_level():
     out = io.StringIO()
     logs.configure("warning", stream=out)
     structlog.get_logger().info("x")
@@ -75,7 +75,7 @@ def test_records_below_the_level_are_dropped():
     assert out.getvalue() == ""
 
 
-def test_an_exception_stays_on_one_line():
+def test_logs_keep_exception_on_one_line():
     out = io.StringIO()
     logs.configure("info", "text", out)
     try:
@@ -86,7 +86,7 @@ def test_an_exception_stays_on_one_line():
     assert "ValueError: invalid literal" in out.getvalue()
 
 
-def test_a_reader_that_went_away_disturbs_nobody():
+def test_logs_tolerate_closed_stream():
     out = io.StringIO()
     logs.configure("info", stream=out)
     out.close()

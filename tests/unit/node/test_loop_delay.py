@@ -31,7 +31,7 @@ async def measured(held_s: float) -> list[float]:
 
 
 @pytest.mark.slow
-async def test_a_loop_that_is_held_is_late_and_says_so_once_the_node_has_started(
+async def test_loop_delay_measures_blocked_loop_and_logs_after_startup(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftq_cluster.observability.loop_delay.STARTUP_S", 3600.0)
@@ -42,7 +42,7 @@ async def test_a_loop_that_is_held_is_late_and_says_so_once_the_node_has_started
     assert re.search(r"the event loop was \d+ ms late: it worked for \d+ ms", caplog.text)
 
 
-async def test_no_delay_is_negative_and_a_free_loop_says_nothing(
+async def test_loop_delay_is_non_negative_and_silent_when_idle(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftq_cluster.observability.loop_delay.LOGGED_DELAY_S_MIN", 3600.0)

@@ -29,7 +29,7 @@ LOOKED_THROUGH_MAX: Final = 60_000  # 10 to 20 ms
 
 
 @pytest.mark.slow
-def test_a_growing_state_is_looked_through_in_small_pieces() -> None:
+def test_gc_scans_bounded_part_of_growing_state() -> None:
     done = subprocess.run(
         [sys.executable, "-c", GROWTH],
         env=child_environment(),

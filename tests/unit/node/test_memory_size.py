@@ -10,7 +10,7 @@ from raftq_cluster.process.memory_limit import memory_bytes
 
 
 @pytest.mark.parametrize("group", ["", "system.slice/raftqd.service"])
-def test_the_limit_of_a_container_or_a_unit_counts(tmp_path: Path, group: str) -> None:
+def test_memory_bytes_honors_cgroup_limit(tmp_path: Path, group: str) -> None:
     folder = tmp_path / "sys/fs/cgroup" / group
     folder.mkdir(parents=True)
     (tmp_path / "proc/self").mkdir(parents=True)
@@ -21,7 +21,7 @@ def test_the_limit_of_a_container_or_a_unit_counts(tmp_path: Path, group: str) -
     assert memory_bytes(tmp_path) == memory_bytes(tmp_path / "nothing") > 5_000_000
 
 
-def test_the_lowest_limit_of_all_groups_around_a_unit_counts(tmp_path: Path) -> None:
+def test_memory_bytes_uses_lowest_limit_of_parent_cgroups(tmp_path: Path) -> None:
     slice_ = tmp_path / "sys/fs/cgroup/queues.slice"
     unit = slice_ / "raftqd.service"
     unit.mkdir(parents=True)
@@ -42,7 +42,7 @@ def test_the_lowest_limit_of_all_groups_around_a_unit_counts(tmp_path: Path) -> 
         ({"backend": "postgres", "postgres_dsn": "postgresql://h/d"}, 250_000),
     ],
 )
-def test_tasks_take_a_quarter_of_the_memory_unless_a_setting_allows_more(
+def test_fit_to_machine_defaults_to_quarter_of_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: dict[str, str], held_max: int
 ) -> None:
     monkeypatch.setattr(main, "memory_bytes", lambda: 1_000_000)

@@ -10,7 +10,7 @@ from raftq_cluster.backends.memory_trimmer import MemoryTrimmer, trim_memory
 pytestmark = pytest.mark.asyncio
 
 
-async def test_memory_is_given_back_once_for_each_large_part_that_is_gone() -> None:
+async def test_memory_trimmer_trims_once_per_large_drop() -> None:
     held, calls = [0], list[str]()
     trimmer = MemoryTrimmer(lambda: held[-1], lambda: calls.append("trimmed"))
     steps = ((PART, 0), (2 * PART, 0), (PART + 1, 0), (PART, 1), (1, 1), (0, 2), (PART, 2))
@@ -23,5 +23,5 @@ async def test_memory_is_given_back_once_for_each_large_part_that_is_gone() -> N
         assert len(calls) == expected
 
 
-async def test_the_c_library_of_this_machine_can_be_asked() -> None:
+async def test_trim_memory_runs_on_this_libc() -> None:
     trim_memory()

@@ -60,7 +60,7 @@ async def ask_http(address: Address, path: str, header: str = "X: y") -> bytes:
 
 
 @pytest.mark.asyncio
-async def test_a_node_says_where_it_serves_and_serves_there():
+async def test_node_serves_at_announced_addresses():
     running = Running(node_id="n7")
     facts = await running.facts()
     assert (facts.node, facts.role, facts.data) == ("n7", "leader", "memory")
@@ -71,7 +71,7 @@ async def test_a_node_says_where_it_serves_and_serves_there():
 
 
 @pytest.mark.asyncio
-async def test_a_node_warns_of_a_tokens_file_with_which_it_could_not_start_again(tmp_path):
+async def test_node_warns_about_tokens_file_that_would_fail_restart(tmp_path):
     tokens = tmp_path / "tokens.toml"
     good = entry_text("ada", digest_of("rq_secret"), ["all:*"])
     tokens.write_text(good)
@@ -89,7 +89,7 @@ async def test_a_node_warns_of_a_tokens_file_with_which_it_could_not_start_again
 
 
 @pytest.mark.asyncio
-async def test_an_error_with_one_file_does_not_keep_the_others_from_being_read(monkeypatch):
+async def test_reload_continues_after_error_in_one_file(monkeypatch):
     running, read = Running(), []
     await running.facts()
     running.node._tokens = object()  # it cannot be refreshed
@@ -101,7 +101,7 @@ async def test_an_error_with_one_file_does_not_keep_the_others_from_being_read(m
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_still_waits_for_a_cluster_stops_when_it_is_told_to(monkeypatch):
+async def test_node_stops_while_waiting_for_cluster(monkeypatch):
     waits = asyncio.Event()
 
     async def wait_for_a_cluster(_backend, *_arguments):
@@ -116,7 +116,7 @@ async def test_a_node_that_still_waits_for_a_cluster_stops_when_it_is_told_to(mo
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_stops_while_it_loads_keeps_its_data_directory_until_the_thread_ends(
+async def test_node_stopped_during_load_keeps_data_dir_lock_until_thread_ends(
     monkeypatch, tmp_path
 ):
     loop, held = asyncio.get_running_loop(), []
@@ -141,7 +141,7 @@ async def test_a_node_that_stops_while_it_loads_keeps_its_data_directory_until_t
 
 
 @pytest.mark.asyncio
-async def test_a_node_whose_log_does_not_name_it_yet_serves_as_one_that_joins(monkeypatch):
+async def test_node_not_yet_in_membership_reports_joining(monkeypatch):
     status = MemoryBackend.status
     monkeypatch.setattr(MemoryBackend, "status", lambda self: replace(status(self), members=()))
     running = Running(node_id="n7")
@@ -151,7 +151,7 @@ async def test_a_node_whose_log_does_not_name_it_yet_serves_as_one_that_joins(mo
 
 
 @pytest.mark.asyncio
-async def test_both_protocols_serve_the_same_tasks():
+async def test_node_serves_same_tasks_on_both_protocols():
     running = Running()
     facts = await running.facts()
     assert await ask_text(facts.text, b"1 enq jobs 2 hi\n") == b"1 enqed jobs 1\n"
@@ -161,7 +161,7 @@ async def test_both_protocols_serve_the_same_tasks():
 
 
 @pytest.mark.asyncio
-async def test_a_stopped_node_listens_no_more():
+async def test_node_stops_listening_after_stop():
     running = Running()
     facts = await running.facts()
     running.stopping.set()
@@ -172,7 +172,7 @@ async def test_a_stopped_node_listens_no_more():
 
 
 @pytest.mark.asyncio
-async def test_the_limits_of_the_settings_are_those_of_the_node():
+async def test_node_applies_limits_from_settings():
     running = Running(value_bytes_max=1024, body_bytes_max=64 * 1024)
     facts = await running.facts()
     body = b'{"inserts":[{"queue":"q","value":"' + b"x" * 2000 + b'"}]}'
@@ -182,7 +182,7 @@ async def test_the_limits_of_the_settings_are_those_of_the_node():
     await running.end()
 
 
-def test_settings_and_service_agree_on_the_defaults():
+def test_settings_and_service_limits_share_defaults():
     limits = node_module.Limits()
     settings = Settings()
     shared = set(Settings.__struct_fields__) & set(limits.__slots__)
@@ -194,7 +194,7 @@ def test_settings_and_service_agree_on_the_defaults():
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("flag", ["http", "text"])
-async def test_a_taken_port_is_named_and_nothing_is_left_open(flag):
+async def test_start_names_taken_port_and_closes_listeners(flag):
     free = Address("127.0.0.1", free_ports(1)[0])
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -211,7 +211,7 @@ async def test_a_taken_port_is_named_and_nothing_is_left_open(flag):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("flag", ["peer", "http", "text"])
-async def test_a_start_that_fails_on_a_taken_port_leaves_no_node_behind(flag, tmp_path):
+async def test_start_failure_on_taken_port_leaves_no_node_state(flag, tmp_path):
     settings = {"backend": "raft", "data_dir": str(tmp_path / "data"), "peer": ANY}
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -228,7 +228,7 @@ async def test_a_start_that_fails_on_a_taken_port_leaves_no_node_behind(flag, tm
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("flag", ["peer", "http", "text"])
-async def test_an_address_of_another_machine_is_refused(flag, tmp_path):
+async def test_start_rejects_address_of_other_machine(flag, tmp_path):
     settings = {
         "backend": "raft",
         "data_dir": str(tmp_path / "data"),
@@ -250,14 +250,14 @@ class BrokenServer(TextServer):
 
 
 @pytest.mark.asyncio
-async def test_any_other_reason_is_told_as_it_came(monkeypatch):
+async def test_start_passes_through_other_listen_errors(monkeypatch):
     monkeypatch.setattr(node_module, "TextServer", BrokenServer)
     with pytest.raises(StartError, match=r"cannot be listened on: .*too many open files"):
         await Running().end()
 
 
 @pytest.mark.asyncio
-async def test_a_name_that_means_nothing_is_refused(monkeypatch):
+async def test_start_rejects_unresolvable_host(monkeypatch):
     class Unresolvable(BrokenServer):
         async def start(self):
             raise socket.gaierror(socket.EAI_NONAME, "unknown")
@@ -268,7 +268,7 @@ async def test_a_name_that_means_nothing_is_refused(monkeypatch):
 
 
 @pytest.mark.asyncio
-async def test_a_node_that_cannot_go_on_stops_and_tells_the_first_reason():
+async def test_fail_stops_node_and_reports_first_reason():
     running = Running()
     facts = await running.facts()
     running.node.fail("the disk is gone")
@@ -280,7 +280,7 @@ async def test_a_node_that_cannot_go_on_stops_and_tells_the_first_reason():
 
 
 @pytest.mark.asyncio
-async def test_a_waiting_claim_is_answered_before_the_node_is_gone():
+async def test_stop_responds_to_waiting_claim():
     running = Running()
     facts = await running.facts()
     reader, writer = await asyncio.open_connection(*facts.text)

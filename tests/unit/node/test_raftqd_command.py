@@ -24,7 +24,7 @@ def run(tmp_path, monkeypatch):
     return lambda *arguments, **kwargs: CliRunner().invoke(raftqd, arguments, **kwargs)
 
 
-def test_a_variable_for_the_metrics_of_another_program_is_left_to_that(monkeypatch, capsys):
+def test_raftqd_ignores_prometheus_multiproc_dir(monkeypatch, capsys):
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", "/does/not/exist")
     monkeypatch.setattr("sys.argv", ["raftqd", "--version"])
     with pytest.raises(SystemExit):
@@ -33,7 +33,7 @@ def test_a_variable_for_the_metrics_of_another_program_is_left_to_that(monkeypat
     assert "PROMETHEUS_MULTIPROC_DIR" not in os.environ
 
 
-def test_help_has_every_setting_and_its_default(run):
+def test_raftqd_help_lists_every_setting(run):
     result = run("--help")
     assert result.exit_code == 0
     for option in OPTIONS.values():
@@ -64,7 +64,7 @@ def test_help_has_every_setting_and_its_default(run):
         (("--backend", "memory", "dev"), "raftqd: dev takes its own flags"),
     ],
 )
-def test_a_mistake_is_one_sentence_and_exit_code_2(run, arguments, sentence):
+def test_raftqd_usage_error_is_one_line_and_exits_2(run, arguments, sentence):
     result = run(*arguments)
     assert result.exit_code == 2
     assert result.stdout == ""
@@ -73,13 +73,13 @@ def test_a_mistake_is_one_sentence_and_exit_code_2(run, arguments, sentence):
 
 
 @pytest.mark.parametrize("flag", ["--tls-ciphers", "--postgres-host"])
-def test_flags_of_what_is_not_there_are_not_taken_silently(run, flag):
+def test_raftqd_rejects_unknown_flags(run, flag):
     result = run(flag, "x")
     assert result.exit_code == 2
     assert f"No such option '{flag}'" in result.stderr
 
 
-def test_config_show_prints_a_file_that_says_where_each_value_came_from(run, tmp_path):
+def test_config_show_annotates_origin_of_each_value(run, tmp_path):
     (tmp_path / "raftq.toml").write_text('node-id = "n3"\n')
     result = run(
         "config", "show", "--backend", "memory", "--insecure", env={"RAFTQ_TEXT": "127.0.0.1:9"}
@@ -94,7 +94,7 @@ def test_config_show_prints_a_file_that_says_where_each_value_came_from(run, tmp
     assert lines["http"].endswith("# default")
 
 
-def test_what_config_show_prints_is_read_back_as_the_same_settings(run, tmp_path):
+def test_config_show_output_round_trips(run, tmp_path):
     flags = ("--data-dir", 'odd "dir" \\ here', "--drain", "5ms", "--insecure")
     shown = run("config", "show", *flags).stdout
     (tmp_path / "raftq.toml").write_text(shown)
@@ -104,17 +104,17 @@ def test_what_config_show_prints_is_read_back_as_the_same_settings(run, tmp_path
     ]
 
 
-def test_flags_before_config_show_count_too(run):
+def test_config_show_honors_preceding_flags(run):
     assert 'backend = "memory"' in run("--backend", "memory", "config", "show").stdout
 
 
-def test_config_show_warns_of_a_misspelt_variable(run):
+def test_config_show_warns_about_misspelt_variable(run):
     result = run("config", "show", env={"RAFTQ_BACKENDS": "memory"})
     assert "RAFTQ_BACKENDS is not a setting; did you mean RAFTQ_BACKEND?" in result.stderr
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_at_a_terminal_the_ready_node_says_how_to_go_on(monkeypatch, is_terminal):
+def test_raftqd_prints_next_steps_only_on_terminal(monkeypatch, is_terminal):
     told = io.StringIO()
     told.isatty = lambda: is_terminal
     monkeypatch.setattr("sys.stdout", told)
@@ -125,13 +125,13 @@ def test_at_a_terminal_the_ready_node_says_how_to_go_on(monkeypatch, is_terminal
     assert bool(hints) == is_terminal
 
 
-def test_pg_print_takes_the_schema_from_where_init_takes_it(run):
+def test_pg_print_uses_configured_schema(run):
     result = run("pg", "print", env={"RAFTQ_POSTGRES_SCHEMA": "other"})
     assert "CREATE SCHEMA other;" in result.stdout
 
 
 @pytest.mark.asyncio
-async def test_the_status_of_a_schema_without_a_log_shows_its_version(monkeypatch):
+async def test_pg_status_shows_version_of_schema_without_log(monkeypatch):
     async def fetchval(sql, *_arguments):
         assert "raftq.log" not in sql, "the table does not exist"
 
@@ -141,5 +141,5 @@ async def test_the_status_of_a_schema_without_a_log_shows_its_version(monkeypatc
 
 
 @pytest.mark.parametrize("env", [{"RAFTQ_HTTP": "0.0.0.0:7878"}, {"RAFTQ_JOIN": "wait"}])
-def test_pg_print_ignores_settings_with_which_a_node_would_not_start(run, env):
+def test_pg_print_ignores_invalid_node_settings(run, env):
     assert "CREATE SCHEMA raftq;" in run("pg", "print", env=env).stdout

@@ -38,25 +38,25 @@ def port():
         thread.join()
 
 
-def test_a_node_that_answers_well_is_well(port):
+def test_probe_passes_for_healthy_node(port):
     assert probe(Settings(http=Address("127.0.0.1", port)), LIVE) == ""
 
 
-def test_a_node_that_listens_everywhere_is_asked_on_loopback(port):
+def test_probe_uses_loopback_for_wildcard_address(port):
     assert probe(Settings(http=Address("0.0.0.0", port)), LIVE) == ""
 
 
-def test_why_a_node_cannot_serve_is_told(port):
+def test_probe_reports_why_node_is_not_ready(port):
     settings = Settings(http=Address("127.0.0.1", port))
     assert probe(settings, READY) == "the node is not ready: no leader is known"
     assert probe(settings, "/odd") == "the answer was 500"
 
 
-def test_nobody_there_is_told(port):
+def test_probe_reports_unreachable_node(port):
     settings = Settings(http=Address("127.0.0.9", port))
     assert probe(settings, READY).startswith(f"nothing answers at 127.0.0.9:{port}: ")
 
 
-def test_a_port_of_the_systems_choice_cannot_be_asked():
+def test_probe_rejects_port_0():
     with pytest.raises(StartError, match="with port 0, the node's address is unknown"):
         probe(Settings(http=Address("127.0.0.1", 0)), READY)

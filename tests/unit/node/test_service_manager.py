@@ -17,13 +17,13 @@ def listening(tmp_path):
         yield manager, path
 
 
-def test_a_state_is_one_datagram(listening):
+def test_notify_sends_one_datagram(listening):
     manager, path = listening
     ServiceManager({"NOTIFY_SOCKET": path}).notify(READY)
     assert manager.recv(100) == b"READY=1"
 
 
-def test_an_abstract_socket_is_reached_too():
+def test_notify_supports_abstract_socket():
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind("")  # Linux gives a free abstract name
         name = manager.getsockname()
@@ -32,16 +32,16 @@ def test_an_abstract_socket_is_reached_too():
         assert manager.recv(100) == b"READY=1"
 
 
-def test_without_a_manager_nothing_happens():
+def test_notify_is_no_op_without_socket():
     ServiceManager({}).notify(READY)
 
 
-def test_a_manager_that_is_gone_is_no_reason_to_stop(tmp_path):
+def test_notify_tolerates_missing_manager(tmp_path):
     ServiceManager({"NOTIFY_SOCKET": str(tmp_path / "gone")}).notify(READY)
 
 
 @pytest.mark.asyncio
-async def test_the_watchdog_is_pinged_until_cancelled(listening):
+async def test_keep_alive_pings_watchdog_until_cancelled(listening):
     manager, path = listening
     service = ServiceManager({"NOTIFY_SOCKET": path, "WATCHDOG_USEC": "2000"})
     pings = asyncio.create_task(service.keep_alive())
@@ -54,13 +54,13 @@ async def test_the_watchdog_is_pinged_until_cancelled(listening):
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("period", ["", "0", "soon"])
-async def test_without_a_watchdog_nobody_is_pinged(listening, period):
+async def test_keep_alive_returns_without_watchdog(listening, period):
     _, path = listening
     service = ServiceManager({"NOTIFY_SOCKET": path, "WATCHDOG_USEC": period})
     await asyncio.wait_for(service.keep_alive(), 30)
 
 
-def test_running_out_of_file_descriptors_is_no_reason_to_stop(monkeypatch):
+def test_notify_tolerates_descriptor_exhaustion(monkeypatch):
     def no_socket(*_arguments):
         raise OSError("Too many open files")
 

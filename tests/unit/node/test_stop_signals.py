@@ -16,7 +16,7 @@ class Stopped:
         self.signals = StopSignals(self.stopping, lambda: self.now_s, self.codes.append)
 
 
-def test_signals_that_come_together_are_one_request_to_stop():
+def test_on_signal_merges_simultaneous_signals():
     node = Stopped()
     node.signals.on_signal(signal.SIGINT)
     node.now_s += SAME_REQUEST_S / 2
@@ -25,7 +25,7 @@ def test_signals_that_come_together_are_one_request_to_stop():
     assert node.codes == []
 
 
-def test_a_later_signal_ends_the_process():
+def test_on_signal_exits_on_later_second_signal():
     node = Stopped()
     node.signals.on_signal(signal.SIGINT)
     node.now_s += SAME_REQUEST_S
@@ -33,7 +33,7 @@ def test_a_later_signal_ends_the_process():
     assert node.codes == [128 + signal.SIGTERM]
 
 
-def test_the_first_signal_ends_a_node_that_stops_by_itself():
+def test_on_signal_exits_on_first_signal_if_already_stopping():
     node = Stopped()
     node.stopping.set()
     node.signals.on_signal(signal.SIGTERM)

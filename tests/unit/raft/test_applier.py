@@ -72,12 +72,12 @@ def replica():
     return Applier(Machine(), 0, MEMBERS)
 
 
-def test_an_entry_of_another_node_is_applied_from_its_bytes(replica):
+def test_apply_decodes_entry_of_other_node(replica):
     replica.apply(1, command([put("a")], [put("b")]))
     assert replica.machine.usage()[0] == 2
 
 
-def test_each_sink_is_told_its_own_outcomes_at_the_index_of_the_entry(replica):
+def test_apply_delivers_outcomes_to_each_sink_with_entry_index(replica):
     first, second = expect(replica, [put("a"), put("b")], [take()])
     replica.apply(1, command([put("a"), put("b")], [take()]))
     ((index, outcomes),) = first.calls
@@ -86,7 +86,7 @@ def test_each_sink_is_told_its_own_outcomes_at_the_index_of_the_entry(replica):
     assert (index, type(outcome)) == (1, Claimed)
 
 
-def test_operations_as_received_and_as_read_back_lead_to_the_same_state(replica):
+def test_apply_gives_same_state_for_cached_and_decoded_operations(replica):
     other = Applier(Machine(), 0, MEMBERS)
     submissions = [[put(str(i)) for i in range(20)], [take()] * 5]
     expect(replica, *submissions)  # the other one has to decode
@@ -96,9 +96,7 @@ def test_operations_as_received_and_as_read_back_lead_to_the_same_state(replica)
 
 
 @pytest.mark.parametrize("replacement", [command([put("b")]), bytes([NOOP])])
-def test_an_entry_that_has_taken_the_place_of_the_leaders_own_is_applied_as_it_is(
-    replica, replacement
-):
+def test_apply_uses_entry_that_replaced_leaders_own(replica, replacement):
     own = Proposal([put("a")], encode_segment([put("a")]), Told())
     replica.note_appended(1, Appended(command([put("a")]), NOW, 1, [own]))
     replica.apply(1, replacement)
@@ -106,18 +104,18 @@ def test_an_entry_that_has_taken_the_place_of_the_leaders_own_is_applied_as_it_i
     assert not replica._appended
 
 
-def test_an_entry_is_never_applied_twice(replica):
+def test_apply_rejects_repeated_entry(replica):
     replica.apply(1, command([put("a")]))
     with pytest.raises(ApplyError, match="entry 1 follows entry 1"):
         replica.apply(1, command([put("a")]))
 
 
-def test_a_gap_in_the_log_stops_the_replica(replica):
+def test_apply_rejects_gap_in_log(replica):
     with pytest.raises(ApplyError, match="entry 2 follows entry 0"):
         replica.apply(2, command([put("a")]))
 
 
-def test_a_sink_that_raises_harms_nobody_and_the_entry_counts_once(replica, caplog):
+def test_apply_tolerates_raising_sink(replica, caplog):
     def bad(_index, _outcomes):
         raise RuntimeError("closed loop")
 
@@ -131,14 +129,14 @@ def test_a_sink_that_raises_harms_nobody_and_the_entry_counts_once(replica, capl
     assert "a sink has raised" in caplog.text
 
 
-def test_what_another_process_sent_is_applied_as_it_was_decoded_and_told_to_nobody(replica):
+def test_apply_uses_decoded_forwarded_proposal_without_sink(replica):
     segment = forwarded_proposal("n2", (7, 0), [put("a")], b"not read again")
     replica.set_proposal_lookup(lambda origin, _data: {(7, 0): segment}.get(origin))
     replica.apply(1, command([put("a")]))
     assert replica.machine.usage()[0] == 1
 
 
-def test_another_state_takes_the_place_of_this_one_and_the_listener_hears_of_all_its_tasks(replica):
+def test_replace_swaps_state_and_announces_its_ready_tasks(replica):
     other = Machine()
     other.apply(9, NOW, 1, [[put("a"), put("b", "/r")]])
     heard = []
@@ -164,7 +162,7 @@ class Events:
         raise ValueError
 
 
-def test_events_are_told_from_the_state_on_that_a_listener_was_told(replica):
+def test_on_events_reports_events_from_announced_state(replica):
     listener = Events()
     replica.on_events(listener)
     (sink,) = expect(replica, [put("a")])
@@ -177,7 +175,7 @@ def test_events_are_told_from_the_state_on_that_a_listener_was_told(replica):
     assert len(sink.calls) == 1
 
 
-def test_of_another_state_a_paused_queue_has_nothing_to_be_claimed(replica):
+def test_replace_announces_no_tasks_of_paused_queue(replica):
     other = Machine()
     pause = Configure(CONFIGURE, "", b"", "/r", "", True, 0)
     other.apply(9, NOW, 1, [[put("a"), put("b", "/r"), pause]])
@@ -187,7 +185,7 @@ def test_of_another_state_a_paused_queue_has_nothing_to_be_claimed(replica):
     assert heard == [{"/q": 1, "/r": 0}]
 
 
-def test_a_broken_invariant_stops_the_replica_and_leaves_its_outcome_unknown(replica):
+def test_apply_raises_on_broken_invariant_with_unknown_outcome(replica):
     (sink,) = expect(replica, [put("a")])
     replica.machine.index = 5  # as if the state were not the log's
     with pytest.raises(PoisonEntryError, match="entry 1 cannot be applied"):
@@ -208,18 +206,18 @@ def test_a_broken_invariant_stops_the_replica_and_leaves_its_outcome_unknown(rep
         proposals_command([], entry([put("a")])),
     ],
 )
-def test_a_command_that_cannot_be_read_stops_the_replica_in_one_sentence(replica, poison):
+def test_apply_raises_on_unreadable_command(replica, poison):
     with pytest.raises(ApplyError, match="entry 1"):
         replica.apply(1, poison)
 
 
-def test_a_config_entry_changes_the_members_as_of_it(replica):
+def test_apply_updates_members_on_config_entry(replica):
     members = (*MEMBERS, Member("n2", "h:1", True))
     replica.apply(1, bytes((CONFIG,)) + encode_members(members))
     assert replica.members == members
 
 
-def test_the_listener_hears_of_what_became_claimable(replica):
+def test_on_ready_reports_newly_claimable_tasks(replica):
     heard = []
     replica.on_ready(heard.append)
     replica.apply(1, command([put("a"), put("b"), put("c", "/r")]))
@@ -227,7 +225,7 @@ def test_the_listener_hears_of_what_became_claimable(replica):
     assert heard == [{"/q": 2, "/r": 1}, {}]
 
 
-def test_a_listener_that_raises_harms_nobody(replica, caplog):
+def test_apply_tolerates_raising_listener(replica, caplog):
     replica.on_ready(lambda _ready: 1 / 0)
     replica.apply(1, command([put("a")]))
     replica.apply(2, command([put("b")]))

@@ -32,27 +32,27 @@ def follower() -> Follower:
     return Follower()
 
 
-def test_a_follower_without_clients_waits_for_the_end_of_the_sync(follower: Follower) -> None:
+def test_apply_delay_waits_for_sync_on_follower_without_clients(follower: Follower) -> None:
     assert follower.is_waiting()
     assert not follower.delay.is_waiting(is_syncing=False)
 
 
-def test_a_leader_never_waits(follower: Follower) -> None:
+def test_apply_delay_never_waits_on_leader(follower: Follower) -> None:
     follower.owner.lead()
     assert not follower.is_waiting()
 
 
-def test_a_follower_whose_clients_wait_does_not(follower: Follower) -> None:
+def test_apply_delay_does_not_wait_with_waiting_clients(follower: Follower) -> None:
     follower.is_asked = True
     assert not follower.is_waiting()
 
 
-def test_a_follower_does_not_fall_behind(follower: Follower) -> None:
+def test_apply_delay_does_not_wait_when_too_far_behind(follower: Follower) -> None:
     follower.core.commit_index = ENTRIES_AHEAD_MAX
     assert not follower.is_waiting()
 
 
-def test_on_a_slow_disk_entries_are_applied_all_the_same(follower: Follower) -> None:
+def test_apply_delay_is_bounded_on_slow_disk(follower: Follower) -> None:
     follower.seconds += APPLY_EVERY_S
     assert not follower.is_waiting()
     assert follower.is_waiting()

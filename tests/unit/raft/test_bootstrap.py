@@ -49,7 +49,7 @@ ENTERED = JoinAccepted(cluster_id="c", members=encode_members(JOINED), index=7)
 # --- an initial cluster -----------------------------------------------------------------------------
 
 
-async def test_all_nodes_arrive_at_the_same_list_and_the_same_cluster() -> None:
+async def test_bootstrap_agrees_on_members_and_cluster_id() -> None:
     world = FormingWorld(THREE)
     starts = await world.run()
     assert len(set(starts.values())) == 1
@@ -62,18 +62,18 @@ async def test_all_nodes_arrive_at_the_same_list_and_the_same_cluster() -> None:
     )
 
 
-async def test_a_cluster_of_other_births_is_another_cluster() -> None:
+async def test_bootstrap_derives_cluster_id_from_data_dir_ids() -> None:
     first = await FormingWorld(THREE).run()
     second = await FormingWorld(THREE, data_dir_ids=7).run()
     assert first["n1"].cluster_id != second["n1"].cluster_id
 
 
-async def test_a_cluster_of_one_needs_nobody() -> None:
+async def test_bootstrap_forms_single_node_cluster_alone() -> None:
     starts = await FormingWorld({"n1": "h1:1"}).run()
     assert [member.id for member in starts["n1"].members] == ["n1"]
 
 
-async def test_nobody_forms_while_one_is_missing() -> None:
+async def test_bootstrap_waits_for_all_initial_nodes() -> None:
     world = FormingWorld(THREE)
     waiting = asyncio.gather(world.live("n1"), world.live("n2"))
     for _ in range(50):
@@ -85,7 +85,7 @@ async def test_nobody_forms_while_one_is_missing() -> None:
     assert len({world.started(name) for name in THREE}) == 1
 
 
-async def test_nobody_forms_while_the_list_has_a_wrong_address_of_a_node(
+async def test_bootstrap_waits_while_an_address_is_wrong(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(asyncio.get_running_loop(), "time", count(step=0.01).__next__)
@@ -102,20 +102,20 @@ async def test_nobody_forms_while_the_list_has_a_wrong_address_of_a_node(
 
 
 @pytest.mark.parametrize("name", THREE)
-async def test_a_node_that_dies_at_any_step_comes_back_into_the_same_cluster(name: str) -> None:
+async def test_bootstrap_survives_crash_at_any_step(name: str) -> None:
     for step in range(1, 14):
         starts = await FormingWorld(THREE, crash_at={name: {step}}).run()
         assert len(set(starts.values())) == 1, step
 
 
-async def test_any_two_nodes_may_die_at_any_steps() -> None:
+async def test_bootstrap_survives_two_crashes_at_any_steps() -> None:
     for first, second, again in product(range(1, 9), range(1, 9), (1, 2)):
         crashes = {"n1": {first, first + again}, "n3": {second}}
         starts = await FormingWorld(THREE, crash_at=crashes).run()
         assert len(set(starts.values())) == 1, (first, second)
 
 
-async def test_a_node_that_lost_its_disk_does_not_come_back_under_its_name() -> None:
+async def test_bootstrap_rejects_wiped_node_under_old_name() -> None:
     world = FormingWorld(THREE)
     await world.run()
     del world.directories["n2"]
@@ -123,7 +123,7 @@ async def test_a_node_that_lost_its_disk_does_not_come_back_under_its_name() -> 
         await world.process("n2")
 
 
-async def test_two_disks_lost_make_no_new_cluster_without_the_third_node() -> None:
+async def test_bootstrap_forms_no_new_cluster_from_two_wiped_nodes() -> None:
     world = FormingWorld(THREE)
     await world.run()
     for name in ("n2", "n3"):
@@ -138,7 +138,7 @@ async def test_two_disks_lost_make_no_new_cluster_without_the_third_node() -> No
         await waiting
 
 
-async def test_a_cluster_that_formed_without_this_node_is_told() -> None:
+async def test_bootstrap_suggests_join_if_cluster_formed_without_node() -> None:
     world = FormingWorld({"n1": "h1:1", "n2": "h2:1"})
     await world.run()
     world.addresses = THREE
@@ -146,7 +146,7 @@ async def test_a_cluster_that_formed_without_this_node_is_told() -> None:
         await world.process("n3")
 
 
-async def test_flags_that_differ_are_named() -> None:
+async def test_bootstrap_reports_mismatched_initial_cluster() -> None:
     world = FormingWorld(THREE, plans={"n2": InitialCluster({"n1": "h1:1", "n2": "h2:1"})})
     said = await _outcome(world, "n1", "n2")
     assert "must be the same on all nodes, and node n" in said
@@ -160,13 +160,13 @@ async def _outcome(world: FormingWorld, *names: str) -> str:
     return " / ".join(str(life.exception()) for life in done)
 
 
-async def test_an_address_of_another_node_is_named() -> None:
+async def test_bootstrap_reports_address_of_other_node() -> None:
     world = FormingWorld(THREE, plans={"n1": InitialCluster({**THREE, "n2": "h3:1", "n3": "h2:1"})})
     said = await _outcome(world, "n1", "n2", "n3")
     assert "--initial-cluster: h3:1 is node n3, not n2" in said
 
 
-async def test_a_node_that_joins_is_no_node_of_an_initial_cluster() -> None:
+async def test_bootstrap_rejects_joining_node_in_initial_cluster() -> None:
     world = FormingWorld(THREE, plans={"n2": JoinCluster(())})
     said = await _outcome(world, "n1", "n2")
     assert "must be the same on all nodes, and node n2 was given none" in said
@@ -182,13 +182,13 @@ async def test_a_node_that_joins_is_no_node_of_an_initial_cluster() -> None:
         (InitialCluster(THREE), "", "h3:1", "n3"),
     ],
 )
-async def test_a_new_node_is_named_by_its_flag_or_its_address(
+async def test_choose_node_id_uses_flag_or_address(
     plan: Standalone | InitialCluster | JoinCluster, given: str, peer: str, chosen: str
 ) -> None:
     assert choose_node_id(plan, given, peer, "made-up") == chosen
 
 
-async def test_a_node_that_is_not_in_the_list_says_so() -> None:
+async def test_choose_node_id_rejects_node_outside_initial_cluster() -> None:
     with pytest.raises(StartError, match="n9 is not a node of --initial-cluster, which has n1, n2"):
         choose_node_id(InitialCluster(THREE), "n9", "h1:1", "made-up")
     with pytest.raises(StartError, match="has no node at h9:1, where this one is reached"):
@@ -196,7 +196,7 @@ async def test_a_node_that_is_not_in_the_list_says_so() -> None:
 
 
 @pytest.mark.parametrize("plan", [InitialCluster(THREE), JoinCluster(("h2:1",))])
-async def test_a_node_with_a_cluster_of_its_own_enters_no_other(
+async def test_check_plan_rejects_standalone_node_entering_other_cluster(
     plan: InitialCluster | JoinCluster,
 ) -> None:
     alone = (Member("n1", "h1:1", voter=True),)
@@ -206,7 +206,7 @@ async def test_a_node_with_a_cluster_of_its_own_enters_no_other(
     check_plan(Standalone(), "n1", alone)
 
 
-async def test_the_last_node_of_a_cluster_starts_again_if_the_others_may_join_it() -> None:
+async def test_check_plan_lets_last_node_restart_if_others_may_join() -> None:
     alone = (Member("n1", "h1:1", voter=True),)
     check_plan(InitialCluster(THREE, join=tuple(THREE.values())), "n1", alone)
 
@@ -238,25 +238,25 @@ def newcomer(network: Members, *addresses: str) -> Bootstrap:
     )
 
 
-async def test_a_newcomer_asks_the_leader_and_starts_with_its_list() -> None:
+async def test_join_starts_with_leaders_member_list() -> None:
     network = Members(h1=[ENTERED])
     assert await newcomer(network, "h1:1").settle() == BootstrapResult("c", JOINED, 7)
     assert network.asked == [("h1:1", JoinRequest(peer="h4:1"))]
 
 
-async def test_a_newcomer_is_sent_on_to_the_leader() -> None:
+async def test_join_follows_redirect_to_leader() -> None:
     network = Members(h2=[RedirectToLeader(leader="h1:1")], h1=[ENTERED])
     assert (await newcomer(network, "h2:1").settle()).cluster_id == "c"
     assert [address for address, _ in network.asked] == ["h2:1", "h1:1"]
 
 
-async def test_a_newcomer_keeps_asking_until_somebody_can_let_it_in() -> None:
+async def test_join_retries_until_admitted() -> None:
     later = RetryLater(why="no leader is known")
     network = Members(h1=[None, later, RedirectToLeader(leader="h2:1"), ENTERED], h2=[None, later])
     assert (await newcomer(network, "h1:1", "h2:1").settle()).cluster_id == "c"
 
 
-async def test_the_time_of_slow_requests_counts_until_a_newcomer_says_what_it_waits_for(
+async def test_join_counts_slow_requests_toward_wait_message(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     network = Members(h1=[None, ENTERED])
@@ -265,7 +265,7 @@ async def test_the_time_of_slow_requests_counts_until_a_newcomer_says_what_it_wa
     assert "waiting to join a cluster: nobody is there" in caplog.messages
 
 
-async def test_a_newcomer_that_is_sent_on_twice_blames_no_node_that_it_has_not_asked(
+async def test_join_redirected_twice_blames_no_unasked_node(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     network = Members(
@@ -276,14 +276,14 @@ async def test_a_newcomer_that_is_sent_on_twice_blames_no_node_that_it_has_not_a
     assert "waiting to join a cluster: its members name different leaders" in caplog.messages
 
 
-async def test_a_newcomer_that_is_refused_says_why() -> None:
+async def test_join_reports_reason_for_rejection() -> None:
     network = Members(h1=[JoinRefused(why="node n4 is a member with another data directory")])
     with pytest.raises(StartError, match="--join: node n4 is a member with another data"):
         await newcomer(network, "h1:1").settle()
 
 
 @pytest.mark.parametrize("initial", [THREE, {**THREE, "n4": "h4:1"}])
-async def test_a_node_without_which_the_initial_cluster_has_formed_joins_where_it_is_told(
+async def test_bootstrap_falls_back_to_join_if_cluster_formed_without_node(
     initial: dict[str, str],
 ) -> None:
     formed = encode_members(JOINED[:1])
@@ -302,7 +302,7 @@ async def test_a_node_without_which_the_initial_cluster_has_formed_joins_where_i
     assert network.asked[-1] == ("h1:1", JoinRequest(peer="h4:1"))
 
 
-async def test_a_list_without_the_newcomer_is_not_believed() -> None:
+async def test_join_rejects_member_list_without_own_node() -> None:
     other = JOINED[1]._replace(data_dir_id="f" * 16)
     wrong = JoinAccepted(cluster_id="c", members=encode_members((JOINED[0], other)), index=7)
     with pytest.raises(StartError, match="does not include this node"):
@@ -319,7 +319,7 @@ async def answered(
     return decode_answer(await formation.answer(asker, encode(question)))
 
 
-async def test_a_node_that_waits_starts_when_a_leader_admits_it_even_twice() -> None:
+async def test_admit_starts_waiting_node_idempotently() -> None:
     formation = newcomer(Members())
     settling = asyncio.ensure_future(formation.settle())
     await asyncio.sleep(0)
@@ -328,7 +328,7 @@ async def test_a_node_that_waits_starts_when_a_leader_admits_it_even_twice() -> 
     assert await settling == BootstrapResult("c", JOINED, 7)
 
 
-async def test_a_node_that_asks_can_be_admitted_as_well() -> None:
+async def test_admit_starts_node_that_is_joining() -> None:
     formation = newcomer(Members(h1=[None]), "h1:1")
     settling = asyncio.ensure_future(formation.settle())
     await asyncio.sleep(0)
@@ -336,7 +336,7 @@ async def test_a_node_that_asks_can_be_admitted_as_well() -> None:
     assert await settling == BootstrapResult("c", JOINED, 7)
 
 
-async def test_a_node_that_waits_for_an_initial_cluster_can_be_admitted_if_it_may_join() -> None:
+async def test_admit_starts_initial_cluster_node_that_may_join() -> None:
     plan = InitialCluster({**THREE, "n4": "h4:1"}, join=("h1:1",))
     network = Members(h1=[None], h2=[None], h3=[None])
     formation = Bootstrap(plan, ME, network, lambda: "x", sleep=lambda _s: asyncio.sleep(0))
@@ -349,7 +349,7 @@ async def test_a_node_that_waits_for_an_initial_cluster_can_be_admitted_if_it_ma
     assert await settling == BootstrapResult("c", JOINED, 7)
 
 
-async def test_only_a_member_admits_and_only_who_is_in_its_list() -> None:
+async def test_admit_requires_member_sender_and_listed_node() -> None:
     formation = newcomer(Members())
     stranger = PeerIdentity("", "n1", "1" * 16)
     assert isinstance(await answered(formation, ADMIT, stranger), JoinRefused)
@@ -357,12 +357,12 @@ async def test_only_a_member_admits_and_only_who_is_in_its_list() -> None:
     assert isinstance(await answered(formation, without), JoinRefused)
 
 
-async def test_a_node_of_an_initial_cluster_is_not_admitted_elsewhere() -> None:
+async def test_admit_rejects_node_bound_to_initial_cluster() -> None:
     formation = Bootstrap(InitialCluster(THREE), ME, Members(), lambda: "x")
     assert isinstance(await answered(formation, ADMIT), JoinRefused)
 
 
-async def test_a_new_node_says_who_it_is_and_lets_nobody_in() -> None:
+async def test_unformed_node_identifies_itself_and_defers_joins() -> None:
     formation = newcomer(Members())
     assert await answered(formation, IdentifyRequest()) == UnformedNode(
         node_id="n4", data_dir_id="4" * 16, initial={}
@@ -382,12 +382,12 @@ async def test_a_new_node_says_who_it_is_and_lets_nobody_in() -> None:
         b"\x01" * 99,
     ],
 )
-async def test_what_is_no_question_closes_the_connection(data: bytes) -> None:
+async def test_bootstrap_raises_peer_error_on_invalid_request(data: bytes) -> None:
     with pytest.raises(PeerError):
         await newcomer(Members()).answer(LEADER, data)
 
 
-async def test_a_standalone_node_is_a_cluster_of_its_own_at_once() -> None:
+async def test_bootstrap_forms_standalone_cluster_immediately() -> None:
     start = await Bootstrap(Standalone(), ME, Members(), lambda: "made-up").settle()
     member = Member("n4", "h4:1", voter=True, data_dir_id="4" * 16)
     assert start == BootstrapResult("made-up", (member,), 0)

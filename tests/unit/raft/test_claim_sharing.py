@@ -46,9 +46,7 @@ def _listen(node) -> list[tuple[int, list[str]]]:
 
 @pytest.mark.parametrize("waits_at", ["n1", "n2"])
 @pytest.mark.parametrize("inserted_at", ["n1", "n2", "n3"])
-async def test_a_waiting_claim_gets_its_task_with_the_entry_that_inserts_it(
-    handed, waits_at, inserted_at
-):
+async def test_shared_claim_gets_task_in_entry_that_inserts_it(handed, waits_at, inserted_at):
     group = await _group(handed)
     group[waits_at].engine.claims.wait(7, take())
     await group.settle()
@@ -62,7 +60,7 @@ async def test_a_waiting_claim_gets_its_task_with_the_entry_that_inserts_it(
     group.stop()
 
 
-async def test_the_waiting_worker_is_answered_before_the_producer(handed):
+async def test_shared_claim_gets_response_before_producer(handed):
     group = await _group(handed)
     group["n1"].engine.claims.wait(7, take())
     await group.settle()
@@ -74,7 +72,7 @@ async def test_the_waiting_worker_is_answered_before_the_producer(handed):
     group.stop()
 
 
-async def test_a_claim_that_waits_no_more_gets_nothing(handed):
+async def test_withdrawn_shared_claim_gets_no_task(handed):
     group = await _group(handed)
     for node in ("n1", "n2"):
         group[node].engine.claims.wait(1, take())
@@ -87,7 +85,7 @@ async def test_a_claim_that_waits_no_more_gets_nothing(handed):
     group.stop()
 
 
-async def test_a_claim_that_came_again_while_its_entry_was_under_way_gets_one_task(handed):
+async def test_shared_claim_reregistered_in_flight_gets_one_task(handed):
     """The node has asked by itself meanwhile, and found nothing."""
     group = await _group(handed)
     claims = group["n1"].engine.claims
@@ -103,7 +101,7 @@ async def test_a_claim_that_came_again_while_its_entry_was_under_way_gets_one_ta
     group.stop()
 
 
-async def test_a_new_leader_knows_the_claims_that_wait(handed):
+async def test_shared_claims_reach_new_leader(handed):
     group = await _group(handed)
     for node in group.nodes.values():
         node.engine.claims.wait(1, take())
@@ -118,7 +116,7 @@ async def test_a_new_leader_knows_the_claims_that_wait(handed):
     group.stop()
 
 
-async def test_a_node_that_is_gone_gets_no_task(handed):
+async def test_shared_claim_of_disconnected_node_gets_no_task(handed):
     group = await _group(handed)
     group["n2"].engine.claims.wait(1, take())
     await group.settle()
@@ -137,7 +135,7 @@ async def test_a_node_that_is_gone_gets_no_task(handed):
     group.stop()
 
 
-async def test_a_silent_node_gets_no_task(handed):
+async def test_shared_claim_of_silent_node_gets_no_task(handed):
     """Its connection still seems to be there."""
     group = await _group(handed)
     group["n2"].engine.claims.wait(1, take())
@@ -151,7 +149,7 @@ async def test_a_silent_node_gets_no_task(handed):
 
 
 @pytest.mark.parametrize("operations", [(put("x"),), (take(), take()), ((99,),)])
-async def test_what_is_no_claim_does_not_wait(handed, operations):
+async def test_claim_waits_ignores_non_claim_operation(handed, operations):
     group = await _group(handed)
     term = group["n1"].engine.core.term
     group.inject("n2", "n1", ClaimWaits(term, 5, 1, encode_segment(operations)))
@@ -163,7 +161,7 @@ async def test_what_is_no_claim_does_not_wait(handed, operations):
     group.stop()
 
 
-async def test_a_node_that_does_not_lead_ignores_the_claims_of_others(handed):
+async def test_claim_waits_is_ignored_by_follower(handed):
     group = await _group(handed)
     message = ClaimWaits(group["n1"].engine.core.term, 5, 1, encode_segment((take(),)))
     group.inject("n2", "n3", message)
@@ -175,7 +173,7 @@ async def test_a_node_that_does_not_lead_ignores_the_claims_of_others(handed):
     group.stop()
 
 
-async def test_a_node_that_stops_releases_a_task_that_comes_for_a_client_that_is_gone():
+async def test_stop_releases_task_claimed_for_departed_client():
     node = await RaftNode(VirtualDisk()).start()
     released = Told()
 

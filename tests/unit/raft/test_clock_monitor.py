@@ -67,16 +67,16 @@ def node():
     return OneOfThree()
 
 
-def test_a_node_that_has_compared_with_nobody_waits_before_it_stands(node):
+def test_may_lead_is_false_before_any_clock_comparison(node):
     assert not node.watch.may_lead()
 
 
-def test_a_node_whose_clock_is_right_may_lead(node):
+def test_may_lead_is_true_with_correct_clock(node):
     node.hear(n2=0)
     assert node.watch.may_lead()
 
 
-def test_a_node_whose_clock_is_off_stands_when_nobody_has_led_for_long(node):
+def test_may_lead_with_skewed_clock_after_long_leaderless_period(node):
     node.hear(n2=DAY_NS, n3=DAY_NS)
     node.consensus.leader = ""
     assert not node.watch.may_lead()
@@ -87,7 +87,7 @@ def test_a_node_whose_clock_is_off_stands_when_nobody_has_led_for_long(node):
     assert not node.watch.may_lead()
 
 
-def test_a_leader_whose_clock_is_off_hands_over_to_one_whose_clock_is_not(node):
+def test_skewed_leader_transfers_to_node_with_correct_clock(node):
     node.lead()
     node.consensus.leader = "n1"
     node.hear(n2=0, n3=0)
@@ -97,7 +97,7 @@ def test_a_leader_whose_clock_is_off_hands_over_to_one_whose_clock_is_not(node):
     assert node.transfers == ["n3"]
 
 
-def test_a_leader_whose_clock_is_off_does_not_stop_appending_for_an_heir_that_is_far_behind(node):
+def test_skewed_leader_does_not_transfer_to_lagging_node(node):
     node.lead()
     node.consensus.leader = "n1"
     node.lag = TRANSFEREE_LAG_MAX + 1
@@ -108,39 +108,39 @@ def test_a_leader_whose_clock_is_off_does_not_stop_appending_for_an_heir_that_is
     assert node.transfers == ["n3"]
 
 
-def test_a_leader_keeps_leading_where_no_majority_agrees(node):
+def test_leader_stays_when_no_majority_of_clocks_agrees(node):
     node.lead()
     node.hear(n2=DAY_NS, n3=-DAY_NS)
     assert node.transfers == []
     assert node.watch.latest.state_of("n1") == "split"
 
 
-def test_a_voter_whose_clock_is_off_is_no_fit_heir(node):
+def test_fits_rejects_voter_with_skewed_clock(node):
     node.hear(n2=0, n3=DAY_NS)
     assert [node.watch.fits(id_) for id_ in ("n2", "n3")] == [True, False]
 
 
-def test_the_log_time_of_the_leader_is_followed_and_that_of_others_is_not(node):
+def test_clock_monitor_follows_only_leaders_log_time(node):
     node.hear(n2=DAY_NS, n3=3 * DAY_NS)
     log_ns = node.watch._clock.now_ns()
     assert abs(log_ns - EPOCH_NS - DAY_NS) < 10**9
 
 
-def test_a_node_that_has_just_started_takes_the_log_time_of_a_peer_that_has_known_a_leader(node):
+def test_clock_monitor_adopts_log_time_of_established_peer_at_start(node):
     node.consensus.leader = ""
     node.hear(established=["n3"], n3=-DAY_NS, n2=DAY_NS)
     assert abs(node.watch._clock.now_ns() - EPOCH_NS + DAY_NS) < 10**9
     assert node.watch.status_fields()["established"]
 
 
-def test_the_log_time_of_a_peer_that_has_just_started_is_not_taken(node):
+def test_clock_monitor_ignores_log_time_of_fresh_peer(node):
     node.consensus.leader = ""
     node.hear(n2=DAY_NS)
     assert node.watch._clock.now_ns() == EPOCH_NS
     assert not node.watch.status_fields()["established"]
 
 
-def test_a_reading_from_before_a_peer_had_known_a_leader_is_not_taken(node):
+def test_clock_monitor_ignores_reading_from_before_peer_was_established(node):
     node.consensus.leader = ""
     node.hear(n2=DAY_NS)
     without_echo = {"sent_us": 2, "wall_us": 0, "log_us": 0, "established": True}
@@ -148,14 +148,14 @@ def test_a_reading_from_before_a_peer_had_known_a_leader_is_not_taken(node):
     assert node.watch._clock.now_ns() == EPOCH_NS
 
 
-def test_a_node_that_has_followed_a_leader_takes_the_log_time_of_no_other_peer(node):
+def test_clock_monitor_ignores_peers_after_following_leader(node):
     node.hear(n2=0)
     node.consensus.leader = ""
     node.hear(established=["n3"], n3=DAY_NS)
     assert node.watch._clock.now_ns() == EPOCH_NS
 
 
-def test_a_node_that_leads_takes_the_log_time_of_no_peer(node):
+def test_clock_monitor_ignores_peers_while_leading(node):
     node.lead()
     node.consensus.leader = "n1"
     node.hear(established=["n3"], n3=DAY_NS)
@@ -163,7 +163,7 @@ def test_a_node_that_leads_takes_the_log_time_of_no_peer(node):
     assert node.watch.status_fields()["established"]
 
 
-def test_what_is_wrong_with_the_clocks_is_logged_once(node, caplog):
+def test_clock_monitor_logs_skew_once(node, caplog):
     for _ in range(3):
         node.hear(n2=DAY_NS, n3=DAY_NS)
     (record,) = caplog.records

@@ -57,28 +57,28 @@ class World:
         return self.boards[id_].judge(members, members, self.now(id_)).offsets_ms.get(of)
 
 
-def test_clocks_that_agree_are_ok_for_everyone():
+def test_clock_state_is_ok_when_clocks_agree():
     world = World(n1=0, n2=120, n3=-80)
     world.meet()
     assert {world.state(one, of=other) for one in world.boards for other in world.boards} == {OK}
 
 
 @pytest.mark.parametrize("offset_ms", [DAY_MS, -DAY_MS, 2_000, -2_000, 700])
-def test_a_clock_that_is_off_is_found_by_all_and_by_its_own_node(offset_ms):
+def test_clock_state_is_off_on_all_nodes_for_skewed_clock(offset_ms):
     world = World(n1=0, n2=offset_ms, n3=10)
     world.meet()
     for id_ in world.boards:
         assert [world.state(id_, of=other) for other in world.boards] == [OK, OFF, OK]
 
 
-def test_offsets_are_told_from_the_median_of_the_voters():
+def test_clock_offset_is_relative_to_median_of_voters():
     world = World(n1=0, n2=60_000, n3=10)
     world.meet()
     for id_ in world.boards:
         assert world.offset_ms(id_, "n2") == pytest.approx(59_990, abs=3)
 
 
-def test_what_a_slow_way_leaves_uncertain_is_held_against_nobody():
+def test_clock_state_tolerates_uncertainty_of_slow_link():
     world = World(n1=0, n2=900, n3=0)
     world.meet("n1", "n3")
     world.exchange("n1", "n2", there_ms=1.0, back_ms=801.0)
@@ -89,20 +89,20 @@ def test_what_a_slow_way_leaves_uncertain_is_held_against_nobody():
 
 
 @pytest.mark.parametrize(("there_ms", "back_ms"), [(1, 1), (300, 1), (1, 300), (150, 150)])
-def test_however_lopsided_a_way_is_nobody_who_is_right_is_found_off(there_ms, back_ms):
+def test_clock_state_has_no_false_positive_on_asymmetric_link(there_ms, back_ms):
     world = World(n1=0, n2=0, n3=0)
     for one, other in (("n1", "n2"), ("n1", "n3"), ("n2", "n3")):
         world.exchange(one, other, there_ms, back_ms)
     assert [world.state(id_) for id_ in world.boards] == [OK] * 3
 
 
-def test_two_clocks_of_three_that_differ_put_nobody_off():
+def test_clock_state_is_split_when_only_two_differing_clocks_are_known():
     world = World(n1=0, n2=60_000, n3=0)
     world.meet("n1", "n2")
     assert [world.state("n1"), world.state("n2")] == [SPLIT, SPLIT]
 
 
-def test_clocks_that_all_differ_put_nobody_off():
+def test_clock_state_is_split_when_all_clocks_differ():
     world = World(n1=0, n2=60_000, n3=-60_000)
     world.meet()
     assert [world.state(id_) for id_ in world.boards] == [SPLIT] * 3
@@ -117,53 +117,53 @@ def test_clocks_that_all_differ_put_nobody_off():
         (0, 0, 0, 5_000, 5_000),
     ],
 )
-def test_a_majority_is_never_off_at_once(offsets_ms):
+def test_clock_state_is_never_off_for_majority(offsets_ms):
     world = World(**{f"n{number}": ms for number, ms in enumerate(offsets_ms)})
     world.meet()
     states = [world.state(id_) for id_ in world.boards]
     assert states.count(OFF) <= 2
 
 
-def test_a_minority_that_agrees_is_off_all_the_same():
+def test_clock_state_is_off_for_agreeing_minority():
     world = World(n1=0, n2=0, n3=0, n4=DAY_MS, n5=DAY_MS)
     world.meet()
     assert [world.state(id_) for id_ in world.boards] == [OK, OK, OK, OFF, OFF]
 
 
-def test_who_has_not_met_a_majority_does_not_know():
+def test_clock_state_is_unknown_without_majority():
     world = World(n1=0, n2=0, n3=0)
     assert world.state("n1") == UNKNOWN
     world.meet("n1", "n2")
     assert world.state("n1") == OK
 
 
-def test_a_node_alone_needs_nobody():
+def test_clock_state_is_ok_for_single_node():
     world = World(n1=0)
     assert world.state("n1") == OK
 
 
-def test_a_learner_has_no_say_and_is_told_of_its_clock():
+def test_clock_state_covers_learner_without_counting_it():
     world = World(n1=0, n2=0, n3=0, n4=DAY_MS)
     world.meet()
     assert world.state("n1", of="n4", voters=["n1", "n2", "n3"]) == OFF
     assert world.state("n4", voters=["n1", "n2", "n3"]) == OFF
 
 
-def test_what_is_not_heard_again_is_not_known_any_more():
+def test_clock_state_becomes_unknown_with_stale_readings():
     world = World(n1=0, n2=0)
     world.meet()
     world.us += round(FRESH_S * 1e6) + 1_000_000
     assert world.state("n1") == UNKNOWN
 
 
-def test_a_jump_of_ones_own_clock_is_known_at_once():
+def test_clock_state_detects_own_jump_immediately():
     world = World(n1=0, n2=0, n3=0)
     world.meet()
     world.offsets_ms["n1"] = DAY_MS
     assert world.state("n1") == OFF
 
 
-def test_who_is_heard_for_the_first_time_is_answered_at_once_and_only_once():
+def test_on_status_replies_once_to_new_peer():
     world = World(n1=0, n2=0)
     assert world.send("n1", "n2")
     assert world.send("n2", "n1")
@@ -171,7 +171,7 @@ def test_who_is_heard_for_the_first_time_is_answered_at_once_and_only_once():
     assert [world.state("n1"), world.state("n2")] == [OK, OK]
 
 
-def test_what_was_told_to_an_earlier_process_is_no_answer():
+def test_on_status_ignores_echo_for_earlier_process():
     world = World(n1=0, n2=DAY_MS)
     world.send("n1", "n2")
     world.us += 1_000
@@ -193,7 +193,7 @@ def test_what_was_told_to_an_earlier_process_is_no_answer():
         {"sent_us": 1, "wall_us": 1, "log_us": 1, "heard": {"n1": (2**64, -1)}},
     ],
 )
-def test_what_is_of_another_shape_tells_nothing(told):
+def test_on_status_ignores_malformed_fields(told):
     world = World(n1=0, n2=0)
     world.boards["n1"].status_fields(world.now("n1"))
     world.boards["n1"].on_status("n2", told, world.now("n1"))

@@ -94,7 +94,7 @@ class Log:
         return [path.name for path in self.disk.paths() if path.suffix == ".log"]
 
 
-async def test_a_snapshot_is_due_when_enough_was_logged_and_not_before():
+async def test_snapshot_starts_only_at_log_size_threshold():
     log = Log(VirtualDisk())
     for _ in range(9):
         log.add()
@@ -107,7 +107,7 @@ async def test_a_snapshot_is_due_when_enough_was_logged_and_not_before():
     assert log.snapshots() == [f"{10:020d}-{1:020d}.snap"]
 
 
-async def test_a_snapshot_is_considered_after_every_few_entries():
+async def test_snapshot_is_considered_every_few_entries():
     log = Log(VirtualDisk())
     considered = []
     log.upkeep._is_due = lambda: considered.append(log.applier.index)
@@ -118,7 +118,7 @@ async def test_a_snapshot_is_considered_after_every_few_entries():
     assert considered == [CONSIDER_EVERY, 2 * CONSIDER_EVERY]
 
 
-async def test_the_next_snapshot_is_due_when_as_much_was_logged_as_the_last_one_held():
+async def test_snapshot_interval_grows_with_snapshot_size():
     log = Log(VirtualDisk())
     sizes = []
     for _ in range(4):
@@ -132,7 +132,7 @@ async def test_the_next_snapshot_is_due_when_as_much_was_logged_as_the_last_one_
 
 
 @pytest.mark.slow
-async def test_the_collector_does_not_look_through_what_a_large_snapshot_has_to_take():
+async def test_snapshot_of_large_state_adds_no_large_list_to_gc():
     log = Log(VirtualDisk(), segment_bytes=SEGMENT_BYTES)
     log.do(*(put(f"t{number}") for number in range(LARGE_STATE_TASKS)))
     gc.collect()
@@ -150,7 +150,7 @@ async def test_the_collector_does_not_look_through_what_a_large_snapshot_has_to_
 
 
 @pytest.mark.slow
-async def test_tasks_that_come_as_others_go_do_not_pile_up_before_the_collector():
+async def test_task_churn_does_not_accumulate_gc_tracked_objects():
     log = Log(
         VirtualDisk(),
         segment_bytes=SEGMENT_BYTES,
@@ -173,7 +173,7 @@ async def test_tasks_that_come_as_others_go_do_not_pile_up_before_the_collector(
     assert gc.is_tracked(next(iter(tasks.values()))) == (most > 0)  # the compiled build tracks none
 
 
-async def test_a_snapshot_is_due_when_what_the_last_one_holds_is_gone():
+async def test_snapshot_starts_when_previous_content_is_gone():
     log = Log(VirtualDisk())
     for _ in range(20):
         log.add()
@@ -190,7 +190,7 @@ async def test_a_snapshot_is_due_when_what_the_last_one_holds_is_gone():
     assert log.snapshots() == [f"{22:020d}-{1:020d}.snap"]
 
 
-async def test_a_state_that_was_drained_is_written_once():
+async def test_snapshot_of_drained_state_is_written_once():
     log = Log(VirtualDisk())
     for _ in range(20):
         log.add()
@@ -206,7 +206,7 @@ async def test_a_state_that_was_drained_is_written_once():
     assert log.snapshots() == drained == [f"{21:020d}-{1:020d}.snap"]
 
 
-async def test_a_due_snapshot_is_begun_although_nobody_asks_for_anything():
+async def test_snapshot_starts_on_tick_of_idle_node():
     log = Log(VirtualDisk())
     for _ in range(10):
         log.add()
@@ -215,14 +215,14 @@ async def test_a_due_snapshot_is_begun_although_nobody_asks_for_anything():
     assert log.snapshots() == [f"{10:020d}-{1:020d}.snap"]
 
 
-async def test_the_log_keeps_the_newest_entries_and_drops_the_others():
+async def test_compaction_keeps_newest_entries():
     log = Log(VirtualDisk())
     await log.snapshot()
     journal = log.store.journal
     assert (journal.memory.first_index, journal.memory.last_index) == (6, 10)
 
 
-async def test_of_large_entries_fewer_are_kept():
+async def test_compaction_keeps_fewer_large_entries():
     log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_kept=2_500))
     await log.snapshot()
     assert len(log.store.journal.memory) == 2
@@ -238,9 +238,7 @@ async def test_of_large_entries_fewer_are_kept():
         (None, 1 << 20, 6),
     ],
 )
-async def test_the_log_keeps_what_a_peer_that_lags_needs_within_a_bound(
-    needed, bytes_lagging, first
-):
+async def test_compaction_keeps_bounded_tail_for_lagging_peer(needed, bytes_lagging, first):
     log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_lagging=bytes_lagging))
     log.needed = needed
     await log.snapshot()
@@ -250,7 +248,7 @@ async def test_the_log_keeps_what_a_peer_that_lags_needs_within_a_bound(
     )
 
 
-async def test_a_long_log_is_cut_without_a_look_at_each_entry(monkeypatch):
+async def test_compaction_does_not_scan_each_entry(monkeypatch):
     log = Log(VirtualDisk())
     log.needed = 1
     asked = []
@@ -274,19 +272,19 @@ async def early(log, entries, free_bytes):
     return len(log.snapshots()) == 1 and not log.snapshots()[0].startswith("0" * 20)
 
 
-async def test_a_disk_that_is_nearly_full_has_a_snapshot_before_it_is_due():
+async def test_snapshot_starts_early_on_nearly_full_disk():
     assert not await early(Log(VirtualDisk(), bounds=EARLY), 6, 1 << 20)
     log = Log(VirtualDisk(), bounds=EARLY)
     assert await early(log, 6, 20_000)
     assert log.store.journal.memory.first_index == 2
 
 
-async def test_the_room_for_the_next_snapshot_is_counted():
+async def test_early_snapshot_requires_space_for_itself():
     log = Log(VirtualDisk(), bounds=EARLY._replace(disk_free_bytes_min=0))
     assert await early(log, 6, 5_000)  # six values of a thousand bytes need more
 
 
-async def test_new_tasks_leave_the_room_that_the_next_snapshot_needs():
+async def test_room_for_tasks_reserves_space_for_next_snapshot():
     log = Log(VirtualDisk(), bounds=EARLY)
     assert log.upkeep.room_for_tasks_bytes(100_000) == 100_000
     for _ in range(50):
@@ -297,11 +295,11 @@ async def test_new_tasks_leave_the_room_that_the_next_snapshot_needs():
     assert log.upkeep.room_for_tasks_bytes(40_000) < 0
 
 
-async def test_a_snapshot_that_gives_no_room_back_is_not_begun():
+async def test_early_snapshot_is_skipped_if_it_frees_no_space():
     assert not await early(Log(VirtualDisk(), bounds=EARLY), 4, 0)
 
 
-async def test_segments_that_are_not_needed_are_removed_once_the_disk_knows():
+async def test_compaction_removes_segments_once_durable():
     log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_between_min=30_000))
     await log.snapshot()
     before = log.segments()
@@ -311,7 +309,7 @@ async def test_segments_that_are_not_needed_are_removed_once_the_disk_knows():
     assert len(log.segments()) <= 3 < len(before)
 
 
-async def test_an_idle_log_notes_once_how_far_it_is_synced():
+async def test_idle_node_writes_sync_mark_once():
     node = await RaftNode(VirtualDisk()).start()
     await node.do(put("t"))
     running, notes = node.backend._node, []
@@ -324,7 +322,7 @@ async def test_an_idle_log_notes_once_how_far_it_is_synced():
     await node.backend.stop()
 
 
-async def test_a_snapshot_with_a_log_tail_recovers_to_the_same_state():
+async def test_recover_from_snapshot_and_log_tail_gives_same_state():
     disk = VirtualDisk()
     log = Log(disk)
     await log.snapshot()
@@ -337,7 +335,7 @@ async def test_a_snapshot_with_a_log_tail_recovers_to_the_same_state():
 
 
 @pytest.mark.slow
-async def test_a_state_of_large_values_is_written_in_small_chunks():
+async def test_snapshot_of_large_values_uses_small_chunks():
     disk = VirtualDisk()
     log = Log(disk, segment_bytes=SEGMENT_BYTES, bounds=BOUNDS._replace(bytes_between_min=4 << 20))
     for size in (*(10 for _ in range(300)), 1 << 20, 2 << 20, 3 << 20):
@@ -352,7 +350,7 @@ async def test_a_state_of_large_values_is_written_in_small_chunks():
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-async def test_a_power_cut_at_any_call_leaves_the_old_snapshot_or_the_new_one(loss):
+async def test_compaction_survives_power_cut_at_any_call(loss):
     """Every call of a snapshot, of cutting the log behind it and of removing what is not needed."""
     calls = await calls_of_a_snapshot(VirtualDisk())
     for cut in range(1, calls + 1):
@@ -382,7 +380,7 @@ async def calls_of_a_snapshot(disk):
     return disk.calls - before
 
 
-async def test_a_full_disk_puts_the_next_snapshot_off_and_stops_nobody(caplog):
+async def test_snapshot_is_postponed_on_full_disk(caplog):
     log = Log(VirtualDisk())
     log.disk.faults.append(Fault("write", errno.ENOSPC, name=".snap", times=1))
     for _ in range(12):
@@ -396,7 +394,7 @@ async def test_a_full_disk_puts_the_next_snapshot_off_and_stops_nobody(caplog):
 
 
 @pytest.mark.parametrize("call", ["write", "sync", "rename"])
-async def test_a_failing_disk_stops_the_node(call):
+async def test_snapshot_io_error_stops_node(call):
     log = Log(VirtualDisk())
     log.disk.faults.append(Fault(call, errno.EIO, name=".snap", times=1))
     for _ in range(10):
@@ -407,7 +405,7 @@ async def test_a_failing_disk_stops_the_node(call):
     assert "Input/output error" in log.failures[0]
 
 
-async def test_a_state_that_cannot_be_written_stops_the_node(caplog):
+async def test_snapshot_of_unserializable_state_stops_node(caplog):
     log = Log(VirtualDisk())
     for _ in range(10):
         log.add()
@@ -419,7 +417,7 @@ async def test_a_state_that_cannot_be_written_stops_the_node(caplog):
     assert "taking a snapshot or deleting old log segments has failed" in caplog.text
 
 
-async def test_closing_gives_a_snapshot_up_and_begins_none():
+async def test_close_aborts_snapshot_and_starts_none():
     log = Log(VirtualDisk())
     for _ in range(10):
         log.add()

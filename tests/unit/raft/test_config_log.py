@@ -25,7 +25,7 @@ def disk():
     return HeldDisk()
 
 
-def test_a_format_is_in_force_as_soon_as_it_is_appended(disk):
+def test_log_format_takes_effect_on_append(disk):
     log = watch(disk)
     log.append(1, NOOP)
     assert log.log_format == 1
@@ -34,7 +34,7 @@ def test_a_format_is_in_force_as_soon_as_it_is_appended(disk):
     assert watch(disk).log_format == 2
 
 
-def test_a_format_that_is_cut_is_not_in_force_any_more(disk):
+def test_log_format_reverts_on_truncation(disk):
     log = watch(disk)
     first = log.append(1, format_command(2))
     second = log.append(1, format_command(3))
@@ -44,14 +44,14 @@ def test_a_format_that_is_cut_is_not_in_force_any_more(disk):
     assert log.log_format == 1
 
 
-def test_a_format_never_falls_back(disk):
+def test_log_format_never_decreases_on_append(disk):
     log = watch(disk)
     log.append(1, format_command(3))
     log.append(1, format_command(2))
     assert log.log_format == 3
 
 
-def test_a_format_that_is_too_new_is_not_taken_into_the_log(disk):
+def test_append_rejects_too_new_format(disk):
     log = watch(disk, reads=1)
     with pytest.raises(
         FormatTooNewError, match="format 2, and this version of raftq reads formats up to 1"
@@ -60,13 +60,13 @@ def test_a_format_that_is_too_new_is_not_taken_into_the_log(disk):
     assert (log.memory.last_index, log.log_format) == (0, 1)
 
 
-def test_a_log_in_a_format_that_is_too_new_is_not_watched(disk):
+def test_config_log_rejects_existing_log_in_too_new_format(disk):
     watch(disk).append(1, format_command(2))
     with pytest.raises(FormatTooNewError):
         watch(disk, reads=1)
 
 
-def test_a_snapshot_brings_its_format_and_keeps_a_later_one(disk):
+def test_reset_takes_snapshot_format_and_keeps_later_one(disk):
     log = watch(disk)
     for command in (NOOP, NOOP, format_command(3)):
         log.append(1, command)
@@ -76,7 +76,7 @@ def test_a_snapshot_brings_its_format_and_keeps_a_later_one(disk):
     assert log.log_format == 2
 
 
-def test_what_is_forgotten_of_the_past_changes_nothing(disk):
+def test_forget_before_keeps_current_format(disk):
     log = watch(disk)
     for command in (format_command(2), NOOP, format_command(3), NOOP):
         log.append(1, command)
@@ -86,7 +86,7 @@ def test_what_is_forgotten_of_the_past_changes_nothing(disk):
     assert log.log_format == 3
 
 
-def test_lists_that_a_cut_may_put_in_force_again_are_told_until_the_last_one_is_applied(disk):
+def test_member_lists_keeps_revertible_lists_until_last_is_applied(disk):
     told = []
     log = ConfigLog(
         disk, TWO, lambda: told.append([listed.log_index for listed in log.member_lists])

@@ -70,7 +70,7 @@ def guard(current: Members, change: Change, seen: ClusterView) -> str:
 # --- what a change makes of a list ----------------------------------------------------------------
 
 
-def test_a_new_member_is_a_learner_in_its_place() -> None:
+def test_add_inserts_learner_in_sorted_position() -> None:
     assert changed((voter("a"), voter("c")), Add(voter("b"))) == (
         voter("a"),
         learner("b", is_joining=False),
@@ -78,38 +78,38 @@ def test_a_new_member_is_a_learner_in_its_place() -> None:
     )
 
 
-def test_who_is_added_twice_is_added_once() -> None:
+def test_add_is_idempotent() -> None:
     assert changed(WITH_LEARNER, Add(learner("n4"))) == WITH_LEARNER
     assert changed(THREE, Add(learner("n3"))) == THREE
 
 
-def test_a_name_with_another_data_directory_is_refused() -> None:
+def test_add_rejects_known_name_with_other_data_dir() -> None:
     wiped = learner("n3")._replace(data_dir_id="another")
     assert "remove it first, or choose another node id" in refusal(THREE, Add(wiped))
 
 
-def test_an_address_belongs_to_one_member() -> None:
+def test_add_rejects_address_of_other_member() -> None:
     assert refusal(THREE, Add(learner("n4")._replace(peer="n2:1"))) == (
         "n2:1 is the address of node n2: remove that one first"
     )
 
 
-def test_a_promoted_learner_votes_and_joins_no_longer() -> None:
+def test_promote_makes_learner_a_voter() -> None:
     assert changed(WITH_LEARNER, Promote("n4")) == (*THREE, voter("n4"))
     assert changed(THREE, Promote("n2")) == THREE
 
 
-def test_a_removed_member_is_gone() -> None:
+def test_remove_drops_member() -> None:
     assert changed(THREE, Remove("n2")) == (voter("n1"), voter("n3"))
 
 
 @pytest.mark.parametrize("change", [Promote("n9"), Remove("n9"), UpdateAddress("n9", "h:1", "")])
-def test_who_is_not_a_member_cannot_be_changed(change: Change) -> None:
+def test_apply_change_rejects_non_member(change: Change) -> None:
     found = configuration.apply_change(THREE, change)
     assert found == ChangeRefused("member_not_found", "node n9 is not a member of this cluster")
 
 
-def test_a_members_address_can_be_corrected() -> None:
+def test_update_address_changes_peer_address() -> None:
     moved = voter("n2")._replace(peer="elsewhere:1")
     assert changed(THREE, UpdateAddress("n2", "elsewhere:1", moved.data_dir_id)) == (
         voter("n1"),
@@ -118,7 +118,7 @@ def test_a_members_address_can_be_corrected() -> None:
     )
 
 
-def test_an_old_record_gets_its_data_dir_id_once_and_no_other_later() -> None:
+def test_update_address_sets_missing_data_dir_id_only_once() -> None:
     old = (Member("n1", "", voter=True),)
     born = changed(old, UpdateAddress("n1", "n1:1", "b"))
     assert born == (Member("n1", "n1:1", voter=True, data_dir_id="b"),)
@@ -128,7 +128,7 @@ def test_an_old_record_gets_its_data_dir_id_once_and_no_other_later() -> None:
 # --- the guard --------------------------------------------------------------------------------------
 
 
-def test_a_leader_of_three_may_remove_add_and_promote() -> None:
+def test_check_change_lets_leader_remove_add_and_promote() -> None:
     all_live = view("n2", "n3", "n4")
     assert guard(THREE, Remove("n3"), all_live) == ""
     assert guard(THREE, Add(learner("n4")), view("n2", "n3")) == ""
@@ -136,12 +136,12 @@ def test_a_leader_of_three_may_remove_add_and_promote() -> None:
     assert guard(THREE, UpdateAddress("n2", "h:1", "data_dir_id of n2"), all_live) == ""
 
 
-def test_only_a_leader_changes_members() -> None:
+def test_check_change_requires_leader() -> None:
     follower = view("n2", "n3")._replace(is_leader=False)
     assert guard(THREE, Remove("n3"), follower) == "this node does not lead"
 
 
-def test_a_change_waits_for_the_one_before_it() -> None:
+def test_check_change_rejects_while_previous_change_is_pending() -> None:
     unsettled = view("n2", "n3")._replace(is_settled=False)
     refused = configuration.check_change(THREE, THREE[:2], unsettled)
     assert refused == ChangeRefused(
@@ -153,17 +153,17 @@ def test_a_change_waits_for_the_one_before_it() -> None:
     "proposed",
     [THREE, (voter("n1"),), (*THREE, learner("n4"), learner("n5")), (*THREE, voter("n3"))],
 )
-def test_exactly_one_member_differs(proposed: Members) -> None:
+def test_check_change_requires_exactly_one_differing_member(proposed: Members) -> None:
     refused = configuration.check_change(THREE, proposed, view("n2", "n3", "n4", "n5"))
     assert refused == ChangeRefused("change_refused", "members change one at a time")
 
 
-def test_a_leader_neither_removes_itself_nor_the_last_voter() -> None:
+def test_check_change_rejects_removing_leader_or_last_voter() -> None:
     assert "the leader stays a voter" in guard(THREE, Remove("n1"), view("n2", "n3"))
     assert "the leader stays a voter" in guard(ONE, Remove("n1"), view())
 
 
-def test_a_dead_member_can_be_removed_and_the_living_one_then_cannot() -> None:
+def test_check_change_allows_removing_dead_but_not_needed_voter() -> None:
     n3_is_dead = view("n2")
     assert guard(THREE, Remove("n3"), n3_is_dead) == ""
     assert guard(THREE, Remove("n2"), n3_is_dead) == (
@@ -172,19 +172,19 @@ def test_a_dead_member_can_be_removed_and_the_living_one_then_cannot() -> None:
     )
 
 
-def test_a_learner_that_cannot_be_reached_does_not_become_a_voter_that_is_needed() -> None:
+def test_check_change_rejects_promoting_unreachable_learner_into_quorum() -> None:
     two = (voter("n1"), learner("n2"))
     assert "only 1 of the 2 voters" in guard(two, Promote("n2"), view())
 
 
-def test_a_new_voter_has_caught_up() -> None:
+def test_check_change_rejects_promoting_lagging_learner() -> None:
     behind = view("n2", "n3", "n4", caught_up=("n2", "n3"))
     assert guard(WITH_LEARNER, Promote("n4"), behind) == (
         "node n4 has not caught up with the log yet"
     )
 
 
-def test_voters_and_members_are_bounded() -> None:
+def test_check_change_limits_voters_and_members() -> None:
     names = [f"n{number}" for number in range(1, MEMBERS_MAX + 1)]
     seen = view(*names)
     seven = tuple(voter(name) for name in names[:VOTERS_MAX])
@@ -211,7 +211,9 @@ def _majorities(members: Members) -> list[frozenset[str]]:
 
 
 @given(st.lists(_CHANGES, max_size=12), st.sets(st.sampled_from(_NAMES)))
-def test_majorities_of_consecutive_lists_always_meet(changes: list[Change], live: set[str]) -> None:
+def test_consecutive_configurations_have_overlapping_majorities(
+    changes: list[Change], live: set[str]
+) -> None:
     current: Members = ONE
     for change in changes:
         proposed = configuration.apply_change(current, change)
@@ -244,13 +246,13 @@ def test_majorities_of_consecutive_lists_always_meet(changes: list[Change], live
         ),
     ],
 )
-def test_a_peer_is_of_this_cluster_and_of_the_data_dir_id_that_its_member_has(
+def test_check_peer_requires_matching_cluster_and_data_dir(
     peer: tuple[str, str, str], why: str
 ) -> None:
     assert check_peer("c", THREE, PeerIdentity(*peer)) == why
 
 
-def test_a_newcomer_does_not_forget_the_leader_while_it_reads_old_lists() -> None:
+def test_known_peers_keeps_leader_while_replaying_old_lists() -> None:
     first = Configuration((voter("n1"), voter("n3"), learner("n4")), 9)
     on_its_way = known_peers(
         [Configuration((voter("n1"), voter("n2")), 5)], first, NO_CONFIGURATION
@@ -259,7 +261,7 @@ def test_a_newcomer_does_not_forget_the_leader_while_it_reads_old_lists() -> Non
     assert known_peers([Configuration(THREE, 9)], first, NO_CONFIGURATION) == THREE
 
 
-def test_a_list_that_may_not_be_committed_adds_members_and_changes_none() -> None:
+def test_known_peers_only_adds_members_from_uncommitted_list() -> None:
     other = Member("n1", "elsewhere:1", voter=True, data_dir_id="another")
     uncommitted = Configuration((other, voter("n4")), 12)
     known = known_peers([Configuration(THREE, 9)], NO_CONFIGURATION, uncommitted)
@@ -267,14 +269,14 @@ def test_a_list_that_may_not_be_committed_adds_members_and_changes_none() -> Non
     assert known_peers([Configuration(THREE, 12)], NO_CONFIGURATION, uncommitted) == THREE
 
 
-def test_who_is_removed_by_a_list_that_may_be_cut_is_known_until_it_is_committed() -> None:
+def test_known_peers_keeps_removed_member_until_committed() -> None:
     moved = THREE[1]._replace(peer="elsewhere:2")
     lists = [Configuration(THREE, 9), Configuration((moved, THREE[2]), 12)]
     assert known_peers(lists, NO_CONFIGURATION, NO_CONFIGURATION) == (THREE[0], moved, THREE[2])
     assert known_peers(lists[1:], NO_CONFIGURATION, NO_CONFIGURATION) == (moved, THREE[2])
 
 
-def test_a_banned_node_is_no_member_and_cannot_join_whatever_it_says_of_itself() -> None:
+def test_ban_removes_member_and_blocks_join() -> None:
     listed = changed(THREE, Ban("n3"))
     members, _, banned = Configuration.of(listed, 9)
     assert members == THREE[:2]
@@ -290,7 +292,7 @@ def test_a_banned_node_is_no_member_and_cannot_join_whatever_it_says_of_itself()
         assert refusal(listed, change) == "node n3 is not a member of this cluster"
 
 
-def test_a_node_that_was_removed_can_be_banned_and_a_banned_one_can_be_let_in_again() -> None:
+def test_ban_applies_to_removed_node_and_unban_reverts_it() -> None:
     listed = changed(changed(THREE, Remove("n3")), Ban("n3"))
     assert changed(listed, Ban("n3")) == listed
     allowed = changed(listed, Unban("n3"))
@@ -298,7 +300,7 @@ def test_a_node_that_was_removed_can_be_banned_and_a_banned_one_can_be_let_in_ag
     assert len(changed(allowed, Add(voter("n3")))) == 3
 
 
-def test_a_ban_follows_the_rules_for_a_removal() -> None:
+def test_check_change_treats_ban_like_removal() -> None:
     assert guard(THREE, Ban("n3"), view("n2")) == ""
     assert "the leader stays a voter" in guard(THREE, Ban("n1"), view("n2", "n3"))
     assert "only 1 of the 2 voters" in guard(THREE, Ban("n3"), view("n3"))

@@ -41,7 +41,7 @@ async def verified(cluster, node_id, entry=0):
 
 
 @pytest.mark.parametrize("node_id", ["n1", "n2", "n3"])
-async def test_any_node_has_all_states_compared_as_of_one_entry(three, node_id):
+async def test_verify_compares_all_states_at_one_entry_from_any_node(three, node_id):
     await three.do("n1", *(put(f"{number}") for number in range(20)))
     found = await verified(three, node_id)
     assert states(found) == {"n1": SAME, "n2": SAME, "n3": SAME}
@@ -51,9 +51,7 @@ async def test_any_node_has_all_states_compared_as_of_one_entry(three, node_id):
     assert again == found
 
 
-async def test_the_digest_is_that_of_its_entry_whatever_happens_while_it_is_made(
-    three, monkeypatch
-):
+async def test_verify_digest_is_isolated_from_concurrent_writes(three, monkeypatch):
     monkeypatch.setattr(digest, "SLICE_RECORDS", 1)
     await three.do("n1", *(put(f"{number}") for number in range(50)))
     machine = three.running("n1").applier.machine
@@ -72,7 +70,7 @@ async def test_the_digest_is_that_of_its_entry_whatever_happens_while_it_is_made
     assert then == [(told[0], found.members[0].digest)]
 
 
-async def test_a_state_that_only_a_digest_can_tell_apart_stops_its_node(three):
+async def test_verify_stops_node_with_diverged_digest(three):
     odd = three.follower()
     plant(three.running(odd).applier, "keeps a wrong value")
     await three.do("n1", put("a", value=b"123"))
@@ -88,7 +86,7 @@ async def test_a_state_that_only_a_digest_can_tell_apart_stops_its_node(three):
     assert not any(three.fatal[node_id] for node_id in three.backends if node_id != odd)
 
 
-async def test_a_leader_whose_state_is_odd_stops(three):
+async def test_verify_stops_diverged_leader(three):
     odd = three.leader()
     plant(three.running(odd).applier, "keeps a wrong value")
     await three.do(three.follower(), put("a", value=b"123"))
@@ -96,7 +94,7 @@ async def test_a_leader_whose_state_is_odd_stops(three):
     await three.until(lambda: bool(three.fatal[odd]))
 
 
-async def test_a_member_that_cannot_be_heard_is_silent(three):
+async def test_verify_reports_unreachable_member_as_silent(three):
     silent = three.follower()
     await three.end(silent)
     asked = next(iter(three.backends))
@@ -108,17 +106,17 @@ async def test_a_member_that_cannot_be_heard_is_silent(three):
     assert states(await verified(three, asked, found.entry))[silent] == SAME
 
 
-async def test_of_an_entry_long_ago_there_is_no_digest(three):
+async def test_verify_has_no_digest_for_old_entry(three):
     assert set(states(await verified(three, "n1", 1)).values()) == {NONE}
 
 
-async def test_an_entry_that_has_not_come_yet_is_pending(three, monkeypatch):
+async def test_verify_reports_future_entry_as_pending(three, monkeypatch):
     monkeypatch.setattr(digest_check, "REPORT_S", 0.05)
     found = await three.backends["n1"].verify(1_000_000)
     assert set(states(found).values()) == {PENDING}
 
 
-async def test_of_two_nodes_that_differ_the_one_that_does_not_lead_stops():
+async def test_verify_stops_follower_when_two_nodes_differ():
     cluster = RaftCluster()
     await cluster.form(2)
     plant(cluster.running(cluster.leader()).applier, "keeps a wrong value")
@@ -130,7 +128,7 @@ async def test_of_two_nodes_that_differ_the_one_that_does_not_lead_stops():
     await cluster.close()
 
 
-async def test_more_than_a_few_at_once_are_refused_and_old_ones_forgotten(three, monkeypatch):
+async def test_verify_bounds_running_and_remembered_comparisons(three, monkeypatch):
     monkeypatch.setattr(digest_check, "RUNNING_MAX", 0)
     found = await verified(three, "n1")
     assert set(states(found).values()) == {NONE}
@@ -141,7 +139,7 @@ async def test_more_than_a_few_at_once_are_refused_and_old_ones_forgotten(three,
     assert len(three.running("n1").digests._comparisons) == digest_check.REMEMBERED_MAX
 
 
-async def test_a_digest_whose_state_is_replaced_on_the_way_is_none(three, monkeypatch):
+async def test_verify_has_no_digest_if_state_is_replaced_meanwhile(three, monkeypatch):
     monkeypatch.setattr(digest, "SLICE_RECORDS", 1)
     await three.do("n1", *(put(f"{number}") for number in range(50)))
     running = three.running("n1")
@@ -161,9 +159,7 @@ async def test_a_digest_whose_state_is_replaced_on_the_way_is_none(three, monkey
     assert machine.copies is None
 
 
-async def test_where_nobody_can_decide_the_others_are_waited_for_and_then_the_leader_counts(
-    three, monkeypatch
-):
+async def test_verify_without_majority_waits_then_trusts_leader(three, monkeypatch):
     gone, other = (node_id for node_id in three.backends if node_id != three.leader())
     await three.end(gone)
     plant(three.running(other).applier, "keeps a wrong value")
@@ -176,9 +172,7 @@ async def test_where_nobody_can_decide_the_others_are_waited_for_and_then_the_le
     assert "differs from that of the leader" in three.fatal[other][0]
 
 
-async def test_a_state_that_another_has_taken_the_place_of_is_not_judged_any_more(
-    three, monkeypatch
-):
+async def test_verify_ignores_comparison_of_replaced_state(three, monkeypatch):
     gone, other = (node_id for node_id in three.backends if node_id != three.leader())
     await three.end(gone)
     applier = three.running(other).applier
@@ -192,7 +186,7 @@ async def test_a_state_that_another_has_taken_the_place_of_is_not_judged_any_mor
     assert three.fatal[other] == []
 
 
-async def test_what_others_say_out_of_turn_does_no_harm(three):
+async def test_digest_check_tolerates_unsolicited_reports(three):
     digests, told = three.running("n1").digests, []
     for number in range(50):
         digests._on_digest("n2", StateDigest(1_000 + number, "ab"))
@@ -202,7 +196,7 @@ async def test_what_others_say_out_of_turn_does_no_harm(three):
     assert not any(three.fatal.values())
 
 
-async def test_a_node_alone_verifies_itself_and_says_nothing_of_old_entries_after_a_restart():
+async def test_verify_on_single_node_has_no_old_digest_after_restart():
     node = await RaftNode(VirtualDisk()).start()
     await node.do(put("a"))
     found = await node.backend.verify(0)
@@ -215,13 +209,13 @@ async def test_a_node_alone_verifies_itself_and_says_nothing_of_old_entries_afte
     await node.backend.stop()
 
 
-async def test_a_node_that_does_not_run_verifies_nothing():
+async def test_verify_raises_before_start():
     with pytest.raises(BackendError) as caught:
         await RaftBackend(DIRECTORY, on_fatal=pytest.fail).verify(0)
     assert caught.value.code == "unavailable"
 
 
-async def test_a_node_that_cannot_log_the_entry_says_so(three):
+async def test_verify_raises_when_entry_cannot_be_logged(three):
     for node_id in [id_ for id_ in three.backends if id_ != "n1"]:
         await three.end(node_id)
     three.running("n1").engine.stop("for the test")

@@ -49,7 +49,7 @@ def ids(listed: Members) -> list[str]:
     return sorted(member.id for member in listed)
 
 
-async def test_a_committed_list_replaces_an_older_one() -> None:
+async def test_discovery_prefers_newest_committed_list() -> None:
     node = Asking()
     node.lists = {"n2:1": (members("n1", "n2", "n4"), 9, True), "n3:1": (members("n1"), 8, True)}
     await node.search()
@@ -63,14 +63,14 @@ async def test_a_committed_list_replaces_an_older_one() -> None:
     assert node.searching.uncommitted_members.members == ()
 
 
-async def test_a_member_list_that_cannot_be_read_does_not_end_the_search() -> None:
+async def test_discovery_skips_unreadable_list() -> None:
     node = Asking()
     node.lists = {"n2:1": ((), 9, True), "n3:1": (members("n1", "n4"), 8, True)}
     await node.search()
     assert ids(node.searching.committed_list.members) == ["n1", "n4"]
 
 
-async def test_lists_that_may_not_be_committed_are_rumours_and_all_count() -> None:
+async def test_discovery_merges_uncommitted_lists() -> None:
     node = Asking()
     node.lists = {
         "n2:1": (members("n1", "n2", "n4"), 9, False),
@@ -82,7 +82,7 @@ async def test_lists_that_may_not_be_committed_are_rumours_and_all_count() -> No
     assert node.searching.committed_list.log_index == 0
 
 
-async def test_silence_ends_no_rumour_and_other_lists_do() -> None:
+async def test_discovery_keeps_uncommitted_list_until_replaced() -> None:
     node = Asking()
     node.lists = {"n2:1": (members("n1", "n2", "n4"), 9, False)}
     await node.search()
@@ -95,7 +95,7 @@ async def test_silence_ends_no_rumour_and_other_lists_do() -> None:
 
 
 @pytest.mark.parametrize(("finds_leader", "address"), [(False, "n2:9"), (True, "n2:1")])
-async def test_a_search_switches_addresses_only_if_there_is_still_no_leader(
+async def test_discovery_switches_addresses_only_while_leaderless(
     finds_leader: bool, address: str
 ) -> None:
     node = Asking(JoinCluster(addresses=("n2:9",)))
@@ -104,7 +104,7 @@ async def test_a_search_switches_addresses_only_if_there_is_still_no_leader(
     assert node.searching.addresses(members("n1", "n2")) == {"n2": address}
 
 
-async def test_what_the_log_has_already_is_no_rumour() -> None:
+async def test_discovery_ignores_uncommitted_list_already_in_log() -> None:
     node = Asking()
     node.lists = {"n2:1": (members("n1", "n2", "n4"), 5, False)}
     await node.search()

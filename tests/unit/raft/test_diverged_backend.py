@@ -13,7 +13,7 @@ from raftq_cluster.core.outcomes import Modified
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
 
 
-async def test_the_odd_one_leaves_a_report_and_stops_and_the_others_go_on(three):
+async def test_diverged_node_writes_report_and_stops_while_others_continue(three):
     odd = three.follower()
     plant(three.running(odd).applier, "does not modify")
     await three.do(three.leader(), put("a"))
@@ -34,7 +34,7 @@ async def test_the_odd_one_leaves_a_report_and_stops_and_the_others_go_on(three)
     assert three.fatal[odd] == [sentence]
 
 
-async def test_a_report_that_cannot_be_written_keeps_nobody_from_stopping(three):
+async def test_diverged_node_stops_even_if_report_cannot_be_written(three):
     odd = three.follower()
     plant(three.running(odd).applier, "does not modify")
     three.running(odd)._files.data_dir.close()
@@ -44,7 +44,7 @@ async def test_a_report_that_cannot_be_written_keeps_nobody_from_stopping(three)
     assert f"the state of node {odd} differs" in three.fatal[odd][0]
 
 
-async def test_nodes_that_take_a_snapshot_of_another_go_on_with_its_chain():
+async def test_snapshot_install_continues_hash_chain():
     cluster = RaftCluster(snapshot_bytes=20_000, entries_kept=5)
     await cluster.form(2)
     for number in range(60):

@@ -29,13 +29,11 @@ THREE = ("n1", "n2", "n3")
         ({"n1": 1, "n2": 2, "n3": 3}, "n1", False, (AGREES, False)),
     ],
 )
-def test_a_majority_is_right_and_else_the_leader_if_nothing_more_can_be_heard(
-    said, leader, is_final, verdict
-):
+def test_divergence_verdict_trusts_majority_else_leader_when_final(said, leader, is_final, verdict):
     assert judge_node("n1", said, THREE, leader, is_final=is_final) == verdict
 
 
-def test_a_learner_is_judged_and_does_not_judge():
+def test_divergence_verdict_checks_learner_but_does_not_count_it():
     said = {"n4": 9, "n1": 1, "n2": 1}
     assert judge_node("n4", said, THREE, "n1", is_final=False) == (DIVERGED, True)
     said = {"n1": 1, "n4": 9, "n5": 9, "n6": 9}
@@ -43,11 +41,11 @@ def test_a_learner_is_judged_and_does_not_judge():
 
 
 @pytest.mark.parametrize("voters", [(), ("n9",)])
-def test_a_node_without_voters_knows_nothing(voters):
+def test_divergence_verdict_is_undecided_without_voters(voters):
     assert judge_node("n1", {"n1": 1}, voters, "", is_final=True) == (UNDECIDED, False)
 
 
-def test_two_of_four_are_no_majority():
+def test_divergence_verdict_does_not_treat_two_of_four_as_majority():
     said = {"n1": 1, "n2": 1, "n3": 2, "n4": 2}
     assert judge_node("n3", said, ("n1", "n2", "n3", "n4"), "n1", is_final=False) == (
         DIVERGED,
@@ -55,7 +53,7 @@ def test_two_of_four_are_no_majority():
     )
 
 
-def test_the_report_names_everyone_and_what_to_do():
+def test_divergence_report_names_all_nodes_and_remedy():
     difference = Divergence(
         "digest", 42, {"n1": "aa", "n2": "bb", "n4": "aa"}, THREE, "n1", is_by_majority=False
     )

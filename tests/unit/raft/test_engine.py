@@ -94,7 +94,7 @@ async def node():
 
 
 @pytest.mark.asyncio
-async def test_no_outcome_is_told_before_its_entry_is_on_disk(node):
+async def test_engine_responds_only_after_sync(node):
     told = node.submit(put("a"))
     await node.turn()
     assert node.disk.is_syncing
@@ -104,7 +104,7 @@ async def test_no_outcome_is_told_before_its_entry_is_on_disk(node):
 
 
 @pytest.mark.asyncio
-async def test_a_sync_does_not_vouch_for_what_was_written_while_it_ran(node):
+async def test_sync_does_not_cover_writes_made_during_it(node):
     first = node.submit(put("a"))
     await node.turn()
     later = [node.submit(*[put(f"{i}.{j}") for j in range(ENTRY_OPERATIONS_MAX)]) for i in range(2)]
@@ -118,7 +118,7 @@ async def test_a_sync_does_not_vouch_for_what_was_written_while_it_ran(node):
 
 
 @pytest.mark.asyncio
-async def test_a_lone_operation_is_written_without_waiting_for_a_timer(node):
+async def test_engine_writes_single_operation_without_timer(node):
     begun = node.disk.syncs_begun
     node.submit(put("a"))
     await asyncio.sleep(0)
@@ -126,7 +126,7 @@ async def test_a_lone_operation_is_written_without_waiting_for_a_timer(node):
 
 
 @pytest.mark.asyncio
-async def test_what_arrives_in_one_turn_of_the_loop_is_one_entry_and_one_sync(node):
+async def test_engine_batches_one_loop_turn_into_one_entry_and_sync(node):
     begun = node.disk.syncs_begun
     told = [node.submit(put(str(i))) for i in range(50)]
     await node.turn()
@@ -136,7 +136,7 @@ async def test_what_arrives_in_one_turn_of_the_loop_is_one_entry_and_one_sync(no
 
 
 @pytest.mark.asyncio
-async def test_what_arrives_during_a_sync_becomes_one_entry_when_it_is_complete(node):
+async def test_engine_batches_submissions_during_sync_into_one_entry(node):
     node.submit(put("a"))
     await node.turn()
     for i in range(50):
@@ -149,7 +149,7 @@ async def test_what_arrives_during_a_sync_becomes_one_entry_when_it_is_complete(
 
 
 @pytest.mark.asyncio
-async def test_clients_are_answered_before_the_next_entry_which_may_wait_for_them(node):
+async def test_engine_responds_before_starting_next_entry(node):
     first = node.submit(put("a"))
     await node.turn()
     node.submit(put("b"), put("c"))
@@ -164,7 +164,7 @@ async def test_clients_are_answered_before_the_next_entry_which_may_wait_for_the
 
 
 @pytest.mark.asyncio
-async def test_an_entry_waits_for_clients_that_were_just_answered_but_not_for_long(node):
+async def test_engine_waits_briefly_for_just_served_clients(node):
     node.submit(*(put(f"a{number}") for number in range(3)))
     await node.turn()
     node.submit(put("b"))
@@ -178,7 +178,7 @@ async def test_an_entry_waits_for_clients_that_were_just_answered_but_not_for_lo
 
 
 @pytest.mark.asyncio
-async def test_operations_are_applied_in_the_order_of_their_submissions(node):
+async def test_engine_applies_in_submission_order(node):
     told = [node.submit(put("same")) for _ in range(3)]
     await node.turn()
     await node.sync()
@@ -186,7 +186,7 @@ async def test_operations_are_applied_in_the_order_of_their_submissions(node):
 
 
 @pytest.mark.asyncio
-async def test_a_failed_sync_stops_the_node_and_leaves_outcomes_unknown(node):
+async def test_sync_failure_stops_engine_with_unknown_outcomes(node):
     in_log = node.submit(put("a"))
     await node.turn()
     waiting = node.submit(put("b"))
@@ -204,7 +204,7 @@ def node_path():
 
 
 @pytest.mark.asyncio
-async def test_a_full_disk_refuses_operations_and_the_node_goes_on_when_there_is_space(node):
+async def test_engine_rejects_on_full_disk_and_resumes_with_space(node):
     node.disk.append_error = StorageFullError(
         node_path(), "writing failed: No space left on device"
     )
@@ -220,7 +220,7 @@ async def test_a_full_disk_refuses_operations_and_the_node_goes_on_when_there_is
 
 
 @pytest.mark.asyncio
-async def test_an_entry_that_cannot_be_applied_stops_the_node(node):
+async def test_apply_failure_stops_engine(node):
     told = node.submit(put("a"))
     await node.turn()
     node.applier.machine.index = 99  # as if memory had been damaged
@@ -232,7 +232,7 @@ async def test_an_entry_that_cannot_be_applied_stops_the_node(node):
 
 @pytest.mark.slow
 @pytest.mark.asyncio
-async def test_too_many_waiting_bytes_are_refused(node):
+async def test_submit_rejects_above_pending_byte_limit(node):
     node.submit(put("a"))
     await node.turn()
     told = Told()
@@ -242,7 +242,7 @@ async def test_too_many_waiting_bytes_are_refused(node):
 
 
 @pytest.mark.asyncio
-async def test_what_no_leader_took_in_its_time_was_certainly_not_done():
+async def test_submit_times_out_as_unavailable_without_leader():
     node = Node(HeldDisk())
     told = node.submit(put("a"))
     await node.turn()
@@ -255,7 +255,7 @@ async def test_what_no_leader_took_in_its_time_was_certainly_not_done():
 
 
 @pytest.mark.asyncio
-async def test_what_was_appended_and_not_committed_in_its_time_is_unknown(node):
+async def test_submit_times_out_as_unknown_once_appended(node):
     told = node.submit(put("a"))
     await node.turn()
     node.late_s = WAIT_S + 1
@@ -265,7 +265,7 @@ async def test_what_was_appended_and_not_committed_in_its_time_is_unknown(node):
 
 
 @pytest.mark.asyncio
-async def test_a_restarted_node_applies_what_is_on_disk_before_it_serves(node):
+async def test_engine_replays_log_before_serving(node):
     for i in range(5):
         node.submit(put(str(i)))
         await node.turn()
@@ -278,7 +278,7 @@ async def test_a_restarted_node_applies_what_is_on_disk_before_it_serves(node):
 
 
 @pytest.mark.asyncio
-async def test_a_read_waits_until_the_node_serves():
+async def test_read_barrier_waits_until_serving():
     node = Node(HeldDisk())
     node.engine.start()
     read = asyncio.ensure_future(node.engine.read_barrier())
@@ -291,14 +291,14 @@ async def test_a_read_waits_until_the_node_serves():
 
 
 @pytest.mark.asyncio
-async def test_a_read_is_answered_at_once_when_everything_committed_is_applied(node):
+async def test_read_barrier_returns_immediately_when_all_is_applied(node):
     node.submit(put("a"))
     await node.turn()
     await asyncio.wait_for(node.engine.read_barrier(), 30)
 
 
 @pytest.mark.asyncio
-async def test_a_read_fails_when_the_node_stops():
+async def test_read_barrier_fails_on_stop():
     node = Node(HeldDisk())
     node.engine.start()
     read = asyncio.ensure_future(node.engine.read_barrier())
@@ -311,7 +311,7 @@ async def test_a_read_fails_when_the_node_stops():
 
 
 @pytest.mark.asyncio
-async def test_draining_finishes_what_is_under_way_and_takes_nothing_new_in(node):
+async def test_drain_finishes_in_flight_and_rejects_new_operations(node):
     first = node.submit(put("a"))
     drained = asyncio.ensure_future(node.engine.drain(5.0))
     await node.turn()
@@ -323,7 +323,7 @@ async def test_draining_finishes_what_is_under_way_and_takes_nothing_new_in(node
 
 
 @pytest.mark.asyncio
-async def test_draining_gives_up_after_its_time(node):
+async def test_drain_returns_false_on_timeout(node):
     told = node.submit(put("a"))
     await node.turn()
     assert not await node.engine.drain(0.01)
@@ -332,7 +332,7 @@ async def test_draining_gives_up_after_its_time(node):
 
 
 @pytest.mark.asyncio
-async def test_a_settled_node_has_nothing_under_way(node):
+async def test_is_settled_is_true_only_with_nothing_in_flight(node):
     assert node.engine.is_settled
     node.submit(put("a"))
     assert not node.engine.is_settled
@@ -343,7 +343,7 @@ async def test_a_settled_node_has_nothing_under_way(node):
 
 
 @pytest.mark.asyncio
-async def test_log_time_goes_on_from_the_logs_own_when_the_wall_clock_is_behind():
+async def test_now_ms_continues_from_log_time_when_wall_clock_is_behind():
     node = Node(HeldDisk(automatic=True))
     node.applier.machine.now_ms = 4_000_000_000_000
     await node.serve()

@@ -37,7 +37,7 @@ async def five():
 
 
 @pytest.mark.parametrize("node_id", ["n1", "n2", "n3"])
-async def test_any_node_answers_its_own_clients(three, node_id):
+async def test_submit_works_on_any_node(three, node_id):
     told = three.submit(node_id, put("a"), take())
     await three.settle()
     assert [type(outcome) for outcome in told.outcomes] == [Modified, Claimed]
@@ -45,7 +45,7 @@ async def test_any_node_answers_its_own_clients(three, node_id):
     assert len(three.digests()) == 1
 
 
-async def test_operations_of_all_nodes_become_one_entry_while_another_is_under_way(three):
+async def test_leader_batches_operations_of_all_nodes_into_one_entry(three):
     three.hold("n2", "n1"), three.hold("n3", "n1")
     three.submit("n1", put("first"))
     await three.settle()
@@ -59,7 +59,7 @@ async def test_operations_of_all_nodes_become_one_entry_while_another_is_under_w
     assert len(three["n1"].commands) == before + 1
 
 
-async def test_nothing_is_answered_before_a_majority_has_it_on_disk(three):
+async def test_commit_requires_majority_on_disk(three):
     for node in three.nodes.values():
         node.syncs_by_itself = False
     told = three.submit("n1", put("a"))
@@ -73,7 +73,7 @@ async def test_nothing_is_answered_before_a_majority_has_it_on_disk(three):
     assert isinstance(told.outcomes[0], Modified)
 
 
-async def test_two_disks_without_the_leaders_do_not_commit_here(three):
+async def test_commit_requires_leaders_own_disk(three):
     three["n1"].syncs_by_itself = False
     told = three.submit("n1", put("a"))
     await three.settle()
@@ -83,7 +83,7 @@ async def test_two_disks_without_the_leaders_do_not_commit_here(three):
     assert isinstance(told.outcomes[0], Modified)
 
 
-async def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_term(three):
+async def test_commit_of_earlier_term_entry_requires_current_term_entry(three):
     leader, follower = three["n1"], three["n2"]
     three.isolate("n1")
     told = three.submit("n1", put("a"))
@@ -109,9 +109,7 @@ async def test_an_entry_of_an_earlier_term_is_committed_only_with_one_of_this_te
 
 
 @pytest.mark.parametrize("is_asked", [False, True])
-async def test_a_follower_syncs_new_entries_before_it_applies_older_ones_for_nobody(
-    three, is_asked
-):
+async def test_follower_without_clients_syncs_before_applying(three, is_asked):
     follower = three["n2"]
     three.submit("n1", put("a"))
     await three.settle()
@@ -126,7 +124,7 @@ async def test_a_follower_syncs_new_entries_before_it_applies_older_ones_for_nob
     assert follower.applier.index >= index
 
 
-async def test_a_follower_acknowledges_only_what_its_sync_covered(three):
+async def test_follower_acknowledges_only_synced_entries(three):
     follower = three["n2"]
     follower.syncs_by_itself = False
     three.hold("n3", "n1")
@@ -146,7 +144,7 @@ async def test_a_follower_acknowledges_only_what_its_sync_covered(three):
 # --- P1, P2: appends ----------------------------------------------------------------------------
 
 
-async def test_a_late_heartbeat_truncates_nothing(three):
+async def test_late_heartbeat_truncates_nothing(three):
     old = AppendEntries(1, 1, 0, 0, 1, 1, True, ())
     told = [three.submit("n1", put(f"{i}")) for i in range(5)]
     await three.settle()
@@ -157,7 +155,7 @@ async def test_a_late_heartbeat_truncates_nothing(three):
     assert all(isinstance(one.outcomes[0], Modified) for one in told)
 
 
-async def test_a_repeated_append_truncates_nothing(three):
+async def test_duplicate_append_truncates_nothing(three):
     link = three.hold("n1", "n2")
     three.submit("n1", put("a"))
     await three.settle()
@@ -173,7 +171,7 @@ async def test_a_repeated_append_truncates_nothing(three):
     assert three["n2"].commands == before
 
 
-async def test_entries_of_a_deposed_leader_give_way_to_those_of_the_next(three):
+async def test_new_leader_overwrites_entries_of_deposed_leader(three):
     three.isolate("n1")
     lost = three.submit("n1", put("lost"))
     await three.settle()
@@ -189,7 +187,7 @@ async def test_entries_of_a_deposed_leader_give_way_to_those_of_the_next(three):
     assert three["n2"].applier.machine.usage()[0] == 2
 
 
-async def test_what_is_in_flight_is_not_sent_again_with_every_answer(three):
+async def test_leader_does_not_resend_in_flight_entries(three):
     link = three.hold("n1", "n2")
     for number in range(20):
         three.submit("n1", put(f"{number}"))
@@ -203,7 +201,7 @@ async def test_what_is_in_flight_is_not_sent_again_with_every_answer(three):
 # --- P3, P4: terms and voters -------------------------------------------------------------------
 
 
-async def test_an_acknowledgement_of_an_older_leadership_does_not_count(five):
+async def test_leader_ignores_acknowledgement_of_older_term(five):
     for follower in ("n2", "n3", "n4", "n5"):
         five.hold("n1", follower)
     told = five.submit("n1", put("a"))
@@ -216,7 +214,7 @@ async def test_an_acknowledgement_of_an_older_leadership_does_not_count(five):
     assert told.calls == []
 
 
-async def test_a_vote_counts_once_for_each_voter(five):
+async def test_election_counts_each_voter_once(five):
     five.isolate("n5")
     node = five["n5"]
     await five.until(lambda: not node.engine.consensus.is_leader_alive())
@@ -233,7 +231,7 @@ async def test_a_vote_counts_once_for_each_voter(five):
     assert node.role != LEADER
 
 
-async def test_a_vote_of_a_stranger_does_not_count(three):
+async def test_election_ignores_vote_of_non_member(three):
     three.isolate("n3")
     node = three["n3"]
     term = node.engine.core.term
@@ -248,7 +246,7 @@ async def test_a_vote_of_a_stranger_does_not_count(three):
 # --- P7, P8: who leads --------------------------------------------------------------------------
 
 
-async def test_a_node_that_comes_back_does_not_depose_a_healthy_leader(three):
+async def test_rejoining_node_does_not_depose_healthy_leader(three):
     term = three["n1"].engine.core.term
     three.isolate("n3")
     await three.pass_s(5.0)
@@ -257,21 +255,21 @@ async def test_a_node_that_comes_back_does_not_depose_a_healthy_leader(three):
     assert (three["n1"].role, three["n1"].engine.core.term) == (LEADER, term)
 
 
-async def test_a_request_for_votes_against_a_living_leader_is_not_heard(three):
+async def test_vote_request_is_ignored_while_leader_is_alive(three):
     term = three["n2"].engine.core.term
     three.inject("n3", "n2", VoteRequest(term + 7, 10**6, term + 6, False))
     await three.settle()
     assert three["n2"].engine.core.term == term
 
 
-async def test_a_leader_without_a_majority_steps_down_within_two_seconds(three):
+async def test_leader_without_majority_steps_down_within_two_seconds(three):
     three.isolate("n1")
     await three.pass_s(2.0)
     assert three["n1"].role != LEADER
     assert not three["n1"].engine.is_serving
 
 
-async def test_a_leader_whose_connections_close_is_followed_by_another_at_once(three):
+async def test_election_starts_immediately_when_leader_disconnects(three):
     await three.kill("n1")
     began_s = three.seconds
     await three.until(lambda: three.leader is not None and three.leader.engine.is_serving)
@@ -286,7 +284,7 @@ async def until_one_leads(group, seconds):
         await group.pass_s(0.005, step_s=0.005)
 
 
-async def test_candidates_that_split_the_votes_try_again_at_once(three):
+async def test_election_retries_immediately_after_split_vote(three):
     await three.kill("n1")
     links = [three.hold("n2", "n3"), three.hold("n3", "n2")]
     for node in three.nodes.values():
@@ -303,7 +301,7 @@ async def test_candidates_that_split_the_votes_try_again_at_once(three):
     await until_one_leads(three, 0.4)
 
 
-async def test_who_has_more_of_the_log_stands_when_another_asks_in_vain(three):
+async def test_election_starts_on_up_to_date_node_after_stale_request(three):
     three.hold("n1", "n3")
     three.submit("n1", put("only n2 has it"))
     await three.settle()
@@ -319,7 +317,7 @@ async def test_who_has_more_of_the_log_stands_when_another_asks_in_vain(three):
     assert three.leader.id == "n2"
 
 
-async def test_pre_votes_that_nobody_heard_are_asked_for_again_soon(three):
+async def test_pre_vote_is_retried_promptly_when_lost(three):
     await three.kill("n1")
     three.cut("n2", "n3")
     await three.pass_s(0.15)
@@ -327,28 +325,28 @@ async def test_pre_votes_that_nobody_heard_are_asked_for_again_soon(three):
     await until_one_leads(three, 0.4)
 
 
-async def test_a_leader_that_falls_silent_is_followed_by_another_within_two_seconds(three):
+async def test_election_replaces_silent_leader_within_two_seconds(three):
     three.hold("n1", "n2"), three.hold("n1", "n3")
     await three.pass_s(2.0)
     others = [three["n2"], three["n3"]]
     assert any(node.role == LEADER for node in others)
 
 
-async def test_one_broken_link_elects_nobody(three):
+async def test_single_broken_link_causes_no_election(three):
     term = three["n1"].engine.core.term
     three.cut("n1", "n3")
     await three.pass_s(3.0)
     assert (three["n1"].role, three["n1"].engine.core.term) == (LEADER, term)
 
 
-async def test_a_node_whose_clock_is_off_does_not_stand_for_election(three):
+async def test_node_with_skewed_clock_does_not_campaign(three):
     three["n2"].may_lead = False
     await three.kill("n1")
     await three.until(lambda: three.leader is not None)
     assert three.leader.id == "n3"
 
 
-async def test_a_new_leader_leads_only_when_its_vote_is_on_disk(three):
+async def test_candidate_leads_only_after_its_vote_is_durable(three):
     for node in three.nodes.values():
         node.syncs_by_itself = node.id == "n3"
     await three.kill("n1")
@@ -364,7 +362,7 @@ async def test_a_new_leader_leads_only_when_its_vote_is_on_disk(three):
 # --- transfer -----------------------------------------------------------------------------------
 
 
-async def test_the_leadership_moves_to_the_heir_without_a_pause(three):
+async def test_leadership_transfer_has_no_pause(three):
     told = three.submit("n1", put("a"))
     three["n1"].engine.transfer.begin("n2")
     await three.settle()
@@ -376,7 +374,7 @@ async def test_the_leadership_moves_to_the_heir_without_a_pause(three):
     assert isinstance(later.outcomes[0], Modified)
 
 
-async def test_nothing_is_cut_in_a_term_that_a_power_cut_could_take_away(three):
+async def test_follower_truncates_only_after_term_is_durable(three):
     leader, node = three["n1"], three["n3"]
     three.isolate("n2")
     three.hold("n3", "n1")  # what n1 proposes now is on the disk of n3 and not committed
@@ -399,7 +397,7 @@ async def test_nothing_is_cut_in_a_term_that_a_power_cut_could_take_away(three):
     assert leader.failures == node.failures == []
 
 
-async def test_who_lacks_too_much_of_the_log_is_no_heir_for_whom_appending_stops(three):
+async def test_best_transferee_excludes_lagging_node(three):
     three["n3"].syncs_by_itself = False
     three["n1"].unfit = {"n2"}
     for number in range(4):
@@ -414,7 +412,7 @@ async def test_who_lacks_too_much_of_the_log_is_no_heir_for_whom_appending_stops
     assert [consensus.best_transferee(lag_max) for lag_max in (4, 3)] == ["n3", ""]
 
 
-async def test_a_transfer_to_a_node_that_is_gone_is_given_up(three):
+async def test_leadership_transfer_to_unreachable_node_is_aborted(three):
     three.hold("n1", "n2")
     three["n1"].engine.transfer.begin("n2")
     told = three.submit("n1", put("a"))
@@ -425,7 +423,7 @@ async def test_a_transfer_to_a_node_that_is_gone_is_given_up(three):
     assert isinstance(told.outcomes[0], Modified)
 
 
-async def test_only_the_leader_can_ask_a_node_to_take_over(three):
+async def test_timeout_now_is_accepted_only_from_leader(three):
     term = three["n2"].engine.core.term
     three.inject("n3", "n2", TimeoutNow(term))
     await three.pass_s(0.2)
@@ -433,7 +431,7 @@ async def test_only_the_leader_can_ask_a_node_to_take_over(three):
     assert three["n2"].engine.core.term == term
 
 
-async def test_a_draining_leader_hands_over_first(three):
+async def test_drain_transfers_leadership_first(three):
     drained = asyncio.ensure_future(three["n1"].engine.drain(5.0))
     await three.settle()
     await three.pass_s(0.3)
@@ -442,7 +440,7 @@ async def test_a_draining_leader_hands_over_first(three):
 
 
 @pytest.mark.parametrize("unfit", ["n2", "n3"])
-async def test_a_draining_leader_passes_over_a_voter_that_is_no_fit_leader(three, unfit):
+async def test_drain_skips_ineligible_transferee(three, unfit):
     three["n1"].unfit = {unfit}
     drained = asyncio.ensure_future(three["n1"].engine.drain(5.0))
     await three.settle()
@@ -451,7 +449,7 @@ async def test_a_draining_leader_passes_over_a_voter_that_is_no_fit_leader(three
     assert three.leader.id == ({"n2", "n3"} - {unfit}).pop()
 
 
-async def test_a_peer_whose_connection_to_us_broke_still_hears_from_us(three):
+async def test_leader_keeps_sending_after_inbound_connection_breaks(three):
     three["n1"].engine.on_down("n2")  # ours to it lives on: nobody will say that it is up again
     told = three.submit("n2", put("a"))
     await three.settle()

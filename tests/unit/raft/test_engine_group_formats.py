@@ -26,7 +26,7 @@ async def put_one(group, at, id_):
     return told
 
 
-async def test_a_newer_leader_writes_the_first_format_until_it_is_told_otherwise():
+async def test_newer_leader_writes_first_format_until_upgrade():
     group = EngineGroup(3, formats=NEW)
     await group.elect("n1")
     told = await put_one(group, "n3", "a")
@@ -36,7 +36,7 @@ async def test_a_newer_leader_writes_the_first_format_until_it_is_told_otherwise
     group.stop()
 
 
-async def test_behind_the_entry_that_says_so_all_is_written_and_read_in_the_later_format():
+async def test_format_entry_switches_all_nodes_to_later_format():
     group = EngineGroup(3, formats={**NEW, "n3": LATER_FORMATS})
     await raised(group)
     for at in ("n1", "n2", "n3"):
@@ -48,7 +48,7 @@ async def test_behind_the_entry_that_says_so_all_is_written_and_read_in_the_late
     group.stop()
 
 
-async def test_the_next_leader_goes_on_in_the_format_of_the_log():
+async def test_next_leader_keeps_log_format():
     group = EngineGroup(3, formats={**NEW, "n3": LATER_FORMATS})
     await raised(group)
     group["n1"].engine.transfer.begin("n2")
@@ -60,7 +60,7 @@ async def test_the_next_leader_goes_on_in_the_format_of_the_log():
     group.stop()
 
 
-async def test_a_node_that_cannot_read_on_stops_with_a_sentence_and_takes_nothing_of_it():
+async def test_old_node_stops_at_unreadable_format_without_appending_it():
     group = EngineGroup(3, formats=NEW)
     await raised(group)
     told = await put_one(group, "n1", "a")
@@ -76,7 +76,7 @@ async def test_a_node_that_cannot_read_on_stops_with_a_sentence_and_takes_nothin
     group.stop()
 
 
-async def test_a_format_of_which_only_a_lost_leader_knew_is_not_in_force():
+async def test_uncommitted_format_of_lost_leader_has_no_effect():
     group = EngineGroup(3, formats=NEW)
     await group.elect("n1")
     group.isolate("n1")

@@ -28,7 +28,7 @@ async def three():
 # --- reads --------------------------------------------------------------------------------------
 
 
-async def test_a_read_at_any_node_sees_what_was_acknowledged_before(three):
+async def test_read_on_any_node_sees_acknowledged_writes(three):
     three.hold("n1", "n3")
     told = three.submit("n2", put("a"))
     await three.settle()
@@ -42,7 +42,7 @@ async def test_a_read_at_any_node_sees_what_was_acknowledged_before(three):
     assert three["n3"].applier.machine.usage()[0] == 1
 
 
-async def test_a_cut_off_leader_answers_no_read(three):
+async def test_isolated_leader_serves_no_read(three):
     three.isolate("n1")
     read = three["n1"].engine.confirm()
     await three.pass_s(0.5)
@@ -52,7 +52,7 @@ async def test_a_cut_off_leader_answers_no_read(three):
     assert read.done()
 
 
-async def test_a_read_takes_no_entry_and_no_sync(three):
+async def test_read_needs_no_entry_or_sync(three):
     entries, syncs = len(three["n1"].commands), three["n1"].disk.syncs_begun
     reads = [node.engine.confirm() for node in three.nodes.values() for _ in range(5)]
     await three.settle()
@@ -60,7 +60,7 @@ async def test_a_read_takes_no_entry_and_no_sync(three):
     assert (len(three["n1"].commands), three["n1"].disk.syncs_begun) == (entries, syncs)
 
 
-async def test_reads_of_one_turn_share_one_question(three):
+async def test_reads_of_one_turn_share_read_index_request(three):
     three.hold("n2", "n1")
     for _ in range(100):
         three["n2"].engine.confirm()
@@ -72,7 +72,7 @@ async def test_reads_of_one_turn_share_one_question(three):
 # --- forwarding ---------------------------------------------------------------------------------
 
 
-async def test_what_a_follower_forwarded_to_a_leader_that_died_is_done_once(three):
+async def test_forwarded_proposal_is_applied_once_after_leader_death(three):
     three.hold("n1", "n2"), three.hold("n1", "n3")
     told = three.submit("n2", put("a"), put("b"))
     await three.settle()  # the leader has it; nobody else does
@@ -83,7 +83,7 @@ async def test_what_a_follower_forwarded_to_a_leader_that_died_is_done_once(thre
     assert three["n3"].applier.machine.usage()[0] == 2
 
 
-async def test_a_late_rejection_by_the_old_leader_does_not_fail_what_the_new_one_has(three):
+async def test_forwarded_proposal_ignores_late_rejection_by_old_leader(three):
     follower = three["n3"].engine
     old_term = follower.consensus.term
     three["n1"].engine.transfer.begin("n2")
@@ -99,7 +99,7 @@ async def test_a_late_rejection_by_the_old_leader_does_not_fail_what_the_new_one
     assert isinstance(told.outcomes[0], Modified)
 
 
-async def test_what_the_next_leader_has_already_is_not_sent_again(three):
+async def test_forwarded_proposal_is_not_resent_if_next_leader_has_it(three):
     three.hold("n1", "n2")
     told = three.submit("n2", put("a"))
     await three.settle()  # committed by n1 and n3; n2 has not heard
@@ -111,7 +111,7 @@ async def test_what_the_next_leader_has_already_is_not_sent_again(three):
     assert three["n3"].applier.machine.usage()[0] == 1
 
 
-async def test_what_was_forwarded_on_a_broken_connection_is_sent_again_and_done_once(three):
+async def test_forwarded_proposal_is_resent_and_applied_once_after_reconnect(three):
     three.hold("n2", "n1")
     told = [three.submit("n2", put(f"{i}")) for i in range(3)]
     await three.turn()
@@ -123,7 +123,7 @@ async def test_what_was_forwarded_on_a_broken_connection_is_sent_again_and_done_
     assert three["n1"].applier.machine.usage()[0] == 3
 
 
-async def test_what_came_twice_over_a_new_connection_is_logged_once(three):
+async def test_forwarded_proposal_received_twice_is_logged_once(three):
     three.hold("n1", "n2"), three.hold("n1", "n3")
     told = three.submit("n2", put("a"))
     await three.settle()
@@ -135,7 +135,7 @@ async def test_what_came_twice_over_a_new_connection_is_logged_once(three):
     assert len(told.calls) == 1
 
 
-async def test_order_is_kept_through_a_change_of_leader(three):
+async def test_submission_order_survives_leader_change(three):
     three.hold("n1", "n3"), three.hold("n1", "n2")
     told = [three.submit("n2", put("same", value=b"%d" % number)) for number in range(4)]
     await three.settle()
@@ -145,7 +145,7 @@ async def test_order_is_kept_through_a_change_of_leader(three):
     assert kinds == ["Modified", "Refused", "Refused", "Refused"]
 
 
-async def test_once_an_election_takes_too_long_operations_are_refused_at_once(three):
+async def test_submit_fails_fast_after_long_election(three):
     await three.kill("n1")
     await three.kill("n3")
     first = three.submit("n2", put("a"))
@@ -157,7 +157,7 @@ async def test_once_an_election_takes_too_long_operations_are_refused_at_once(th
     assert [told.outcomes[0].code for told in (first, second)] == ["unavailable"] * 2
 
 
-async def test_without_a_majority_operations_end_as_unknown_or_unavailable(three):
+async def test_submit_without_majority_ends_unknown_or_unavailable(three):
     three.isolate("n1")
     at_leader = three.submit("n1", put("a"))
     await three.kill("n2")
@@ -167,7 +167,7 @@ async def test_without_a_majority_operations_end_as_unknown_or_unavailable(three
     assert at_follower.outcomes[0].code == "unavailable"
 
 
-async def test_a_malformed_segment_of_a_peer_is_refused_and_harms_nobody(three):
+async def test_leader_rejects_malformed_forwarded_segment(three):
     term = three["n1"].engine.core.term
     three.inject("n2", "n1", ForwardProposals(term, 77, ((1, b"\xc1"), (2, b"\x91\x91\x63"))))
     told = three.submit("n1", put("a"))
@@ -178,7 +178,7 @@ async def test_a_malformed_segment_of_a_peer_is_refused_and_harms_nobody(three):
 # --- power cuts, disks --------------------------------------------------------------------------
 
 
-async def test_what_was_acknowledged_survives_a_power_cut_of_all_nodes(three):
+async def test_acknowledged_writes_survive_power_cut_of_all_nodes(three):
     told = [three.submit(f"n{1 + i % 3}", put(f"{i}")) for i in range(9)]
     await three.settle()
     assert all(one.calls for one in told)
@@ -190,7 +190,7 @@ async def test_what_was_acknowledged_survives_a_power_cut_of_all_nodes(three):
     assert {node.applier.machine.usage()[0] for node in three.nodes.values()} == {9}
 
 
-async def test_a_follower_with_a_slow_disk_does_not_make_the_leader_step_down(three):
+async def test_slow_follower_disk_does_not_depose_leader(three):
     for id_ in ("n2", "n3"):
         three[id_].syncs_by_itself = False
     three.submit("n1", put("a"))
@@ -201,7 +201,7 @@ async def test_a_follower_with_a_slow_disk_does_not_make_the_leader_step_down(th
     await three.settle()
 
 
-async def test_a_snapshot_chunk_commits_nothing(three):
+async def test_snapshot_chunk_commits_nothing(three):
     """One chunk of a later term made a deposed leader apply what only it had."""
     three.isolate("n1")
     lost = three.submit("n1", put("lost"))
@@ -215,7 +215,7 @@ async def test_a_snapshot_chunk_commits_nothing(three):
     assert lost.calls == []
 
 
-async def test_a_heartbeat_of_a_later_term_commits_nothing_that_it_does_not_verify(three):
+async def test_heartbeat_of_later_term_commits_no_unverified_entry(three):
     three.isolate("n1")
     lost = three.submit("n1", put("lost"))
     await three.settle()
@@ -227,7 +227,7 @@ async def test_a_heartbeat_of_a_later_term_commits_nothing_that_it_does_not_veri
     assert lost.calls == []
 
 
-async def test_an_answer_to_a_round_of_another_term_confirms_no_read(three):
+async def test_heartbeat_ack_of_other_term_confirms_no_read(three):
     three.isolate("n1")
     read = three["n1"].engine.confirm()
     await three.turn()
@@ -238,7 +238,7 @@ async def test_an_answer_to_a_round_of_another_term_confirms_no_read(three):
     assert not read.done()
 
 
-async def test_an_operation_does_not_run_the_timers_of_the_core(three, monkeypatch):
+async def test_submit_does_not_tick_core_timers(three, monkeypatch):
     ticks: list[str] = []
     monkeypatch.setattr(RaftCore, "tick", lambda core: ticks.append(core.role))
     told = three.submit("n1", put("a"))
@@ -247,7 +247,7 @@ async def test_an_operation_does_not_run_the_timers_of_the_core(three, monkeypat
     assert ticks == []
 
 
-async def test_a_leader_whose_disk_is_first_waits_for_an_answer_and_then_commits(three):
+async def test_leader_syncing_first_commits_on_acknowledgement(three):
     leader = three["n1"].engine
     before = leader.core.commit_index
     three["n2"].syncs_by_itself = three["n3"].syncs_by_itself = False
@@ -260,7 +260,7 @@ async def test_a_leader_whose_disk_is_first_waits_for_an_answer_and_then_commits
     assert [type(outcome) for outcome in told.outcomes] == [Modified]
 
 
-async def test_a_leader_whose_disk_is_last_commits_when_its_sync_is_complete(three):
+async def test_leader_syncing_last_commits_on_own_sync(three):
     three["n1"].syncs_by_itself = False
     told = three.submit("n1", put("a"))
     await three.settle()

@@ -46,7 +46,7 @@ def tasks_of(cluster, node_id):
     return set(cluster.running(node_id).applier.machine.tasks)
 
 
-async def test_the_last_node_has_all_tasks_and_takes_new_ones_and_new_members(three):
+async def test_forced_cluster_keeps_tasks_and_accepts_writes_and_members(three):
     for number in range(6):  # the last one is acknowledged by n3, which has all before it then
         await three.do(f"n{number % 3 + 1}", put(f"task {number}"))
     survivor = await lose_all_but(three, "n3")
@@ -60,7 +60,7 @@ async def test_the_last_node_has_all_tasks_and_takes_new_ones_and_new_members(th
     assert len(tasks_of(three, "n3")) == 7
 
 
-async def test_a_banned_node_is_banned_from_the_new_cluster_too(one):
+async def test_forced_cluster_keeps_bans(one):
     await one.backends["n1"].change_members(BanMember("n9", undo=False))
     survivor = await lose_all_but(one, "n1")
     assert survivor.others == ()
@@ -68,7 +68,7 @@ async def test_a_banned_node_is_banned_from_the_new_cluster_too(one):
     assert one.backends["n1"].status().banned == ("n9",)
 
 
-async def test_members_of_the_old_cluster_are_refused(three, caplog, monkeypatch):
+async def test_forced_cluster_rejects_members_of_old_cluster(three, caplog, monkeypatch):
     monkeypatch.setattr(node, "LEADER_WAIT_S", 0.1)
     await three.do("n1", put("a"))
     survivor = await lose_all_but(three, "n3")
@@ -82,7 +82,7 @@ async def test_members_of_the_old_cluster_are_refused(three, caplog, monkeypatch
     assert "b" not in tasks_of(three, "n1")
 
 
-async def test_a_node_that_returns_without_its_disk_is_told_to_join(three):
+async def test_forced_cluster_tells_wiped_node_to_join(three):
     survivor = await lose_all_but(three, "n3")
     await start_new_cluster(three, survivor)
     three.disks["n1"] = VirtualDisk()
@@ -91,13 +91,13 @@ async def test_a_node_that_returns_without_its_disk_is_told_to_join(three):
     three.backends.pop("n1")
 
 
-async def test_a_directory_of_another_node_is_not_overwritten(one):
+async def test_write_new_cluster_does_not_overwrite_data_dir(one):
     survivor = await lose_all_but(one, "n1")
     with pytest.raises(StartError, match="is the data directory of a node already"):
         write_new_cluster(one.disks["n1"], DIRECTORY, survivor, Random(1))
 
 
-async def test_a_node_does_not_start_on_a_directory_that_is_not_finished(one):
+async def test_node_rejects_unfinished_forced_cluster_directory(one):
     survivor = await lose_all_but(one, "n1")
     one.disks["n1"] = VirtualDisk(capacity_bytes=20_000)
     with pytest.raises(StartError):
@@ -107,12 +107,12 @@ async def test_a_node_does_not_start_on_a_directory_that_is_not_finished(one):
     one.backends.pop("n1")
 
 
-async def test_a_directory_that_is_none_is_refused():
+async def test_read_survivor_rejects_non_data_directory():
     with pytest.raises(StartError, match="is not the data directory of a node"):
         read_survivor(VirtualDisk(), DIRECTORY)
 
 
-async def test_a_node_that_was_never_a_member_is_refused():
+async def test_read_survivor_rejects_node_that_was_never_member():
     disk = VirtualDisk()
     data_dir = DataDir.open(disk, DIRECTORY)
     data_dir.save_identity(NodeIdentity(cluster_id="", node_id="n1"))

@@ -52,7 +52,7 @@ class Leader:
         return count
 
 
-async def test_an_entry_waits_for_most_of_the_clients_that_were_just_answered():
+async def test_group_commit_waits_for_most_just_served_clients():
     leader = Leader()
     leader.ask(8)
     leader.commit()
@@ -62,7 +62,7 @@ async def test_an_entry_waits_for_most_of_the_clients_that_were_just_answered():
     assert not leader.group.keep_waiting()
 
 
-async def test_a_client_that_is_alone_never_waits():
+async def test_group_commit_never_waits_for_single_client():
     leader = Leader()
     for _ in range(3):
         leader.ask(1)
@@ -70,7 +70,7 @@ async def test_a_client_that_is_alone_never_waits():
         leader.commit()
 
 
-async def test_an_entry_waits_no_longer_than_the_last_one_took():
+async def test_group_commit_waits_no_longer_than_last_commit_took():
     leader = Leader()
     leader.ask(8)
     leader.commit()
@@ -82,7 +82,7 @@ async def test_an_entry_waits_no_longer_than_the_last_one_took():
     assert not leader.group.keep_waiting()
 
 
-async def test_a_full_entry_does_not_wait():
+async def test_group_commit_does_not_wait_with_full_entry():
     leader = Leader()
     leader.ask(8)
     leader.commit()
@@ -90,7 +90,7 @@ async def test_a_full_entry_does_not_wait():
     assert not leader.group.keep_waiting()
 
 
-async def test_entries_soon_stop_to_wait_for_clients_that_do_not_ask_again():
+async def test_group_commit_backs_off_when_clients_do_not_return():
     leader = Leader()
     leader.wait_in_vain()
     assert leader.entries_that_do_not_wait() == 1
@@ -102,7 +102,7 @@ async def test_entries_soon_stop_to_wait_for_clients_that_do_not_ask_again():
     assert count == BACKOFF_ENTRIES_MAX
 
 
-async def test_an_insert_soon_stops_to_wait_for_a_worker_that_waits_for_its_task():
+async def test_group_commit_backs_off_for_long_polling_worker():
     leader = Leader()
     leader.ask(2)  # the end of a task, and a claim that finds no other one
     leader.commit()
@@ -113,7 +113,7 @@ async def test_an_insert_soon_stops_to_wait_for_a_worker_that_waits_for_its_task
     assert leader.entries_that_do_not_wait() == 1
 
 
-async def test_entries_wait_again_once_clients_ask_again_at_once():
+async def test_group_commit_resumes_waiting_when_clients_return_promptly():
     leader = Leader()
     for _ in range(5):
         leader.wait_in_vain()

@@ -51,7 +51,7 @@ def failed(group):
     return {node.id for node in group.nodes.values() if node.failures}
 
 
-async def test_nodes_that_do_the_same_verify_each_other_and_nobody_stops(three):
+async def test_hash_check_verifies_agreeing_nodes(three):
     await tell(three, [*map(put, "abcd"), take(), drop("a", 7), put("late", at_ms=EPOCH_MS)])
     await three.pass_s(1.0)
     index = three["n1"].applier.index
@@ -65,7 +65,7 @@ async def test_nodes_that_do_the_same_verify_each_other_and_nobody_stops(three):
 
 @pytest.mark.parametrize("odd", ["n2", "n1"], ids=["a follower", "the leader"])
 @pytest.mark.parametrize("bug", STORIES)
-async def test_the_odd_one_stops_at_once_and_the_others_go_on(three, bug, odd):
+async def test_hash_check_stops_only_diverged_node(three, bug, odd):
     plant(three[odd].applier, bug)
     await tell(three, STORIES[bug])
     await three.pass_s(0.2)
@@ -87,7 +87,7 @@ async def test_the_odd_one_stops_at_once_and_the_others_go_on(three, bug, odd):
     assert failed(three) == set()
 
 
-async def test_a_node_whose_entry_has_other_bytes_is_found_although_nothing_came_of_it(three):
+async def test_hash_check_detects_different_entry_bytes_without_effect(three):
     link = three.hold("n1", "n2")
     three.submit("n1", keyed("a", "k" * 20))
     await three.settle()
@@ -98,7 +98,7 @@ async def test_a_node_whose_entry_has_other_bytes_is_found_although_nothing_came
     assert failed(three) == {"n2"}
 
 
-async def test_nothing_is_served_with_an_odd_state(three):
+async def test_diverged_node_serves_nothing(three):
     plant(three["n2"].applier, "does not modify")
     await tell(three, [put("a")])
     await three.pass_s(0.2)
@@ -107,7 +107,7 @@ async def test_nothing_is_served_with_an_odd_state(three):
     assert told.outcomes[0].code == "unavailable"
 
 
-async def test_without_a_majority_whoever_differs_from_the_leader_stops(three):
+async def test_hash_check_without_majority_stops_node_differing_from_leader(three):
     await three.kill("n3")
     plant(three["n2"].applier, "does not modify")
     await tell(three, [put("a")])
@@ -121,7 +121,7 @@ async def test_without_a_majority_whoever_differs_from_the_leader_stops(three):
     assert "differs from that of the leader n1" in three["n2"].failures[0]
 
 
-async def test_a_slow_voter_is_waited_for_before_an_odd_leader_counts_as_right(three):
+async def test_hash_check_waits_for_slow_voter_before_trusting_leader(three):
     slow = [three.hold("n3", other) for other in ("n1", "n2")]
     plant(three["n1"].applier, "does not modify")
     await tell(three, [put("a")])
@@ -133,7 +133,7 @@ async def test_a_slow_voter_is_waited_for_before_an_odd_leader_counts_as_right(t
     assert failed(three) == {"n1"}
 
 
-async def test_a_voter_that_is_connected_and_silent_is_not_waited_for_without_end(three):
+async def test_hash_check_bounds_wait_for_silent_voter(three):
     for other in ("n1", "n2"):
         three.hold("n3", other)
     plant(three["n2"].applier, "does not modify")
@@ -142,7 +142,7 @@ async def test_a_voter_that_is_connected_and_silent_is_not_waited_for_without_en
     assert failed(three) == {"n2"}
 
 
-async def test_of_two_nodes_the_one_that_does_not_lead_stops_at_once():
+async def test_hash_check_stops_follower_of_two_nodes_immediately():
     group = EngineGroup(2, compares=True)
     await group.elect("n1")
     plant(group["n1"].applier, "does not modify")
@@ -152,7 +152,7 @@ async def test_of_two_nodes_the_one_that_does_not_lead_stops_at_once():
     group.stop()
 
 
-async def test_a_node_that_differs_while_it_is_alone_is_found_when_it_comes_back(three):
+async def test_hash_check_detects_divergence_after_partition_heals(three):
     plant(three["n3"].applier, "does not modify")
     three.isolate("n3")
     await tell(three, [put("a"), put("b")])
@@ -163,7 +163,7 @@ async def test_a_node_that_differs_while_it_is_alone_is_found_when_it_comes_back
     assert failed(three) == {"n3"}
 
 
-async def test_a_node_far_behind_compares_when_it_has_caught_up(three):
+async def test_hash_check_compares_lagging_node_after_catch_up(three):
     link = three.hold("n1", "n3")
     plant(three["n3"].applier, "does not modify")
     three.inject("n2", "n3", AppliedHash(three["n1"].applier.index + 1, 1))
@@ -174,14 +174,14 @@ async def test_a_node_far_behind_compares_when_it_has_caught_up(three):
     assert failed(three) == {"n3"}
 
 
-async def test_one_false_word_of_another_node_stops_nobody(three):
+async def test_hash_check_tolerates_one_false_report(three):
     await tell(three, [put("a")])
     three.inject("n2", "n1", AppliedHash(three["n1"].applier.index, 12_345))
     await three.pass_s(3.0)
     assert failed(three) == set()
 
 
-async def test_what_is_too_long_ago_or_not_known_is_not_compared(three):
+async def test_hash_check_skips_old_or_unknown_entries(three):
     await tell(three, [put("a")])
     watch = three["n1"].watch
     before = watch.comparisons
@@ -194,7 +194,7 @@ async def test_what_is_too_long_ago_or_not_known_is_not_compared(three):
     assert failed(three) == set()
 
 
-async def test_what_comes_after_everybody_has_forgotten_it_is_no_difference(monkeypatch):
+async def test_hash_check_ignores_report_for_evicted_entry(monkeypatch):
     monkeypatch.setattr(applier, "CHAINS_KEPT", 4)
     group = EngineGroup(3, compares=True)
     await group.elect("n1")
@@ -220,7 +220,7 @@ async def test_what_comes_after_everybody_has_forgotten_it_is_no_difference(monk
     group.stop()
 
 
-async def test_a_question_about_an_entry_that_is_not_applied_yet_is_answered_when_it_is(three):
+async def test_hash_request_for_unapplied_entry_gets_response_after_apply(three):
     await tell(three, [put("a")])
     await three.pass_s(0.5)
     entries, answers = three.hold("n1", "n2"), three.hold("n2", "n3")
@@ -235,7 +235,7 @@ async def test_a_question_about_an_entry_that_is_not_applied_yet_is_answered_whe
     answers.is_held = False
 
 
-async def test_a_node_that_starts_again_goes_on_with_the_same_chain(three):
+async def test_hash_chain_continues_after_restart(three):
     await tell(three, [*map(put, "abc"), take()])
     disk = await three.kill("n3")
     await tell(three, [put("d")])
@@ -247,7 +247,7 @@ async def test_a_node_that_starts_again_goes_on_with_the_same_chain(three):
     assert node.watch.verified_index == three["n1"].applier.index
 
 
-async def test_a_refusal_where_others_succeed_is_a_difference(three):
+async def test_hash_check_detects_rejection_on_one_node_only(three):
     machine = three["n2"].applier.machine
     machine.handlers = {
         **machine.handlers,
@@ -261,7 +261,7 @@ async def test_a_refusal_where_others_succeed_is_a_difference(three):
     assert failed(three) == {"n2"}
 
 
-async def test_a_state_that_another_has_taken_the_place_of_is_not_judged_any_more(three):
+async def test_hash_check_ignores_comparison_of_replaced_state(three):
     node = three["n3"]
     right, node.applier.machine = node.applier.machine, Machine()
     node.applier.machine.applied_hash = 999
@@ -277,7 +277,7 @@ async def test_a_state_that_another_has_taken_the_place_of_is_not_judged_any_mor
     assert failed(three) == set()
 
 
-async def test_the_leadership_moves_when_the_leader_is_odd(three):
+async def test_diverged_leader_is_replaced(three):
     plant(three["n1"].applier, "does not modify")
     await tell(three, [put("a")])
     await three.pass_s(0.2)

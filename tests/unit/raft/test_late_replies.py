@@ -32,7 +32,7 @@ async def number_of_held(group: EngineGroup, kind: Any) -> int:
     return number
 
 
-async def test_a_read_is_not_released_by_the_replies_to_earlier_processes() -> None:
+async def test_read_ignores_reply_to_earlier_process() -> None:
     async with EngineGroup(3) as group:
         earlier: list[int] = []
         for _ in range(4):
@@ -49,7 +49,7 @@ async def test_a_read_is_not_released_by_the_replies_to_earlier_processes() -> N
             earlier.append(number)
 
 
-async def test_a_call_is_not_answered_by_the_reply_to_an_earlier_process() -> None:
+async def test_rpc_ignores_reply_to_earlier_process() -> None:
     async with EngineGroup(3) as group:
         numbers: list[int] = []
         for _ in range(2):

@@ -28,7 +28,7 @@ async def pass_s(group, seconds):
     await group.settle()
 
 
-async def test_a_lease_outlasts_the_time_in_which_the_only_node_was_away(alone):
+async def test_lease_outlasts_downtime_of_only_node(alone):
     disk = await alone.kill("n1")
     alone.seconds += 12
     alone.add("n1", disk)
@@ -39,7 +39,7 @@ async def test_a_lease_outlasts_the_time_in_which_the_only_node_was_away(alone):
     assert not claimed(alone)
 
 
-async def test_a_lease_outlasts_a_hanging_disk(alone):
+async def test_lease_outlasts_stalled_disk(alone):
     alone["n1"].syncs_by_itself = False
     alone.submit("n1", put("b"))
     await alone.pass_s(1, step_s=1)
@@ -52,6 +52,6 @@ async def test_a_lease_outlasts_a_hanging_disk(alone):
     assert not claimed(alone)
 
 
-async def test_a_lease_expires_in_time_if_nothing_else_happens(alone):
+async def test_lease_expires_on_time_without_outage(alone):
     await pass_s(alone, 10)
     assert not claimed(alone)

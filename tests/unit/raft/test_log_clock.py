@@ -30,29 +30,27 @@ def hands():
     return Hands()
 
 
-def test_log_time_is_wall_time_while_nobody_touches_the_wall_clock(hands):
+def test_log_clock_equals_undisturbed_wall_clock(hands):
     clock = hands.clock()
     for _ in range(10):
         hands.pass_ms(123)
         assert clock.now_ms() == hands.wall // MS
 
 
-def test_log_time_goes_on_from_the_logs_own_time_when_that_is_later(hands):
+def test_advance_to_moves_log_clock_forward(hands):
     clock = hands.clock()
     clock.advance_to(EPOCH_MS + 60_000)
     assert clock.now_ms() == EPOCH_MS + 60_000
 
 
-def test_an_earlier_log_time_does_not_turn_the_clock_back(hands):
+def test_advance_to_never_moves_log_clock_back(hands):
     clock = hands.clock()
     clock.advance_to(EPOCH_MS - 60_000)
     assert clock.now_ms() == EPOCH_MS
 
 
 @pytest.mark.parametrize("jump_ms", [3_600_000, -3_600_000, 10**12, -(10**12)])
-def test_a_jump_of_the_wall_clock_makes_a_lease_at_most_one_hundredth_shorter_or_longer(
-    hands, jump_ms
-):
+def test_log_clock_slews_at_most_one_percent_after_wall_jump(hands, jump_ms):
     clock = hands.clock()
     start = clock.now_ms()
     hands.wall += jump_ms * MS
@@ -61,7 +59,7 @@ def test_a_jump_of_the_wall_clock_makes_a_lease_at_most_one_hundredth_shorter_or
     assert abs(passed - 30_000) == 30_000 // SLEW_DIVISOR
 
 
-def test_a_clock_that_is_ahead_of_the_wall_slows_down_until_they_agree(hands):
+def test_log_clock_ahead_of_wall_slows_until_equal(hands):
     clock = hands.clock()
     clock.advance_to(EPOCH_MS + 1_000)
     times = []
@@ -73,7 +71,7 @@ def test_a_clock_that_is_ahead_of_the_wall_slows_down_until_they_agree(hands):
     assert times[-1] == hands.wall // MS
 
 
-def test_a_clock_that_is_behind_the_wall_catches_up_and_does_not_overtake_it(hands):
+def test_log_clock_behind_wall_catches_up_without_overshoot(hands):
     clock = hands.clock()
     hands.wall += 1_000 * MS
     for _ in range(110):
@@ -82,13 +80,13 @@ def test_a_clock_that_is_behind_the_wall_catches_up_and_does_not_overtake_it(han
     assert clock.now_ms() == hands.wall // MS
 
 
-def test_time_stands_still_only_when_the_monotonic_clock_does(hands):
+def test_log_clock_stands_still_with_monotonic_clock(hands):
     clock = hands.clock()
     hands.wall += 50_000 * MS
     assert clock.now_ms() == clock.now_ms() == EPOCH_MS
 
 
-def test_the_distance_from_the_wall_clock_can_be_told(hands):
+def test_ahead_of_wall_ms_reports_offset(hands):
     clock = hands.clock()
     clock.advance_to(EPOCH_MS + 700)
     assert clock.ahead_of_wall_ms() == 700
@@ -96,13 +94,13 @@ def test_the_distance_from_the_wall_clock_can_be_told(hands):
     assert clock.ahead_of_wall_ms() == -300
 
 
-def test_real_clocks_give_the_present():
+def test_log_clock_defaults_to_real_clocks():
     clock = LogClock()
     first = clock.now_ms()
     assert 0 <= clock.now_ms() - first < 1_000
 
 
-def test_a_follower_that_follows_the_log_for_long_and_then_leads_does_not_jump(hands):
+def test_log_clock_does_not_drift_while_following_log(hands):
     clock = hands.clock()
     for _ in range(50):
         hands.pass_ms(100)
@@ -111,20 +109,20 @@ def test_a_follower_that_follows_the_log_for_long_and_then_leads_does_not_jump(h
     assert clock.now_ms() == log_ms
 
 
-def test_a_node_that_follows_takes_the_leaders_log_time_also_when_it_is_earlier(hands):
+def test_follow_adopts_earlier_leader_time(hands):
     clock = hands.clock()
     hands.pass_ms(10)
     clock.follow((EPOCH_MS - 86_400_000) * MS, 2 * MS)
     assert clock.now_ms() == EPOCH_MS - 86_400_000
 
 
-def test_what_is_within_the_uncertainty_is_not_followed(hands):
+def test_follow_ignores_offset_within_uncertainty(hands):
     clock = hands.clock()
     clock.follow((EPOCH_MS - 2) * MS, 2 * MS)
     assert clock.now_ms() == EPOCH_MS
 
 
-def test_from_the_leaders_time_it_goes_on_evenly(hands):
+def test_follow_continues_smoothly_from_leader_time(hands):
     clock = hands.clock()
     clock.follow((EPOCH_MS + 86_400_000) * MS, 0)
     hands.pass_ms(30_000)

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.asyncio
 
 
 @pytest.mark.parametrize("value", [None, 7, "text", (7,)])
-async def test_a_report_with_workers_of_an_unknown_shape_counts_without_them(value: object) -> None:
+async def test_status_update_with_malformed_workers_is_used_without_them(value: object) -> None:
     async with EngineGroup(2) as group:
         clocks = mock.Mock(on_status=lambda _peer, _told: False)
         statuses = MemberStatuses(group["n1"].engine, clocks, mock.Mock(), "n1", lambda: 0.0)

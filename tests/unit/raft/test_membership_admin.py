@@ -65,13 +65,13 @@ async def is_there(cluster: RaftCluster, node_id: str) -> bool:
     return True
 
 
-async def test_a_follower_has_the_leadership_moved(three: RaftCluster) -> None:
+async def test_transfer_leadership_works_through_follower(three: RaftCluster) -> None:
     transferee = three.follower()
     await three.backends[transferee].change_members(TransferLeadership(transferee))
     await three.until(lambda: all(b.status().leader == transferee for b in three.backends.values()))
 
 
-async def test_a_node_that_waits_is_added_and_votes_when_it_has_caught_up(
+async def test_add_member_promotes_waiting_node_after_catch_up(
     three: RaftCluster,
 ) -> None:
     starting = await wait_with(three, "n4")
@@ -82,7 +82,7 @@ async def test_a_node_that_waits_is_added_and_votes_when_it_has_caught_up(
     assert len(await three.digests()) == 1
 
 
-async def test_a_learner_votes_only_after_it_is_promoted(three: RaftCluster) -> None:
+async def test_add_member_as_learner_votes_only_after_promotion(three: RaftCluster) -> None:
     starting = await wait_with(three, "n4")
     leader = three.backends[three.leader()]
     await leader.change_members(AddMember(three.addresses["n4"], voter=False))
@@ -93,7 +93,7 @@ async def test_a_learner_votes_only_after_it_is_promoted(three: RaftCluster) -> 
     assert "n4" in voters(three, three.leader())
 
 
-async def test_adding_may_be_repeated(three: RaftCluster) -> None:
+async def test_add_member_is_idempotent(three: RaftCluster) -> None:
     starting = await wait_with(three, "n4")
     add = AddMember(three.addresses["n4"], voter=True)
     await three.backends["n1"].change_members(add)
@@ -102,7 +102,7 @@ async def test_adding_may_be_repeated(three: RaftCluster) -> None:
     assert len(three.running(three.leader()).engine.members) == 4
 
 
-async def test_adding_a_removed_node_that_still_answers_is_refused(
+async def test_add_member_rejects_removed_node_still_running(
     three: RaftCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftq_cluster.backends.raft.membership.admin.ASK_S", 1.0)
@@ -114,7 +114,7 @@ async def test_adding_a_removed_node_that_still_answers_is_refused(
     three.fatal.pop(removed, None)
 
 
-async def test_nobody_is_added_who_is_not_there_or_belongs_to_others(three: RaftCluster) -> None:
+async def test_add_member_rejects_unreachable_or_foreign_node(three: RaftCluster) -> None:
     nobody = await refused(three, "n1", AddMember("127.0.0.1:1", voter=True))
     assert nobody.code == "unavailable"
     other = RaftCluster()
@@ -124,7 +124,7 @@ async def test_nobody_is_added_who_is_not_there_or_belongs_to_others(three: Raft
     await other.close()
 
 
-async def test_a_removed_follower_ends_with_one_sentence(three: RaftCluster) -> None:
+async def test_remove_member_stops_follower_with_message(three: RaftCluster) -> None:
     gone = three.follower()
     await three.backends[three.leader()].change_members(RemoveMember(gone))
     await three.until(lambda: bool(three.fatal[gone]))
@@ -133,7 +133,7 @@ async def test_a_removed_follower_ends_with_one_sentence(three: RaftCluster) -> 
     assert isinstance((await three.do(three.leader(), put("after")))[0], Modified)
 
 
-async def test_a_banned_node_cannot_come_back_until_the_ban_is_lifted(three: RaftCluster) -> None:
+async def test_ban_member_blocks_rejoin_until_lifted(three: RaftCluster) -> None:
     gone = three.follower()
     other = next(
         node_id for node_id in sorted(three.backends) if node_id not in {gone, three.leader()}
@@ -156,7 +156,7 @@ async def test_a_banned_node_cannot_come_back_until_the_ban_is_lifted(three: Raf
     assert three.backends[other].status().banned == ()
 
 
-async def test_a_leader_that_is_removed_hands_over_first(three: RaftCluster) -> None:
+async def test_remove_member_transfers_leadership_first(three: RaftCluster) -> None:
     old = three.leader()
     await three.backends[old].change_members(RemoveMember(old))
     rest = [node_id for node_id in three.backends if node_id != old]
@@ -165,7 +165,7 @@ async def test_a_leader_that_is_removed_hands_over_first(three: RaftCluster) -> 
 
 
 @pytest.mark.parametrize("change", [RemoveMember("n1"), TransferLeadership("")])
-async def test_the_only_voter_can_neither_go_nor_hand_over(change: MemberChange) -> None:
+async def test_only_voter_can_neither_be_removed_nor_transfer(change: MemberChange) -> None:
     cluster = RaftCluster()
     await cluster.start("n1")
     try:
@@ -175,11 +175,11 @@ async def test_the_only_voter_can_neither_go_nor_hand_over(change: MemberChange)
     assert (error.code, "only node that votes" in error.detail) == ("change_refused", True)
 
 
-async def test_an_operator_is_told_why_before_the_command_gives_up() -> None:
+async def test_membership_timeouts_are_shorter_than_cli_timeout() -> None:
     assert max(CHANGE_S, REPLACE_S) < TIMEOUT_S
 
 
-async def test_the_second_of_three_that_is_left_cannot_be_removed(three: RaftCluster) -> None:
+async def test_remove_member_rejects_loss_of_majority(three: RaftCluster) -> None:
     dead, alive = sorted(set(three.backends) - {three.leader()})
     await three.end(dead)
     leader = three.leader()
@@ -190,7 +190,7 @@ async def test_the_second_of_three_that_is_left_cannot_be_removed(three: RaftClu
     assert sorted(voters(three, three.leader())) == sorted([leader, alive])
 
 
-async def test_where_no_voter_more_can_be_a_replacement_is_refused_with_what_to_do() -> None:
+async def test_replace_member_explains_rejection_at_voter_limit() -> None:
     seven = RaftCluster()
     await seven.form(7)
     try:
@@ -214,7 +214,7 @@ async def test_where_no_voter_more_can_be_a_replacement_is_refused_with_what_to_
         await seven.close()
 
 
-async def test_a_dead_node_is_replaced_while_operations_go_on(three: RaftCluster) -> None:
+async def test_replace_member_swaps_dead_node_under_load(three: RaftCluster) -> None:
     dead = three.follower()
     await three.end(dead)
     starting = await wait_with(three, "n4")
@@ -234,7 +234,7 @@ async def test_a_dead_node_is_replaced_while_operations_go_on(three: RaftCluster
 
 
 @pytest.mark.parametrize("leads", [True, False])
-async def test_a_node_that_is_replaced_can_be_asked_itself(three: RaftCluster, leads: bool) -> None:
+async def test_replace_member_works_through_replaced_node(three: RaftCluster, leads: bool) -> None:
     old = three.leader() if leads else three.follower()
     starting = await wait_with(three, "n4")
     await three.backends[old].change_members(ReplaceMember(old, three.addresses["n4"]))
@@ -247,7 +247,9 @@ async def test_a_node_that_is_replaced_can_be_asked_itself(three: RaftCluster, l
     [RemoveMember("n9"), PromoteMember("n9"), ReplaceMember("n9", "n1"), ReplaceMember("n1", "n9"),
      TransferLeadership("n9")],
 )  # fmt: skip
-async def test_who_is_not_a_member_is_named(three: RaftCluster, change: MemberChange) -> None:
+async def test_change_members_names_unknown_member(
+    three: RaftCluster, change: MemberChange
+) -> None:
     error = await refused(three, three.follower(), change)
     assert error.code == "member_not_found"
     assert error.detail.startswith("node n9 is not a ")

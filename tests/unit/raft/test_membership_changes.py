@@ -40,7 +40,7 @@ async def add_at_n1(group: EngineGroup) -> asyncio.Task[None]:
     return task
 
 
-async def test_a_change_that_the_next_leader_overwrites_is_not_reported_as_done(
+async def test_membership_change_overwritten_by_next_leader_is_not_reported_done(
     three: EngineGroup, polls: asyncio.Event
 ) -> None:
     links = [three.hold("n1", "n2"), three.hold("n1", "n3")]
@@ -57,7 +57,7 @@ async def test_a_change_that_the_next_leader_overwrites_is_not_reported_as_done(
         await change
 
 
-async def test_a_change_that_the_next_leader_keeps_is_reported_as_done(
+async def test_membership_change_kept_by_next_leader_is_reported_done(
     three: EngineGroup, polls: asyncio.Event
 ) -> None:
     change = await add_at_n1(three)
@@ -67,7 +67,7 @@ async def test_a_change_that_the_next_leader_keeps_is_reported_as_done(
     await change
 
 
-async def test_a_repeated_change_is_not_done_before_the_first_is_committed(
+async def test_membership_change_retry_waits_for_first_commit(
     three: EngineGroup, polls: asyncio.Event
 ) -> None:
     links = [three.hold("n1", "n2"), three.hold("n1", "n3")]
@@ -80,7 +80,7 @@ async def test_a_repeated_change_is_not_done_before_the_first_is_committed(
     await asyncio.gather(first, second)
 
 
-async def test_a_change_that_waits_at_a_deposed_leader_goes_to_the_next_leader(
+async def test_membership_change_waiting_at_deposed_leader_is_forwarded(
     three: EngineGroup, polls: asyncio.Event
 ) -> None:
     engine, rpc = three["n1"].engine, mock.Mock(ask=mock.AsyncMock())

@@ -36,7 +36,7 @@ def revived(value: object) -> object:
 
 
 @pytest.mark.parametrize("vector", VECTORS, ids=[vector["kind"] for vector in VECTORS])
-def test_a_message_has_these_bytes(vector: dict[str, object]) -> None:
+def test_message_encoding_matches_golden_vector(vector: dict[str, object]) -> None:
     message = KINDS[str(vector["kind"])](*map(revived, vector["fields"]))  # type: ignore[call-overload]
     frame = bytes.fromhex(str(vector["frame"]))
     assert encode(message) == frame
@@ -44,11 +44,11 @@ def test_a_message_has_these_bytes(vector: dict[str, object]) -> None:
     assert type(decode(frame)) is type(message)
 
 
-def test_every_kind_has_a_vector() -> None:
+def test_message_vectors_cover_every_kind() -> None:
     assert {vector["kind"] for vector in VECTORS} == set(KINDS)
 
 
-def test_numbers_come_first_in_every_kind() -> None:
+def test_message_fields_put_numbers_first() -> None:
     """``decode`` counts on it."""
     for _kind, checks in messages._KINDS.values():
         is_number = [check is messages._is_number for check in checks]
@@ -79,7 +79,7 @@ MALFORMED = {
 
 
 @pytest.mark.parametrize("frame", MALFORMED.values(), ids=MALFORMED)
-def test_what_is_no_message_is_the_peers_fault(frame: bytes) -> None:
+def test_decode_raises_peer_error_on_invalid_frame(frame: bytes) -> None:
     with pytest.raises(PeerError):
         decode(frame)
 
@@ -89,12 +89,12 @@ rows = st.lists(st.tuples(numbers, st.binary(min_size=1)), max_size=4).map(tuple
 
 
 @given(st.builds(AppendEntries, *[numbers] * 6, st.booleans(), rows))
-def test_whatever_is_sent_arrives(message: AppendEntries) -> None:
+def test_decode_round_trips_any_message(message: AppendEntries) -> None:
     assert decode(encode(message)) == message
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_do_anything_else_than_be_a_message_or_be_refused(frame: bytes) -> None:
+def test_decode_raises_only_peer_error_on_arbitrary_bytes(frame: bytes) -> None:
     try:
         message = decode(frame)
     except PeerError:
@@ -110,7 +110,7 @@ plain = st.recursive(
 
 
 @given(st.integers(0, 24), st.lists(plain, max_size=9))
-def test_no_fields_get_past_their_checks(kind: int, fields: list[object]) -> None:
+def test_decode_validates_every_field(kind: int, fields: list[object]) -> None:
     try:
         message = decode(msgpack.packb([kind, *fields]))
     except PeerError:

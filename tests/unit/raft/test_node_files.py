@@ -13,7 +13,7 @@ from raftq_cluster.backends.raft.storage.store import Store
 
 
 @pytest.mark.asyncio
-async def test_a_start_that_is_cancelled_while_it_loads_closes_the_store(monkeypatch):
+async def test_open_cancelled_during_load_closes_store(monkeypatch):
     closed = []
     monkeypatch.setattr(Store, "close", lambda _store: closed.append(True))
     monkeypatch.setattr(node_files, "check_plan", lambda *_: opening.cancel())

@@ -36,7 +36,7 @@ def told():
     return Told()
 
 
-def test_a_usual_submission_is_one_segment_packed_once(told):
+def test_pack_proposals_packs_small_submission_as_one_segment(told):
     operations = [forget("a"), forget("b")]
     (segment,) = pack_proposals(operations, 7, told)
     assert decode_segment(segment.data) == operations
@@ -44,7 +44,7 @@ def test_a_usual_submission_is_one_segment_packed_once(told):
     assert segment.sink is told
 
 
-def test_too_many_operations_for_an_entry_are_cut_in_order_and_told_together(told):
+def test_pack_proposals_splits_by_count_and_joins_outcomes(told):
     operations = [forget(str(i)) for i in range(3 * ENTRY_OPERATIONS_MAX)]
     segments = pack_proposals(operations, 7, told)
     assert [op for segment in segments for op in segment.operations] == operations
@@ -55,14 +55,14 @@ def test_too_many_operations_for_an_entry_are_cut_in_order_and_told_together(tol
     assert told.calls == [(len(segments) - 1, operations)]
 
 
-def test_too_many_bytes_for_an_entry_are_cut_down_to_single_operations(told):
+def test_pack_proposals_splits_by_bytes(told):
     operations = [insert(ENTRY_BYTES_MAX), insert(10), insert(ENTRY_BYTES_MAX)]
     segments = pack_proposals(operations, 7, told)
     assert [list(segment.operations) for segment in segments] == [[op] for op in operations]
 
 
 @pytest.mark.slow
-def test_an_operation_that_no_entry_can_take_is_refused_and_the_others_are_not(told):
+def test_pack_proposals_rejects_only_oversized_operation(told):
     large, small = insert(OPERATION_BYTES_MAX), insert(10)
     (segment,) = pack_proposals([small, large], 7, told)
     segment.sink(9, [Done()])
@@ -71,13 +71,13 @@ def test_an_operation_that_no_entry_can_take_is_refused_and_the_others_are_not(t
 
 
 @pytest.mark.parametrize("value", [object(), 2**64, "\ud800"])
-def test_an_operation_that_cannot_be_packed_is_refused_at_once(told, value):
+def test_pack_proposals_rejects_unserializable_operation(told, value):
     assert pack_proposals([Forget(FORGET, (value,))], 7, told) == []
     ((index, (outcome,)),) = told.calls
     assert (index, outcome.code) == (7, "invalid")
 
 
-def test_an_entry_takes_all_that_waits_up_to_its_bounds():
+def test_take_entry_takes_all_waiting_up_to_limits():
     waiting = ProposalQueue()
     for name in "abc":
         waiting.add(Proposal([forget(name)] * (ENTRY_OPERATIONS_MAX // 2), b"x", Told()))
@@ -90,7 +90,7 @@ def test_an_entry_takes_all_that_waits_up_to_its_bounds():
     assert (len(waiting), waiting.operations, waiting.bytes) == (0, 0, 0)
 
 
-def test_an_entry_is_bounded_in_bytes_and_takes_a_large_segment_alone():
+def test_take_entry_limits_bytes_and_takes_large_segment_alone():
     waiting = ProposalQueue()
     for size in (10, ENTRY_BYTES_MAX, ENTRY_BYTES_MAX + 1, 10):
         waiting.add(Proposal([forget("a")], bytes(size), Told()))

@@ -77,7 +77,7 @@ def disk():
     return HeldDisk()
 
 
-def test_a_node_waits_for_its_election_timeout(disk):
+def test_core_waits_for_election_timeout(disk):
     owner = Owner(disk)
     owner.seconds += 0.74
     owner.tick()
@@ -87,7 +87,7 @@ def test_a_node_waits_for_its_election_timeout(disk):
     assert owner.core.role == CANDIDATE
 
 
-def test_the_owner_can_veto_an_election(disk):
+def test_core_lets_owner_veto_election(disk):
     owner = Owner(disk)
     owner.allows = False
     owner.core.elect_now()
@@ -95,7 +95,7 @@ def test_the_owner_can_veto_an_election(disk):
     assert (owner.core.role, owner.core.term) == (FOLLOWER, 0)
 
 
-def test_leadership_begins_only_when_the_vote_is_on_disk(disk):
+def test_core_leads_only_after_vote_is_durable(disk):
     owner = Owner(disk)
     owner.core.elect_now()
     owner.tick()
@@ -105,7 +105,7 @@ def test_leadership_begins_only_when_the_vote_is_on_disk(disk):
     assert disk.commands() == [NOOP]
 
 
-def test_a_slow_disk_does_not_make_a_won_election_start_again(disk):
+def test_core_does_not_restart_won_election_on_slow_disk(disk):
     owner = Owner(disk)
     owner.core.elect_now()
     owner.tick()
@@ -116,7 +116,7 @@ def test_a_slow_disk_does_not_make_a_won_election_start_again(disk):
     assert owner.core.role == LEADER
 
 
-def test_nothing_is_committed_before_it_is_on_this_disk(disk):
+def test_core_commits_only_after_local_sync(disk):
     owner = Owner(disk).lead()
     owner.proposals = [b"\0one"]
     owner.tick()
@@ -127,7 +127,7 @@ def test_nothing_is_committed_before_it_is_on_this_disk(disk):
     assert (owner.core.commit_index, owner.applied) == (2, [NOOP, b"\0one"])
 
 
-def test_what_was_written_during_a_sync_waits_for_the_next_one(disk):
+def test_core_defers_entry_written_during_sync_to_next_sync(disk):
     owner = Owner(disk).lead()
     owner.core.append(b"\0one")
     disk.begin_sync(lambda _error: None)
@@ -137,7 +137,7 @@ def test_what_was_written_during_a_sync_waits_for_the_next_one(disk):
     assert owner.applied == [NOOP, b"\0one"]
 
 
-def test_after_a_power_cut_a_leader_commits_only_what_the_disk_has(disk):
+def test_core_commits_only_durable_entries_after_power_cut(disk):
     owner = Owner(disk).lead()
     owner.core.append(b"\0kept")
     owner.sync()
@@ -146,14 +146,14 @@ def test_after_a_power_cut_a_leader_commits_only_what_the_disk_has(disk):
     assert after.applied == [NOOP, b"\0kept", NOOP]
 
 
-def test_a_restarted_node_keeps_its_term_and_vote(disk):
+def test_core_keeps_term_and_vote_across_restart(disk):
     Owner(disk).lead()
     after = Owner(disk.power_cut())
     assert after.core.term == 1
     assert after.lead().core.term == 2
 
 
-def test_a_leader_sends_on_its_heartbeat_period(disk):
+def test_core_sends_heartbeats_periodically(disk):
     owner = Owner(disk).lead()
     owner.sent.clear()
     for _ in range(100):
@@ -162,7 +162,7 @@ def test_a_leader_sends_on_its_heartbeat_period(disk):
     assert 9 <= len(owner.sent) <= 10
 
 
-def test_two_cores_in_one_process_keep_their_own_clocks(disk):
+def test_cores_in_one_process_have_separate_clocks(disk):
     early, late = Owner(disk, seconds=10.0), Owner(HeldDisk(), seconds=5_000.0)
     late.tick()
     early.tick()
@@ -173,7 +173,7 @@ def test_two_cores_in_one_process_keep_their_own_clocks(disk):
     assert (early.core.role, late.core.role) == (FOLLOWER, CANDIDATE)
 
 
-def test_a_core_resumes_behind_a_snapshot(disk):
+def test_core_resumes_after_snapshot(disk):
     owner = Owner(disk).lead()
     owner.core.append(b"\0one")
     owner.sync()
@@ -183,7 +183,7 @@ def test_a_core_resumes_behind_a_snapshot(disk):
     assert after.applied == [NOOP]
 
 
-def test_an_error_of_the_log_reaches_the_proposer_and_leaves_the_core_as_it_was(disk):
+def test_core_append_error_propagates_and_leaves_state_intact(disk):
     owner = Owner(disk).lead()
     disk.append_error = OSError("no")
     with pytest.raises(OSError, match="no"):

@@ -36,14 +36,14 @@ async def ids(node):
 # --- start and status -----------------------------------------------------------------------------
 
 
-async def test_a_new_node_leads_a_cluster_of_one(node):
+async def test_new_backend_leads_single_node_cluster(node):
     status = node.backend.status()
     assert (status.backend, status.node, status.leader, status.ready) == ("raft", "n1", "n1", True)
     assert [(member.id, member.role) for member in status.members] == [("n1", "leader")]
     assert len(status.cluster_id) == 16
 
 
-async def test_an_error_in_the_upkeep_does_not_end_it(node, monkeypatch):
+async def test_tick_is_rescheduled_after_error(node, monkeypatch):
     running = node.backend._node
     timer = running._timer
     monkeypatch.delattr(running, "statuses")
@@ -52,7 +52,7 @@ async def test_an_error_in_the_upkeep_does_not_end_it(node, monkeypatch):
     assert running._timer is not timer
 
 
-async def test_a_node_without_a_name_keeps_the_one_that_was_made_up():
+async def test_restart_keeps_generated_node_id():
     node = await RaftNode(VirtualDisk(), node_id="").start()
     first = node.backend.status()
     node = await node.restarted(node_id="", seed=2)
@@ -77,7 +77,7 @@ class Events:
         self.heard.append((index, now_ms, events))
 
 
-async def test_after_a_restart_the_log_tells_the_same_events_again():
+async def test_restart_replays_same_events():
     node = RaftNode(VirtualDisk())
     first = Events(node)
     await node.start()
@@ -92,25 +92,25 @@ async def test_after_a_restart_the_log_tells_the_same_events_again():
     assert second.heard == first.heard
 
 
-async def test_another_name_than_the_directorys_is_refused(node):
+async def test_start_rejects_node_id_differing_from_data_dir(node):
     await node.backend.stop()
     with pytest.raises(StartError, match="belongs to node n1 of cluster"):
         await node.reborn(node_id="n2").start()
 
 
-async def test_a_directory_that_is_in_use_is_refused(node):
+async def test_start_rejects_data_dir_in_use(node):
     with pytest.raises(StartError, match="in use by another node"):
         await node.reborn().start()
 
 
-async def test_an_altered_raft_library_is_refused(monkeypatch):
+async def test_start_rejects_altered_raft_library(monkeypatch):
     library = pysyncobj_overrides.installed_library()._replace(version="0.3.18")
     monkeypatch.setattr(pysyncobj_overrides, "installed_library", lambda: library)
     with pytest.raises(StartError, match="pip install"):
         await RaftNode(VirtualDisk()).start()
 
 
-async def test_before_the_start_nothing_is_answered():
+async def test_backend_is_unavailable_before_start():
     backend = RaftNode(VirtualDisk()).backend
     told = Told()
     backend.submit([put("a")], told)
@@ -125,7 +125,7 @@ async def test_before_the_start_nothing_is_answered():
 # --- operations -----------------------------------------------------------------------------------
 
 
-async def test_operations_are_answered_in_order_with_the_index_of_their_entry(node):
+async def test_submit_returns_outcomes_in_order_with_entry_index(node):
     told = await node.do(put("a"), take(), take())
     modified, claimed, empty = told.outcomes
     assert isinstance(modified, Modified)
@@ -134,20 +134,20 @@ async def test_operations_are_answered_in_order_with_the_index_of_their_entry(no
     assert told.index == node.backend.status().index
 
 
-async def test_a_pipelined_claim_sees_what_was_inserted_before_it(node):
+async def test_pipelined_claim_sees_earlier_insert(node):
     submitted = [node.submit(put("a")), node.submit(take()), node.submit(take())]
     await node.until(lambda: all(told.calls for told in submitted))
     assert [len(told.outcomes[0].tasks) for told in submitted[1:]] == [1, 0]
 
 
-async def test_claims_that_certainly_find_nothing_are_answered_at_once_and_not_logged(node):
+async def test_empty_claim_gets_immediate_response_without_entry(node):
     before = node.backend.status().index
     told = node.submit(take(), take("/other"))
     assert told.outcomes == [Claimed(()), Claimed(())]
     assert (told.index, node.backend.status().index) == (before, before)
 
 
-async def test_a_claim_for_a_paused_future_is_logged_as_soon_as_the_task_is_due(node):
+async def test_claim_is_logged_once_delayed_task_is_due(node):
     await node.do(put("later", at_ms=EPOCH_MS + 1_000))
     assert node.submit(take()).outcomes == [Claimed(())]
     node.hands.pass_ms(1_000)
@@ -155,7 +155,7 @@ async def test_a_claim_for_a_paused_future_is_logged_as_soon_as_the_task_is_due(
     assert told.outcomes[0].tasks[0].id == "later"
 
 
-async def test_a_claim_whose_key_is_known_gets_its_first_answer_again(node):
+async def test_claim_with_known_key_gets_first_response(node):
     await node.do(put("a"))
     first = await node.do(take(key="k"))
     again = await node.do(take(key="k"))
@@ -163,7 +163,7 @@ async def test_a_claim_whose_key_is_known_gets_its_first_answer_again(node):
     assert node.submit(take(key="new")).outcomes == [Claimed(())]
 
 
-async def test_an_empty_claim_after_something_unfinished_is_logged_behind_it(node):
+async def test_empty_claim_is_logged_behind_in_flight_write(node):
     inserted = node.submit(put("a", "/elsewhere"))
     claimed = node.submit(take())
     assert claimed.calls == []
@@ -171,18 +171,18 @@ async def test_an_empty_claim_after_something_unfinished_is_logged_behind_it(nod
     assert claimed.index == inserted.index
 
 
-async def test_a_submission_of_nothing_is_answered_at_once(node):
+async def test_empty_submission_gets_immediate_response(node):
     assert node.submit().outcomes == []
 
 
-async def test_a_sink_may_submit_again(node):
+async def test_sink_may_submit_reentrantly(node):
     told = Told()
     node.backend.submit([put("a")], lambda _index, _outcomes: node.backend.submit([take()], told))
     await node.until(lambda: bool(told.calls))
     assert told.outcomes[0].tasks[0].id == "a"
 
 
-async def test_an_operation_that_cannot_be_stored_harms_nobody(node):
+async def test_submit_rejects_only_unserializable_operation(node):
     told = await node.do(put("a"), Forget(FORGET, (object(),)), put("b"))
     assert [type(outcome).__name__ for outcome in told.outcomes] == [
         "Modified",
@@ -192,7 +192,7 @@ async def test_an_operation_that_cannot_be_stored_harms_nobody(node):
     assert await ids(node) == {"a", "b"}
 
 
-async def test_the_listener_hears_of_claimable_tasks():
+async def test_on_ready_reports_claimable_tasks():
     heard = []
     node = RaftNode(VirtualDisk())
     node.backend.on_ready(heard.append)
@@ -206,7 +206,7 @@ async def test_the_listener_hears_of_claimable_tasks():
     await node.backend.stop()
 
 
-async def test_load_counts_what_is_held(node):
+async def test_load_counts_tasks_and_bytes(node):
     await node.do(put("a", value=b"12345"), put("b"))
     assert node.backend.load()[:2] == (2, 5)
 
@@ -214,14 +214,14 @@ async def test_load_counts_what_is_held(node):
 # --- reads ----------------------------------------------------------------------------------------
 
 
-async def test_a_read_sees_every_operation_that_was_answered_before_it(node):
+async def test_read_sees_all_acknowledged_operations(node):
     for number in range(5):
         told = await node.do(put(str(number)))
         answer = await node.backend.read(ALL_TASKS)
         assert (answer.index, len(answer.value)) == (told.index, number + 1)
 
 
-async def test_a_read_lets_due_tasks_arrive_first(node):
+async def test_read_applies_due_arrivals_first(node):
     await node.do(put("later", at_ms=EPOCH_MS + 1_000))
     assert node.backend.next_due_ms() <= EPOCH_MS + 1_000
     node.hands.pass_ms(1_500)
@@ -229,14 +229,14 @@ async def test_a_read_lets_due_tasks_arrive_first(node):
     assert (stats.ready, stats.delayed) == (1, 0)
 
 
-async def test_a_stale_read_logs_nothing(node):
+async def test_stale_read_logs_no_entry(node):
     told = await node.do(put("later", at_ms=EPOCH_MS + 1_000))
     node.hands.pass_ms(1_500)
     answer = await node.backend.read(Queues((), (), 10), stale=True)
     assert (answer.index, answer.value[0].delayed) == (told.index, 1)
 
 
-async def test_a_read_on_a_full_disk_that_needs_an_entry_is_refused(node):
+async def test_read_needing_entry_fails_on_full_disk(node):
     await node.do(put("later", at_ms=EPOCH_MS + 1_000))
     fill(node.disk)
     await fill_segment(node)
@@ -245,7 +245,7 @@ async def test_a_read_on_a_full_disk_that_needs_an_entry_is_refused(node):
         await node.backend.read(Queues((), (), 10))
 
 
-async def test_time_is_the_logs(node):
+async def test_time_query_returns_log_time(node):
     node.hands.pass_ms(250)
     assert (await node.backend.read(Time())).value == EPOCH_MS + 250
 
@@ -253,14 +253,14 @@ async def test_time_is_the_logs(node):
 # --- stop -----------------------------------------------------------------------------------------
 
 
-async def test_stopping_finishes_what_was_submitted():
+async def test_stop_finishes_submitted_operations():
     node = await RaftNode(VirtualDisk()).start()
     told = [node.submit(put(str(number))) for number in range(2_000)]
     await node.backend.stop()
     assert all(isinstance(one.outcomes[0], Modified) for one in told)
 
 
-async def test_a_stopped_node_refuses_and_stopping_again_does_nothing(node):
+async def test_stop_is_idempotent_and_rejects_later_calls(node):
     await node.do(put("a"))
     await node.backend.stop()
     await node.backend.stop()
@@ -270,7 +270,7 @@ async def test_a_stopped_node_refuses_and_stopping_again_does_nothing(node):
         await node.backend.read(ALL_TASKS)
 
 
-async def test_the_directory_is_free_after_a_stop(node):
+async def test_stop_releases_data_dir(node):
     after = await node.restarted()
     await after.backend.stop()
 
@@ -279,7 +279,7 @@ async def test_the_directory_is_free_after_a_stop(node):
 
 
 @pytest.mark.parametrize("way", ["restarted", "killed"])
-async def test_a_restart_keeps_everything(way):
+async def test_restart_keeps_state(way):
     node = await RaftNode(VirtualDisk()).start()
     for number in range(30):
         await node.do(put(f"t{number}", value=b"v" * number), take(), take(key=f"k{number}"))
@@ -291,7 +291,7 @@ async def test_a_restart_keeps_everything(way):
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-async def test_a_power_cut_keeps_everything_that_was_answered(loss):
+async def test_power_cut_keeps_acknowledged_writes(loss):
     node = await RaftNode(VirtualDisk(seed=3)).start()
     told = [await node.do(put(f"t{number}")) for number in range(20)]
     node.submit(put("unanswered"))
@@ -302,7 +302,7 @@ async def test_a_power_cut_keeps_everything_that_was_answered(loss):
     await node.backend.stop()
 
 
-async def test_log_time_never_goes_back_over_a_restart_with_an_earlier_clock():
+async def test_log_time_is_monotonic_across_restart_with_earlier_clock():
     node = await RaftNode(VirtualDisk()).start()
     (claim,) = (await node.do(put("a"), take(lease_ms=30_000))).outcomes[1:]
     after = await node.restarted(hands=Hands(EPOCH_MS - 3_600_000))
@@ -315,7 +315,7 @@ async def test_log_time_never_goes_back_over_a_restart_with_an_earlier_clock():
     await after.backend.stop()
 
 
-async def test_a_lease_is_not_cut_short_by_a_clock_that_jumps_ahead(node):
+async def test_lease_is_not_shortened_by_clock_jump(node):
     await node.do(put("a"), take(lease_ms=30_000))
     node.hands.wall_ms += 3_600_000
     node.hands.pass_ms(29_000)
@@ -329,7 +329,7 @@ def snapshots(node):
     return [path for path in node.disk.paths() if path.suffix == ".snap"]
 
 
-async def test_a_snapshot_and_the_log_behind_it_give_the_same_state_as_the_whole_log():
+async def test_recovery_from_snapshot_equals_recovery_from_whole_log():
     small = await RaftNode(VirtualDisk(), snapshot_bytes_min=50_000).start()
     large = await RaftNode(VirtualDisk(), snapshot_bytes_min=1 << 30).start()
     digests = []
@@ -346,7 +346,7 @@ async def test_a_snapshot_and_the_log_behind_it_give_the_same_state_as_the_whole
     assert (snapshots(small))[0].name > (snapshots(large))[0].name
 
 
-async def test_operations_are_answered_while_a_snapshot_is_being_taken():
+async def test_submit_is_served_during_snapshot():
     node = await RaftNode(VirtualDisk(), snapshot_bytes_min=400_000).start()
     await node.do(*[put(f"t{number}", value=bytes(10)) for number in range(5_000)])
     answered = 0
@@ -364,7 +364,7 @@ async def test_operations_are_answered_while_a_snapshot_is_being_taken():
     await after.backend.stop()
 
 
-async def test_stopping_gives_up_a_snapshot_that_is_being_taken():
+async def test_stop_aborts_running_snapshot():
     node = await RaftNode(VirtualDisk(), snapshot_bytes_min=400_000).start()
     await node.do(*[put(f"t{number}", value=bytes(10)) for number in range(5_000)])
     while not any(path.suffix == ".new" for path in node.disk.paths()):
@@ -386,7 +386,7 @@ def damage(node, suffix, offset=200):
     return path
 
 
-async def test_a_damaged_log_stops_the_start():
+async def test_start_rejects_corrupt_log():
     node = await RaftNode(VirtualDisk()).start()
     for number in range(5):
         await node.do(put(f"t{number}", value=bytes(100)))
@@ -396,7 +396,7 @@ async def test_a_damaged_log_stops_the_start():
         await node.reborn().start()
 
 
-async def test_a_damaged_or_empty_snapshot_stops_the_start():
+async def test_start_rejects_corrupt_or_empty_snapshot():
     for harm in (lambda n: damage(n, ".snap", 80), lambda n: empty(n, ".snap")):
         node = await RaftNode(VirtualDisk()).start()
         await node.do(put("a"))
@@ -411,14 +411,14 @@ def empty(node, suffix):
     node.disk.replace(path, b"")
 
 
-async def test_a_lost_vote_file_stops_the_start(node):
+async def test_start_rejects_missing_vote_file(node):
     await node.backend.stop()
     node.disk.remove(DIRECTORY / "votes")
     with pytest.raises(StartError, match="votes"):
         await node.reborn().start()
 
 
-async def test_a_log_without_its_snapshot_stops_the_start(node):
+async def test_start_rejects_log_without_its_snapshot(node):
     await node.do(put("a"))
     await node.backend.stop()
     (path,) = snapshots(node)
@@ -431,7 +431,7 @@ async def test_a_log_without_its_snapshot_stops_the_start(node):
     ("call", "sentence"),
     [("sync_data", "syncing failed: Input/output"), ("write", "writing failed: Input/output")],
 )
-async def test_a_failing_disk_stops_the_node_and_says_why(node, call, sentence):
+async def test_disk_failure_stops_backend_with_reason(node, call, sentence):
     await node.do(put("a"))
     node.disk.faults.append(Fault(call, errno.EIO, name=".log"))
     told = await node.do(put("b"))
@@ -460,7 +460,7 @@ async def fill_segment(node):
     return refused[0], inserted
 
 
-async def test_the_load_tells_the_free_space_from_the_start():
+async def test_load_reports_free_space_from_start():
     disk = VirtualDisk()
     disk.room_bytes = 12_345
     node = await RaftNode(disk).start()
@@ -468,7 +468,7 @@ async def test_the_load_tells_the_free_space_from_the_start():
     await node.backend.stop()
 
 
-async def test_a_full_disk_refuses_and_the_node_goes_on_when_there_is_space():
+async def test_submit_is_rejected_on_full_disk_and_resumes_with_space():
     node = await RaftNode(VirtualDisk()).start()
     fill(node.disk)
     refused, number = await fill_segment(node)
@@ -485,7 +485,7 @@ async def test_a_full_disk_refuses_and_the_node_goes_on_when_there_is_space():
     await after.backend.stop()
 
 
-async def test_a_snapshot_that_finds_the_disk_full_harms_nothing(caplog):
+async def test_snapshot_on_full_disk_loses_nothing(caplog):
     node = await RaftNode(VirtualDisk(), snapshot_bytes_min=10_000, segment_bytes=1 << 20).start()
     fill(node.disk)
     for number in range(100):

@@ -29,7 +29,7 @@ async def until_known(cluster, of, state):
 
 
 @pytest.mark.parametrize("jump_ms", [DAY_MS, -DAY_MS])
-async def test_a_leader_whose_clock_jumps_hands_over_and_all_nodes_say_so(cluster, jump_ms):
+async def test_leader_clock_jump_transfers_leadership_and_is_reported(cluster, jump_ms):
     await cluster.form(3)
     before = cluster.leader()
     assert isinstance((await cluster.do("n1", put("a")))[0], Modified)
@@ -43,7 +43,7 @@ async def test_a_leader_whose_clock_jumps_hands_over_and_all_nodes_say_so(cluste
     assert (await cluster.do("n2", take()))[0] == Claimed(())
 
 
-async def test_a_clock_that_is_right_again_is_ok_again(cluster):
+async def test_corrected_clock_is_reported_ok_again(cluster):
     await cluster.form(3)
     cluster.wall_offset_ms["n3"] = 10_000
     await until_known(cluster, "n3", "off")
@@ -51,7 +51,7 @@ async def test_a_clock_that_is_right_again_is_ok_again(cluster):
     await until_known(cluster, "n3", "ok")
 
 
-async def test_a_node_that_starts_with_a_wrong_clock_neither_leads_nor_makes_time_jump(cluster):
+async def test_node_starting_with_wrong_clock_neither_leads_nor_moves_time(cluster):
     cluster.wall_offset_ms["n1"] = DAY_MS
     await cluster.form(3)
     assert cluster.leader() in {"n2", "n3"}
@@ -61,7 +61,7 @@ async def test_a_node_that_starts_with_a_wrong_clock_neither_leads_nor_makes_tim
     assert len(await cluster.digests()) == 1
 
 
-async def test_a_cluster_in_which_no_two_clocks_agree_has_a_leader_nevertheless(cluster):
+async def test_cluster_elects_leader_when_no_clocks_agree(cluster):
     cluster.wall_offset_ms = {"n1": 0, "n2": DAY_MS, "n3": -DAY_MS}
     await cluster.form(3)
     await cluster.until(lambda: bool(cluster.leader()))
@@ -69,7 +69,7 @@ async def test_a_cluster_in_which_no_two_clocks_agree_has_a_leader_nevertheless(
     await until_known(cluster, "n1", "split")
 
 
-async def test_the_last_two_of_three_go_on_also_if_one_of_them_is_off(cluster):
+async def test_two_of_three_nodes_continue_with_one_skewed_clock(cluster):
     cluster.wall_offset_ms["n1"] = DAY_MS
     await cluster.form(3)
     await until_known(cluster, "n1", "off")
@@ -80,7 +80,7 @@ async def test_the_last_two_of_three_go_on_also_if_one_of_them_is_off(cluster):
     assert isinstance((await cluster.do("n1", put("b")))[0], Modified)
 
 
-async def test_a_machine_that_was_paused_for_an_hour_is_told_how_to_catch_up(cluster, caplog):
+async def test_node_suspended_for_an_hour_explains_how_to_catch_up(cluster, caplog):
     await cluster.form(1)
     cluster.wall_offset_ms["n1"] = 3_600_000  # no clock but the wall clock knows of the pause
     with caplog.at_level("ERROR"):
@@ -91,9 +91,7 @@ async def test_a_machine_that_was_paused_for_an_hour_is_told_how_to_catch_up(clu
     assert abs(cluster.running("n1")._clocks._clock.ahead_of_wall_ms()) < 10_000
 
 
-async def test_a_cluster_that_began_with_a_wrong_clock_says_so_once_the_clock_is_right(
-    cluster, caplog
-):
+async def test_cluster_started_with_wrong_clock_warns_after_correction(cluster, caplog):
     cluster.wall_offset_ms["n1"] = 7_200_000
     await cluster.form(1)
     cluster.wall_offset_ms["n1"] = 0

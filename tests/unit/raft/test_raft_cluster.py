@@ -34,7 +34,7 @@ async def three(three):
     assert not any(three.fatal.values()), three.fatal
 
 
-async def test_three_new_nodes_with_the_same_list_are_one_cluster(three):
+async def test_three_nodes_with_same_list_form_one_cluster(three):
     ids = {backend.status().cluster_id for backend in three.backends.values()}
     assert len(ids) == 1
     for node_id in three.backends:
@@ -43,7 +43,7 @@ async def test_three_new_nodes_with_the_same_list_are_one_cluster(three):
     assert len(await three.digests()) == 1
 
 
-async def test_what_one_node_acknowledged_every_node_reads(three):
+async def test_acknowledged_write_is_visible_on_every_node(three):
     for number in range(60):
         writer, reader = (f"n{1 + (number + shift) % 3}" for shift in (0, 1))
         await three.do(writer, put(f"{number}"))
@@ -52,7 +52,7 @@ async def test_what_one_node_acknowledged_every_node_reads(three):
         assert [task.id for task in outcomes[0].tasks] == [f"{number}"]
 
 
-async def test_an_empty_claim_takes_no_entry_on_any_node(three):
+async def test_empty_claim_creates_no_entry_on_any_node(three):
     await three.do("n1", put("a", "/other"))
     before = max(backend.status().index for backend in three.backends.values())
     for node_id in three.backends:
@@ -60,7 +60,7 @@ async def test_an_empty_claim_takes_no_entry_on_any_node(three):
     assert max(backend.status().index for backend in three.backends.values()) == before
 
 
-async def test_a_member_whose_directory_was_deleted_stops(three, monkeypatch):
+async def test_member_stops_when_data_dir_is_deleted(three, monkeypatch):
     def gone(path):
         raise StorageFailedError(path, "it is not there")
 
@@ -70,7 +70,7 @@ async def test_a_member_whose_directory_was_deleted_stops(three, monkeypatch):
     assert not three.backends["n2"].status().ready
 
 
-async def test_every_node_knows_how_far_the_others_are_and_where_they_serve(three):
+async def test_status_reports_progress_and_addresses_of_peers(three):
     await three.do("n1", put("a"))
     for node_id, backend in three.backends.items():
         backend.advertise(f"http-{node_id}", f"text-{node_id}")
@@ -86,7 +86,7 @@ async def test_every_node_knows_how_far_the_others_are_and_where_they_serve(thre
     assert known() == {(n, f"http-{n}", f"text-{n}", index, 0) for n in ("n1", "n2", "n3")}
 
 
-async def test_every_node_knows_the_workers_of_the_others_and_since_when_they_run(three):
+async def test_status_reports_workers_and_uptime_of_peers(three):
     for node_id, backend in three.backends.items():
         worker = WorkerStatus(f"worker-of-{node_id}", 6, 7, ("/a", "/b"))
         backend.advertise("", "", lambda worker=worker: [worker])
@@ -124,7 +124,7 @@ async def test_node_needs_agree_on_all_nodes_if_the_leader_cannot_send_to_one(th
     await three.until(is_agreed)
 
 
-async def test_a_node_is_called_lost_when_it_has_been_away_for_a_few_reports(three, monkeypatch):
+async def test_status_marks_node_lost_after_missed_reports(three, monkeypatch):
     ended, other = [node_id for node_id in three.backends if node_id != three.leader()]
     running = three.running(other)
     clock = ManualClock()
@@ -143,7 +143,7 @@ async def test_a_node_is_called_lost_when_it_has_been_away_for_a_few_reports(thr
     assert status().role == "lost"
 
 
-async def test_operations_go_on_when_the_leader_is_lost(three):
+async def test_cluster_continues_after_leader_loss(three):
     lost = three.leader()
     await three.end(lost)
     for node_id in three.backends:
@@ -153,7 +153,7 @@ async def test_operations_go_on_when_the_leader_is_lost(three):
     assert len(await three.digests()) == 1
 
 
-async def test_a_leader_that_stops_hands_over_and_nobody_waits_for_a_timeout(three):
+async def test_stopping_leader_transfers_without_election_timeout(three):
     leader = three.leader()
     others = [node_id for node_id in three.backends if node_id != leader]
     for node_id in others:  # stands for election only when the leader asks for it
@@ -163,7 +163,7 @@ async def test_a_leader_that_stops_hands_over_and_nobody_waits_for_a_timeout(thr
     await stopping
 
 
-async def test_a_follower_that_was_away_for_long_gets_the_state_and_catches_up():
+async def test_long_absent_follower_catches_up_by_snapshot():
     cluster = RaftCluster(snapshot_bytes=20_000, entries_kept=5)
     await cluster.form(3)
     away = next(node_id for node_id in cluster.backends if node_id != cluster.leader())
@@ -183,7 +183,7 @@ async def test_a_follower_that_was_away_for_long_gets_the_state_and_catches_up()
     assert not any(cluster.fatal.values())
 
 
-async def test_a_follower_that_was_away_shortly_needs_no_state():
+async def test_briefly_absent_follower_catches_up_without_snapshot():
     cluster = RaftCluster(snapshot_bytes=20_000, entries_kept=5, bytes_lagging=1 << 20)
     await cluster.form(3)
     away = next(node_id for node_id in cluster.backends if node_id != cluster.leader())
@@ -201,7 +201,7 @@ async def test_a_follower_that_was_away_shortly_needs_no_state():
     assert not any(cluster.fatal.values())
 
 
-async def test_a_standalone_node_with_tasks_grows_to_three():
+async def test_standalone_node_with_tasks_grows_to_three():
     cluster = RaftCluster()
     await cluster.start("n1")
     await cluster.do("n1", put("kept"))
@@ -220,7 +220,7 @@ async def test_a_standalone_node_with_tasks_grows_to_three():
     await cluster.close()
 
 
-async def test_a_lost_node_is_removed_and_another_takes_its_place(three):
+async def test_lost_node_can_be_removed_and_replaced(three):
     lost = next(node_id for node_id in three.backends if node_id != three.leader())
     await three.end(lost)
     leader = three.running(three.leader())
@@ -231,7 +231,7 @@ async def test_a_lost_node_is_removed_and_another_takes_its_place(three):
     assert isinstance((await three.do("n4", put("a")))[0], Modified)
 
 
-async def test_a_removed_node_that_comes_back_is_told_so(three):
+async def test_removed_node_is_rejected_on_return(three):
     lost = next(node_id for node_id in three.backends if node_id != three.leader())
     await three.end(lost)
     await three.running(three.leader()).membership.request_change("remove", lost)
@@ -241,7 +241,7 @@ async def test_a_removed_node_that_comes_back_is_told_so(three):
     three.fatal.pop(lost)
 
 
-async def test_a_wiped_node_does_not_come_back_under_its_name(three):
+async def test_wiped_node_cannot_rejoin_under_its_name(three):
     wiped = next(node_id for node_id in three.backends if node_id != three.leader())
     await three.end(wiped)
     del three.disks[wiped]
@@ -263,7 +263,7 @@ async def join_as_a_voter(cluster, leader):
     )
 
 
-async def test_a_node_that_was_away_finds_a_leader_that_came_meanwhile(three):
+async def test_returning_node_finds_leader_that_joined_meanwhile(three):
     leader = three.leader()
     away, replaced = [node_id for node_id in three.backends if node_id != leader]
     await three.end(away)
@@ -276,7 +276,7 @@ async def test_a_node_that_was_away_finds_a_leader_that_came_meanwhile(three):
     assert isinstance((await three.do(away, put("a")))[0], Modified)
 
 
-async def test_a_node_that_was_away_votes_for_one_that_came_meanwhile_while_nobody_leads(three):
+async def test_returning_node_votes_for_member_that_joined_meanwhile(three):
     leader = three.leader()
     away, other = [node_id for node_id in three.backends if node_id != leader]
     await three.end(away)
@@ -292,7 +292,7 @@ async def test_a_node_that_was_away_votes_for_one_that_came_meanwhile_while_nobo
     assert three.leader() == "n4"
 
 
-async def test_a_leader_that_an_uncommitted_list_has_removed_cuts_it(three):
+async def test_leader_removed_by_uncommitted_list_truncates_it(three):
     leader = three.leader()
     transferee, follower = [node_id for node_id in three.backends if node_id != leader]
     engine = three.running(follower).engine
@@ -307,7 +307,7 @@ async def test_a_leader_that_an_uncommitted_list_has_removed_cuts_it(three):
     assert transferee in three.running(follower).engine.consensus.voters
 
 
-async def test_the_leader_is_removed_after_it_has_handed_over(three):
+async def test_leader_is_removed_after_transfer(three):
     leader = three.leader()
     other = next(node_id for node_id in three.backends if node_id != leader)
     await three.running(other).membership.request_change("remove", leader)
@@ -315,14 +315,14 @@ async def test_the_leader_is_removed_after_it_has_handed_over(three):
     assert three.leader() != leader
 
 
-async def test_the_leadership_is_moved_on_request_through_any_node(three):
+async def test_leadership_transfer_works_through_any_node(three):
     leader = three.leader()
     transferee, other = [node_id for node_id in three.backends if node_id != leader]
     await three.running(other).membership.request_change("transfer", transferee)
     await three.until(lambda: three.running(transferee).engine.is_established_leader)
 
 
-async def test_a_change_that_would_lose_the_majority_is_refused(three):
+async def test_membership_change_losing_majority_is_rejected(three):
     leader = three.leader()
     first, second = [node_id for node_id in three.backends if node_id != leader]
     await three.end(first)
@@ -332,7 +332,7 @@ async def test_a_change_that_would_lose_the_majority_is_refused(three):
         await three.running(leader).membership.request_change("remove", second)
 
 
-async def test_who_joins_waits_while_too_few_members_can_be_reached(three, monkeypatch):
+async def test_join_waits_while_too_few_members_are_reachable(three, monkeypatch):
     leader = three.leader()
     asked = asyncio.Event()
     consensus = three.running(leader).engine.consensus
@@ -344,7 +344,7 @@ async def test_who_joins_waits_while_too_few_members_can_be_reached(three, monke
     assert three.running("n4").engine.consensus.leader == leader
 
 
-async def test_an_address_of_a_member_cannot_be_taken_by_another(three):
+async def test_add_rejects_address_of_existing_member(three):
     leader = three.leader()
     other = next(node_id for node_id in three.backends if node_id != leader)
     member = Member("n9", three.addresses[other], voter=False, data_dir_id="0" * 16)
@@ -352,7 +352,7 @@ async def test_an_address_of_a_member_cannot_be_taken_by_another(three):
         await three.running(leader).membership.add(member, NEWEST)
 
 
-async def test_nodes_with_different_lists_do_not_form():
+async def test_nodes_with_different_lists_do_not_form_cluster():
     cluster = RaftCluster()
     here, there, else_ = free_address(), free_address(), free_address()
     cluster.addresses = {"n1": here, "n2": there}
@@ -371,7 +371,7 @@ async def test_nodes_with_different_lists_do_not_form():
     await asyncio.wait(starting)
 
 
-async def test_a_node_of_another_cluster_is_refused(three):
+async def test_check_admission_rejects_node_of_other_cluster(three):
     stranger = RaftCluster()
     await stranger.start("n1")
     own = stranger.running("n1")
@@ -389,7 +389,7 @@ async def moved(cluster, plan_of):
     await cluster.until(lambda: bool(cluster.leader()))
 
 
-async def test_nodes_that_have_all_moved_find_each_other_by_a_new_initial_cluster(three):
+async def test_relocated_nodes_reconnect_by_new_initial_cluster(three):
     await three.do("n1", put("a"))
     await moved(three, lambda _id: InitialCluster(dict(three.addresses)))
     await three.do("n3", put("b"))
@@ -398,13 +398,13 @@ async def test_nodes_that_have_all_moved_find_each_other_by_a_new_initial_cluste
     assert len(await three.digests()) == 1
 
 
-async def test_nodes_that_have_all_moved_find_each_other_through_one_address(three):
+async def test_relocated_nodes_reconnect_through_one_join_address(three):
     await moved(three, lambda _id: JoinCluster((three.addresses["n1"],)))
     await three.do("n3", put("b"))
     assert len(await three.digests()) == 1
 
 
-async def test_no_snapshot_is_taken_in_a_term_that_a_power_cut_could_take_away(three, monkeypatch):
+async def test_follower_accepts_snapshot_only_after_term_is_durable(three, monkeypatch):
     leader = three.leader()
     follower = next(three.running(id_) for id_ in three.backends if id_ != leader)
     term = follower.engine.consensus.term
@@ -417,7 +417,7 @@ async def test_no_snapshot_is_taken_in_a_term_that_a_power_cut_could_take_away(t
     assert follower._receiver._partial.received_bytes == 3
 
 
-async def test_a_leader_whose_disk_is_full_hands_over_to_one_that_has_room(three):
+async def test_leader_with_full_disk_transfers_to_node_with_space(three):
     before = three.leader()
     other = next(node_id for node_id in three.backends if node_id != before)
     three.disks[other].room_bytes = 1_000
@@ -427,7 +427,7 @@ async def test_a_leader_whose_disk_is_full_hands_over_to_one_that_has_room(three
     assert len(await three.digests()) == 1
 
 
-async def test_a_leader_whose_disk_hangs_hands_over_and_the_others_know_why(three):
+async def test_leader_with_stalled_disk_transfers_and_peers_see_why(three):
     before = three.leader()
     three.hanging[before] = []
     other = next(node_id for node_id in three.backends if node_id != before)
@@ -443,7 +443,7 @@ async def test_a_leader_whose_disk_hangs_hands_over_and_the_others_know_why(thre
     assert len(await three.digests()) == 1
 
 
-async def test_a_follower_whose_disk_hangs_sends_its_clients_away_until_it_writes_again(three):
+async def test_follower_with_stalled_disk_rejects_clients_until_recovery(three):
     leader = await three.some_leader()
     follower = next(node_id for node_id in three.backends if node_id != leader)
     backend, told = three.backends[follower], []
@@ -463,7 +463,7 @@ async def test_a_follower_whose_disk_hangs_sends_its_clients_away_until_it_write
     assert len(await three.digests()) == 1
 
 
-async def test_a_leader_goes_on_if_all_disks_hang(three):
+async def test_leader_stays_if_all_disks_stall(three):
     leader = three.leader()
     for node_id in three.backends:
         three.hanging[node_id] = []
@@ -476,7 +476,7 @@ async def test_a_leader_goes_on_if_all_disks_hang(three):
     assert three.leader() == leader
 
 
-async def test_a_leader_goes_on_where_nobody_has_room(three):
+async def test_leader_stays_if_all_disks_are_full(three):
     leader = three.leader()
     others = [node_id for node_id in three.backends if node_id != leader]
     running = three.running(leader)
@@ -490,9 +490,7 @@ async def test_a_leader_goes_on_where_nobody_has_room(three):
     assert three.leader() == leader
 
 
-async def test_a_full_leader_does_not_stop_appending_for_an_heir_that_is_far_behind(
-    three, monkeypatch
-):
+async def test_leader_with_full_disk_does_not_transfer_to_lagging_node(three, monkeypatch):
     monkeypatch.setattr(disk_watch, "TRANSFEREE_LAG_MAX", -1)  # all others lack more than this
     leader = three.leader()
     three.disks[leader].room_bytes = 1_000
@@ -502,7 +500,7 @@ async def test_a_full_leader_does_not_stop_appending_for_an_heir_that_is_far_beh
     assert three.leader() == leader
 
 
-async def test_who_has_room_again_may_lead_again(three):
+async def test_node_with_space_again_is_eligible_to_lead(three):
     full = next(node_id for node_id in three.backends if node_id != three.leader())
     board = three.running(three.leader()).statuses
     three.disks[full].room_bytes = 1_000

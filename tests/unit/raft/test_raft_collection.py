@@ -20,7 +20,7 @@ async def fill(cluster: RaftCluster, count: int) -> None:
     await cluster.do("n1", put("kept", "/plain"), put("never", "/t/gc=whenever"))
 
 
-async def test_only_the_leader_collects_and_all_nodes_are_left_with_the_same(three):
+async def test_collector_runs_only_on_leader_and_replicates(three):
     await fill(three, PIECE + 10)
     collecting = {node_id: Collector(backend) for node_id, backend in three.backends.items()}
     await asyncio.gather(*[one.sweep() for one in collecting.values()])
@@ -34,7 +34,7 @@ async def test_only_the_leader_collects_and_all_nodes_are_left_with_the_same(thr
         assert [queue.name for queue in left] == ["/plain", "/t/gc=whenever"]
 
 
-async def test_the_next_leader_goes_on(three):
+async def test_collector_continues_on_next_leader(three):
     await fill(three, 5)
     leader = three.backends["n1"].status().leader
     await three.end(leader)

@@ -67,7 +67,7 @@ async def roles_of(cluster: RaftCluster) -> tuple[str, str]:
     return next(id_ for id_ in cluster.backends if id_ != leader), leader
 
 
-async def test_an_import_through_a_follower_is_on_all_nodes(cluster: RaftCluster) -> None:
+async def test_import_through_follower_reaches_all_nodes(cluster: RaftCluster) -> None:
     state = large()
     follower, _ = await roles_of(cluster)
     await cluster.backends[follower].import_state(state)
@@ -79,7 +79,7 @@ async def test_an_import_through_a_follower_is_on_all_nodes(cluster: RaftCluster
     assert again.inserted[0].id == "keyed"  # type: ignore[union-attr] # its kind says so
 
 
-async def test_an_import_goes_on_under_the_next_leader(cluster: RaftCluster) -> None:
+async def test_import_continues_under_next_leader(cluster: RaftCluster) -> None:
     state = large()
     follower, leader = await roles_of(cluster)
     await cluster.backends[follower].import_state(
@@ -90,7 +90,7 @@ async def test_an_import_goes_on_under_the_next_leader(cluster: RaftCluster) -> 
     assert len(await cluster.digests()) == 1
 
 
-async def test_a_node_that_comes_meanwhile_goes_on_from_a_snapshot(cluster: RaftCluster) -> None:
+async def test_import_reaches_node_joining_meanwhile_by_snapshot(cluster: RaftCluster) -> None:
     state = large()
     follower, _ = await roles_of(cluster)
 
@@ -104,7 +104,7 @@ async def test_a_node_that_comes_meanwhile_goes_on_from_a_snapshot(cluster: Raft
     assert len(await cluster.digests()) == 1
 
 
-async def test_nothing_is_answered_before_the_end_by_any_node(cluster: RaftCluster) -> None:
+async def test_import_blocks_requests_on_all_nodes_until_end(cluster: RaftCluster) -> None:
     state = large()
     follower, _ = await roles_of(cluster)
     said: list[str] = []
@@ -133,7 +133,7 @@ async def test_nothing_is_answered_before_the_end_by_any_node(cluster: RaftClust
     assert claimed.tasks
 
 
-async def test_whoever_has_no_majority_does_not_end_an_import(
+async def test_import_does_not_end_without_majority(
     cluster: RaftCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftq_cluster.backends.state_import.RETRY_TIMEOUT_S", 0.5)

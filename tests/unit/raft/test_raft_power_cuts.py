@@ -78,7 +78,7 @@ async def one_life(cut, loss, seed):
     return calls
 
 
-async def test_the_script_reaches_every_kind_of_call():
+async def test_power_cut_scenario_reaches_every_kind_of_disk_call():
     disk = VirtualDisk()
     node = await RaftNode(disk, snapshot_bytes_min=BOUND_BYTES, segment_bytes=4_096).start()
     disk.seen.clear()
@@ -92,7 +92,7 @@ async def test_the_script_reaches_every_kind_of_call():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", list(Loss))
-async def test_acknowledged_operations_survive_a_power_cut_at_every_call(loss):
+async def test_acknowledged_operations_survive_power_cut_at_every_call(loss):
     calls = await one_life(0, loss, seed=1)
     assert calls > 70
     # Each call is met by one kind of loss, its neighbour by the next one; by all kinds in a long run.
@@ -104,7 +104,7 @@ async def test_acknowledged_operations_survive_a_power_cut_at_every_call(loss):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", list(Loss))
-async def test_power_cuts_during_a_restart_lose_nothing_either(loss):
+async def test_acknowledged_operations_survive_power_cut_during_restart(loss):
     disk = VirtualDisk(seed=5)
     node = await RaftNode(disk, snapshot_bytes_min=BOUND_BYTES, segment_bytes=4_096).start()
     client = Client(node)

@@ -42,14 +42,14 @@ def write_snapshot(store, index, chunks, config=None):
     writer.finish()
 
 
-def test_a_new_directory_gets_the_empty_state_of_a_cluster_of_one(store):
+def test_recover_initializes_new_directory_as_single_node_cluster(store):
     recovered = recover(store, ME)
     assert (recovered.applier.index, recovered.applier.machine.index) == (0, 0)
     assert recovered.applier.members == recovered.members == ME
     assert store.snapshots.latest().info.index == 0
 
 
-def test_a_member_list_is_in_force_from_the_moment_it_is_in_the_log(store):
+def test_recover_uses_member_list_as_soon_as_it_is_logged(store):
     recover(store, ME)
     store.journal.append(1, bytes((CONFIG,)) + encode_members(BOTH))
     store.journal.append(1, b"\x01")
@@ -58,7 +58,7 @@ def test_a_member_list_is_in_force_from_the_moment_it_is_in_the_log(store):
 
 
 @pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
-def test_a_snapshot_of_another_version_stops_the_start_and_is_not_called_damaged(store, version):
+def test_recover_reports_other_snapshot_version_not_as_corruption(store, version):
     write_snapshot(store, 7, [encode_chunk([(HEAD, version)])])
     what = f"up to entry 7 cannot be read: another version of raftq has written it: .* {version},"
     with pytest.raises(StartError, match=what):
@@ -74,7 +74,7 @@ def test_a_snapshot_of_another_version_stops_the_start_and_is_not_called_damaged
         ([encode_chunk(records) for records in Machine().snapshot()], b"?"),
     ],
 )
-def test_a_snapshot_that_is_whole_but_makes_no_sense_stops_the_start(store, chunks, config):
+def test_recover_rejects_intact_but_invalid_snapshot(store, chunks, config):
     write_snapshot(store, 7, chunks, config)
     with pytest.raises(
         StartError, match="the state up to entry 7, or the log after it, is not valid"
@@ -83,7 +83,7 @@ def test_a_snapshot_that_is_whole_but_makes_no_sense_stops_the_start(store, chun
 
 
 @pytest.mark.asyncio
-async def test_a_member_whose_others_are_silent_starts_and_is_not_ready(monkeypatch):
+async def test_member_starts_not_ready_when_peers_are_silent(monkeypatch):
     monkeypatch.setattr(node_module, "LEADER_WAIT_S", 0.01)
     node = await RaftNode(VirtualDisk()).start()
     await node.backend.stop()
@@ -99,7 +99,7 @@ async def test_a_member_whose_others_are_silent_starts_and_is_not_ready(monkeypa
 
 
 @pytest.mark.asyncio
-async def test_a_disk_without_space_for_an_entry_stops_the_start_in_one_sentence():
+async def test_start_fails_with_message_without_space_for_entry():
     node = await RaftNode(VirtualDisk(), segment_bytes=4_096).start()
     node.disk.capacity_bytes = node.disk.used_bytes()
     told = await node.do(put("a"))
@@ -125,7 +125,7 @@ async def test_a_disk_without_space_for_an_entry_stops_the_start_in_one_sentence
 
 
 @pytest.mark.asyncio
-async def test_a_first_start_says_that_the_directory_holds_no_tasks(caplog):
+async def test_first_start_logs_that_data_dir_is_new(caplog):
     sentence = f"the data directory {DIRECTORY} is new: it holds no tasks"
     with caplog.at_level("INFO"):
         node = RaftNode(VirtualDisk())

@@ -38,7 +38,7 @@ async def until_told(cluster, node_id, by):
     await cluster.until(lambda: all(index_told_by(cluster, node_id, at) >= index for at in others))
 
 
-async def test_a_restored_copy_is_refused_and_harms_nobody(three):
+async def test_restored_data_dir_is_rejected_without_harming_cluster(three):
     await three.do("n1", put("a"))
     kept = await copy_and_run_on(three, "n3")
     await until_told(three, "n3", three.backends["n3"])
@@ -51,7 +51,7 @@ async def test_a_restored_copy_is_refused_and_harms_nobody(three):
     assert len(await three.digests()) == 1
 
 
-async def test_a_restored_copy_is_refused_also_by_nodes_that_have_started_since(three):
+async def test_restored_data_dir_is_rejected_by_restarted_peers(three):
     kept = await copy_and_run_on(three, "n3")
     await until_told(three, "n3", three.backends["n3"])
     for node_id in ("n3", "n1", "n2"):
@@ -68,7 +68,7 @@ async def test_a_restored_copy_is_refused_also_by_nodes_that_have_started_since(
     assert isinstance((await three.do("n2", put("b")))[0], Modified)
 
 
-async def test_a_copy_that_was_refused_once_does_not_start_when_all_have_forgotten(three):
+async def test_restored_data_dir_stays_rejected_after_peers_forget(three):
     kept = await copy_and_run_on(three, "n3")
     await until_told(three, "n3", three.backends["n3"])
     await three.end("n3")
@@ -93,7 +93,7 @@ def forget(disk):
             disk.remove(path)
 
 
-async def test_a_copy_that_is_not_older_than_what_was_told_may_come_back(three):
+async def test_up_to_date_copy_of_data_dir_may_rejoin(three):
     await three.do("n1", put("a"))
     await three.end("n3")
     kept = copy.deepcopy(three.disks["n3"])
@@ -103,7 +103,7 @@ async def test_a_copy_that_is_not_older_than_what_was_told_may_come_back(three):
     assert len(await three.digests()) == 1
 
 
-async def test_a_restored_node_is_replaced_by_a_new_one(three):
+async def test_restored_node_can_be_replaced(three):
     kept = await copy_and_run_on(three, "n3")
     await until_told(three, "n3", three.backends["n3"])
     await three.end("n3")
@@ -117,9 +117,7 @@ async def test_a_restored_node_is_replaced_by_a_new_one(three):
     assert len(await three.digests()) == 1
 
 
-async def test_who_joins_anew_under_the_name_of_a_former_member_is_not_taken_for_it(
-    three, monkeypatch
-):
+async def test_new_node_with_former_name_is_not_taken_for_rollback(three, monkeypatch):
     # The node forgets no position meanwhile.
     monkeypatch.setattr(rollback_detector, "SAVE_EVERY_S", 1_000_000)
     await copy_and_run_on(three, "n3")
@@ -138,7 +136,7 @@ async def test_who_joins_anew_under_the_name_of_a_former_member_is_not_taken_for
     assert len(await three.digests()) == 1
 
 
-async def test_nodes_that_are_killed_and_come_back_are_not_taken_for_copies(three):
+async def test_killed_and_restarted_nodes_are_not_taken_for_rollback(three):
     for round_ in range(3):
         for node_id in ("n1", "n2", "n3"):
             await three.end(node_id)

@@ -63,7 +63,7 @@ async def downgraded(cluster, node_id):
     return refused.value.sentence
 
 
-async def test_a_new_cluster_begins_with_the_newest_rules_and_keeps_them_after_a_restart(three):
+async def test_new_cluster_starts_with_newest_rules_and_keeps_them(three):
     first = three.running("n1").applier.machine
     assert {three.running(id_).applier.machine.rules for id_ in NODES} == {NEWEST}
     await three.do("n1", put("a"))
@@ -74,7 +74,7 @@ async def test_a_new_cluster_begins_with_the_newest_rules_and_keeps_them_after_a
     assert again.rules == three.backends["n1"].status().log_format == NEWEST
 
 
-async def test_the_later_format_is_written_once_an_operator_allows_it_and_not_before(three):
+async def test_later_format_is_written_only_after_upgrade_command(three):
     await upgrade(three, *NODES)
     await three.do("n3", put("on the way back"))
     assert formats(three) == {NEWEST}
@@ -91,7 +91,7 @@ async def test_the_later_format_is_written_once_an_operator_allows_it_and_not_be
 
 
 @pytest.mark.parametrize("leader_is_old", [True, False])
-async def test_the_later_format_is_refused_while_a_node_cannot_read_it(three, leader_is_old):
+async def test_upgrade_is_rejected_while_a_node_cannot_read_format(three, leader_is_old):
     old = three.leader()
     await upgrade(three, *[id_ for id_ in NODES if id_ != old])
     if three.leader() == old and not leader_is_old:
@@ -103,7 +103,7 @@ async def test_the_later_format_is_refused_while_a_node_cannot_read_it(three, le
     assert formats(three) == {NEWEST}
 
 
-async def test_the_later_format_is_refused_while_a_node_is_lost_until_it_is_removed(three):
+async def test_upgrade_is_rejected_until_lost_node_is_removed(three):
     await upgrade(three, "n1", "n2")
     await three.end("n3")
     statuses = three.running("n1").statuses
@@ -114,7 +114,7 @@ async def test_the_later_format_is_refused_while_a_node_is_lost_until_it_is_remo
     await allow_everywhere(three)
 
 
-async def test_a_node_that_goes_back_to_the_earlier_version_does_not_start(three):
+async def test_downgraded_node_does_not_start_after_upgrade(three):
     await upgrade(three, *NODES)
     await allow_everywhere(three)
     sentence = await downgraded(three, "n3")
@@ -125,7 +125,7 @@ async def test_a_node_that_goes_back_to_the_earlier_version_does_not_start(three
     assert len(await three.digests()) == 1
 
 
-async def test_a_new_node_of_the_earlier_version_is_refused_by_the_others(three):
+async def test_join_of_older_version_is_rejected_after_upgrade(three):
     await upgrade(three, *NODES)
     await allow_everywhere(three)
     with pytest.raises(StartError, match=f"node n4 reads formats of the log up to {NEWEST}"):
@@ -133,7 +133,7 @@ async def test_a_new_node_of_the_earlier_version_is_refused_by_the_others(three)
     three.backends.pop("n4")
 
 
-async def test_a_newcomer_gets_a_snapshot_in_the_later_format_and_an_earlier_version_cannot(three):
+async def test_snapshot_in_later_format_reaches_new_node_and_blocks_downgrade(three):
     await upgrade(three, *NODES)
     await allow_everywhere(three)
     for number in range(60):

@@ -30,7 +30,7 @@ class Follower:
 
 
 @pytest.mark.parametrize("answered", [1, 2])
-async def test_the_answer_to_a_question_or_to_its_repetition_releases_a_read(answered):
+async def test_read_index_reply_to_request_or_retry_releases_read(answered):
     follower = Follower()
     read = follower.read(0.0)
     for now_s in (RETRY_S / 2, RETRY_S, RETRY_S):
@@ -41,7 +41,7 @@ async def test_the_answer_to_a_question_or_to_its_repetition_releases_a_read(ans
     assert not follower.reads.is_waiting
 
 
-async def test_a_slow_answer_does_not_release_a_read_that_began_after_its_question():
+async def test_read_index_reply_does_not_release_later_read():
     follower = Follower()
     early, late = follower.read(0.0), follower.read(RETRY_S)
     follower.answer(1)
@@ -50,7 +50,7 @@ async def test_a_slow_answer_does_not_release_a_read_that_began_after_its_questi
     assert late.done()
 
 
-async def test_the_question_of_a_cancelled_read_is_not_repeated():
+async def test_read_index_request_of_cancelled_read_is_not_retried():
     follower = Follower()
     follower.read(0.0).cancel()
     follower.reads.ask("n1", RETRY_S)

@@ -30,7 +30,7 @@ def answer_of_a_list(index: int) -> FormedNode:
         (1617, 0, False),  # it joined with the list of this entry: whoever says so has cut it
     ],
 )
-def test_a_list_older_than_the_one_a_node_joined_with_does_not_remove_it(
+def test_is_removed_ignores_list_older_than_join(
     list_index: int, config_index: int, is_gone: bool
 ) -> None:
     identity = NodeIdentity(cluster_id="c", node_id="n5", data_dir_id="5" * 16, first_index=1617)

@@ -11,7 +11,7 @@ from raftq_cluster.core.operations import RENEW, RESTRICTED, Renew, Restricted, 
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_renewal_by_who_holds_nothing_is_answered_at_once_and_not_logged() -> None:
+async def test_renew_by_non_holder_gets_immediate_response_without_entry() -> None:
     """Otherwise a client without any task could fill the log."""
     node = await RaftNode(VirtualDisk()).start()
     await node.do(put("a"), put("b"))

@@ -13,27 +13,27 @@ def lost(told, end):
     return positions.check_rollback("n1", BIRTH, end)
 
 
-def test_who_has_all_that_it_told_has_lost_nothing():
+def test_check_rollback_accepts_log_at_or_past_reported_position():
     assert lost(LogPosition(3, 100), LogPosition(3, 100)) == ""
     assert lost(LogPosition(3, 100), LogPosition(3, 101)) == ""
 
 
-def test_who_has_fewer_entries_in_the_same_term_has_lost_some():
+def test_check_rollback_detects_fewer_entries_in_same_term():
     assert "entry 100 in term 3, and its log ends with entry 99 in term 3" in lost(
         LogPosition(3, 100), LogPosition(3, 99)
     )
 
 
 @pytest.mark.parametrize("index", [50, 100, 5_000])
-def test_who_knows_of_fewer_terms_has_lost_one(index):
+def test_check_rollback_detects_lower_term(index):
     assert lost(LogPosition(3, 100), LogPosition(2, index))
 
 
-def test_a_later_leader_may_have_cut_what_was_told_in_an_earlier_term():
+def test_check_rollback_accepts_truncation_in_later_term():
     assert lost(LogPosition(3, 100), LogPosition(4, 60)) == ""
 
 
-def test_the_last_that_was_told_counts_whatever_order_it_comes_in():
+def test_note_keeps_highest_position_in_any_order():
     positions = PeerPositions({})
     for held in (
         LogPosition(3, 100),
@@ -46,19 +46,19 @@ def test_the_last_that_was_told_counts_whatever_order_it_comes_in():
     assert positions.known[BIRTH] == LogPosition(4, 10)
 
 
-def test_of_whom_nothing_is_known_and_who_tells_nothing_is_believed():
+def test_check_rollback_accepts_unknown_peer_or_position():
     positions = PeerPositions({BIRTH: LogPosition(3, 100)})
     assert positions.check_rollback("n2", "c" * 16, LogPosition(0, 0)) == ""
     assert positions.check_rollback("n1", BIRTH, None) == ""
 
 
-def test_a_directory_without_a_birth_is_not_remembered():
+def test_note_ignores_peer_without_data_dir_id():
     positions = PeerPositions({})
     positions.note("", LogPosition(3, 100))
     assert dict(positions.known) == {}
 
 
-def test_who_is_no_member_any_more_is_forgotten():
+def test_peer_positions_drops_former_members():
     positions = PeerPositions({BIRTH: LogPosition(3, 100), "c" * 16: LogPosition(3, 90)})
     before = positions.changes
     positions.forget_others([BIRTH])
@@ -66,7 +66,7 @@ def test_who_is_no_member_any_more_is_forgotten():
     assert positions.changes > before
 
 
-def test_only_news_is_a_change():
+def test_note_counts_only_advances_as_changes():
     positions = PeerPositions({BIRTH: LogPosition(3, 100)})
     positions.note(BIRTH, LogPosition(3, 100))
     positions.note(BIRTH, LogPosition(2, 900))

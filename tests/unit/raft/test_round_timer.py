@@ -33,7 +33,7 @@ def alarm(loop: HandLoop, rung: list[float]) -> RoundTimer:
     return RoundTimer(loop, lambda: rung.append(loop.now_s))  # type: ignore[arg-type]
 
 
-async def test_it_rings_at_the_time_that_was_set() -> None:
+async def test_round_timer_fires_at_set_time() -> None:
     loop, rung = HandLoop(), []
     alarm(loop, rung).set(0.5)
     assert loop.due == [100.5]
@@ -42,7 +42,7 @@ async def test_it_rings_at_the_time_that_was_set() -> None:
     assert rung == [100.5]
 
 
-async def test_an_earlier_time_moves_it_and_a_later_one_does_not() -> None:
+async def test_round_timer_moves_only_to_earlier_time() -> None:
     loop = HandLoop()
     bell = alarm(loop, [])
     bell.set(0.5)
@@ -53,7 +53,7 @@ async def test_an_earlier_time_moves_it_and_a_later_one_does_not() -> None:
     assert len(loop.timers) == 2
 
 
-async def test_it_can_be_set_again_after_it_has_rung() -> None:
+async def test_round_timer_can_be_set_again_after_firing() -> None:
     loop, rung = HandLoop(), []
     bell = alarm(loop, rung)
     bell.set(0.1)
@@ -62,7 +62,7 @@ async def test_it_can_be_set_again_after_it_has_rung() -> None:
     assert loop.timers[1].when() == 100.7
 
 
-async def test_what_is_cancelled_does_not_ring() -> None:
+async def test_round_timer_does_not_fire_after_cancel() -> None:
     loop = HandLoop()
     bell = alarm(loop, [])
     bell.set(0.1)

@@ -15,7 +15,7 @@ from raftq_cluster.backends.raft.storage.data_dir import NodeIdentity
 pytestmark = pytest.mark.asyncio
 
 
-async def test_an_answer_that_cannot_be_read_does_not_report_the_removal_as_done(monkeypatch):
+async def test_self_removal_is_not_reported_done_on_unreadable_response(monkeypatch):
     monkeypatch.setattr(admin, "_REMOVAL_POLL_S", 0)
     answers = asyncio.Semaphore(0)
 

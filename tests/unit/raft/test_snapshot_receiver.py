@@ -28,7 +28,7 @@ def disk():
     return VirtualDisk()
 
 
-async def test_a_snapshot_takes_the_place_of_state_and_log(disk):
+async def test_receiver_replaces_state_and_log(disk):
     follower = Follower(disk)
     follower.add("old")
     await follower.take_all(RAW)
@@ -39,7 +39,7 @@ async def test_a_snapshot_takes_the_place_of_state_and_log(disk):
     assert follower.failures == []
 
 
-async def test_what_was_installed_is_there_after_a_power_cut(disk):
+async def test_installed_snapshot_survives_power_cut(disk):
     follower = Follower(disk)
     await follower.take_all(RAW)
     follower.sync()
@@ -47,7 +47,7 @@ async def test_what_was_installed_is_there_after_a_power_cut(disk):
     assert Follower(disk).ids() == IDS
 
 
-async def test_each_chunk_is_acknowledged_and_the_last_byte_once_it_is_installed(disk):
+async def test_receiver_acknowledges_chunks_and_last_byte_after_install(disk):
     follower = Follower(disk)
     assert follower.give(RAW, 0, 100) == 100
     assert follower.give(RAW, 100, 300) == 300
@@ -58,14 +58,14 @@ async def test_each_chunk_is_acknowledged_and_the_last_byte_once_it_is_installed
     assert follower.give(RAW, SIZE - 1, SIZE) == SIZE
 
 
-async def test_a_gap_is_not_taken_and_the_leader_is_told_where_to_go_on(disk):
+async def test_receiver_rejects_gap_and_reports_offset(disk):
     follower = Follower(disk)
     follower.give(RAW, 0, 100)
     assert follower.give(RAW, 101, 300) == 100
     assert follower.give(RAW, 100, 300) == 300
 
 
-async def test_what_came_already_is_passed_over(disk):
+async def test_receiver_skips_duplicate_bytes(disk):
     follower = Follower(disk)
     follower.give(RAW, 0, 300)
     assert follower.give(RAW, 0, 300) == 300
@@ -80,7 +80,7 @@ async def test_what_came_already_is_passed_over(disk):
     st.lists(st.tuples(st.integers(0, SIZE - 1), st.integers(1, 3_000)), max_size=30),
     st.integers(1_500, 4_000),
 )
-async def test_chunks_in_any_order_any_number_of_times_make_the_same_state(noise, step):
+async def test_receiver_handles_reordered_and_repeated_chunks(noise, step):
     follower = Follower(VirtualDisk())
     opened = len(follower.disk.opened)
     held = 0
@@ -107,7 +107,7 @@ async def test_chunks_in_any_order_any_number_of_times_make_the_same_state(noise
         {"offset": 2**64 - 1, "data": b"x"},
     ],
 )
-async def test_a_chunk_that_no_leader_sends_is_the_peers_fault(disk, bad):
+async def test_receiver_raises_peer_error_on_invalid_chunk(disk, bad):
     follower = Follower(disk)
     with pytest.raises(PeerError):
         follower.give(RAW, 0, 100, **bad)
@@ -117,7 +117,7 @@ async def test_a_chunk_that_no_leader_sends_is_the_peers_fault(disk, bad):
 # --- what is no news ---------------------------------------------------------------------------------
 
 
-async def test_what_is_not_newer_is_declined_as_if_it_were_here(disk):
+async def test_receiver_acknowledges_stale_snapshot_without_transfer(disk):
     follower = Follower(disk)
     for number in range(4):
         follower.add(f"{number}")
@@ -125,7 +125,7 @@ async def test_what_is_not_newer_is_declined_as_if_it_were_here(disk):
     assert follower.give(RAW, 0, 100, index=5, snapshot_term=9) == 100
 
 
-async def test_a_log_that_has_the_entry_keeps_what_is_behind_it(disk):
+async def test_receiver_keeps_log_tail_if_log_has_snapshot_entry(disk):
     follower = Follower(disk)
     for number in range(4):
         follower.add(f"{number}")
@@ -134,7 +134,7 @@ async def test_a_log_that_has_the_entry_keeps_what_is_behind_it(disk):
     assert follower.store.journal.memory.last_index == 4
 
 
-async def test_a_snapshot_that_the_log_has_overtaken_is_not_installed(disk):
+async def test_receiver_skips_install_overtaken_by_log(disk):
     follower = Follower(disk)
     follower.give(RAW, 0, SIZE)
     follower.commit = 60  # while another thread reads it
@@ -149,7 +149,7 @@ async def test_a_snapshot_that_the_log_has_overtaken_is_not_installed(disk):
 
 
 @pytest.mark.parametrize("other", [{"peer": "n3"}, {"term": TERM + 1}])
-async def test_bytes_of_two_leaderships_are_never_mixed(disk, other):
+async def test_receiver_never_mixes_bytes_of_two_terms(disk, other):
     follower = Follower(disk)
     follower.give(RAW, 0, 3_000)
     assert follower.give(RAW, 3_000, 4_000, **other) is None  # what is here is thrown away first
@@ -159,7 +159,7 @@ async def test_bytes_of_two_leaderships_are_never_mixed(disk, other):
     assert follower.ids() == IDS
 
 
-async def test_a_newer_snapshot_takes_the_place_of_one_that_is_not_whole(disk):
+async def test_receiver_replaces_partial_snapshot_with_newer(disk):
     follower = Follower(disk)
     newer = snapshot_of(60, [*IDS, "new"])
     follower.give(RAW, 0, 3_000)
@@ -171,7 +171,7 @@ async def test_a_newer_snapshot_takes_the_place_of_one_that_is_not_whole(disk):
     assert len(follower.names()) == 1
 
 
-async def test_a_newer_snapshot_waits_while_one_is_installed(disk):
+async def test_receiver_defers_newer_snapshot_during_install(disk):
     follower = Follower(disk)
     newer = snapshot_of(60, [*IDS, "new"])
     follower.give(RAW, 0, SIZE)
@@ -182,7 +182,7 @@ async def test_a_newer_snapshot_waits_while_one_is_installed(disk):
     assert follower.applier.index == 60
 
 
-async def test_a_smaller_size_begins_anew(disk):
+async def test_receiver_restarts_on_smaller_size(disk):
     follower = Follower(disk)
     other = snapshot_of(50, IDS, chunk_records=3)
     assert len(other) != SIZE
@@ -192,7 +192,7 @@ async def test_a_smaller_size_begins_anew(disk):
     assert follower.give(other, 3_000, 4_000) == 0
 
 
-async def test_what_nobody_goes_on_sending_is_thrown_away(disk):
+async def test_receiver_discards_stalled_transfer(disk):
     follower = Follower(disk)
     follower.give(RAW, 0, 3_000)
     follower.seconds += SILENT_S - 1
@@ -225,7 +225,7 @@ def broken():
 
 
 @pytest.mark.parametrize(("why", "raw"), list(broken()))
-async def test_damaged_bytes_are_never_installed_and_asked_for_again(disk, caplog, why, raw):
+async def test_receiver_rerequests_corrupt_snapshot(disk, caplog, why, raw):
     follower = Follower(disk)
     follower.add("old")
     opened = len(disk.opened)
@@ -258,7 +258,7 @@ def raw_of(chunks, config):
         [encode_chunk(records) for records in machine_with(51, IDS).snapshot()],
     ],
 )
-async def test_a_state_that_cannot_be_read_is_never_installed(disk, caplog, chunks):
+async def test_receiver_never_installs_unreadable_state(disk, caplog, chunks):
     follower = Follower(disk)
     await follower.take_all(raw_of(chunks, b"\x90"))
     assert "is refused" in caplog.text
@@ -279,16 +279,14 @@ QUEUE = (2, "/q", 1, False)
         [(0, 1, 50, 1, 7, 0), (5, "key", b"m", 1, 1, 1, ((7,),)), (6, 2)],
     ],
 )
-async def test_a_state_of_other_types_is_never_installed_and_does_not_stop_the_node(
-    disk, caplog, records
-):
+async def test_receiver_rejects_wrongly_typed_state_without_stopping_node(disk, caplog, records):
     follower = Follower(disk)
     await follower.take_all(raw_of([encode_chunk(records)], encode_snapshot_meta(MEMBERS, 1)))
     assert "malformed records" in caplog.text
     assert (follower.applier.index, follower.failures) == (0, [])
 
 
-async def test_a_snapshot_of_another_version_stops_the_node_and_is_not_asked_for_again(disk):
+async def test_receiver_stops_node_on_other_snapshot_version(disk):
     follower = Follower(disk)
     chunks = [encode_chunk([(HEAD, VERSION + 1)])]
     await follower.take_all(raw_of(chunks, encode_snapshot_meta(MEMBERS, 1)))
@@ -297,7 +295,7 @@ async def test_a_snapshot_of_another_version_stops_the_node_and_is_not_asked_for
     assert follower.applier.index == 0
 
 
-async def test_a_snapshot_without_room_is_put_off(disk, caplog):
+async def test_receiver_postpones_snapshot_without_space(disk, caplog):
     follower = Follower(disk)
     disk.room_bytes = ROOM_FOR_LOG_BYTES + SIZE - 1
     assert follower.give(RAW, 0, 1_000) is None
@@ -309,7 +307,7 @@ async def test_a_snapshot_without_room_is_put_off(disk, caplog):
     assert follower.ids() == IDS
 
 
-async def test_a_node_with_room_again_lags_for_five_seconds_at_most(disk):
+async def test_receiver_retries_within_five_seconds_of_regaining_space(disk):
     follower = Follower(disk)
     disk.room_bytes = 0
     assert follower.give(RAW, 0, 1_000) is None
@@ -319,7 +317,7 @@ async def test_a_node_with_room_again_lags_for_five_seconds_at_most(disk):
     assert follower.ids() == IDS
 
 
-async def test_a_disk_that_fills_up_on_the_way_costs_what_came(disk, caplog):
+async def test_receiver_restarts_transfer_after_disk_fills(disk, caplog):
     follower = Follower(disk)
     opened = len(disk.opened)
     follower.give(RAW, 0, 1_000)
@@ -335,7 +333,7 @@ async def test_a_disk_that_fills_up_on_the_way_costs_what_came(disk, caplog):
 
 
 @pytest.mark.parametrize("call", ["sync", "rename", "sync_directory"])
-async def test_a_failing_disk_stops_the_node(disk, call):
+async def test_receiver_stops_node_on_io_error(disk, call):
     follower = Follower(disk)
     disk.faults.append(Fault(call, errno.EIO, name="snapshots"))
     await follower.take_all(RAW)
@@ -344,7 +342,7 @@ async def test_a_failing_disk_stops_the_node(disk, call):
     assert follower.applier.index == 0
 
 
-async def test_an_install_that_fails_half_way_stops_the_node(disk, caplog):
+async def test_receiver_stops_node_on_failed_install(disk, caplog):
     follower = Follower(disk)
     follower.install = lambda *_: 1 / 0
     await follower.take_all(RAW)
@@ -355,7 +353,7 @@ async def test_an_install_that_fails_half_way_stops_the_node(disk, caplog):
 # --- beside the node's own snapshots -----------------------------------------------------------------
 
 
-async def test_an_own_snapshot_gives_way_to_an_install(disk):
+async def test_install_aborts_own_snapshot(disk):
     follower = Follower(disk, bytes_between_min=5_000)
     for number in range(30):
         follower.add(f"{number}")
@@ -367,7 +365,7 @@ async def test_an_own_snapshot_gives_way_to_an_install(disk):
     assert follower.applier.machine.copies is None
 
 
-async def test_after_an_install_the_next_snapshot_is_due_as_if_it_were_an_own_one(disk):
+async def test_install_resets_next_snapshot_threshold(disk):
     follower = Follower(disk, bytes_between_min=5_000)
     await follower.take_all(RAW)
     due = max(5_000, SIZE) // 1_050
@@ -383,7 +381,7 @@ async def test_after_an_install_the_next_snapshot_is_due_as_if_it_were_an_own_on
     assert follower.names() != [f"{50:020d}-{3:020d}.snap"]
 
 
-async def test_a_node_that_stops_finishes_what_it_installs_and_keeps_no_parts(disk):
+async def test_receiver_close_finishes_install_and_drops_partial_file(disk):
     follower = Follower(disk)
     follower.give(RAW, 0, SIZE)
     await follower.receiver.close()
@@ -415,7 +413,7 @@ async def life_with_a_cut(disk, cut):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", list(Loss))
-async def test_a_power_cut_at_any_call_leaves_the_old_state_or_the_new_one(loss):
+async def test_install_is_atomic_under_power_cut_at_any_call(loss):
     calls = await life_with_a_cut(VirtualDisk(), 0)
     assert calls > 10
     met = set()

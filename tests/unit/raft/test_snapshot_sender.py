@@ -81,7 +81,7 @@ def offsets(chunks):
     return [chunk.offset for chunk in chunks]
 
 
-def test_all_bytes_of_the_newest_snapshot_come_in_order():
+def test_sender_streams_newest_snapshot_in_order():
     leader = Leader()
     leader.snapshot(20)
     raw = leader.snapshot(50)
@@ -96,13 +96,13 @@ def test_all_bytes_of_the_newest_snapshot_come_in_order():
     assert leader.arrived == [("n2", 50)]
 
 
-def test_no_more_than_a_window_is_on_its_way(leader):
+def test_sender_limits_in_flight_bytes_to_window(leader):
     assert sum(len(chunk.data) for chunk in leader.push()) == WINDOW_BYTES
     assert leader.push() == []
     assert offsets(leader.ack(CHUNK_BYTES)) == [WINDOW_BYTES]
 
 
-def test_a_peer_that_does_not_answer_is_asked_with_one_byte_and_sent_what_it_lacks(leader):
+def test_sender_probes_silent_peer_with_one_byte_and_resumes(leader):
     leader.push()
     leader.ack(CHUNK_BYTES)
     leader.pass_s(RESEND_S - 0.01)
@@ -113,7 +113,7 @@ def test_a_peer_that_does_not_answer_is_asked_with_one_byte_and_sent_what_it_lac
     assert offsets(leader.ack(CHUNK_BYTES + 1)) == [n * CHUNK_BYTES + 1 for n in range(1, 5)]
 
 
-def test_a_slow_connection_carries_each_chunk_once(leader):
+def test_sender_sends_each_chunk_once_on_slow_link(leader):
     waiting, sent_bytes, held = leader.push(), 0, 0
     while waiting:
         chunk = waiting.pop(0)
@@ -127,19 +127,19 @@ def test_a_slow_connection_carries_each_chunk_once(leader):
     assert leader.arrived == [("n2", 50)]
 
 
-def test_a_peer_that_lost_what_it_had_is_sent_all_of_it_again(leader):
+def test_sender_restarts_when_peer_lost_progress(leader):
     leader.push()
     leader.ack(3 * CHUNK_BYTES)
     assert offsets(leader.ack(0)) == [n * CHUNK_BYTES for n in range(4)]
     assert leader.ack(0) == []  # the answers to what was on its way say no more
 
 
-def test_a_peer_that_has_more_than_was_thought_is_sent_the_rest(leader):
+def test_sender_skips_ahead_when_peer_has_more(leader):
     leader.push()
     assert offsets(leader.ack(6 * CHUNK_BYTES + 5))[0] == 6 * CHUNK_BYTES + 5
 
 
-def test_the_last_byte_is_asked_for_until_the_peer_needs_it_no_more(leader):
+def test_sender_repeats_last_byte_until_acknowledged(leader):
     size = leader.push()[0].size
     assert offsets(leader.ack(size - 1)) == [size - 1]
     for _ in range(50):
@@ -151,20 +151,20 @@ def test_the_last_byte_is_asked_for_until_the_peer_needs_it_no_more(leader):
     assert leader.disk.opened == []
 
 
-def test_a_peer_that_needs_nothing_of_it_ends_the_stream_at_once(leader):
+def test_sender_ends_stream_when_peer_needs_nothing(leader):
     leader.ack(leader.push()[0].size)
     assert (leader.arrived, leader.disk.opened) == ([("n2", 50)], [])
 
 
 @pytest.mark.parametrize("wrong", [{"term": TERM - 1}, {"index": 49}, {"peer": "n3"}])
-def test_answers_to_something_else_do_not_count(leader, wrong):
+def test_sender_ignores_unrelated_acknowledgements(leader, wrong):
     leader.push()
     assert leader.ack(SIZE * 2, **wrong) == []
     assert leader.arrived == []
     assert leader.sender.oldest_index() == 50
 
 
-def test_a_full_connection_is_tried_again_later(leader):
+def test_sender_retries_after_backpressure(leader):
     leader.takes = False
     leader.push()
     leader.takes = True
@@ -173,7 +173,7 @@ def test_a_full_connection_is_tried_again_later(leader):
     assert offsets(leader.push()) == [0]
 
 
-def test_a_snapshot_that_is_removed_meanwhile_is_sent_to_its_end(leader):
+def test_sender_finishes_snapshot_pruned_meanwhile(leader):
     chunk = leader.push()[0]
     leader.snapshot(60)
     assert leader.ack(CHUNK_BYTES)[0].snapshot_index == 50
@@ -182,7 +182,7 @@ def test_a_snapshot_that_is_removed_meanwhile_is_sent_to_its_end(leader):
     assert leader.push()[0].snapshot_index == 60
 
 
-def test_a_stream_that_the_log_has_left_behind_begins_again_with_a_newer_snapshot(leader):
+def test_sender_restarts_with_newer_snapshot_after_log_compaction(leader):
     leader.push()
     leader.ack(3 * CHUNK_BYTES)
     leader.snapshot(60)
@@ -195,7 +195,7 @@ def test_a_stream_that_the_log_has_left_behind_begins_again_with_a_newer_snapsho
     assert len(leader.disk.opened) == 1
 
 
-def test_a_peer_that_takes_nothing_for_long_is_sent_the_newest_snapshot(leader):
+def test_sender_switches_stalled_peer_to_newest_snapshot(leader):
     leader.push()
     leader.snapshot(90, size=CHUNK_BYTES)
     leader.pass_s(STALLED_S - 0.01)
@@ -204,7 +204,7 @@ def test_a_peer_that_takes_nothing_for_long_is_sent_the_newest_snapshot(leader):
     assert {chunk.snapshot_index for chunk in leader.push()} == {90}
 
 
-def test_a_peer_that_takes_what_it_is_sent_is_sent_the_same_to_its_end(leader):
+def test_sender_keeps_snapshot_for_progressing_peer(leader):
     leader.push()
     leader.snapshot(90)
     for number in range(1, 5):
@@ -214,7 +214,7 @@ def test_a_peer_that_takes_what_it_is_sent_is_sent_the_same_to_its_end(leader):
     assert leader.sender.oldest_index() == 50
 
 
-def test_a_peer_that_takes_nothing_holds_no_log_back(leader):
+def test_oldest_index_ignores_stalled_peer(leader):
     leader.push()
     assert leader.sender.oldest_index() == 50
     leader.pass_s(STALLED_S + 1)
@@ -223,7 +223,7 @@ def test_a_peer_that_takes_nothing_holds_no_log_back(leader):
     assert leader.sender.oldest_index() == 50
 
 
-def test_a_snapshot_that_cannot_be_opened_for_want_of_descriptors_is_tried_again_later(leader):
+def test_sender_retries_open_after_descriptor_exhaustion(leader):
     leader.snapshot(50)
     leader.disk.faults.append(Fault("open", errno.EMFILE))
     assert not leader.push()
@@ -232,7 +232,7 @@ def test_a_snapshot_that_cannot_be_opened_for_want_of_descriptors_is_tried_again
     assert leader.push()
 
 
-def test_a_stream_goes_on_while_no_newer_snapshot_can_be_opened(leader):
+def test_sender_continues_stream_if_newer_snapshot_cannot_be_opened(leader):
     leader.snapshot(50)
     sent = len(leader.push())
     leader.snapshot(60)
@@ -244,7 +244,7 @@ def test_a_stream_goes_on_while_no_newer_snapshot_can_be_opened(leader):
     assert (sent > 1, chunk.snapshot_index, chunk.offset) == (True, 60, 0)
 
 
-def test_each_peer_has_a_stream_of_its_own(leader):
+def test_sender_keeps_one_stream_per_peer(leader):
     leader.push("n2")
     leader.snapshot(60)
     assert leader.push("n3")[0].snapshot_index == 60
@@ -255,7 +255,7 @@ def test_each_peer_has_a_stream_of_its_own(leader):
     assert (leader.sender.oldest_index(), leader.disk.opened) == (None, [])
 
 
-def test_a_stream_that_was_forgotten_begins_anew(leader):
+def test_sender_forget_restarts_stream(leader):
     leader.push()
     leader.ack(3 * CHUNK_BYTES)
     leader.sender.forget("n2")

@@ -44,14 +44,16 @@ def seen(caplog: pytest.LogCaptureFixture) -> Cluster:
     return cluster
 
 
-def test_a_new_leader_is_told_once(seen: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_status_log_reports_new_leader_once(
+    seen: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
     seen.leader, seen.term = "n2", 4
     seen.tick()
     seen.tick()
     assert caplog.messages == ["n2 leads since term 4"]
 
 
-def test_a_lost_node_is_told_when_it_goes_and_when_it_is_back(
+def test_status_log_reports_node_loss_and_return(
     seen: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen.lost = {"n3"}
@@ -65,7 +67,7 @@ def test_a_lost_node_is_told_when_it_goes_and_when_it_is_back(
     ]
 
 
-def test_no_leader_for_longer_than_an_election_is_told_with_the_number_of_voters(
+def test_status_log_reports_long_leaderless_period_with_voter_count(
     seen: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen.leader, seen.lost = "", {"n1", "n3"}
@@ -80,7 +82,7 @@ def test_no_leader_for_longer_than_an_election_is_told_with_the_number_of_voters
     assert caplog.messages == ["n1 leads since term 5", "n1 is back"]
 
 
-def test_a_lost_learner_is_not_counted_as_a_voter(
+def test_status_log_does_not_count_learner_as_voter(
     seen: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen.leader, seen.learners, seen.lost = "", ["n4"], {"n1", "n3", "n4"}
@@ -89,7 +91,7 @@ def test_a_lost_learner_is_not_counted_as_a_voter(
     assert "no leader: this node reaches 1 of 3 voters, itself included" in caplog.messages
 
 
-def test_a_full_disk_is_told_and_so_is_its_end(
+def test_status_log_reports_full_disk_and_recovery(
     seen: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen.free_bytes = 60 * MIB

@@ -17,7 +17,7 @@ def clock(monkeypatch):
     return hand_clock(monkeypatch)
 
 
-def test_p5_a_kept_commit_index_lets_an_isolated_leader_apply_alone(clock, monkeypatch):
+def test_p5_pysyncobj_applies_on_isolated_leader_with_persisted_commit_index(clock, monkeypatch):
     journal = MemoryJournal()
     monkeypatch.setattr(journal, "getRaftCommitIndex", lambda: 1_000)
     monkeypatch.setattr(syncobj, "createJournal", lambda _file: journal)
@@ -28,14 +28,14 @@ def test_p5_a_kept_commit_index_lets_an_isolated_leader_apply_alone(clock, monke
     assert node.values == ["acknowledged by nobody else"]
 
 
-def test_p12_an_empty_snapshot_makes_a_leader_without_a_state(clock, tmp_path):
+def test_p12_pysyncobj_leads_without_state_after_empty_snapshot(clock, tmp_path):
     dump = tmp_path / "dump"
     dump.touch()
     node = lead(Counter(fullDumpFile=str(dump)), clock)
     assert node.values == []
 
 
-def test_d1_nothing_is_synced_before_an_answer(clock, monkeypatch, tmp_path):
+def test_d1_pysyncobj_responds_without_sync(clock, monkeypatch, tmp_path):
     syncs = []
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, syncs.append)
@@ -47,7 +47,7 @@ def test_d1_nothing_is_synced_before_an_answer(clock, monkeypatch, tmp_path):
     node.destroy()
 
 
-def test_d2_a_crash_while_the_log_is_cut_loses_entries(monkeypatch, tmp_path):
+def test_d2_pysyncobj_loses_entries_on_crash_during_compaction(monkeypatch, tmp_path):
     path = str(tmp_path / "journal")
     journal = FileJournal(path)
     for index in range(1, 101):
@@ -62,7 +62,7 @@ def test_d2_a_crash_while_the_log_is_cut_loses_entries(monkeypatch, tmp_path):
     after._destroy()
 
 
-def test_d3_a_flipped_bit_in_the_log_is_not_noticed(tmp_path):
+def test_d3_pysyncobj_misses_flipped_bit_in_log(tmp_path):
     path = tmp_path / "journal"
     journal = FileJournal(str(path))
     journal.add(b"entry", 1, 1)
@@ -75,7 +75,7 @@ def test_d3_a_flipped_bit_in_the_log_is_not_noticed(tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it leaks a file
-def test_d4_a_damaged_vote_is_taken_for_no_vote(tmp_path):
+def test_d4_pysyncobj_treats_corrupt_vote_as_no_vote(tmp_path):
     path = str(tmp_path / "journal")
     journal = FileJournal(path)
     journal.setCurrentTerm(7, "n2")
@@ -87,7 +87,7 @@ def test_d4_a_damaged_vote_is_taken_for_no_vote(tmp_path):
     assert MetaStorer(str(tmp_path / "none")).getMeta() == {}
 
 
-def test_d5_a_snapshot_is_not_synced_before_the_log_is_cut(clock, monkeypatch, tmp_path):
+def test_d5_pysyncobj_compacts_log_without_syncing_snapshot(clock, monkeypatch, tmp_path):
     syncs = []
     for name in ("fsync", "fdatasync"):
         monkeypatch.setattr(os, name, syncs.append)
@@ -104,7 +104,7 @@ def test_d5_a_snapshot_is_not_synced_before_the_log_is_cut(clock, monkeypatch, t
     assert syncs == []
 
 
-def test_a1_a_command_that_raises_stops_the_node_from_applying_for_ever(clock):
+def test_a1_pysyncobj_stops_applying_after_raising_command(clock):
     node = lead(Counter(), clock)
     node.append("poison")
     node.append("never applied")
@@ -115,7 +115,7 @@ def test_a1_a_command_that_raises_stops_the_node_from_applying_for_ever(clock):
     assert node.values == []
 
 
-def test_a2_a_callback_that_raises_makes_a_command_apply_twice(clock):
+def test_a2_pysyncobj_applies_twice_after_raising_callback(clock):
     node = lead(Counter(), clock)
     node.append("one", callback=lambda _result, _error: 1 / 0)
     node.doTick()
@@ -125,7 +125,7 @@ def test_a2_a_callback_that_raises_makes_a_command_apply_twice(clock):
     assert node.values == ["one", "one"]
 
 
-def test_a3_an_unknown_code_version_makes_later_commands_apply_twice(clock):
+def test_a3_pysyncobj_applies_twice_after_unknown_code_version(clock):
     node = lead(Counter(), clock)
     version = syncobj.pickle.dumps(99)
     node._applyCommand(version, None, syncobj._COMMAND_TYPE.VERSION)

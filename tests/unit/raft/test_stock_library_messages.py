@@ -31,7 +31,7 @@ def acked(node, *peers, up_to=1_000):
     node.doTick()
 
 
-def test_p1_a_late_heartbeat_truncates_what_was_acknowledged(clock):
+def test_p1_pysyncobj_truncates_acknowledged_entries_on_late_heartbeat(clock):
     node = Counter(THREE)
     node.hear_append(1, (1, 0), noop(2, 1), noop(3, 1))
     assert node.answers()[-1]["next_node_idx"] == 4
@@ -39,7 +39,7 @@ def test_p1_a_late_heartbeat_truncates_what_was_acknowledged(clock):
     assert node._getRaftLogSize() == 1
 
 
-def test_p2_an_acknowledgement_winds_the_leader_back_over_what_is_in_flight(clock):
+def test_p2_pysyncobj_resends_in_flight_entries_on_acknowledgement(clock):
     node = lead(Counter(THREE), clock)
     for value in range(3):
         node.append(value)
@@ -53,7 +53,7 @@ def test_p2_an_acknowledgement_winds_the_leader_back_over_what_is_in_flight(cloc
     assert again
 
 
-def test_p3_an_acknowledgement_of_whatever_leadership_commits(clock):
+def test_p3_pysyncobj_commits_on_acknowledgement_of_any_term(clock):
     node = lead(Counter(FIVE), clock)
     node.append("on no other node")
     node.doTick()
@@ -62,7 +62,7 @@ def test_p3_an_acknowledgement_of_whatever_leadership_commits(clock):
 
 
 @pytest.mark.parametrize("voters", [("n2", "n2"), ("n8", "n9")])
-def test_p4_votes_are_counted_whoever_sends_them(clock, voters):
+def test_p4_pysyncobj_counts_votes_from_any_sender(clock, voters):
     node = Counter(FIVE)
     stand(node, clock)
     for voter in voters:
@@ -70,7 +70,7 @@ def test_p4_votes_are_counted_whoever_sends_them(clock, voters):
     assert node._isLeader()
 
 
-def test_p6_an_isolated_leader_removes_its_majority_and_commits_alone(clock):
+def test_p6_pysyncobj_lets_isolated_leader_remove_majority_and_commit(clock):
     node = lead(Counter(THREE, dynamicMembershipChange=True), clock)
     acked(node, "n2", "n3", up_to=3)
     for peer in THREE:
@@ -81,20 +81,20 @@ def test_p6_an_isolated_leader_removes_its_majority_and_commits_alone(clock):
     assert node.values == ["acknowledged by nobody else"]
 
 
-def test_p7_a_node_that_comes_back_deposes_a_healthy_leader(clock):
+def test_p7_pysyncobj_lets_rejoining_node_depose_healthy_leader(clock):
     node = lead(Counter(THREE), clock)
     node.hear("n3", type="request_vote", term=1_000, last_log_term=0, last_log_index=1)
     assert not node._isLeader()
 
 
-def test_p8_p9_a_leader_that_nobody_hears_says_for_half_a_minute_that_it_leads(clock):
+def test_p8_p9_pysyncobj_keeps_isolated_leader_for_30_seconds(clock):
     node = lead(Counter(THREE), clock)
     clock[0] += 29.0
     node.doTick()
     assert node._isLeader()
 
 
-def test_p10_a_log_that_diverges_is_found_back_one_entry_at_a_time(clock):
+def test_p10_pysyncobj_backtracks_diverged_log_one_entry_at_a_time(clock):
     node = Counter(THREE)
     node.hear_append(1, (1, 0), *(noop(index, 1) for index in range(2, 12)))
     node.answers()
@@ -103,13 +103,13 @@ def test_p10_a_log_that_diverges_is_found_back_one_entry_at_a_time(clock):
         assert node.answers()[-1]["next_node_idx"] == prev
 
 
-def test_p11_a_snapshot_that_cannot_be_read_is_acknowledged(clock):
+def test_p11_pysyncobj_acknowledges_unreadable_snapshot(clock):
     node = Counter(THREE)
     node.hear("n2", type="append_entries", term=1, commit_index=1, serialized=(b"?", True, True))
     assert node.answers()[-1]["success"]
 
 
-def test_f1_a_part_of_a_snapshot_commits_entries_that_were_never_replicated(clock):
+def test_f1_pysyncobj_commits_unreplicated_entries_on_snapshot_chunk(clock):
     node = lead(Counter(THREE), clock)
     node.append("acknowledged by nobody else")
     node.doTick()
@@ -119,14 +119,14 @@ def test_f1_a_part_of_a_snapshot_commits_entries_that_were_never_replicated(cloc
     assert node.values == ["acknowledged by nobody else"]
 
 
-def test_d6_a_log_of_more_than_four_gigabytes_cannot_be_written(tmp_path):
+def test_d6_pysyncobj_cannot_write_log_over_4_gib(tmp_path):
     journal = FileJournal(str(tmp_path / "journal"))
     with pytest.raises(struct.error):
         journal._FileJournal__setLastRecordOffset(2**32)
     journal._destroy()
 
 
-def test_d7_an_attribute_that_cannot_be_pickled_ends_all_compaction(clock):
+def test_d7_pysyncobj_stops_compacting_on_unpicklable_attribute(clock):
     node = lead(Counter(), clock)
     node.odd = lambda: 0
     for value in range(5):
@@ -139,7 +139,7 @@ def test_d7_an_attribute_that_cannot_be_pickled_ends_all_compaction(clock):
     assert node._getRaftLogSize() >= before
 
 
-def test_a4_a_request_that_could_not_be_forwarded_is_never_answered(clock):
+def test_a4_pysyncobj_never_responds_to_unforwarded_request(clock):
     node = Counter(THREE)
     node.hear_append(1, (1, 0))
     node.network.send = lambda *_message: False
@@ -152,12 +152,12 @@ def test_a4_a_request_that_could_not_be_forwarded_is_never_answered(clock):
     assert told == []
 
 
-def test_a5_a6_what_waits_is_counted_and_not_weighed():
+def test_a5_a6_pysyncobj_limits_pending_commands_by_count_only():
     assert SyncObjConf().commandsQueueSize == 100_000
     assert SyncObjConf().commandsWaitLeader
 
 
-def test_a7_some_entries_are_sent_with_two_ends(clock):
+def test_a7_pysyncobj_sends_some_entries_with_two_final_chunks(clock):
     node = lead(Counter(("n2",), appendEntriesBatchSizeBytes=1_000), clock)
     ends = []
     for size in range(1_900, 2_000, 5):
@@ -171,13 +171,13 @@ def test_a7_some_entries_are_sent_with_two_ends(clock):
     assert max(ends) > 1
 
 
-def test_a9_a_lock_belongs_to_whose_clock_is_ahead():
+def test_a9_pysyncobj_lock_goes_to_client_with_clock_ahead():
     locks = _ReplLockManagerImpl(autoUnlockTime=30.0)
     assert locks.acquire("lock", "a", 1_000.0, _doApply=True)
     assert locks.acquire("lock", "b", 1_031.0, _doApply=True)  # b's clock, and nobody's time
 
 
-def test_a9_what_was_taken_from_a_queue_is_gone_with_who_took_it():
+def test_a9_pysyncobj_queue_loses_item_with_its_consumer():
     queue = ReplQueue()
     queue.put("work", _doApply=True)
     assert queue.get(_doApply=True) == "work"
@@ -195,7 +195,7 @@ def connection():
     return TcpConnection(None, socket=None)
 
 
-def test_s1_s7_the_first_frame_of_any_connection_is_unpickled(capsys):
+def test_s1_s7_pysyncobj_unpickles_first_frame_of_any_connection(capsys):
     link = connection()
     frame = zlib.compress(pickle.dumps(Executed()))
     link._TcpConnection__readBuffer = struct.pack("i", len(frame)) + frame
@@ -203,14 +203,14 @@ def test_s1_s7_the_first_frame_of_any_connection_is_unpickled(capsys):
     assert capsys.readouterr().out == "from the network\n"
 
 
-def test_s5_a_frame_of_two_gigabytes_is_waited_for():
+def test_s5_pysyncobj_waits_for_2_gib_frame():
     link = connection()
     link._TcpConnection__readBuffer = struct.pack("i", 2**31 - 1)
     assert link._TcpConnection__processParseMessage() is None
     assert link._TcpConnection__readBuffer
 
 
-def test_s7_entries_of_the_library_are_pickles(clock):
+def test_s7_pysyncobj_stores_entries_as_pickles(clock):
     node = lead(Counter(), clock)
     node.append("a")
     node.doTick()

@@ -71,7 +71,7 @@ def write_one_more(disk: VirtualDisk) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, bounded(2, 6)))
-def test_a_node_survives_a_cut_at_any_call(seed: int) -> None:
+def test_store_survives_power_cut_at_any_call(seed: int) -> None:
     for cut_at in range(1, calls_of_a_life(seed) + 1):
         # One kind of loss at each call, the next one at its neighbour.
         for loss in bounded([LOSSES[cut_at % len(LOSSES)]], LOSSES):
@@ -80,12 +80,12 @@ def test_a_node_survives_a_cut_at_any_call(seed: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3, bounded(4, 8)))
-def test_a_node_survives_a_cut_at_any_call_of_its_recovery(seed: int) -> None:
+def test_store_survives_power_cut_at_any_call_of_recovery(seed: int) -> None:
     for cut_at in range(5, calls_of_a_life(seed) + 1, bounded(26, 3)):
         cut_while_recovering(seed, cut_at, LOSSES[cut_at % len(LOSSES)])
 
 
-def test_a_life_makes_every_kind_of_call() -> None:
+def test_crash_scenario_makes_every_kind_of_disk_call() -> None:
     disk = VirtualDisk(1)
     live(disk, 1, STEPS)
     assert {"create", "allocate", "write", "sync_data", "sync", "rename", "unlink"} <= set(

@@ -42,7 +42,7 @@ def established(identity: NodeIdentity = N1) -> VirtualDisk:
     return disk
 
 
-def test_a_new_directory_is_nobodys_until_it_is_given_an_identity() -> None:
+def test_data_dir_has_no_identity_until_saved() -> None:
     disk = VirtualDisk()
     directory = DataDir.open(disk, DATA)
     assert directory.identity is None
@@ -51,7 +51,7 @@ def test_a_new_directory_is_nobodys_until_it_is_given_an_identity() -> None:
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_an_identity_survives_a_power_cut(loss: Loss) -> None:
+def test_save_identity_survives_power_cut(loss: Loss) -> None:
     disk = VirtualDisk()
     DataDir.open(disk, DATA).save_identity(N1)
     disk.cut_power(loss)
@@ -59,7 +59,7 @@ def test_an_identity_survives_a_power_cut(loss: Loss) -> None:
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_first_start_can_be_cut_off_anywhere(loss: Loss) -> None:
+def test_first_open_survives_power_cut_at_any_call(loss: Loss) -> None:
     for cut_at in range(1, 8):
         disk = VirtualDisk(cut_at)
         disk.cut_at = cut_at
@@ -71,12 +71,12 @@ def test_a_first_start_can_be_cut_off_anywhere(loss: Loss) -> None:
         directory.save_identity(N1)
 
 
-def test_the_same_identity_is_welcome_again() -> None:
+def test_save_identity_is_idempotent() -> None:
     DataDir.open(established(), DATA).save_identity(N1)
 
 
 @pytest.mark.parametrize("other", [("c2", "n1"), ("c1", "n2")])
-def test_another_nodes_directory_is_refused_in_one_sentence(other: tuple[str, str]) -> None:
+def test_save_identity_rejects_other_node(other: tuple[str, str]) -> None:
     directory = DataDir.open(established(), DATA)
     with pytest.raises(WrongOwnerError) as refused:
         directory.save_identity(NodeIdentity(cluster_id=other[0], node_id=other[1]))
@@ -87,7 +87,7 @@ def test_another_nodes_directory_is_refused_in_one_sentence(other: tuple[str, st
 
 
 @pytest.mark.parametrize("name", ["", "a b", "a/b", "ü", "x" * 65, 'a"', "a\n"])
-def test_an_id_has_a_length_and_an_alphabet(name: str) -> None:
+def test_node_identity_validates_id_length_and_alphabet(name: str) -> None:
     with pytest.raises(ValueError, match="is not an id"):
         NodeIdentity(cluster_id="c1", node_id=name)
     if name:
@@ -98,16 +98,16 @@ def test_an_id_has_a_length_and_an_alphabet(name: str) -> None:
 @pytest.mark.parametrize(
     "data_dir_id", ["1", "0" * 15, "0" * 17, "000000000000000G", '000000000000000"']
 )
-def test_a_data_dir_id_is_sixteen_hexadecimal_digits(data_dir_id: str) -> None:
+def test_node_identity_requires_16_hex_digit_data_dir_id(data_dir_id: str) -> None:
     with pytest.raises(ValueError, match="is not the id of a data directory"):
         NodeIdentity(cluster_id="c1", node_id="n1", data_dir_id=data_dir_id)
 
 
-def test_nodes_have_different_checksum_seeds() -> None:
+def test_node_identity_seed_differs_between_nodes() -> None:
     assert N1.seed != NodeIdentity(cluster_id="c1", node_id="n2").seed
 
 
-def test_two_nodes_cannot_share_a_directory() -> None:
+def test_open_rejects_locked_directory() -> None:
     disk = established()
     first = DataDir.open(disk, DATA)
     with pytest.raises(LockedError, match="in use by another node"):
@@ -116,7 +116,7 @@ def test_two_nodes_cannot_share_a_directory() -> None:
     DataDir.open(disk, DATA).close()
 
 
-def test_a_real_directory_is_locked_and_private(tmp_path: Path) -> None:
+def test_open_locks_real_directory_and_makes_it_private(tmp_path: Path) -> None:
     path = tmp_path / "node" / "data"
     first = DataDir.open(DiskFiles(), path)
     first.save_identity(N1)
@@ -129,7 +129,7 @@ def test_a_real_directory_is_locked_and_private(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_directory_with_other_things_in_it_is_refused_and_left_as_it_is(tmp_path: Path) -> None:
+def test_open_rejects_and_keeps_directory_with_foreign_files(tmp_path: Path) -> None:
     tmp_path.chmod(0o755)
     (tmp_path / "letter.txt").touch()
     with pytest.raises(WrongOwnerError, match=r"holds 'letter.txt' but no node.toml"):
@@ -139,14 +139,14 @@ def test_a_directory_with_other_things_in_it_is_refused_and_left_as_it_is(tmp_pa
 
 
 @pytest.mark.parametrize("name", ["lost+found", ".snapshot"])
-def test_the_root_of_a_new_volume_is_a_new_directory(tmp_path: Path, name: str) -> None:
+def test_open_accepts_root_of_new_volume(tmp_path: Path, name: str) -> None:
     (tmp_path / name).mkdir()
     directory = DataDir.open(DiskFiles(), tmp_path)
     assert directory.identity is None
     directory.close()
 
 
-def test_a_directory_whose_identity_is_gone_is_refused() -> None:
+def test_open_rejects_directory_with_missing_identity() -> None:
     disk = established()
     disk.make_directory(DATA / "journal")
     disk.remove(DATA / IDENTITY_NAME)
@@ -154,13 +154,13 @@ def test_a_directory_whose_identity_is_gone_is_refused() -> None:
         DataDir.open(disk, DATA)
 
 
-def test_a_path_that_is_a_file_is_refused(tmp_path: Path) -> None:
+def test_open_rejects_regular_file(tmp_path: Path) -> None:
     (tmp_path / "data").touch()
     with pytest.raises(StorageError, match="data"):
         DataDir.open(DiskFiles(), tmp_path / "data")
 
 
-def test_a_newer_format_is_refused_and_named() -> None:
+def test_open_rejects_and_names_newer_format() -> None:
     disk = established()
     data = disk.content(DATA / IDENTITY_NAME)
     disk.replace(DATA / IDENTITY_NAME, data.replace(b"format = 2", b"format = 3"))
@@ -180,7 +180,7 @@ def test_data_dir_open_refuses_a_directory_of_a_development_build() -> None:
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_birth_comes_before_the_cluster_and_is_never_drawn_again(loss: Loss) -> None:
+def test_data_dir_id_is_saved_before_cluster_id_and_kept(loss: Loss) -> None:
     disk = VirtualDisk()
     DataDir.open(disk, DATA).save_identity(NEW)
     disk.cut_power(loss)
@@ -206,7 +206,7 @@ def test_a_birth_comes_before_the_cluster_and_is_never_drawn_again(loss: Loss) -
         {"first_index": 8},
     ],
 )
-def test_nothing_of_a_formed_nodes_identity_ever_changes(change: dict[str, Any]) -> None:
+def test_save_identity_rejects_any_change_once_formed(change: dict[str, Any]) -> None:
     directory = DataDir.open(established(FORMED), DATA)
     with pytest.raises(WrongOwnerError):
         directory.save_identity(replace(FORMED, **change))
@@ -214,7 +214,7 @@ def test_nothing_of_a_formed_nodes_identity_ever_changes(change: dict[str, Any])
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_joining_can_be_cut_off_anywhere(loss: Loss) -> None:
+def test_save_identity_on_join_survives_power_cut_at_any_call(loss: Loss) -> None:
     for cut_at in range(1, 8):
         disk = established(NEW)
         directory = DataDir.open(disk, DATA)
@@ -225,7 +225,7 @@ def test_joining_can_be_cut_off_anywhere(loss: Loss) -> None:
         assert DataDir.open(disk, DATA).identity in {NEW, FORMED}
 
 
-def test_no_byte_of_the_identity_can_change_unnoticed() -> None:
+def test_open_detects_any_changed_byte_of_identity() -> None:
     disk = established()
     path = DATA / IDENTITY_NAME
     for offset in range(len(disk.content(path))):
@@ -241,14 +241,14 @@ def test_no_byte_of_the_identity_can_change_unnoticed() -> None:
     [b"", b"\xff", b"format = 2", b"format = 2\ncluster_id = 3\nnode_id = 'n1'", b"x" * 10_000,
      b"format = " + b"[" * 30_000, b"a." * 30_000 + b"b = 1", b"format = " + b"9" * 5_000],
 )  # fmt: skip
-def test_an_identity_that_makes_no_sense_is_corruption(data: bytes) -> None:
+def test_open_reports_invalid_identity_as_corruption(data: bytes) -> None:
     disk = established()
     disk.replace(DATA / IDENTITY_NAME, data)
     with pytest.raises(CorruptError, match=r"node\.toml"):
         DataDir.open(disk, DATA)
 
 
-def test_a_directory_that_was_refused_is_not_kept_locked() -> None:
+def test_open_releases_lock_after_rejection() -> None:
     disk = established()
     good = disk.content(DATA / IDENTITY_NAME)
     disk.replace(DATA / IDENTITY_NAME, b"")
@@ -266,7 +266,7 @@ def test_a_directory_that_was_refused_is_not_kept_locked() -> None:
         ("rename", errno.EIO, StorageFailedError),
     ],
 )
-def test_an_identity_that_cannot_be_written_leaves_the_directory_new(
+def test_save_identity_failure_leaves_directory_new(
     call: str, error: int, refusal: type[StorageError]
 ) -> None:
     disk = VirtualDisk()
@@ -283,7 +283,7 @@ def test_an_identity_that_cannot_be_written_leaves_the_directory_new(
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_nobody_starts_on_a_condemned_directory_until_the_report_is_removed(loss: Loss) -> None:
+def test_mark_unusable_blocks_open_until_report_is_removed(loss: Loss) -> None:
     disk = established()
     assert DataDir.open(disk, DATA).mark_unusable("why") == DATA / DIVERGED_REPORT_NAME
     disk.cut_power(loss)
@@ -296,7 +296,7 @@ def test_nobody_starts_on_a_condemned_directory_until_the_report_is_removed(loss
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_report_is_there_whole_or_not_at_all(loss: Loss) -> None:
+def test_mark_unusable_writes_report_atomically(loss: Loss) -> None:
     for cut_at in range(1, 8):
         disk = established()
         directory = DataDir.open(disk, DATA)

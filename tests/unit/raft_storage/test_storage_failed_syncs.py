@@ -74,7 +74,7 @@ def fail_at_every_sync(seed: int, call: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("seed", range(1, 9))
-def test_a_node_survives_a_power_cut_after_any_failed_sync(seed: int, call: str) -> None:
+def test_store_survives_power_cut_after_any_failed_sync(seed: int, call: str) -> None:
     fail_at_every_sync(seed, call)
 
 
@@ -84,7 +84,9 @@ def only_synced_again(directory: LogDirectory, stretch: ByteRange) -> None:
     file.close()
 
 
-def test_a_node_that_only_syncs_again_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_sync_scenario_catches_mutant_that_only_resyncs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(journal, "_rewrite", only_synced_again)
     with pytest.raises(AssertionError):
         fail_at_every_sync(1, "sync_data")
@@ -98,7 +100,7 @@ def failed(disk: VirtualDisk, store: Store) -> None:
 
 
 @pytest.mark.parametrize("times", [1, 2])
-def test_a_vote_that_a_restart_has_read_survives_whatever_syncs_failed(times: int) -> None:
+def test_vote_read_at_restart_survives_earlier_failed_syncs(times: int) -> None:
     for seed in range(10):
         disk = VirtualDisk(seed)
         store = open_store(disk)
@@ -115,7 +117,7 @@ def test_a_vote_that_a_restart_has_read_survives_whatever_syncs_failed(times: in
         assert (store.hard_state.term, store.hard_state.voted_for) == told
 
 
-def test_what_no_mark_tells_of_is_written_again_and_nothing_else() -> None:
+def test_recovery_rewrites_only_records_after_last_sync_mark() -> None:
     node = JournalNode()
     node.append(b"synced" * 100)
     node.sync()
@@ -126,7 +128,7 @@ def test_what_no_mark_tells_of_is_written_again_and_nothing_else() -> None:
     assert 600 < node.disk.seen["bytes written"] - before < 800
 
 
-def test_of_a_log_that_was_closed_in_peace_nothing_is_written_again() -> None:
+def test_recovery_rewrites_nothing_after_clean_close() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     store.journal.append(1, b"entry" * 100)

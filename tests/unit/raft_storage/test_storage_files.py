@@ -24,7 +24,7 @@ def failing(error: int) -> Callable[..., NoReturn]:
     return fail
 
 
-def test_directories_and_files_are_for_their_owner_only(tmp_path: Path) -> None:
+def test_disk_files_are_owner_only(tmp_path: Path) -> None:
     files = DiskFiles()
     directory = tmp_path / "data"
     files.make_directory(directory)
@@ -36,7 +36,7 @@ def test_directories_and_files_are_for_their_owner_only(tmp_path: Path) -> None:
     assert modes == [0o700, 0o600, 0o600]
 
 
-def test_a_directory_of_another_user_stays_as_it_is(
+def test_make_directory_keeps_mode_of_other_users_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tmp_path.chmod(0o2775)
@@ -45,12 +45,12 @@ def test_a_directory_of_another_user_stays_as_it_is(
     assert tmp_path.stat().st_mode & 0o7777 == 0o2775
 
 
-def test_a_directory_is_made_on_a_way_through_another_new_one(tmp_path: Path) -> None:
+def test_make_directory_handles_path_through_new_directory(tmp_path: Path) -> None:
     DiskFiles().make_directory(tmp_path / "new" / ".." / "data")
     assert (tmp_path / "data").is_dir()
 
 
-def test_a_directory_that_was_open_to_others_is_closed_to_them(tmp_path: Path) -> None:
+def test_make_directory_tightens_mode_of_existing_directory(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     directory.mkdir()
     directory.chmod(0o755)
@@ -59,7 +59,7 @@ def test_a_directory_that_was_open_to_others_is_closed_to_them(tmp_path: Path) -
     assert tmp_path.stat().st_mode & 0o777 == 0o700
 
 
-def test_a_directory_that_was_synced_needs_no_more_descriptors(
+def test_sync_directory_needs_no_new_descriptor_after_first_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = DiskFiles()
@@ -68,16 +68,14 @@ def test_a_directory_that_was_synced_needs_no_more_descriptors(
     files.sync_directory(tmp_path)
 
 
-def test_directories_are_given_back_with_their_files(tmp_path: Path) -> None:
+def test_sync_directory_descriptors_are_freed_with_disk_files(tmp_path: Path) -> None:
     opened = Path("/proc/self/fd")
     before = len(list(opened.iterdir()))
     DiskFiles().sync_directory(tmp_path)
     assert len(list(opened.iterdir())) == before
 
 
-def test_a_write_that_the_system_cuts_short_is_continued(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_write_continues_after_short_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda fd, data, offset: whole(fd, data[:3], offset))
     file = DiskFiles().create(tmp_path / "a")
@@ -86,9 +84,7 @@ def test_a_write_that_the_system_cuts_short_is_continued(
     file.close()
 
 
-def test_a_read_that_the_system_cuts_short_is_continued(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_continues_after_short_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = DiskFiles().create(tmp_path / "a")
     file.write(b"0123456789", 0)
     whole = os.pread
@@ -109,9 +105,7 @@ FILE_CALLS = {
 
 
 @pytest.mark.parametrize("call", FILE_CALLS)
-def test_an_error_of_a_file_names_the_file(
-    call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_file_error_names_file(call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = DiskFiles().create(tmp_path / "a")
     monkeypatch.setattr(os, call, failing(errno.EIO))
     with pytest.raises(StorageFailedError, match=f"{tmp_path}/a: .* failed: Input/output error"):
@@ -121,7 +115,7 @@ def test_an_error_of_a_file_names_the_file(
 
 
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT])
-def test_want_of_space_is_told_from_failure(
+def test_allocate_raises_storage_full_on_enospc(
     error: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = DiskFiles().create(tmp_path / "a")
@@ -132,7 +126,7 @@ def test_want_of_space_is_told_from_failure(
     file.close()
 
 
-def test_a_sync_that_finds_no_space_is_a_failure(
+def test_sync_data_treats_enospc_as_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = DiskFiles().create(tmp_path / "a")
@@ -142,7 +136,7 @@ def test_a_sync_that_finds_no_space_is_a_failure(
     file.close()
 
 
-def test_an_error_of_a_directory_names_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_error_names_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = DiskFiles()
     file = tmp_path / "file"
     file.touch()
@@ -169,7 +163,7 @@ def test_an_error_of_a_directory_names_it(tmp_path: Path, monkeypatch: pytest.Mo
         (1_000, -1, 4_096),
     ],
 )
-def test_a_disk_that_takes_no_more_files_has_no_free_space(
+def test_free_bytes_is_zero_without_free_inodes(
     monkeypatch: pytest.MonkeyPatch, files: int, free_files: int, free_bytes: int
 ) -> None:
     room = os.statvfs_result((4_096, 4_096, 9, 1, 1, files, free_files, free_files, 0, 255))
@@ -177,7 +171,7 @@ def test_a_disk_that_takes_no_more_files_has_no_free_space(
     assert DiskFiles().free_bytes(Path()) == free_bytes
 
 
-def test_free_space_is_told_where_there_is_a_directory_and_refused_where_there_is_none(
+def test_free_bytes_raises_for_missing_directory(
     tmp_path: Path,
 ) -> None:
     assert DiskFiles().free_bytes(tmp_path) > 0

@@ -51,7 +51,7 @@ def state(hard_state: HardStateFile) -> tuple[int, str | None]:
     return hard_state.term, hard_state.voted_for
 
 
-def test_a_new_node_has_term_0_and_no_vote() -> None:
+def test_hard_state_starts_at_term_0_without_vote() -> None:
     disk, hard_state = created()
     assert state(hard_state) == (0, None)
     disk.cut_power(Loss.EVERYTHING)
@@ -59,7 +59,7 @@ def test_a_new_node_has_term_0_and_no_vote() -> None:
 
 
 @pytest.mark.parametrize("voted_for", [None, "", "n1", "n" * NAME_BYTES_MAX, "knöten"])
-def test_a_synced_vote_survives_a_power_cut(voted_for: str | None) -> None:
+def test_hard_state_survives_power_cut_after_sync(voted_for: str | None) -> None:
     disk, hard_state = created()
     hard_state.set(3, voted_for)
     assert state(hard_state) == (3, voted_for)
@@ -68,7 +68,7 @@ def test_a_synced_vote_survives_a_power_cut(voted_for: str | None) -> None:
     assert state(reopened(disk)) == (3, voted_for)
 
 
-def test_a_vote_is_written_only_when_a_sync_begins() -> None:
+def test_hard_state_is_written_only_when_sync_begins() -> None:
     disk, hard_state = created()
     hard_state.set(3, "n1")
     before = disk.calls
@@ -78,7 +78,7 @@ def test_a_vote_is_written_only_when_a_sync_begins() -> None:
     assert state(reopened(disk)) == (0, None)
 
 
-def test_every_change_takes_a_number_and_a_repetition_none() -> None:
+def test_set_numbers_changes_but_not_repeats() -> None:
     disk, _ = created()
     numbers = count(1)
     hard_state = HardStateFile.open(disk, DATA, b"c1/n1", numbers.__next__)
@@ -96,7 +96,7 @@ def test_every_change_takes_a_number_and_a_repetition_none() -> None:
     assert next(numbers) == 4
 
 
-def test_a_vote_that_did_not_change_is_not_written_again() -> None:
+def test_begin_sync_skips_unchanged_vote() -> None:
     _, hard_state = created()
     hard_state.set(1, "n1")
     sync(hard_state)
@@ -107,7 +107,7 @@ def test_a_vote_that_did_not_change_is_not_written_again() -> None:
 
 
 @pytest.mark.parametrize(("term", "name"), [(2, "n1"), (3, "n" * (NAME_BYTES_MAX + 1))])
-def test_a_term_never_goes_back_and_a_name_has_a_limit(term: int, name: str) -> None:
+def test_set_rejects_lower_term_and_overlong_name(term: int, name: str) -> None:
     _, hard_state = created()
     hard_state.set(3, "n2")
     with pytest.raises(ValueError, match="no vote for"):
@@ -116,7 +116,7 @@ def test_a_term_never_goes_back_and_a_name_has_a_limit(term: int, name: str) -> 
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_vote_being_written_costs_none_that_was_durable(loss: Loss) -> None:
+def test_torn_vote_write_keeps_durable_vote(loss: Loss) -> None:
     for seed in range(10):
         disk, hard_state = created()
         disk.rng.seed(seed)
@@ -129,7 +129,7 @@ def test_a_vote_being_written_costs_none_that_was_durable(loss: Loss) -> None:
         assert state(reopened(disk)) in {(3, "n1"), (4, "n2")}
 
 
-def test_a_vote_read_back_after_a_kill_is_durable() -> None:
+def test_open_makes_vote_durable_after_kill() -> None:
     disk, hard_state = created()
     hard_state.set(1, "n2")
     hard_state.begin_sync()
@@ -140,7 +140,7 @@ def test_a_vote_read_back_after_a_kill_is_durable() -> None:
 
 
 @pytest.mark.parametrize("block", range(4))
-def test_one_damaged_block_costs_nothing(block: int) -> None:
+def test_open_tolerates_one_corrupt_block(block: int) -> None:
     for states in range(1, 4):
         disk, hard_state = created()
         for term in range(1, states + 1):
@@ -153,7 +153,7 @@ def test_one_damaged_block_costs_nothing(block: int) -> None:
         assert state(reopened(disk)) == (states, f"n{states}")
 
 
-def test_a_damaged_copy_is_repaired_at_once() -> None:
+def test_open_repairs_corrupt_copy() -> None:
     disk, hard_state = created()
     hard_state.set(1, "n1")
     sync(hard_state)
@@ -167,7 +167,7 @@ def test_a_damaged_copy_is_repaired_at_once() -> None:
 
 
 @pytest.mark.parametrize("slot", [0, 1])
-def test_a_slot_without_a_good_copy_is_corruption(slot: int) -> None:
+def test_open_rejects_slot_without_valid_copy(slot: int) -> None:
     disk, hard_state = created()
     hard_state.set(1, "n1")
     sync(hard_state)
@@ -179,7 +179,7 @@ def test_a_slot_without_a_good_copy_is_corruption(slot: int) -> None:
     assert (corrupt.value.path, corrupt.value.offset) == (PATH, slot * 2 * BLOCK_BYTES)
 
 
-def test_no_bit_of_a_state_can_change_unnoticed() -> None:
+def test_open_detects_any_flipped_bit() -> None:
     disk, hard_state = created()
     hard_state.set(1, "n1")
     sync(hard_state)
@@ -195,7 +195,7 @@ def test_no_bit_of_a_state_can_change_unnoticed() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 50, BLOCK_BYTES])
-def test_a_vote_file_cut_short_is_corruption(size: int) -> None:
+def test_open_rejects_truncated_file(size: int) -> None:
     disk, _ = created()
     disk.kill()
     disk.replace(PATH, disk.content(PATH)[:size])
@@ -203,14 +203,14 @@ def test_a_vote_file_cut_short_is_corruption(size: int) -> None:
         reopened(disk)
 
 
-def test_another_nodes_vote_file_is_corruption() -> None:
+def test_open_rejects_file_of_other_node() -> None:
     disk, _ = created()
     disk.kill()
     with pytest.raises(CorruptError):
         reopened(disk, b"c1/n2")
 
 
-def test_a_vote_file_of_the_first_version_can_be_read() -> None:
+def test_vote_file_matches_golden_vector() -> None:
     disk, hard_state = created()
     hard_state.set(5, "n1")
     sync(hard_state)
@@ -218,7 +218,7 @@ def test_a_vote_file_of_the_first_version_can_be_read() -> None:
     assert states == VECTORS["votes"]["hex"]
 
 
-def test_a_creation_that_was_cut_off_is_repeated() -> None:
+def test_open_repeats_interrupted_creation() -> None:
     disk = VirtualDisk()
     disk.make_directory(DATA)
     disk.replace(DATA / f"{HARD_STATE_NAME}.new", b"half")
@@ -227,7 +227,7 @@ def test_a_creation_that_was_cut_off_is_repeated() -> None:
     assert disk.names(DATA) == [HARD_STATE_NAME]
 
 
-def test_a_vote_that_finds_the_disk_full_is_written_later() -> None:
+def test_vote_is_written_after_disk_full_clears() -> None:
     disk, hard_state = created()
     hard_state.set(1, "n1")
     disk.faults.append(Fault("write", errno.ENOSPC))
@@ -238,7 +238,7 @@ def test_a_vote_that_finds_the_disk_full_is_written_later() -> None:
     assert state(reopened(disk)) == (1, "n1")
 
 
-def test_a_failing_disk_is_told() -> None:
+def test_begin_sync_raises_on_io_error() -> None:
     disk, hard_state = created()
     hard_state.set(1, "n1")
     disk.faults.append(Fault("write", errno.EIO))
@@ -246,13 +246,13 @@ def test_a_failing_disk_is_told() -> None:
         hard_state.begin_sync()
 
 
-def test_a_closed_vote_file_gives_its_descriptor_back() -> None:
+def test_close_releases_descriptor() -> None:
     disk, hard_state = created()
     hard_state.close()
     assert disk.opened == []
 
 
-def test_a_name_that_nobody_has_written_is_damage_whatever_its_checksum_says() -> None:
+def test_open_rejects_invalid_name_despite_valid_checksum() -> None:
     disk, _ = created()
     fields = struct.pack("<8sQQB64s", b"RAFTQVT1", 1, 3, 3, b"\xff\xfe")
     crc = zlib.crc32(fields, zlib.crc32(b"c1/n1")).to_bytes(4, "little")

@@ -11,7 +11,7 @@ from raftq_cluster.backends.raft.storage.records import ENTRY_BYTES_MAX
 # --- what it holds ---------------------------------------------------------------------------------
 
 
-def test_a_new_journal_is_empty_and_behind_nothing() -> None:
+def test_new_journal_is_empty() -> None:
     journal = JournalNode().journal
     assert (journal.memory.base_index, journal.memory.base_term, journal.memory.first_index) == (
         0,
@@ -22,7 +22,7 @@ def test_a_new_journal_is_empty_and_behind_nothing() -> None:
     assert (len(journal.memory), journal.memory.data_bytes, journal.dirty) == (0, 0, False)
 
 
-def test_appended_entries_are_read_at_once() -> None:
+def test_append_is_readable_immediately() -> None:
     journal = JournalNode().journal
     assert journal.append(1, b"a") == 1
     assert journal.append(2, b"bb") == 2
@@ -35,7 +35,7 @@ def test_appended_entries_are_read_at_once() -> None:
     assert (len(journal.memory), journal.memory.data_bytes) == (2, 3)
 
 
-def test_synced_entries_survive_a_power_cut_and_others_may_not() -> None:
+def test_journal_keeps_synced_entries_after_power_cut() -> None:
     node = JournalNode()
     node.append(b"a", b"b")
     node.sync()
@@ -46,7 +46,7 @@ def test_synced_entries_survive_a_power_cut_and_others_may_not() -> None:
     assert node.journal.durable_index == 2
 
 
-def test_written_entries_survive_the_process_and_are_synced_before_they_count() -> None:
+def test_reopen_keeps_and_syncs_flushed_entries() -> None:
     node = JournalNode()
     node.append(b"a")
     node.journal.flush()
@@ -56,7 +56,7 @@ def test_written_entries_survive_the_process_and_are_synced_before_they_count() 
     assert node.data() == [b"a"]
 
 
-def test_buffered_entries_are_written_with_one_call() -> None:
+def test_flush_writes_buffered_entries_in_one_call() -> None:
     node = JournalNode()
     node.append(b"a", b"b", b"c")
     node.disk.seen = Counter()
@@ -65,7 +65,7 @@ def test_buffered_entries_are_written_with_one_call() -> None:
     assert node.disk.seen["bytes written"] == record_bytes(b"a", b"b", b"c")
 
 
-def test_a_truncated_tail_stays_truncated() -> None:
+def test_truncate_from_survives_power_cut() -> None:
     node = JournalNode()
     node.append(b"a", b"b", b"c")
     node.sync()
@@ -78,7 +78,7 @@ def test_a_truncated_tail_stays_truncated() -> None:
 
 
 @pytest.mark.parametrize("index", [0, 4])
-def test_only_what_is_held_can_be_truncated(index: int) -> None:
+def test_truncate_from_rejects_index_out_of_range(index: int) -> None:
     node = JournalNode()
     node.append(b"a", b"b")
     with pytest.raises(IndexError):
@@ -86,14 +86,14 @@ def test_only_what_is_held_can_be_truncated(index: int) -> None:
     assert node.data() == [b"a", b"b"]
 
 
-def test_truncating_behind_the_end_changes_nothing() -> None:
+def test_truncate_from_end_is_no_op() -> None:
     node = JournalNode()
     node.append(b"a")
     node.journal.truncate_from(2)
     assert node.data() == [b"a"]
 
 
-def test_a_reset_log_continues_behind_its_snapshot() -> None:
+def test_reset_to_continues_after_snapshot() -> None:
     node = JournalNode()
     node.append(b"a", b"b")
     node.sync()
@@ -117,7 +117,7 @@ def test_a_reset_log_continues_behind_its_snapshot() -> None:
     )
 
 
-def test_an_entry_above_the_limit_is_refused() -> None:
+def test_append_rejects_oversized_entry() -> None:
     node = JournalNode()
     with pytest.raises(ValueError, match="exceeds"):
         node.append(bytes(ENTRY_BYTES_MAX + 1))
@@ -127,7 +127,7 @@ def test_an_entry_above_the_limit_is_refused() -> None:
 # --- what is durable ---------------------------------------------------------------------------------
 
 
-def test_a_sync_covers_what_was_appended_before_it_began() -> None:
+def test_sync_covers_only_entries_appended_before_it() -> None:
     node = JournalNode()
     node.append(b"a")
     number = node.journal.last_number
@@ -141,7 +141,7 @@ def test_a_sync_covers_what_was_appended_before_it_began() -> None:
     assert (node.journal.durable_index, node.journal.dirty) == (2, False)
 
 
-def test_an_entry_rewritten_while_a_sync_runs_is_not_covered_by_it() -> None:
+def test_sync_does_not_cover_entry_rewritten_during_it() -> None:
     node = JournalNode()
     node.append(b"a", b"b", b"c")
     number = node.journal.last_number
@@ -154,7 +154,7 @@ def test_an_entry_rewritten_while_a_sync_runs_is_not_covered_by_it() -> None:
     assert node.journal.durable_index == 4
 
 
-def test_truncation_lowers_what_is_durable() -> None:
+def test_truncate_from_lowers_durable_index() -> None:
     node = JournalNode()
     node.append(b"a", b"b", b"c")
     node.sync()
@@ -164,7 +164,7 @@ def test_truncation_lowers_what_is_durable() -> None:
     assert node.journal.durable_index == 1
 
 
-def test_a_truncation_of_what_is_not_durable_leaves_the_rest_waiting() -> None:
+def test_truncate_from_unsynced_tail_keeps_rest_pending() -> None:
     node = JournalNode()
     node.append(b"a")
     node.sync()
@@ -175,7 +175,7 @@ def test_a_truncation_of_what_is_not_durable_leaves_the_rest_waiting() -> None:
     assert node.journal.durable_index == 2
 
 
-def test_behind_a_reset_the_snapshot_counts_as_durable_and_nothing_else() -> None:
+def test_reset_to_makes_only_snapshot_index_durable() -> None:
     node = JournalNode()
     node.append(b"a")
     number = node.journal.last_number
@@ -188,7 +188,7 @@ def test_behind_a_reset_the_snapshot_counts_as_durable_and_nothing_else() -> Non
     assert node.journal.durable_index == 101
 
 
-def test_every_change_takes_a_number() -> None:
+def test_last_number_counts_every_change() -> None:
     node = JournalNode()
     node.append(b"a", b"b")
     node.journal.truncate_from(2)
@@ -199,7 +199,7 @@ def test_every_change_takes_a_number() -> None:
 # --- segments ----------------------------------------------------------------------------------------
 
 
-def test_a_full_segment_is_followed_by_another() -> None:
+def test_journal_rolls_full_segment() -> None:
     node = JournalNode()
     entries = [b"%d" % n * 500 for n in range(20)]
     node.append(*entries)
@@ -210,7 +210,7 @@ def test_a_full_segment_is_followed_by_another() -> None:
     assert node.data() == entries
 
 
-def test_a_segment_is_preallocated_in_full() -> None:
+def test_journal_preallocates_segments() -> None:
     node = JournalNode()
     node.fill_segment()
     node.append(b"next")
@@ -218,7 +218,7 @@ def test_a_segment_is_preallocated_in_full() -> None:
     assert sizes == {SEGMENT_BYTES}
 
 
-def test_an_entry_larger_than_a_segment_gets_one_of_its_own() -> None:
+def test_journal_gives_oversized_entry_own_segment() -> None:
     node = JournalNode()
     entries = [b"small", b"x" * 3 * SEGMENT_BYTES, b"after"]
     node.append(*entries)
@@ -228,7 +228,7 @@ def test_an_entry_larger_than_a_segment_gets_one_of_its_own() -> None:
     assert node.data() == entries
 
 
-def test_rolled_segments_are_synced_together_with_the_newest() -> None:
+def test_sync_covers_rolled_segments() -> None:
     node = JournalNode()
     for _ in range(3):
         node.fill_segment()
@@ -243,7 +243,7 @@ def test_rolled_segments_are_synced_together_with_the_newest() -> None:
     assert (node.disk.seen["sync_data"], node.disk.seen["sync_directory"]) == (6, 2)
 
 
-def test_a_segment_rolled_while_a_sync_runs_waits_for_the_next() -> None:
+def test_segment_rolled_during_sync_waits_for_next_sync() -> None:
     node = JournalNode()
     node.append(b"a")
     number = node.journal.last_number
@@ -256,7 +256,7 @@ def test_a_segment_rolled_while_a_sync_runs_waits_for_the_next() -> None:
     assert node.journal.memory.last_index == 3
 
 
-def test_a_restarted_journal_goes_on_in_its_last_segment() -> None:
+def test_reopen_continues_in_last_segment() -> None:
     node = JournalNode()
     node.append(b"a")
     node.sync()
@@ -268,7 +268,7 @@ def test_a_restarted_journal_goes_on_in_its_last_segment() -> None:
     assert node.data() == [b"a", b"b"]
 
 
-def test_files_are_closed_when_they_are_done_with() -> None:
+def test_journal_closes_finished_segments() -> None:
     node = JournalNode()
     for _ in range(4):
         node.fill_segment()

@@ -25,7 +25,7 @@ from raftq_cluster.backends.raft.storage.records import (
 # --- dropping ----------------------------------------------------------------------------------------
 
 
-def test_dropping_frees_memory_exactly_and_whole_segments_once_that_is_durable() -> None:
+def test_compact_before_frees_memory_then_whole_segments_once_durable() -> None:
     node = filled(4)
     node.journal.compact_before(3)
     assert (
@@ -42,7 +42,7 @@ def test_dropping_frees_memory_exactly_and_whole_segments_once_that_is_durable()
     assert node.journal.collect() is None
 
 
-def test_what_was_dropped_before_it_was_synced_is_not_counted_by_the_next_sync() -> None:
+def test_compact_before_sync_keeps_durable_index_correct() -> None:
     node = JournalNode()
     node.append(b"a", b"b", b"c")
     number = node.journal.last_number
@@ -56,7 +56,7 @@ def test_what_was_dropped_before_it_was_synced_is_not_counted_by_the_next_sync()
     assert node.journal.durable_index == 4
 
 
-def test_a_dropped_journal_is_read_back_from_what_is_left() -> None:
+def test_compacted_journal_recovers_from_remaining_segments() -> None:
     node = filled(4)
     node.journal.compact_before(3)
     node.sync()
@@ -68,14 +68,14 @@ def test_a_dropped_journal_is_read_back_from_what_is_left() -> None:
     )
 
 
-def test_segments_dropped_by_a_write_that_was_lost_are_still_there() -> None:
+def test_unsynced_compaction_keeps_segments_after_power_cut() -> None:
     node = filled(4)
     node.journal.compact_before(3)
     node.restart(Loss.EVERYTHING)
     assert (node.journal.memory.base_index, node.segments()) == (0, [1, 2, 3, 4])
 
 
-def test_a_segment_with_a_live_entry_is_kept() -> None:
+def test_collect_keeps_segment_with_live_entry() -> None:
     node = JournalNode()
     node.append(b"a", b"b", b"c")
     node.fill_segment()
@@ -88,7 +88,7 @@ def test_a_segment_with_a_live_entry_is_kept() -> None:
     assert (node.journal.memory.base_index, node.segments()) == (0, [1, 2])
 
 
-def test_a_segment_that_is_not_synced_is_not_dropped() -> None:
+def test_collect_keeps_unsynced_segment() -> None:
     node = JournalNode()
     node.fill_segment()
     node.fill_segment()
@@ -98,7 +98,7 @@ def test_a_segment_that_is_not_synced_is_not_dropped() -> None:
     assert node.journal.collect() is None
 
 
-def test_everything_can_be_dropped() -> None:
+def test_compact_before_can_drop_all_entries() -> None:
     node = filled(2)
     node.journal.compact_before(3)
     assert (node.journal.memory.base_index, len(node.journal.memory)) == (2, 0)
@@ -108,7 +108,7 @@ def test_everything_can_be_dropped() -> None:
     assert node.journal.memory.entry(3) == (2, b"x")
 
 
-def test_dropping_what_is_gone_changes_nothing() -> None:
+def test_compact_before_earlier_index_is_no_op() -> None:
     node = filled(3)
     node.journal.compact_before(3)
     node.sync()
@@ -116,13 +116,13 @@ def test_dropping_what_is_gone_changes_nothing() -> None:
     assert (node.journal.memory.base_index, node.journal.dirty) == (2, False)
 
 
-def test_entries_cannot_be_dropped_before_they_exist() -> None:
+def test_compact_before_rejects_future_index() -> None:
     node = filled(2)
     with pytest.raises(IndexError):
         node.journal.compact_before(4)
 
 
-def test_a_truncation_below_a_dropped_segment_is_replayed_from_what_is_left() -> None:
+def test_recovery_replays_truncation_below_dropped_segment() -> None:
     node = JournalNode()
     node.append(b"a", b"b", b"c")
     node.fill_segment()  # entry 4 rolls to segment 2
@@ -140,7 +140,7 @@ def test_a_truncation_below_a_dropped_segment_is_replayed_from_what_is_left() ->
     assert node.data() == [b"C"]
 
 
-def test_a_segment_that_a_reset_has_emptied_can_be_dropped() -> None:
+def test_collect_drops_segment_emptied_by_reset() -> None:
     node = filled(2)
     node.journal.reset_to(100, 5)
     node.append(b"x", term=5)
@@ -169,7 +169,7 @@ def full_node() -> JournalNode:
     return node
 
 
-def test_a_full_disk_refuses_an_entry_and_nothing_has_changed() -> None:
+def test_append_on_full_disk_raises_and_changes_nothing() -> None:
     node = full_node()
     for change in (
         lambda: node.append(b"x"),
@@ -191,7 +191,7 @@ def test_a_full_disk_refuses_an_entry_and_nothing_has_changed() -> None:
     assert (node.journal.dirty, node.segments()) == (False, [1])
 
 
-def test_an_entry_is_taken_when_there_is_space_again() -> None:
+def test_append_succeeds_when_space_returns() -> None:
     node = full_node()
     with pytest.raises(StorageFullError):
         node.append(b"x")
@@ -202,7 +202,7 @@ def test_an_entry_is_taken_when_there_is_space_again() -> None:
     assert node.data()[1:] == [b"x"]
 
 
-def test_what_was_reserved_can_be_appended_on_a_full_disk() -> None:
+def test_reserve_allows_append_on_full_disk() -> None:
     node = JournalNode()
     node.append(b"a")
     node.journal.reserve(30 * 100, 30)
@@ -216,7 +216,7 @@ def test_what_was_reserved_can_be_appended_on_a_full_disk() -> None:
     assert len(node.journal.memory) == 30
 
 
-def test_more_can_be_reserved_than_a_segment_holds() -> None:
+def test_reserve_can_exceed_segment_size() -> None:
     node = JournalNode()
     node.journal.reserve(5 * SEGMENT_BYTES, 5)
     node.disk.capacity_bytes = node.disk.used_bytes()
@@ -226,7 +226,7 @@ def test_more_can_be_reserved_than_a_segment_holds() -> None:
     assert len(node.journal.memory) == 5
 
 
-def test_segments_can_be_dropped_on_a_full_disk() -> None:
+def test_collect_works_on_full_disk() -> None:
     node = filled(2)
     node.disk.capacity_bytes = node.disk.used_bytes()
     node.journal.compact_before(2)
@@ -238,7 +238,7 @@ def test_segments_can_be_dropped_on_a_full_disk() -> None:
     assert node.segments() == [2, 3]
 
 
-def test_a_drop_that_cannot_be_noted_waits_for_the_next_segment() -> None:
+def test_compaction_record_without_space_waits_for_next_segment() -> None:
     node = filled(3)
     node.journal.compact_before(2)
     node.sync()
@@ -252,7 +252,7 @@ def test_a_drop_that_cannot_be_noted_waits_for_the_next_segment() -> None:
     assert node.segments() == [3, 4]
 
 
-def test_a_write_that_finds_the_disk_full_keeps_its_records_and_refuses_more() -> None:
+def test_flush_on_full_disk_keeps_records_and_rejects_appends() -> None:
     node = JournalNode()
     node.append(b"a" * 1000)
     node.disk.faults.append(Fault("write", errno.ENOSPC))
@@ -268,7 +268,7 @@ def test_a_write_that_finds_the_disk_full_keeps_its_records_and_refuses_more() -
     assert node.data() == [b"a" * 1000, b"c"]
 
 
-def test_a_write_that_failed_for_want_of_space_is_repeated_byte_for_byte() -> None:
+def test_flush_after_enospc_rewrites_identical_bytes() -> None:
     node = JournalNode()
     node.append(b"a")
     number = node.journal.last_number
@@ -287,7 +287,7 @@ def test_a_write_that_failed_for_want_of_space_is_repeated_byte_for_byte() -> No
 
 
 @pytest.mark.parametrize("call", ["create", "allocate", "write"])
-def test_a_segment_that_could_not_be_made_leaves_no_trace(call: str) -> None:
+def test_failed_segment_creation_leaves_no_file(call: str) -> None:
     node = JournalNode()
     node.fill_segment()
     node.sync()
@@ -302,7 +302,7 @@ def test_a_segment_that_could_not_be_made_leaves_no_trace(call: str) -> None:
     assert node.data()[1:] == [b"x"]
 
 
-def test_a_journal_without_space_for_a_segment_cannot_start() -> None:
+def test_open_raises_without_space_for_first_segment() -> None:
     disk = VirtualDisk(capacity_bytes=100)
     with pytest.raises(StorageFullError):
         JournalNode(disk)
@@ -310,7 +310,7 @@ def test_a_journal_without_space_for_a_segment_cannot_start() -> None:
     assert JournalNode(disk).journal.memory.last_index == 0
 
 
-def test_a_journal_can_be_opened_on_a_full_disk_and_takes_entries_later() -> None:
+def test_reopen_on_full_disk_accepts_entries_later() -> None:
     node = JournalNode()
     node.append(b"a")
     node.sync()
@@ -330,7 +330,7 @@ def test_a_journal_can_be_opened_on_a_full_disk_and_takes_entries_later() -> Non
 # --- a failing disk ----------------------------------------------------------------------------------
 
 
-def test_after_a_failed_sync_everything_is_refused() -> None:
+def test_journal_rejects_everything_after_failed_sync() -> None:
     node = JournalNode()
     node.append(b"a")
     node.journal.begin_sync()
@@ -350,7 +350,7 @@ def test_after_a_failed_sync_everything_is_refused() -> None:
     assert (node.data(), node.journal.durable_index) == ([b"a"], 0)
 
 
-def test_after_a_failed_write_everything_is_refused() -> None:
+def test_journal_rejects_everything_after_failed_write() -> None:
     node = JournalNode()
     node.append(b"a")
     node.disk.faults.append(Fault("write", errno.EIO))
@@ -365,7 +365,7 @@ def test_after_a_failed_write_everything_is_refused() -> None:
 # --- noting what is synced ---------------------------------------------------------------------------
 
 
-def test_an_idle_journal_notes_once_that_it_is_synced() -> None:
+def test_mark_is_written_once_when_idle() -> None:
     node = JournalNode()
     node.append(b"a")
     node.sync()
@@ -377,7 +377,7 @@ def test_an_idle_journal_notes_once_that_it_is_synced() -> None:
     assert node.disk.seen["bytes written"] == MARK_BYTES
 
 
-def test_nothing_is_noted_of_what_is_not_synced() -> None:
+def test_mark_is_not_written_for_unsynced_entries() -> None:
     node = JournalNode()
     node.append(b"a")
     node.journal.flush()
@@ -387,7 +387,7 @@ def test_nothing_is_noted_of_what_is_not_synced() -> None:
     assert node.disk.seen["bytes written"] == 0
 
 
-def test_what_a_restart_has_synced_is_noted_too() -> None:
+def test_mark_covers_entries_synced_by_restart() -> None:
     node = JournalNode()
     node.append(b"a")
     node.sync()
@@ -400,7 +400,7 @@ def test_what_a_restart_has_synced_is_noted_too() -> None:
     assert not node.journal.dirty
 
 
-def test_a_note_never_costs_a_segment() -> None:
+def test_mark_never_starts_new_segment() -> None:
     node = JournalNode()
     node.fill_segment()
     node.sync()

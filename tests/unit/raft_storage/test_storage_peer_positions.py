@@ -35,12 +35,12 @@ def write(disk, *states):
     witness.close()
 
 
-def test_nothing_is_kept_and_nothing_is_made_at_first(disk):
+def test_peer_positions_file_starts_empty_and_uncreated(disk):
     assert told(disk) == {}
     assert disk.names(DIRECTORY) == []
 
 
-def test_the_last_that_was_written_is_read_back(disk):
+def test_peer_positions_file_reads_last_write(disk):
     write(disk, FIRST, SECOND)
     assert told(disk) == SECOND
     write(disk, THIRD)
@@ -49,7 +49,7 @@ def test_the_last_that_was_written_is_read_back(disk):
 
 @pytest.mark.parametrize("loss", list(Loss))
 @pytest.mark.parametrize("seed", range(5))
-def test_a_power_cut_at_any_call_leaves_the_old_state_or_the_new_one(loss, seed):
+def test_write_is_atomic_under_power_cut_at_any_call(loss, seed):
     for cut_at in range(1, 1_000):
         disk = VirtualDisk(seed=seed)
         disk.make_directory(DIRECTORY)
@@ -66,7 +66,7 @@ def test_a_power_cut_at_any_call_leaves_the_old_state_or_the_new_one(loss, seed)
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_power_cut_at_any_call_of_the_first_write_leaves_nothing_or_all(loss):
+def test_first_write_is_atomic_under_power_cut_at_any_call(loss):
     for cut_at in range(1, 1_000):
         disk = VirtualDisk(seed=cut_at)
         disk.make_directory(DIRECTORY)
@@ -83,14 +83,14 @@ def test_a_power_cut_at_any_call_of_the_first_write_leaves_nothing_or_all(loss):
     assert cut_at > 4
 
 
-def test_a_damaged_state_gives_way_to_the_one_before(disk):
+def test_corrupt_state_falls_back_to_previous(disk):
     write(disk, FIRST, SECOND)
     disk.flip(DIRECTORY / FILE_NAME, 8 * 30)
     assert told(disk) == FIRST
 
 
 @pytest.mark.parametrize("content", [b"", b"x", b"\xff" * 16_384, b"\0" * 16_384])
-def test_a_file_that_holds_nothing_to_be_read_is_begun_again(disk, content):
+def test_unreadable_file_is_treated_as_empty(disk, content):
     write(disk, FIRST)
     disk.replace(DIRECTORY / FILE_NAME, content)
     assert told(disk) == {}
@@ -98,7 +98,7 @@ def test_a_file_that_holds_nothing_to_be_read_is_begun_again(disk, content):
     assert told(disk) == SECOND
 
 
-def test_a_full_disk_keeps_what_was_kept_and_the_next_write_succeeds(disk):
+def test_write_on_full_disk_keeps_state_and_can_be_retried(disk):
     disk.faults.append(Fault("allocate", errno.ENOSPC))
     witness = PeerPositionsFile.open(disk, DIRECTORY)
     with pytest.raises(StorageFullError):
@@ -109,7 +109,7 @@ def test_a_full_disk_keeps_what_was_kept_and_the_next_write_succeeds(disk):
     assert told(disk) == SECOND
 
 
-def test_a_disk_that_fails_is_told(disk):
+def test_write_raises_on_io_error(disk):
     disk.faults.append(Fault("sync_data", errno.EIO))
     with pytest.raises(StorageFailedError):
         write(disk, FIRST)

@@ -51,11 +51,11 @@ def records(data: bytes, seed: int = SEED) -> Iterator[Record]:
         offset = record.end
 
 
-def test_a_segment_is_written_as_it_always_was() -> None:
+def test_segment_encoding_matches_golden_vector() -> None:
     assert segment().hex() == VECTORS["segment"]["hex"]
 
 
-def test_a_segment_of_the_first_version_can_be_read() -> None:
+def test_segment_parsing_reads_golden_vector() -> None:
     data = bytes.fromhex(VECTORS["segment"]["hex"])
     assert parse_header(data, SEED) == (1, HEADER)
     mark, *others = records(data)
@@ -64,7 +64,7 @@ def test_a_segment_of_the_first_version_can_be_read() -> None:
     assert others[-1].end == len(data)
 
 
-def test_no_bit_of_a_segment_can_change_unnoticed() -> None:
+def test_segment_parsing_detects_any_flipped_bit() -> None:
     good, data = list(records(segment())), segment()
     for bit in range(8 * len(data)):
         damaged = bytearray(data)
@@ -76,13 +76,13 @@ def test_no_bit_of_a_segment_can_change_unnoticed() -> None:
 
 
 @pytest.mark.parametrize(("identity", "number"), [(b"c1/n2", 3), (b"c1/n1", 4)])
-def test_a_segment_of_another_log_or_place_is_not_read(identity: bytes, number: int) -> None:
+def test_segment_parsing_rejects_other_identity_or_number(identity: bytes, number: int) -> None:
     data, seed = segment(), segment_seed(identity, number)
     assert parse_header(data, seed) is None
     assert list(records(data, seed)) == []
 
 
-def test_a_record_at_another_offset_is_not_read() -> None:
+def test_parse_record_rejects_record_at_other_offset() -> None:
     data = segment()
     start = len(pack_header(HEADER, SEED))
     first = parse_record(data, start, SEED)
@@ -94,16 +94,16 @@ def test_a_record_at_another_offset_is_not_read() -> None:
 
 
 @pytest.mark.parametrize("missing", [1, 5, 6, 20])
-def test_a_record_that_is_cut_off_is_broken(missing: int) -> None:
+def test_parse_record_reports_truncated_record_as_damaged(missing: int) -> None:
     data = pack_record(ENTRY, 1, 1, b"hello", SEED) + b"hello"
     assert isinstance(parse_record(data[:-missing], 0, SEED), DamagedRange)
 
 
-def test_a_header_that_is_cut_off_is_none() -> None:
+def test_parse_header_rejects_truncated_header() -> None:
     assert parse_header(pack_header(HEADER, SEED)[:-1], SEED) is None
 
 
-def test_marks_are_found_behind_damage() -> None:
+def test_marks_after_finds_marks_beyond_damage() -> None:
     data = segment()
     damaged = bytes(60) + data[60:]
     second = pack_mark(Position(3, 100), 2, SEED ^ (len(damaged) + 7))
@@ -111,7 +111,7 @@ def test_marks_are_found_behind_damage() -> None:
     assert [(mark.index, mark.term) for mark in marks] == [(3, 100)]
 
 
-def test_what_only_looks_like_a_mark_is_passed_over() -> None:
+def test_marks_after_skips_mark_with_bad_checksum() -> None:
     data = bytearray(pack_mark(Position(3, 100), 2, SEED))
     data[-1] ^= 1
     assert list(marks_after(bytes(data), 0, SEED)) == []
@@ -120,21 +120,21 @@ def test_what_only_looks_like_a_mark_is_passed_over() -> None:
 # --- torn, or damaged? -----------------------------------------------------------------------------
 
 
-def test_a_sector_of_zeros_explains_a_broken_record() -> None:
+def test_is_torn_accepts_zeroed_sector() -> None:
     data = b"x" * SECTOR_BYTES + bytes(SECTOR_BYTES) + b"x" * SECTOR_BYTES
     assert is_torn(data, DamagedRange(10, len(data)))
 
 
-def test_a_file_that_ends_too_early_explains_a_broken_record() -> None:
+def test_is_torn_accepts_file_ending_early() -> None:
     assert is_torn(b"x" * 100, DamagedRange(10, 101))
 
 
-def test_sectors_that_were_all_written_do_not() -> None:
+def test_is_torn_rejects_fully_written_sectors() -> None:
     data = (b"x" + bytes(SECTOR_BYTES - 1)) * 3
     assert not is_torn(data, DamagedRange(0, len(data)))
 
 
-def test_only_the_records_own_share_of_a_sector_counts() -> None:
+def test_is_torn_considers_only_records_part_of_sector() -> None:
     data = b"x" * 500 + bytes(12) + b"x" * SECTOR_BYTES
     assert is_torn(data, DamagedRange(500, 700))
     assert not is_torn(data, DamagedRange(499, 700))

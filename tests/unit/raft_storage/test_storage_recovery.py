@@ -96,13 +96,13 @@ def spoil(disk: VirtualDisk, number: int, offset: int) -> None:
 # --- a tail that was never synced ----------------------------------------------------------------------
 
 
-def test_a_torn_batch_is_cut_off() -> None:
+def test_recovery_truncates_torn_batch() -> None:
     disk = written(3, synced=2)
     zero(disk, 1, batch(2), SEGMENT_BYTES)
     assert open_journal(disk).memory.last_index == 2
 
 
-def test_of_a_torn_batch_the_records_before_the_tear_are_kept() -> None:
+def test_recovery_keeps_records_before_tear() -> None:
     disk = VirtualDisk()
     journal = open_journal(disk)
     for n in range(4):
@@ -114,14 +114,14 @@ def test_of_a_torn_batch_the_records_before_the_tear_are_kept() -> None:
     assert open_journal(disk).memory.last_index == 1
 
 
-def test_an_unsynced_batch_may_be_lost_although_a_later_one_is_there() -> None:
+def test_recovery_tolerates_lost_unsynced_batch_before_later_one() -> None:
     disk = written(4, synced=2)
     zero(disk, 1, batch(2), batch(3))
     journal = open_journal(disk)
     assert journal.memory.last_index == 2
 
 
-def test_what_lay_behind_the_cut_never_comes_back() -> None:
+def test_recovery_never_resurrects_truncated_records() -> None:
     disk = written(4, synced=2)
     zero(disk, 1, batch(2), batch(3))
     journal = open_journal(disk)
@@ -132,7 +132,7 @@ def test_what_lay_behind_the_cut_never_comes_back() -> None:
     assert (journal.memory.last_index, journal.memory.entry(3)) == (3, (2, b"n" * ENTRY_SIZE))
 
 
-def test_segments_behind_the_cut_are_removed() -> None:
+def test_recovery_removes_segments_after_tear() -> None:
     disk = written(12, synced=2)
     zero(disk, 1, batch(3), batch(4))
     journal = open_journal(disk)
@@ -145,7 +145,7 @@ def test_segments_behind_the_cut_are_removed() -> None:
     assert open_journal(disk).memory.last_index == 12
 
 
-def test_a_last_batch_that_is_lost_without_a_trace_cuts_the_segment_behind_it_too() -> None:
+def test_recovery_drops_next_segment_after_wholly_lost_batch() -> None:
     disk = written(7, synced=2)
     zero(disk, 1, batch(4), SEGMENT_BYTES)
     assert open_journal(disk).memory.last_index == 4
@@ -153,7 +153,7 @@ def test_a_last_batch_that_is_lost_without_a_trace_cuts_the_segment_behind_it_to
 
 
 @pytest.mark.parametrize("size", [0, 10, SEGMENT_HEADER_BYTES, SEGMENT_BYTES])
-def test_a_newest_segment_that_was_never_written_counts_for_nothing(size: int) -> None:
+def test_recovery_ignores_unwritten_newest_segment(size: int) -> None:
     disk = written(5, synced=5, marked=False)
     disk.replace(path(2), bytes(size))
     journal = open_journal(disk)
@@ -161,14 +161,14 @@ def test_a_newest_segment_that_was_never_written_counts_for_nothing(size: int) -
     assert disk.paths() == [path(1)]
 
 
-def test_a_missing_segment_that_was_never_synced_ends_the_log() -> None:
+def test_recovery_ends_log_at_missing_unsynced_segment() -> None:
     disk = written(12, synced=4)
     disk.remove(path(2))
     assert open_journal(disk).memory.last_index == 5
     assert disk.paths() == [path(1)]
 
 
-def test_a_first_segment_that_was_never_written_starts_the_log_anew() -> None:
+def test_recovery_restarts_log_with_unwritten_first_segment() -> None:
     disk = VirtualDisk()
     open_journal(disk)
     disk.kill()
@@ -180,7 +180,7 @@ def test_a_first_segment_that_was_never_written_starts_the_log_anew() -> None:
 # --- what was on disk --------------------------------------------------------------------------------
 
 
-def test_zeros_in_what_a_later_batch_knows_to_be_synced_are_corruption() -> None:
+def test_recovery_rejects_zeros_in_range_known_synced() -> None:
     disk = written(4, synced=4)
     zero(disk, 1, batch(2), batch(3))
     with pytest.raises(CorruptError, match="records that were on disk are gone") as corrupt:
@@ -188,14 +188,14 @@ def test_zeros_in_what_a_later_batch_knows_to_be_synced_are_corruption() -> None
     assert (corrupt.value.path, corrupt.value.offset) == (path(1), batch(2))
 
 
-def test_a_last_segment_emptied_by_zeros_is_corruption_when_it_is_noted_as_synced() -> None:
+def test_recovery_rejects_zeroed_last_segment_marked_synced() -> None:
     disk = written(4, synced=4, marked=True)
     zero(disk, 1, batch(0), batch(4))
     with pytest.raises(CorruptError):
         open_journal(disk)
 
 
-def test_a_missing_segment_that_was_synced_is_corruption() -> None:
+def test_recovery_rejects_missing_synced_segment() -> None:
     disk = written(12, synced=12)
     disk.remove(path(2))
     with pytest.raises(CorruptError, match="the segment is missing") as corrupt:
@@ -203,7 +203,7 @@ def test_a_missing_segment_that_was_synced_is_corruption() -> None:
     assert corrupt.value.path == path(2)
 
 
-def test_a_missing_first_segment_is_corruption() -> None:
+def test_recovery_rejects_missing_first_segment() -> None:
     disk = written(7, synced=7)
     disk.remove(path(1))
     with pytest.raises(CorruptError, match="the segment is missing"):
@@ -211,14 +211,14 @@ def test_a_missing_first_segment_is_corruption() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 20, SEGMENT_HEADER_BYTES])
-def test_a_synced_segment_cut_short_is_corruption(size: int) -> None:
+def test_recovery_rejects_truncated_synced_segment(size: int) -> None:
     disk = written(12, synced=12)
     disk.replace(path(2), disk.content(path(2))[:size])
     with pytest.raises(CorruptError):
         open_journal(disk)
 
 
-def test_a_zeroed_header_of_a_synced_segment_is_corruption() -> None:
+def test_recovery_rejects_zeroed_header_of_synced_segment() -> None:
     disk = written(12, synced=12)
     zero(disk, 2, 0, SEGMENT_HEADER_BYTES)
     with pytest.raises(CorruptError, match="header is gone") as corrupt:
@@ -227,7 +227,7 @@ def test_a_zeroed_header_of_a_synced_segment_is_corruption() -> None:
 
 
 @pytest.mark.parametrize("n", range(5))
-def test_a_flipped_bit_in_a_sync_that_nothing_tells_of_is_no_torn_write(n: int) -> None:
+def test_recovery_does_not_mistake_flipped_bit_for_torn_write(n: int) -> None:
     disk = written(5, synced=5)
     for offset in range(batch(n), batch(n) + BATCH_BYTES, 53):
         spoil(disk, 1, offset)
@@ -237,7 +237,7 @@ def test_a_flipped_bit_in_a_sync_that_nothing_tells_of_is_no_torn_write(n: int) 
     assert open_journal(disk).memory.last_index == 5
 
 
-def test_a_flipped_bit_in_a_header_is_corruption() -> None:
+def test_recovery_rejects_flipped_bit_in_header() -> None:
     disk = written(1, synced=1)
     for offset in range(SEGMENT_HEADER_BYTES):
         spoil(disk, 1, offset)
@@ -247,7 +247,7 @@ def test_a_flipped_bit_in_a_header_is_corruption() -> None:
         spoil(disk, 1, offset)
 
 
-def test_an_old_copy_of_a_segment_is_corruption() -> None:
+def test_recovery_rejects_stale_copy_of_segment() -> None:
     disk = written(3, synced=3)
     old = disk.content(path(1))
     journal = open_journal(disk)
@@ -260,19 +260,19 @@ def test_an_old_copy_of_a_segment_is_corruption() -> None:
         open_journal(disk)
 
 
-def test_a_segment_of_another_node_is_corruption() -> None:
+def test_recovery_rejects_segment_of_other_node() -> None:
     disk = written(3, synced=3)
     disk.kill()
     with pytest.raises(CorruptError):
         open_journal(disk, identity=b"c1/n2")
 
 
-def test_a_log_that_is_gone_is_corruption_where_there_must_be_one() -> None:
+def test_recovery_rejects_missing_log_unless_creating() -> None:
     with pytest.raises(CorruptError, match="the log is gone"):
         open_journal(VirtualDisk(), may_create=False)
 
 
-def test_files_that_are_no_segments_are_left_alone() -> None:
+def test_recovery_ignores_non_segment_files() -> None:
     disk = written(2, synced=2)
     disk.replace(DIRECTORY / "notes.txt", b"hello")
     disk.replace(DIRECTORY / "12.log", b"hello")
@@ -280,7 +280,7 @@ def test_files_that_are_no_segments_are_left_alone() -> None:
     assert len(disk.paths()) == 3
 
 
-def test_segment_names_sort_as_their_numbers() -> None:
+def test_segment_names_sort_numerically() -> None:
     names = sorted(segment_name(n) for n in (10, 9, 100))
     assert segment_numbers(names) == [9, 10, 100]
 
@@ -309,7 +309,7 @@ def built(*records: tuple[int, int, int, bytes], number: int = 1, end: int = 0) 
         [(MARK, 1, 44, b"less")],
     ],
 )
-def test_good_records_that_do_not_fit_the_log_are_corruption(
+def test_recovery_rejects_valid_records_inconsistent_with_log(
     records: list[tuple[int, int, int, bytes]],
 ) -> None:
     disk = VirtualDisk()
@@ -320,7 +320,7 @@ def test_good_records_that_do_not_fit_the_log_are_corruption(
         open_journal(disk)
 
 
-def test_a_segment_that_does_not_continue_the_one_before_is_corruption() -> None:
+def test_recovery_rejects_discontinuous_segment() -> None:
     disk = VirtualDisk()
     open_journal(disk)
     disk.kill()
@@ -331,7 +331,7 @@ def test_a_segment_that_does_not_continue_the_one_before_is_corruption() -> None
         open_journal(disk)
 
 
-def test_records_behind_the_end_that_the_next_segment_tells_are_corruption() -> None:
+def test_recovery_rejects_records_past_end_given_by_next_segment() -> None:
     disk = VirtualDisk()
     open_journal(disk)
     disk.kill()
@@ -342,7 +342,7 @@ def test_records_behind_the_end_that_the_next_segment_tells_are_corruption() -> 
         open_journal(disk)
 
 
-def test_a_newer_versions_segment_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recovery_rejects_segment_of_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = VirtualDisk()
     monkeypatch.setattr("raftq_cluster.backends.raft.storage.records.VERSION", 2)
     open_journal(disk)
@@ -371,7 +371,7 @@ def crash_while_opening(disk: VirtualDisk, call: str, loss: Loss) -> None:
     disk.cut_power(loss)
 
 
-def test_what_makes_a_segment_superfluous_is_on_disk_before_the_segment_is_removed() -> None:
+def test_recovery_syncs_before_removing_obsolete_segment() -> None:
     disk = written(12, synced=12)
     journal = open_journal(disk)
     journal.compact_before(7)
@@ -389,7 +389,7 @@ RECOVERY_CALLS: list[str] = ["truncate", "sync", "allocate", "unlink", "sync_dir
 
 @pytest.mark.parametrize("call", RECOVERY_CALLS)
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_recovery_that_is_cut_off_can_be_repeated(call: str, loss: Loss) -> None:
+def test_recovery_can_be_repeated_after_crash(call: str, loss: Loss) -> None:
     disk = written(12, synced=2)
     zero(disk, 1, batch(3), batch(4))
     crash_while_opening(disk, call, loss)

@@ -64,11 +64,11 @@ def read(disk: VirtualDisk) -> list[bytes]:
         reader.close()
 
 
-def test_a_directory_without_snapshots_has_none() -> None:
+def test_latest_is_none_without_snapshots() -> None:
     assert SnapshotStore(new_disk(), SNAPSHOTS).latest() is None
 
 
-def test_a_finished_snapshot_survives_a_power_cut_as_it_was_written() -> None:
+def test_finished_snapshot_survives_power_cut() -> None:
     disk = taken()
     disk.cut_power(Loss.EVERYTHING)
     reader = latest(disk)
@@ -77,14 +77,14 @@ def test_a_finished_snapshot_survives_a_power_cut_as_it_was_written() -> None:
     assert list(reader.chunks()) == CHUNKS
 
 
-def test_a_snapshot_may_be_empty() -> None:
+def test_snapshot_may_be_empty() -> None:
     disk = new_disk()
     SnapshotStore(disk, SNAPSHOTS).begin(0, 0, b"").finish()
     assert (read(disk), latest(disk).config) == ([], b"")
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_an_unfinished_snapshot_does_not_exist(loss: Loss) -> None:
+def test_unfinished_snapshot_is_discarded(loss: Loss) -> None:
     disk = new_disk()
     begun(disk).sync()
     disk.cut_power(loss)
@@ -92,14 +92,14 @@ def test_an_unfinished_snapshot_does_not_exist(loss: Loss) -> None:
     assert disk.paths() == []
 
 
-def test_the_newest_snapshot_is_the_one_of_the_highest_index() -> None:
+def test_latest_picks_highest_index() -> None:
     disk = taken(9)
     begun(disk, 100).finish()
     begun(disk, 20).finish()
     assert latest(disk).info.index == 100
 
 
-def test_pruning_leaves_the_newest() -> None:
+def test_prune_keeps_newest() -> None:
     disk = taken(9)
     begun(disk, 100).finish()
     reader = latest(disk)
@@ -108,7 +108,7 @@ def test_pruning_leaves_the_newest() -> None:
     assert list(reader.chunks()) == CHUNKS
 
 
-def test_a_snapshot_that_is_pruned_while_it_is_read_can_be_read_to_its_end() -> None:
+def test_reader_finishes_snapshot_pruned_meanwhile() -> None:
     disk = taken(9)
     reader = latest(disk)
     begun(disk, 100).finish()
@@ -116,19 +116,19 @@ def test_a_snapshot_that_is_pruned_while_it_is_read_can_be_read_to_its_end() -> 
     assert list(reader.chunks()) == CHUNKS
 
 
-def test_a_snapshot_may_be_taken_again() -> None:
+def test_snapshot_can_be_retaken_at_same_index() -> None:
     disk = taken()
     begun(disk).finish()
     assert read(disk) == CHUNKS
 
 
-def test_an_aborted_snapshot_leaves_nothing() -> None:
+def test_abort_leaves_no_file() -> None:
     disk = new_disk()
     begun(disk).abort()
     assert (disk.paths(), disk.opened) == ([], [])
 
 
-def test_the_bytes_of_a_snapshot_can_be_sent() -> None:
+def test_read_at_returns_transferable_bytes() -> None:
     disk = taken()
     reader = latest(disk)
     raw = b"".join(reader.read_at(offset, 1000) for offset in range(0, reader.size, 1000))
@@ -138,7 +138,7 @@ def test_the_bytes_of_a_snapshot_can_be_sent() -> None:
     assert read(other) == CHUNKS
 
 
-def test_a_writer_tells_how_much_it_has_written() -> None:
+def test_writer_size_tracks_written_bytes() -> None:
     disk = new_disk()
     writer = begun(disk)
     before = writer.size
@@ -147,12 +147,12 @@ def test_a_writer_tells_how_much_it_has_written() -> None:
 
 
 @pytest.mark.parametrize("size", [0, CHUNK_BYTES_MAX + 1])
-def test_a_chunk_has_limits(size: int) -> None:
+def test_write_rejects_chunk_size_out_of_range(size: int) -> None:
     with pytest.raises(ValueError, match="not within"):
         begun(new_disk()).write(bytes(size))
 
 
-def test_a_config_has_a_limit() -> None:
+def test_begin_rejects_oversized_config() -> None:
     with pytest.raises(ValueError, match="exceeds"):
         SnapshotStore(new_disk(), SNAPSHOTS).begin(1, 1, bytes(CONFIG_BYTES_MAX + 1))
 
@@ -161,7 +161,7 @@ def test_a_config_has_a_limit() -> None:
 
 
 @pytest.mark.slow
-def test_no_byte_of_a_snapshot_can_change_unnoticed() -> None:
+def test_reader_detects_any_changed_byte() -> None:
     disk = taken()
     disk.kill()
     path = disk.paths()[0]
@@ -175,7 +175,7 @@ def test_no_byte_of_a_snapshot_can_change_unnoticed() -> None:
     assert read(disk) == CHUNKS
 
 
-def test_a_snapshot_cut_short_anywhere_is_corruption() -> None:
+def test_reader_rejects_truncation_anywhere() -> None:
     disk = taken()
     path = disk.paths()[0]
     data = disk.content(path)
@@ -185,7 +185,7 @@ def test_a_snapshot_cut_short_anywhere_is_corruption() -> None:
             read(disk)
 
 
-def test_a_snapshot_with_bytes_behind_its_end_is_corruption() -> None:
+def test_reader_rejects_trailing_bytes() -> None:
     disk = taken()
     path = disk.paths()[0]
     disk.replace(path, disk.content(path) + b"\0")
@@ -193,7 +193,7 @@ def test_a_snapshot_with_bytes_behind_its_end_is_corruption() -> None:
         read(disk)
 
 
-def test_a_snapshot_that_lacks_bytes_in_the_middle_is_corruption() -> None:
+def test_reader_rejects_missing_middle_bytes() -> None:
     disk = taken()
     path = disk.paths()[0]
     data = disk.content(path)
@@ -202,7 +202,7 @@ def test_a_snapshot_that_lacks_bytes_in_the_middle_is_corruption() -> None:
         read(disk)
 
 
-def test_chunks_that_changed_places_are_corruption() -> None:
+def test_reader_rejects_reordered_chunks() -> None:
     disk = new_disk()
     writer = SnapshotStore(disk, SNAPSHOTS).begin(1, 1, b"")
     start = writer.size
@@ -219,7 +219,7 @@ def test_chunks_that_changed_places_are_corruption() -> None:
         read(disk)
 
 
-def test_a_damaged_newest_snapshot_is_never_replaced_by_an_older_one() -> None:
+def test_latest_never_falls_back_from_corrupt_snapshot() -> None:
     disk = taken(9)
     begun(disk, 100).finish()
     disk.kill()
@@ -228,7 +228,7 @@ def test_a_damaged_newest_snapshot_is_never_replaced_by_an_older_one() -> None:
         SnapshotStore(disk, SNAPSHOTS).latest()
 
 
-def test_a_snapshot_under_another_ones_name_is_corruption() -> None:
+def test_latest_rejects_renamed_snapshot() -> None:
     disk = taken(9)
     path = disk.paths()[0]
     other = path.with_name(path.name.replace("9", "8"))
@@ -237,7 +237,7 @@ def test_a_snapshot_under_another_ones_name_is_corruption() -> None:
         SnapshotStore(disk, SNAPSHOTS).latest()
 
 
-def test_files_that_are_no_snapshots_are_left_alone() -> None:
+def test_snapshot_store_ignores_other_files() -> None:
     disk = new_disk()
     for name in ("1-1.snap", "notes.txt", "a-b.snap"):
         disk.replace(SNAPSHOTS / name, b"hello")
@@ -247,7 +247,7 @@ def test_files_that_are_no_snapshots_are_left_alone() -> None:
     assert len(disk.paths()) == 3
 
 
-def test_a_newer_versions_snapshot_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latest_rejects_newer_format(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftq_cluster.backends.raft.storage.snapshots.VERSION", 2)
     disk = taken()
     monkeypatch.undo()
@@ -255,7 +255,7 @@ def test_a_newer_versions_snapshot_is_refused(monkeypatch: pytest.MonkeyPatch) -
         latest(disk)
 
 
-def test_a_snapshot_of_the_first_version_can_be_read() -> None:
+def test_snapshot_file_matches_golden_vector() -> None:
     disk = new_disk()
     writer = SnapshotStore(disk, SNAPSHOTS).begin(42, 3, b"members")
     writer.write(b"one")
@@ -269,7 +269,7 @@ def test_a_snapshot_of_the_first_version_can_be_read() -> None:
 # --- a bad disk --------------------------------------------------------------------------------------
 
 
-def test_a_full_disk_refuses_a_snapshot_and_keeps_the_last() -> None:
+def test_begin_on_full_disk_raises_and_keeps_last_snapshot() -> None:
     disk = taken(9)
     disk.faults.append(Fault("write", errno.ENOSPC))
     with pytest.raises(StorageFullError):
@@ -278,7 +278,7 @@ def test_a_full_disk_refuses_a_snapshot_and_keeps_the_last() -> None:
     assert latest(disk).info.index == 9
 
 
-def test_a_snapshot_that_runs_out_of_space_can_be_aborted() -> None:
+def test_abort_cleans_up_after_enospc() -> None:
     disk = new_disk()
     writer = begun(disk)
     disk.faults.append(Fault("write", errno.ENOSPC))
@@ -289,7 +289,7 @@ def test_a_snapshot_that_runs_out_of_space_can_be_aborted() -> None:
 
 
 @pytest.mark.parametrize("call", ["sync", "rename", "sync_directory"])
-def test_a_snapshot_that_cannot_be_sealed_is_a_failure(call: str) -> None:
+def test_finish_raises_on_io_error(call: str) -> None:
     disk = new_disk()
     writer = begun(disk)
     disk.faults.append(Fault(call, errno.EIO))
@@ -297,7 +297,7 @@ def test_a_snapshot_that_cannot_be_sealed_is_a_failure(call: str) -> None:
         writer.finish()
 
 
-def test_aborting_behind_a_failure_to_seal_keeps_what_has_its_name() -> None:
+def test_abort_after_failed_finish_keeps_renamed_file() -> None:
     disk = new_disk()
     writer = begun(disk)
     disk.faults.append(Fault("sync_directory", errno.EIO))
@@ -323,7 +323,7 @@ def received(disk: VirtualDisk, raw: bytes, info: SnapshotInfo | None = None) ->
     return snapshot
 
 
-def test_what_another_node_sent_is_a_snapshot_once_it_is_published() -> None:
+def test_publish_makes_received_snapshot_latest() -> None:
     disk = new_disk()
     snapshot = received(disk, sent())
     reader = snapshot.open()
@@ -336,7 +336,7 @@ def test_what_another_node_sent_is_a_snapshot_once_it_is_published() -> None:
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_received_snapshot_does_not_exist_before_it_is_published(loss: Loss) -> None:
+def test_received_snapshot_is_discarded_unless_published(loss: Loss) -> None:
     disk = new_disk()
     received(disk, sent()).sync()
     disk.cut_power(loss)
@@ -345,7 +345,7 @@ def test_a_received_snapshot_does_not_exist_before_it_is_published(loss: Loss) -
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_power_cut_while_a_received_snapshot_is_published_leaves_all_of_it_or_nothing(
+def test_publish_is_atomic_under_power_cut(
     loss: Loss,
 ) -> None:
     for cut in range(1, 20):
@@ -365,7 +365,7 @@ def test_a_power_cut_while_a_received_snapshot_is_published_leaves_all_of_it_or_
     raise AssertionError("publishing never ends")
 
 
-def test_a_damaged_byte_on_the_way_is_found() -> None:
+def test_received_snapshot_detects_corrupt_byte() -> None:
     raw = sent()
     for place in range(0, len(raw), 13):
         disk = new_disk()
@@ -374,7 +374,7 @@ def test_a_damaged_byte_on_the_way_is_found() -> None:
             list(snapshot.open().chunks())
 
 
-def test_damaged_heads_leave_no_file_open() -> None:
+def test_received_snapshot_with_corrupt_header_leaks_no_descriptor() -> None:
     disk = new_disk()
     snapshot = received(disk, b"no snapshot at all")
     for _ in range(3):
@@ -384,19 +384,19 @@ def test_damaged_heads_leave_no_file_open() -> None:
     assert (disk.opened, disk.paths()) == ([], [])
 
 
-def test_a_received_snapshot_must_be_the_one_that_was_announced() -> None:
+def test_received_snapshot_must_match_announced_info() -> None:
     snapshot = received(new_disk(), sent(), SnapshotInfo(43, 3))
     with pytest.raises(CorruptError, match="the header is damaged"):
         snapshot.open()
 
 
-def test_a_received_snapshot_takes_no_more_than_was_announced() -> None:
+def test_received_snapshot_rejects_bytes_beyond_announced_size() -> None:
     snapshot = received(new_disk(), sent())
     with pytest.raises(ValueError, match="received more than"):
         snapshot.write(b"x")
 
 
-def test_a_snapshot_that_would_take_the_room_of_the_log_is_not_received() -> None:
+def test_receive_rejects_snapshot_needing_space_reserved_for_log() -> None:
     disk = new_disk()
     disk.room_bytes = ROOM_FOR_LOG_BYTES + 1_000
     store = SnapshotStore(disk, SNAPSHOTS)
@@ -406,7 +406,7 @@ def test_a_snapshot_that_would_take_the_room_of_the_log_is_not_received() -> Non
     assert (disk.opened, disk.paths()) == ([], [])
 
 
-def test_a_received_snapshot_and_an_own_one_of_the_same_entry_do_not_meet() -> None:
+def test_received_and_own_snapshot_of_same_entry_do_not_collide() -> None:
     disk = new_disk()
     store = SnapshotStore(disk, SNAPSHOTS)
     own = store.begin(42, 3, b"members")

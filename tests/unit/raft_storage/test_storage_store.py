@@ -35,7 +35,7 @@ def disk_with(*entries: bytes, snapshot: int = 0, term: int = 1, drop: int = 0) 
     return disk
 
 
-def test_a_new_store_has_no_past() -> None:
+def test_new_store_is_empty_and_clean() -> None:
     store = open_store(VirtualDisk())
     assert (store.hard_state.term, store.journal.memory.last_index, store.snapshots.latest()) == (
         0,
@@ -45,7 +45,7 @@ def test_a_new_store_has_no_past() -> None:
     assert (store.last_number, store.durable_number, store.dirty) == (0, 0, False)
 
 
-def test_one_sync_covers_votes_and_log() -> None:
+def test_sync_covers_votes_and_log() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     vote = store.hard_state.set(1, "n1")
@@ -62,7 +62,7 @@ def test_one_sync_covers_votes_and_log() -> None:
     )
 
 
-def test_a_vote_alone_makes_the_store_dirty() -> None:
+def test_vote_alone_makes_store_dirty() -> None:
     store = open_store(VirtualDisk())
     store.hard_state.set(1, None)
     assert store.dirty
@@ -70,14 +70,14 @@ def test_a_vote_alone_makes_the_store_dirty() -> None:
     assert not store.dirty
 
 
-def test_the_vote_file_is_synced_before_the_log() -> None:
+def test_begin_sync_orders_vote_file_before_log() -> None:
     store = open_store(VirtualDisk())
     store.hard_state.set(1, "n1")
     store.journal.append(1, b"a")
     assert next(file.path.name for file in store.begin_sync().files) == VOTES.name
 
 
-def test_writes_made_while_a_sync_runs_are_not_covered_by_it() -> None:
+def test_sync_does_not_cover_writes_made_during_it() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     store.journal.append(1, b"a")
@@ -90,7 +90,7 @@ def test_writes_made_while_a_sync_runs_are_not_covered_by_it() -> None:
     assert open_store(disk).hard_state.term == 0
 
 
-def test_a_vote_is_not_lost_when_the_log_finds_the_disk_full() -> None:
+def test_sync_keeps_vote_when_log_hits_full_disk() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     store.hard_state.set(1, "n1")
@@ -113,7 +113,7 @@ def test_a_vote_is_not_lost_when_the_log_finds_the_disk_full() -> None:
 
 
 @pytest.mark.parametrize("snapshot", [0, 2])
-def test_a_log_without_a_vote_file_is_corruption(snapshot: int) -> None:
+def test_open_rejects_log_without_vote_file(snapshot: int) -> None:
     disk = disk_with(b"a", b"b", snapshot=snapshot)
     disk.remove(VOTES)
     with pytest.raises(CorruptError, match="the term and vote are gone") as corrupt:
@@ -121,7 +121,7 @@ def test_a_log_without_a_vote_file_is_corruption(snapshot: int) -> None:
     assert corrupt.value.path == VOTES
 
 
-def test_a_snapshot_without_a_vote_file_is_corruption() -> None:
+def test_open_rejects_snapshot_without_vote_file() -> None:
     disk = disk_with(b"a", snapshot=1)
     for path in (VOTES, *(path for path in disk.paths() if path.parent == JOURNAL)):
         disk.remove(path)
@@ -129,7 +129,7 @@ def test_a_snapshot_without_a_vote_file_is_corruption() -> None:
         open_store(disk)
 
 
-def test_a_vote_file_without_a_log_is_corruption_again_and_again() -> None:
+def test_open_repeatedly_rejects_vote_file_without_log() -> None:
     disk = disk_with(b"a")
     for path in disk.paths():
         if path.parent == JOURNAL:
@@ -139,7 +139,7 @@ def test_a_vote_file_without_a_log_is_corruption_again_and_again() -> None:
             open_store(disk)
 
 
-def test_a_log_whose_snapshot_is_gone_is_corruption() -> None:
+def test_open_rejects_log_with_missing_snapshot() -> None:
     entries = [bytes([65 + n]) * 1500 for n in range(8)]
     disk = disk_with(*entries, snapshot=6, drop=7)
     (path,) = [path for path in disk.paths() if path.parent == SNAPSHOTS]
@@ -148,7 +148,7 @@ def test_a_log_whose_snapshot_is_gone_is_corruption() -> None:
         open_store(disk)
 
 
-def test_a_damaged_snapshot_stops_the_start() -> None:
+def test_open_rejects_corrupt_snapshot() -> None:
     disk = disk_with(b"a", b"b", snapshot=1)
     (path,) = [path for path in disk.paths() if path.parent == SNAPSHOTS]
     disk.flip(path, 50)
@@ -159,13 +159,13 @@ def test_a_damaged_snapshot_stops_the_start() -> None:
 # --- a log and its snapshot --------------------------------------------------------------------------
 
 
-def test_a_log_that_holds_the_snapshots_entry_keeps_what_is_behind_it() -> None:
+def test_open_keeps_log_tail_after_matching_snapshot_entry() -> None:
     store = open_store(disk_with(b"a", b"b", b"c", snapshot=2))
     assert (store.journal.memory.last_index, store.journal.memory.entry(3)) == (3, (1, b"c"))
 
 
 @pytest.mark.parametrize("held", [0, 1, 3])
-def test_a_log_that_does_not_reach_an_installed_snapshot_is_reset_to_it(held: int) -> None:
+def test_open_resets_log_ending_before_snapshot(held: int) -> None:
     disk = disk_with(*[b"x"] * held)
     store = open_store(disk)
     store.snapshots.begin(5, 9, b"").finish()
@@ -181,7 +181,7 @@ def test_a_log_that_does_not_reach_an_installed_snapshot_is_reset_to_it(held: in
         disk.cut_power(Loss.EVERYTHING)
 
 
-def test_a_log_that_holds_another_entry_at_the_snapshots_index_is_reset_to_it() -> None:
+def test_open_resets_log_conflicting_with_snapshot() -> None:
     disk = disk_with(b"a", b"b", b"c")
     store = open_store(disk)
     store.snapshots.begin(2, 9, b"").finish()
@@ -194,7 +194,7 @@ def test_a_log_that_holds_another_entry_at_the_snapshots_index_is_reset_to_it() 
     ) == (2, 9, 0)
 
 
-def test_older_snapshots_are_removed_at_the_start() -> None:
+def test_open_removes_older_snapshots() -> None:
     disk = disk_with(b"a", b"b", b"c", snapshot=1)
     store = open_store(disk)
     store.snapshots.begin(2, 1, b"").finish()
@@ -206,7 +206,7 @@ def test_older_snapshots_are_removed_at_the_start() -> None:
 # --- closing -----------------------------------------------------------------------------------------
 
 
-def test_closing_makes_everything_durable_and_notes_it() -> None:
+def test_close_syncs_and_writes_mark() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     store.journal.append(1, b"a")
@@ -220,7 +220,7 @@ def test_closing_makes_everything_durable_and_notes_it() -> None:
     assert not store.dirty
 
 
-def test_closing_on_a_bad_disk_gives_the_files_back() -> None:
+def test_close_releases_files_despite_io_error() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     store.journal.append(1, b"a")
@@ -229,7 +229,7 @@ def test_closing_on_a_bad_disk_gives_the_files_back() -> None:
     assert disk.opened == []
 
 
-def test_closing_a_failed_store_writes_nothing() -> None:
+def test_close_of_failed_store_writes_nothing() -> None:
     disk = VirtualDisk()
     store = open_store(disk)
     store.journal.append(1, b"a")
@@ -296,5 +296,5 @@ def refused_or_the_same(stride: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_flipped_bit_is_refused_or_changes_nothing() -> None:
+def test_open_rejects_or_is_unaffected_by_flipped_bit() -> None:
     refused_or_the_same(stride=bounded(37, 1))

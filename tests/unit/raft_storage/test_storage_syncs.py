@@ -32,7 +32,7 @@ class Node:
         self.waiting.pop(0)()
 
 
-def test_a_sync_covers_what_was_written_before_it_began() -> None:
+def test_begin_sync_covers_earlier_writes() -> None:
     node = Node()
     node.log.append(1, b"x")
     node.log.set_vote(2, "n1")
@@ -44,7 +44,7 @@ def test_a_sync_covers_what_was_written_before_it_began() -> None:
     assert node.log.is_dirty
 
 
-def test_a_vote_during_a_sync_waits_for_the_next() -> None:
+def test_vote_during_sync_waits_for_next_sync() -> None:
     node = Node()
     node.log.append(1, b"x")
     node.log.begin_sync(node.told.append)
@@ -56,7 +56,7 @@ def test_a_vote_during_a_sync_waits_for_the_next() -> None:
     assert not node.log.is_dirty
 
 
-def test_a_full_disk_is_told_to_the_one_who_asks_and_asking_again_helps() -> None:
+def test_begin_sync_raises_on_full_disk_and_can_be_retried() -> None:
     node = Node()
     node.log.append(1, b"x")
     node.disk.faults.append(Fault("write", errno.ENOSPC))
@@ -68,7 +68,7 @@ def test_a_full_disk_is_told_to_the_one_who_asks_and_asking_again_helps() -> Non
 
 
 @pytest.mark.parametrize("call", ["sync_data", "sync_directory"])
-def test_after_a_failed_sync_nothing_becomes_durable_any_more(call: str) -> None:
+def test_failed_sync_freezes_durable_index(call: str) -> None:
     node = Node()
     for _ in range(40):
         node.log.append(1, b"x" * 500)
@@ -81,7 +81,7 @@ def test_after_a_failed_sync_nothing_becomes_durable_any_more(call: str) -> None
     assert node.log.durable_index == 0
 
 
-def test_a_write_that_fails_when_a_sync_begins_is_a_failure() -> None:
+def test_begin_sync_fails_permanently_on_write_error() -> None:
     node = Node()
     node.log.append(1, b"x")
     node.disk.faults.append(Fault("write", errno.EIO))
@@ -90,7 +90,9 @@ def test_a_write_that_fails_when_a_sync_begins_is_a_failure() -> None:
             node.sync()
 
 
-def test_an_error_that_nobody_foresaw_is_a_failure_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sync_reports_unexpected_exception_as_storage_failure(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     node = Node()
     node.log.append(1, b"x")
 
@@ -122,7 +124,7 @@ async def submitted(runner: ThreadRunner, job: Job) -> Exception | None:
 
 @pytest.mark.usefixtures("has_eventfd")
 @pytest.mark.asyncio
-async def test_a_thread_runs_jobs_and_the_loop_is_told() -> None:
+async def test_thread_runner_runs_job_in_thread_and_notifies_loop() -> None:
     runner = ThreadRunner(asyncio.get_running_loop(), "sync")
     seen: list[str] = []
     assert await submitted(runner, lambda: seen.append(threading.current_thread().name)) is None
@@ -132,7 +134,7 @@ async def test_a_thread_runs_jobs_and_the_loop_is_told() -> None:
 
 @pytest.mark.usefixtures("has_eventfd")
 @pytest.mark.asyncio
-async def test_jobs_of_a_thread_are_told_in_their_order() -> None:
+async def test_thread_runner_notifies_in_order() -> None:
     runner = ThreadRunner(asyncio.get_running_loop(), "sync")
     seen: list[int] = []
     for n in range(50):
@@ -143,7 +145,7 @@ async def test_jobs_of_a_thread_are_told_in_their_order() -> None:
 
 
 @pytest.mark.asyncio
-async def test_an_error_in_a_thread_is_told_and_the_thread_goes_on() -> None:
+async def test_thread_runner_reports_error_and_continues() -> None:
     runner = ThreadRunner(asyncio.get_running_loop(), "sync")
 
     def fail() -> None:
@@ -156,7 +158,7 @@ async def test_an_error_in_a_thread_is_told_and_the_thread_goes_on() -> None:
 
 @pytest.mark.usefixtures("has_eventfd")
 @pytest.mark.asyncio
-async def test_closing_finishes_what_was_submitted_without_telling() -> None:
+async def test_thread_runner_close_finishes_jobs_without_callbacks() -> None:
     runner = ThreadRunner(asyncio.get_running_loop(), "sync")
     seen: list[object] = []
     for n in range(20):
@@ -168,7 +170,7 @@ async def test_closing_finishes_what_was_submitted_without_telling() -> None:
 
 
 @pytest.mark.asyncio
-async def test_closing_does_not_wait_for_ever_for_a_disk_that_hangs() -> None:
+async def test_thread_runner_close_times_out_on_hung_job() -> None:
     runner = ThreadRunner(asyncio.get_running_loop(), "sync", join_timeout_s=0.01)
     hang, ended = threading.Event(), threading.Event()
     runner.submit(hang.wait, lambda _error: None)
@@ -179,7 +181,9 @@ async def test_closing_does_not_wait_for_ever_for_a_disk_that_hangs() -> None:
     assert ended.wait(30)
 
 
-def test_without_eventfd_a_loop_that_has_gone_is_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thread_runner_tolerates_closed_loop_without_eventfd(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delattr(os, "eventfd")
     loop = asyncio.new_event_loop()
     runner = ThreadRunner(loop, "sync")
@@ -191,7 +195,7 @@ def test_without_eventfd_a_loop_that_has_gone_is_no_error(monkeypatch: pytest.Mo
 
 
 @pytest.mark.asyncio
-async def test_a_store_on_a_real_disk_becomes_durable_through_the_thread(tmp_path: Path) -> None:
+async def test_store_on_real_disk_syncs_through_thread_runner(tmp_path: Path) -> None:
     from raftq_cluster.backends.raft.storage.files import DiskFiles
 
     store = Store.open(DiskFiles(), tmp_path, b"c1/n1")

@@ -43,7 +43,7 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Files, Path]:
     return files, directory
 
 
-def test_a_file_reads_back_what_was_written(place: tuple[Files, Path]) -> None:
+def test_file_reads_back_written_bytes(place: tuple[Files, Path]) -> None:
     files, directory = place
     file = files.create(directory / "a")
     file.write(b"hello", 0)
@@ -55,7 +55,7 @@ def test_a_file_reads_back_what_was_written(place: tuple[Files, Path]) -> None:
     file.close()
 
 
-def test_reserved_bytes_read_as_zeros_and_never_shorten_a_file(place: tuple[Files, Path]) -> None:
+def test_allocate_zero_fills_and_never_shrinks(place: tuple[Files, Path]) -> None:
     files, directory = place
     file = files.create(directory / "a")
     file.allocate(6000)
@@ -65,7 +65,7 @@ def test_reserved_bytes_read_as_zeros_and_never_shorten_a_file(place: tuple[File
     file.close()
 
 
-def test_what_was_cut_off_reads_as_zeros_when_reserved_again(place: tuple[Files, Path]) -> None:
+def test_allocate_after_truncate_reads_zeros(place: tuple[Files, Path]) -> None:
     files, directory = place
     file = files.create(directory / "a")
     file.write(b"x" * 6000, 0)
@@ -78,7 +78,7 @@ def test_what_was_cut_off_reads_as_zeros_when_reserved_again(place: tuple[Files,
     file.close()
 
 
-def test_names_come_and_go(place: tuple[Files, Path]) -> None:
+def test_names_tracks_create_rename_and_unlink(place: tuple[Files, Path]) -> None:
     files, directory = place
     files.create(directory / "b").close()
     files.create(directory / "a").close()
@@ -92,7 +92,7 @@ def test_names_come_and_go(place: tuple[Files, Path]) -> None:
     assert files.names(directory / "none") == []
 
 
-def test_a_removed_file_stays_usable_while_it_is_open(place: tuple[Files, Path]) -> None:
+def test_unlinked_file_stays_usable_while_open(place: tuple[Files, Path]) -> None:
     files, directory = place
     file = files.create(directory / "a")
     file.write(b"x", 0)
@@ -110,7 +110,7 @@ def test_a_removed_file_stays_usable_while_it_is_open(place: tuple[Files, Path])
         lambda files, directory: files.unlink(directory / "none"),
     ],
 )
-def test_a_name_that_is_wrong_is_a_failure(
+def test_file_calls_fail_for_invalid_name(
     place: tuple[Files, Path], call: Callable[[Files, Path], object]
 ) -> None:
     files, directory = place
@@ -119,7 +119,7 @@ def test_a_name_that_is_wrong_is_a_failure(
         call(files, directory)
 
 
-def test_a_lock_is_held_by_one_until_it_is_released(place: tuple[Files, Path]) -> None:
+def test_lock_is_exclusive_until_released(place: tuple[Files, Path]) -> None:
     files, directory = place
     lock = files.lock(directory / "lock")
     with pytest.raises(LockedError, match="in use by another node"):
@@ -133,14 +133,14 @@ def test_a_lock_is_held_by_one_until_it_is_released(place: tuple[Files, Path]) -
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_what_was_synced_survives_every_loss(loss: Loss) -> None:
+def test_cut_power_keeps_synced_bytes(loss: Loss) -> None:
     disk = new_disk()
     settled_file(disk, b"kept" * 3000)
     disk.cut_power(loss)
     assert disk.open(A).read(20_000, 0) == b"kept" * 3000
 
 
-def test_unsynced_bytes_may_all_be_lost_or_all_survive() -> None:
+def test_cut_power_can_lose_or_keep_all_unsynced_bytes() -> None:
     outcomes = {}
     for loss in (Loss.EVERYTHING, Loss.NOTHING):
         disk = new_disk()
@@ -152,7 +152,7 @@ def test_unsynced_bytes_may_all_be_lost_or_all_survive() -> None:
 
 
 @pytest.mark.parametrize(("loss", "unit"), [(Loss.PAGES, 4096), (Loss.SECTORS, 512)])
-def test_a_later_write_can_survive_an_earlier_one(loss: Loss, unit: int) -> None:
+def test_cut_power_can_keep_later_write_and_lose_earlier(loss: Loss, unit: int) -> None:
     seen = set()
     for seed in range(30):
         disk = new_disk(seed)
@@ -167,7 +167,7 @@ def test_a_later_write_can_survive_an_earlier_one(loss: Loss, unit: int) -> None
     assert seen == {(0, 0), (ord("1"), 0), (0, ord("2")), (ord("1"), ord("2"))}
 
 
-def test_ordered_loss_keeps_a_prefix_and_tears_the_next_write() -> None:
+def test_cut_power_ordered_keeps_prefix_and_tears_next_write() -> None:
     torn = 0
     for seed in range(30):
         disk = new_disk(seed)
@@ -184,7 +184,7 @@ def test_ordered_loss_keeps_a_prefix_and_tears_the_next_write() -> None:
     assert torn
 
 
-def test_a_name_survives_only_the_sync_of_its_directory() -> None:
+def test_cut_power_loses_name_without_directory_sync() -> None:
     disk = new_disk()
     file = disk.create(A)
     file.sync()
@@ -192,7 +192,7 @@ def test_a_name_survives_only_the_sync_of_its_directory() -> None:
     assert disk.names(DATA) == []
 
 
-def test_unsynced_names_survive_one_by_one() -> None:
+def test_cut_power_keeps_unsynced_names_independently() -> None:
     seen = set()
     for seed in range(40):
         disk = new_disk(seed)
@@ -205,7 +205,7 @@ def test_unsynced_names_survive_one_by_one() -> None:
     assert seen == {("a",), ("a", "b"), ("c",), ("b", "c")}
 
 
-def test_a_killed_process_loses_its_files_and_locks_but_no_bytes() -> None:
+def test_kill_drops_descriptors_and_locks_but_no_bytes() -> None:
     disk = new_disk()
     file = disk.create(A)
     file.write(b"x", 0)
@@ -218,7 +218,7 @@ def test_a_killed_process_loses_its_files_and_locks_but_no_bytes() -> None:
     disk.lock(DATA / "lock").release()
 
 
-def test_the_power_fails_before_the_call_that_was_named() -> None:
+def test_cut_at_fails_before_given_call() -> None:
     disk = new_disk()
     file = disk.create(A)
     disk.cut_at = disk.calls + 2
@@ -232,7 +232,7 @@ def test_the_power_fails_before_the_call_that_was_named() -> None:
     assert disk.content(A) == b"1"
 
 
-def test_the_same_seed_fails_in_the_same_way() -> None:
+def test_cut_power_is_deterministic_per_seed() -> None:
     contents = []
     for _ in range(2):
         disk = new_disk(7)
@@ -262,7 +262,7 @@ CALLS: dict[str, Callable[[VirtualDisk], object]] = {
 
 
 @pytest.mark.parametrize("call", CALLS)
-def test_any_call_can_fail_once_and_then_works(call: str) -> None:
+def test_fault_fails_any_call_once(call: str) -> None:
     disk = new_disk()
     settled_file(disk, b"x")
     disk.faults.append(Fault(call, errno.EIO))
@@ -271,7 +271,7 @@ def test_any_call_can_fail_once_and_then_works(call: str) -> None:
     CALLS[call](disk)
 
 
-def test_a_fault_waits_for_its_file_and_its_turn() -> None:
+def test_fault_waits_for_matching_file_and_count() -> None:
     disk = new_disk()
     settled_file(disk, b"x")
     disk.faults.append(Fault("write", errno.EIO, name="/a", after=1))
@@ -281,7 +281,7 @@ def test_a_fault_waits_for_its_file_and_its_turn() -> None:
         disk.open(A).write(b"2", 0)
 
 
-def test_a_full_disk_refuses_and_freed_space_is_given_again() -> None:
+def test_capacity_rejects_when_full_and_reuses_freed_space() -> None:
     disk = new_disk(capacity_bytes=8192)
     file = disk.create(A)
     file.allocate(8192)
@@ -311,7 +311,7 @@ def failed_sync() -> VirtualDisk:
 
 
 @pytest.mark.parametrize("loss", list(Loss))
-def test_a_sync_after_one_that_failed_succeeds_and_writes_nothing(loss: Loss) -> None:
+def test_sync_after_failed_sync_succeeds_without_writing(loss: Loss) -> None:
     disk = failed_sync()
     assert disk.content(A) == b"new"
     disk.open(A).sync_data()
@@ -319,7 +319,7 @@ def test_a_sync_after_one_that_failed_succeeds_and_writes_nothing(loss: Loss) ->
     assert disk.content(A) == b"old"
 
 
-def test_what_is_written_again_after_a_failed_sync_is_synced() -> None:
+def test_rewrite_after_failed_sync_is_synced() -> None:
     disk = failed_sync()
     file = disk.open(A)
     file.write(b"n", 0)
@@ -328,7 +328,7 @@ def test_what_is_written_again_after_a_failed_sync_is_synced() -> None:
     assert disk.content(A) == b"new"
 
 
-def test_a_failed_sync_may_have_written_some_of_the_pages() -> None:
+def test_failed_sync_may_write_some_pages() -> None:
     found = set()
     for seed in range(20):
         disk = VirtualDisk(seed)
@@ -345,7 +345,7 @@ def test_a_failed_sync_may_have_written_some_of_the_pages() -> None:
     assert found == {(b"o", b"o"), (b"o", b"n"), (b"n", b"o")}
 
 
-def test_the_cache_may_drop_what_a_failed_sync_has_not_written() -> None:
+def test_kill_may_drop_cached_pages_of_failed_sync() -> None:
     found = set()
     for seed in range(20):
         disk = failed_sync()
@@ -355,7 +355,7 @@ def test_the_cache_may_drop_what_a_failed_sync_has_not_written() -> None:
     assert found == {b"old", b"new"}
 
 
-def test_what_is_on_disk_can_be_damaged_replaced_and_removed() -> None:
+def test_flip_replace_and_remove_alter_durable_content() -> None:
     disk = new_disk()
     settled_file(disk, b"\x00\x00")
     disk.flip(A, 9)
@@ -369,7 +369,7 @@ def test_what_is_on_disk_can_be_damaged_replaced_and_removed() -> None:
     assert disk.paths() == []
 
 
-def test_calls_are_counted_by_name() -> None:
+def test_seen_counts_calls_by_name() -> None:
     disk = new_disk()
     settled_file(disk, b"x" * 10)
     assert disk.seen["write"] == 1

@@ -34,7 +34,7 @@ async def pair(nodes, **options):
 
 
 @pytest.mark.slow
-async def test_a_name_with_a_silent_address_is_reached_through_its_other_one(nodes, monkeypatch):
+async def test_network_falls_back_to_other_address_of_name(nodes, monkeypatch):
     one, other = await nodes("n1"), await nodes("n2")
     loop = asyncio.get_running_loop()
     look_up, connect = loop.getaddrinfo, loop.sock_connect
@@ -56,7 +56,7 @@ async def test_a_name_with_a_silent_address_is_reached_through_its_other_one(nod
     await until(lambda: one.network.is_up("n2"))
 
 
-async def test_frames_arrive_in_order_and_what_came_together_is_told_once(nodes):
+async def test_network_delivers_frames_in_order_and_batches_notifications(nodes):
     one, other = await pair(nodes)
     for number in range(100):
         assert one.network.send("n2", b"%d" % number)
@@ -66,7 +66,7 @@ async def test_frames_arrive_in_order_and_what_came_together_is_told_once(nodes)
     assert other.owner.received < 10
 
 
-async def test_large_frames_pass(nodes):
+async def test_network_delivers_large_frames(nodes):
     one, other = await pair(nodes)
     frame = random.Random(2).randbytes(5 << 20)
     one.network.send("n2", frame)
@@ -75,13 +75,13 @@ async def test_large_frames_pass(nodes):
     assert other.owner.frames == [("n1", frame)]
 
 
-async def test_nobody_is_sent_to_who_is_not_there(nodes):
+async def test_send_returns_false_for_unknown_peer(nodes):
     one = await nodes("n1")
     assert not one.network.send("n2", b"x")
     one.network.flush()
 
 
-async def test_a_lost_peer_is_told_and_found_again(nodes):
+async def test_network_reports_lost_peer_and_reconnects(nodes):
     (port,) = free_ports(1)  # no other connection is given it meanwhile
     one, other = await nodes("n1"), await nodes("n2", port=port)
     one.know(other), other.know(one)
@@ -94,7 +94,7 @@ async def test_a_lost_peer_is_told_and_found_again(nodes):
     await again.network.stop()
 
 
-async def test_a_node_of_another_cluster_is_refused(nodes):
+async def test_network_rejects_node_of_other_cluster(nodes):
     one, stranger = await nodes("n1"), await nodes("n2", cluster_id="c2")
     one.know(stranger), stranger.know(one)
     await until(lambda: one.network.refused and stranger.network.refused)
@@ -102,14 +102,14 @@ async def test_a_node_of_another_cluster_is_refused(nodes):
     assert one.owner.frames == stranger.owner.frames == []
 
 
-async def test_a_node_that_is_not_the_one_that_is_meant_is_not_taken_for_it(nodes):
+async def test_network_rejects_unexpected_node_at_address(nodes):
     one, other = await nodes("n1"), await nodes("n2")
     one.network.set_peers({"n3": other.network.address})
     await until(lambda: other.network.refused)
     assert not one.network.is_up("n3")
 
 
-async def test_a_node_that_is_still_starting_says_so(nodes, caplog):
+async def test_network_reports_peer_still_starting(nodes, caplog):
     one, starting = await nodes("n1"), await nodes("")
     one.network.set_peers({"n2": starting.network.address})
     await until(lambda: "n2" in caplog.text)
@@ -117,7 +117,7 @@ async def test_a_node_that_is_still_starting_says_so(nodes, caplog):
     assert not one.network.is_up("n2")
 
 
-async def test_a_frame_that_is_refused_closes_its_connection_and_no_other(nodes):
+async def test_rejected_frame_closes_only_its_connection(nodes):
     one, other = await pair(nodes)
     third = await nodes("n3")
     third.know(other)
@@ -131,7 +131,7 @@ async def test_a_frame_that_is_refused_closes_its_connection_and_no_other(nodes)
 
 
 @pytest.mark.slow
-async def test_what_an_accepted_connection_took_is_free_again_when_it_is_over_without_the_collector(
+async def test_inbound_connection_is_freed_without_gc(
     nodes,
 ):
     def links():
@@ -153,7 +153,7 @@ async def test_what_an_accepted_connection_took_is_free_again_when_it_is_over_wi
         gc.enable()
 
 
-async def test_a_newer_connection_of_a_member_takes_the_place_of_the_older(nodes):
+async def test_newer_connection_of_member_replaces_older(nodes):
     one = await nodes("n1")
     hello = pack(Hello(protocol_min=2, protocol_max=2, purpose=PEER, cluster_id="c1", node_id="n2",
                        data_dir_id="b", to="n1", nonce=b"1"))  # fmt: skip
@@ -187,7 +187,7 @@ async def test_a_newer_connection_of_a_member_takes_the_place_of_the_older(nodes
     ],
     ids=["http", "two gigabytes", "text", "pickle", "cut", "tls"],
 )
-async def test_garbage_closes_its_connection_and_does_nothing_else(nodes, garbage):
+async def test_garbage_closes_only_its_connection(nodes, garbage):
     one, other = await pair(nodes)
     reader, writer = await one.connect()
     writer.write(garbage)
@@ -201,7 +201,7 @@ async def test_garbage_closes_its_connection_and_does_nothing_else(nodes, garbag
 
 
 @pytest.mark.slow
-async def test_idle_connections_are_closed_and_keep_nobody_out(nodes, monkeypatch):
+async def test_idle_handshakes_time_out_and_block_no_peer(nodes, monkeypatch):
     monkeypatch.setattr(inbound, "HANDSHAKE_S", 0.2)
     one = await nodes("n1")
     idle = [await one.connect() for _ in range(500)]
@@ -214,13 +214,13 @@ async def test_idle_connections_are_closed_and_keep_nobody_out(nodes, monkeypatc
         writer.close()
 
 
-async def test_a_question_is_answered_to_whoever_asks(nodes):
+async def test_ask_gets_response_for_non_member(nodes):
     one, other = await nodes("n1"), await nodes("n2", cluster_id="")
     answer = await other.network.ask(one.network.address, b"who?", timeout_s=WAIT_S)
     assert answer == b"n2 asked who?"
 
 
-async def test_a_copy_of_a_member_is_refused_while_the_member_runs(nodes, monkeypatch, caplog):
+async def test_network_rejects_clone_of_running_member(nodes, monkeypatch, caplog):
     monkeypatch.setattr(network, "RUNNING_S", WAIT_S)
     one, other = await pair(nodes)
     copy = await nodes("n2")
@@ -232,9 +232,7 @@ async def test_a_copy_of_a_member_is_refused_while_the_member_runs(nodes, monkey
     await until(lambda: copy.network.is_up("n1"))
 
 
-async def test_a_member_that_has_moved_need_not_wait_for_the_end_of_a_silent_connection(
-    nodes, monkeypatch
-):
+async def test_relocated_member_does_not_wait_for_silent_connection(nodes, monkeypatch):
     monkeypatch.setattr(network, "RUNNING_S", 0.0)
     one, _ = await pair(nodes)
     moved = await nodes("n2")
@@ -242,7 +240,7 @@ async def test_a_member_that_has_moved_need_not_wait_for_the_end_of_a_silent_con
     await until(lambda: moved.network.is_up("n1"))
 
 
-async def test_a_member_that_returns_to_its_configured_address_is_dialled_there(nodes):
+async def test_network_dials_member_back_at_configured_address(nodes):
     one, other = await pair(nodes)
     connection = one.network._accepted["n2"]
     for address in ("127.0.0.1:1", other.network.address):  # no connection closes in between
@@ -253,19 +251,19 @@ async def test_a_member_that_returns_to_its_configured_address_is_dialled_there(
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "nowhere", "10.0.0.1:7678"])
-async def test_who_cannot_be_asked_is_one_sentence(nodes, address):
+async def test_ask_raises_for_unreachable_address(nodes, address):
     one = await nodes("n1")
     with pytest.raises(PeerRequestError, match=address):
         await one.network.ask(address, b"who?", timeout_s=0.5)
 
 
-async def test_a_question_that_is_none_is_not_answered(nodes):
+async def test_ask_with_invalid_request_gets_connection_closed(nodes):
     one, other = await nodes("n1"), await nodes("n2")
     with pytest.raises(PeerRequestError, match="closed"):
         await other.network.ask(one.network.address, b"bad", timeout_s=WAIT_S)
 
 
-async def test_a_taken_port_is_one_sentence(nodes):
+async def test_start_reports_port_in_use(nodes):
     one = await nodes("n1")
     taken = PeerNetwork(
         ("127.0.0.1", int(one.network.address.rpartition(":")[2])), random=random.random
@@ -276,7 +274,7 @@ async def test_a_taken_port_is_one_sentence(nodes):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("turns", range(4))  # of the event loop, between a peer's call and the end
-async def test_a_connection_that_comes_while_the_node_ends_is_closed(turns):
+async def test_stop_closes_connection_arriving_meanwhile(turns):
     network = PeerNetwork(("127.0.0.1", 0), random=random.random)
     await network.start(Owner("n1"))
     host, _, port = network.address.rpartition(":")
@@ -290,7 +288,7 @@ async def test_a_connection_that_comes_while_the_node_ends_is_closed(turns):
             assert caller.recv(1) == b""
 
 
-async def test_beyond_loopback_peers_must_have_certificates():
+async def test_start_requires_certificates_beyond_loopback():
     with pytest.raises(StartError, match="--peer-cert"):
         await PeerNetwork(("0.0.0.0", 0), random=random.random).start(Owner("n1"))
 
@@ -304,7 +302,7 @@ def authority(tmp_path_factory):
 
 
 @pytest.mark.slow
-async def test_members_with_certificates_speak_over_tls(nodes, authority):
+async def test_network_uses_tls_with_certificates(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     other = await nodes("n2", tls=authority.certify("n2"))
     one.know(other), other.know(one)
@@ -316,7 +314,7 @@ async def test_members_with_certificates_speak_over_tls(nodes, authority):
 
 
 @pytest.mark.slow
-async def test_a_member_with_the_certificate_of_another_is_refused(nodes, authority):
+async def test_network_rejects_certificate_of_other_node(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     forger = await nodes("n2", tls=authority.certify("n3"))
     forger.know(one), one.know(forger)
@@ -328,7 +326,7 @@ async def test_a_member_with_the_certificate_of_another_is_refused(nodes, author
 
 
 @pytest.mark.slow
-async def test_a_certificate_of_another_authority_is_refused(nodes, authority, tmp_path):
+async def test_network_rejects_certificate_of_other_ca(nodes, authority, tmp_path):
     one = await nodes("n1", tls=authority.certify("n1"))
     forger = await nodes("n2", tls=Authority(tmp_path / "other").certify("n2"))
     with pytest.raises(PeerRequestError):
@@ -338,14 +336,14 @@ async def test_a_certificate_of_another_authority_is_refused(nodes, authority, t
 
 # asyncio leaves the socket of a handshake that never ends to the garbage collector.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-async def test_without_tls_nobody_is_heard_on_a_tls_port(nodes, authority):
+async def test_network_rejects_plaintext_on_tls_port(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     plain = await nodes("n2")
     with pytest.raises(PeerRequestError):
         await plain.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
 
 
-async def test_a_certificate_that_cannot_be_used_is_one_sentence(authority, tmp_path):
+async def test_start_reports_unusable_certificate(authority, tmp_path):
     good = authority.certify("n1")
     for bad in (good._replace(key=tmp_path / "no"), good._replace(ca=good.key)):
         network = PeerNetwork(("127.0.0.1", 0), tls=bad, random=random.random)
@@ -353,7 +351,7 @@ async def test_a_certificate_that_cannot_be_used_is_one_sentence(authority, tmp_
             await network.start(Owner("n1"))
 
 
-async def test_a_node_that_is_too_old_is_told_so_and_may_come_back(nodes):
+async def test_network_reports_too_old_node_as_non_fatal(nodes):
     one, other = await nodes("n1"), await nodes("n2")
     other.owner.too_old = "too old"
     one.know(other)
@@ -362,7 +360,7 @@ async def test_a_node_that_is_too_old_is_told_so_and_may_come_back(nodes):
 
 
 @pytest.mark.slow
-async def test_nobody_ends_a_node_with_the_certificate_of_another(nodes, authority):
+async def test_forged_certificate_cannot_shut_down_node(nodes, authority):
     one = await nodes("n1", tls=authority.certify("n1"))
     forger = await nodes("n2", tls=authority.certify("n3"))
     forger.owner.lost = "lost"
@@ -375,7 +373,7 @@ async def test_nobody_ends_a_node_with_the_certificate_of_another(nodes, authori
 
 
 @pytest.mark.parametrize("who_knows", ["acceptor", "dialler"])
-async def test_who_must_not_go_on_gets_no_connection_and_is_told_so(nodes, who_knows):
+async def test_network_refuses_and_notifies_incompatible_node(nodes, who_knows):
     one, other = await nodes("n1"), await nodes("n2")
     one.owner.me = one.owner.me._replace(log_end=(3, 99))
     other.owner.lost = "lost"

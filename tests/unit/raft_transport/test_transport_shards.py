@@ -33,7 +33,7 @@ class Echo(asyncio.Protocol):
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-async def test_a_node_that_knows_the_secret_of_the_shards_passes_requests_on(has_tls, tmp_path):
+async def test_connect_to_shard_succeeds_with_shard_secret(has_tls, tmp_path):
     tls = Authority(tmp_path).certify("n1") if has_tls else None
     one = await Node("n1", tls).start()
     other = await Node("n1", tls, secret=lambda: b"another cluster's").start()
@@ -48,7 +48,7 @@ async def test_a_node_that_knows_the_secret_of_the_shards_passes_requests_on(has
 
 
 @pytest.mark.parametrize("secret", [b"a wrong one", b""])
-async def test_a_node_without_that_secret_is_refused_even_if_it_is_a_member(secret):
+async def test_connect_to_shard_rejects_member_without_shard_secret(secret):
     one, other = await Node("n1").start(), await Node("n2").start()  # of one cluster
     one.network.open_to_shards(lambda: secret, Echo)
     other.network.open_to_shards(lambda: SECRET, Echo)
@@ -58,7 +58,7 @@ async def test_a_node_without_that_secret_is_refused_even_if_it_is_a_member(secr
         await node.network.stop()
 
 
-async def test_a_shard_that_needs_tls_is_told_to_the_caller_who_asks_again_and_again(caplog):
+async def test_connect_to_shard_raises_tls_requirement_without_logging(caplog):
     node = await Node("n1").start()
     node.network.open_to_shards(lambda: SECRET, Echo)
     with pytest.raises(PeerRequestError, match="another machine"):
@@ -67,7 +67,7 @@ async def test_a_shard_that_needs_tls_is_told_to_the_caller_who_asks_again_and_a
     await node.network.stop()
 
 
-async def test_a_node_that_knows_no_shards_accepts_none():
+async def test_connect_to_shard_is_rejected_by_unsharded_node():
     one, other = await Node("n1").start(), await Node("n2").start()
     one.network.open_to_shards(lambda: SECRET, Echo)
     with pytest.raises(PeerRequestError):
@@ -76,7 +76,7 @@ async def test_a_node_that_knows_no_shards_accepts_none():
         await node.network.stop()
 
 
-async def test_the_secret_of_the_shards_does_not_let_a_node_join():
+async def test_shard_secret_does_not_allow_join():
     one, other = await Node("n1", secret=lambda: SECRET).start(), await Node("n2").start()
     other.network.open_to_shards(lambda: SECRET, Echo)
     with pytest.raises(PeerRequestError):

@@ -49,7 +49,7 @@ async def room(tmp_path: Path) -> Any:
     await made.service.stop()
 
 
-async def test_without_tokens_everybody_is_let_in_by_the_service_itself() -> None:
+async def test_authenticator_admits_everyone_without_tokens() -> None:
     service = Service(MemoryBackend(seed=1))
     authenticator = Authenticator(service)
     assert authenticator.is_open
@@ -58,14 +58,14 @@ async def test_without_tokens_everybody_is_let_in_by_the_service_itself() -> Non
 
 
 @pytest.mark.parametrize("secret", ["", "rq_c", "x" * 1_000])
-async def test_an_unknown_secret_opens_nothing_and_is_counted(room: Room, secret: str) -> None:
+async def test_authenticator_rejects_and_counts_unknown_secret(room: Room, secret: str) -> None:
     with pytest.raises(Refusal) as refused:
         room.authenticator.admit(secret)
     assert refused.value.code == "unauthenticated"
     assert room.authenticator.refused == 1
 
 
-async def test_a_stranger_gets_nothing_done(room: Room) -> None:
+async def test_authenticator_rejects_every_call_without_token(room: Room) -> None:
     without_token = room.authenticator.without_token
     told: list[Any] = []
     without_token.submit([claim("q"), claim("q")], lambda _, outcomes: told.extend(outcomes))
@@ -84,7 +84,7 @@ async def test_a_stranger_gets_nothing_done(room: Room) -> None:
     assert room.service.waiting() == 0
 
 
-async def test_a_pass_is_good_until_the_tokens_change(room: Room) -> None:
+async def test_authenticator_refresh_tracks_token_changes(room: Room) -> None:
     held = room.enter("a")
     assert room.authenticator.refresh(held) is held
     room.tokens.write(a=["claim:/a"])
@@ -96,7 +96,7 @@ async def test_a_pass_is_good_until_the_tokens_change(room: Room) -> None:
     assert room.authenticator.refresh(renewed) is None
 
 
-async def test_waits_end_with_the_right_to_them_and_no_others(room: Room) -> None:
+async def test_token_reload_ends_only_waits_that_lost_permission(room: Room) -> None:
     room.wait("a", "/a")
     room.wait("b", "/b")
     room.tokens.write(a=["claim:/other"], b=["claim:/b"])
@@ -107,7 +107,7 @@ async def test_waits_end_with_the_right_to_them_and_no_others(room: Room) -> Non
     assert room.service.waiting() == 0
 
 
-async def test_a_wait_that_was_answered_or_left_is_not_ended_again(room: Room) -> None:
+async def test_token_reload_ignores_finished_and_cancelled_waits(room: Room) -> None:
     room.wait("a", "/a")
     leave = room.wait("a", "/b")
     leave()

@@ -28,7 +28,7 @@ async def filled(house: House) -> None:
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-async def test_each_request_needs_its_right_on_the_namespace_and_no_other(name: str) -> None:
+async def test_doc_requests_need_exactly_their_namespace_permission(name: str) -> None:
     right, verb, document = REQUESTS[name]
     async with House() as house:
         await filled(house)
@@ -39,7 +39,7 @@ async def test_each_request_needs_its_right_on_the_namespace_and_no_other(name: 
         await ask(house.restricted(f"{right}:/b"), verb, **document)
 
 
-async def test_tasks_of_a_transaction_are_checked_where_their_queue_is_certain() -> None:
+async def test_modify_with_docs_checks_task_permissions_by_actual_queue() -> None:
     async with House() as house:
         insert = {"namespace": "/b", "key": "k"}
         mine = house.restricted("all:/b")
@@ -55,7 +55,7 @@ async def test_tasks_of_a_transaction_are_checked_where_their_queue_is_certain()
         assert len(done["docs_inserted"]) == 1
 
 
-async def test_docs_are_claimed_for_tasks_that_can_be_read() -> None:
+async def test_claim_docs_for_task_requires_read_permission() -> None:
     async with House() as house:
         (task,) = (await ask(house.service, "claim", queues=["/a/1"]))["tasks"]
         document = {
@@ -69,7 +69,7 @@ async def test_docs_are_claimed_for_tasks_that_can_be_read() -> None:
             assert claimed["sets"][0]["at"] == task["at"]
 
 
-async def test_only_namespaces_that_can_be_read_are_counted() -> None:
+async def test_namespaces_lists_only_readable_namespaces() -> None:
     async with House() as house:
         await filled(house)
         seen = await ask(house.restricted("read:/b"), "namespaces")

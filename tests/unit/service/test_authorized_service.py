@@ -68,14 +68,14 @@ ALL_RIGHTS = tuple(REQUESTS)
 
 
 @pytest.mark.parametrize("right", ALL_RIGHTS)
-async def test_each_right_lets_its_request_pass(right: str) -> None:
+async def test_request_succeeds_with_its_permission(right: str) -> None:
     async with House() as house:
         verb, document = REQUESTS[right]
         await ask(house.restricted(f"{right}:/b"), verb, **document)
 
 
 @pytest.mark.parametrize("right", ALL_RIGHTS)
-async def test_without_its_right_a_request_is_forbidden_whatever_else_is_allowed(
+async def test_request_is_forbidden_with_all_other_permissions(
     right: str,
 ) -> None:
     async with House() as house:
@@ -86,7 +86,7 @@ async def test_without_its_right_a_request_is_forbidden_whatever_else_is_allowed
         assert f"{right} on queue /b" in refused.detail
 
 
-async def test_a_claim_of_several_queues_needs_the_right_on_each() -> None:
+async def test_claim_requires_permission_on_every_queue() -> None:
     async with House() as house:
         service = house.restricted("all:/a/*")
         refused = await refusal(service, "claim", queues=["/a/1", "/b"])
@@ -95,19 +95,19 @@ async def test_a_claim_of_several_queues_needs_the_right_on_each() -> None:
         assert refused.code == "forbidden"
 
 
-async def test_a_claim_that_may_wait_is_answered() -> None:
+async def test_claim_with_wait_succeeds_with_permission() -> None:
     async with House() as house:
         reply = await ask(house.restricted("claim:/b"), "claim", queues=["/b"], wait_ms=HOLD_MS)
         assert [task["id"] for task in reply["tasks"]] == ["in-b"]
 
 
-async def test_listings_show_what_may_be_read() -> None:
+async def test_queues_lists_only_readable_queues() -> None:
     async with House() as house:
         reply = await ask(house.restricted("read:/a/*"), "queues")
         assert [queue["name"] for queue in reply["queues"]] == ["/a/1", "/a/2"]
 
 
-async def test_of_the_tasks_that_wait_for_one_those_are_listed_that_may_be_read() -> None:
+async def test_tasks_after_lists_only_readable_dependents() -> None:
     async with House() as house:
         inserts = [{"queue": queue, "id": queue, "after": ["in-b"]} for queue in ("/a/1", "/b")]
         await ask(house.service, "modify", inserts=inserts)
@@ -121,12 +121,12 @@ async def test_of_the_tasks_that_wait_for_one_those_are_listed_that_may_be_read(
         assert hidden == await ask(house.restricted("read:/c"), "tasks", after="none", limit=1)
 
 
-async def test_who_may_read_nothing_sees_no_queue() -> None:
+async def test_queues_is_empty_without_read_permission() -> None:
     async with House() as house:
         assert (await ask(house.restricted("insert:*"), "queues"))["queues"] == []
 
 
-async def test_a_hidden_task_looks_like_one_that_is_not_there() -> None:
+async def test_task_reports_unreadable_task_as_not_found() -> None:
     async with House() as house:
         service = house.restricted("all:/a/*")
         refusals = [await refusal(service, "task", id=id_) for id_ in ("in-b", "none")]
@@ -134,7 +134,7 @@ async def test_a_hidden_task_looks_like_one_that_is_not_there() -> None:
         assert refusals[0].detail.replace("in-b", "none") == refusals[1].detail
 
 
-async def test_hidden_tasks_do_not_count_towards_the_limit_of_a_listing_by_ids() -> None:
+async def test_tasks_by_id_limit_ignores_unreadable_tasks() -> None:
     async with House() as house:
         ids = ["in-b", "in-a-1"]
         reply = await ask(house.restricted("read:/a/*"), "tasks", id=ids, limit=1)
@@ -142,7 +142,7 @@ async def test_hidden_tasks_do_not_count_towards_the_limit_of_a_listing_by_ids()
 
 
 @pytest.mark.parametrize("right", ["read", "admin"])
-async def test_settings_are_shown_where_they_decide_for_a_queue_of_the_client(right: str) -> None:
+async def test_settings_lists_only_patterns_overlapping_grants(right: str) -> None:
     async with House() as house:
         for pattern in ("/a*", "/a/1", "/b", "*"):
             await ask(house.service, "configure", pattern=pattern, paused=False)
@@ -150,7 +150,7 @@ async def test_settings_are_shown_where_they_decide_for_a_queue_of_the_client(ri
         assert [row["pattern"] for row in reply["settings"]] == ["*", "/a*", "/a/1"]
 
 
-async def test_settings_of_a_pattern_need_admin_on_all_that_it_matches() -> None:
+async def test_configure_requires_admin_on_whole_pattern() -> None:
     async with House() as house:
         service = house.restricted("admin:/a/*")
         await ask(service, "configure", pattern="/a/x*", paused=True)
@@ -158,7 +158,7 @@ async def test_settings_of_a_pattern_need_admin_on_all_that_it_matches() -> None
         assert refused.code == "forbidden"
 
 
-async def test_a_batch_does_what_may_be_done_and_refuses_the_rest_in_its_place() -> None:
+async def test_batch_rejects_only_forbidden_operations_in_place() -> None:
     async with House() as house:
         service = house.restricted("insert,claim:/b")
         told: list[list[Outcome]] = []
@@ -176,9 +176,7 @@ async def test_a_batch_does_what_may_be_done_and_refuses_the_rest_in_its_place()
 @pytest.mark.parametrize(
     ("action", "right"), [("ack", "delete"), ("touch", "claim"), ("nack", "claim")]
 )
-async def test_settling_needs_the_right_for_what_becomes_of_the_task(
-    action: str, right: str
-) -> None:
+async def test_settle_requires_permission_matching_action(action: str, right: str) -> None:
     async with House() as house:
         _, (inserted,) = await house.service.run([numbered_tasks.enq(house.service, "/s", b"1")])
         assert isinstance(inserted, Modified)
@@ -191,7 +189,7 @@ async def test_settling_needs_the_right_for_what_becomes_of_the_task(
         assert isinstance(settled, Settled)
 
 
-async def test_the_key_of_somebody_else_is_no_way_to_the_answer() -> None:
+async def test_idempotency_key_does_not_expose_other_tokens_response() -> None:
     async with House() as house:
         request = {"queues": ["/b"], "idempotency_key": "k", "lease_ms": HOLD_MS}
         mine, other = house.restricted("claim:*"), house.restricted("claim:*", name="you")
@@ -206,14 +204,14 @@ async def test_the_key_of_somebody_else_is_no_way_to_the_answer() -> None:
         assert (await ask(mine, "claim", **request))["tasks"] == []
 
 
-async def test_a_modification_that_is_guarded_keeps_its_key() -> None:
+async def test_modify_with_restricted_token_is_idempotent() -> None:
     async with House() as house:
         service = house.restricted("delete:/b")
         request = {"deletes": [{"id": "in-b", "version": 0}], "idempotency_key": "k"}
         assert await ask(service, "modify", **request) == await ask(service, "modify", **request)
 
 
-async def test_a_dry_run_refuses_what_the_modification_would() -> None:
+async def test_dry_run_enforces_same_permissions_as_modify() -> None:
     async with House() as house:
         service = house.restricted("all:/a/*")
         inserts = [{"queue": "/b"}]
@@ -223,14 +221,14 @@ async def test_a_dry_run_refuses_what_the_modification_would() -> None:
         assert [part.reason for part in refused.failed] == ["missing"]
 
 
-async def test_a_renewal_of_a_hidden_task_loses_it_as_missing() -> None:
+async def test_renew_reports_unreadable_task_as_missing() -> None:
     async with House() as house:
         tasks = [{"id": "in-b", "version": 0}]
         reply = await ask(house.restricted("claim:/a/*"), "renew", tasks=tasks, lease_ms=HOLD_MS)
         assert reply["lost"] == [{"id": "in-b", "reason": "missing"}]
 
 
-async def test_one_token_cannot_lock_all_sets_of_docs_with_or_without_keys(
+async def test_claim_docs_enforces_empty_set_quota_with_or_without_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_MAX", 4)
@@ -244,34 +242,34 @@ async def test_one_token_cannot_lock_all_sets_of_docs_with_or_without_keys(
         await ask(shop, "claim_docs", sets=[{"namespace": "/b", "key": "ada"}])
 
 
-async def test_members_are_changed_with_admin_everywhere_only() -> None:
+async def test_change_members_requires_global_admin() -> None:
     async with House() as house:
         with pytest.raises(Refusal) as refused:
             await house.restricted("admin:/*", "all:/b").change_members(TransferLeadership(""))
         assert refused.value.code == "forbidden"
 
 
-async def test_states_are_compared_with_admin_everywhere_only() -> None:
+async def test_verify_requires_global_admin() -> None:
     async with House() as house:
         with pytest.raises(Refusal):
             await ask(house.restricted("admin:/*", "read:*"), "verify")
         assert (await ask(house.restricted("admin:*"), "verify"))["members"]
 
 
-async def test_the_digest_needs_admin_everywhere() -> None:
+async def test_digest_requires_global_admin() -> None:
     async with House() as house:
         with pytest.raises(Refusal):
             await house.restricted("read:*").read(queries.Digest())
         assert (await house.restricted("admin:*").read(queries.Digest())).value
 
 
-async def test_the_log_is_not_written_by_hand() -> None:
+async def test_run_rejects_internal_operation_from_token() -> None:
     async with House() as house:
         _, (outcome,) = await house.restricted("all:*").run([op.Tick()])
         assert isinstance(outcome, Refused)
 
 
-async def test_a_full_node_refuses_inserts_behind_a_guard_too() -> None:
+async def test_full_store_rejects_insert_from_restricted_token() -> None:
     async with House(Limits(bytes_held_max=1_200)) as house:
         service = house.restricted("all:/b")
         parts = {
@@ -292,13 +290,13 @@ async def test_a_full_node_refuses_inserts_behind_a_guard_too() -> None:
         (queries.Queues(("/c",), ("/d",), 9), None),
     ],
 )
-async def test_a_listing_is_narrowed_to_what_both_the_question_and_the_rights_match(
+async def test_readable_intersects_query_with_grants(
     asked: queries.Queues, shown: queries.Queues | None
 ) -> None:
     assert readable(asked, parse_grants(["read:/a/*", "read:/b", "all:/c/x"][:2])) == shown
 
 
-async def test_hidden_queues_do_not_use_up_the_limit_on_stuck_queues() -> None:
+async def test_stuck_queues_limit_ignores_unreadable_queues() -> None:
     async with House() as house:
         answer = await house.restricted("read:/b").read(queries.StuckQueues(2**52, limit=1))
         assert [queue.name for queue in answer.value] == ["/b"]

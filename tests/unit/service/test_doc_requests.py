@@ -37,7 +37,7 @@ def claim(**document: Any) -> op.ClaimDocs:
     return requests.claim_docs_of(Builder(), request, "json")
 
 
-def test_every_part_about_docs_is_built() -> None:
+def test_modify_of_builds_every_doc_part() -> None:
     built = modify(
         claimant="w",
         doc_inserts=[{"namespace": "/ns", "key": "k k", "value": [1], "lease_ms": 5}],
@@ -55,12 +55,12 @@ def test_every_part_about_docs_is_built() -> None:
     assert (built.kind, built.claimant, built.inserts) == (op.TRANSACT, "w", [])
 
 
-def test_deletes_and_depends_name_docs() -> None:
+def test_modify_of_builds_doc_deletes_and_depends() -> None:
     built = modify(doc_deletes=[D], doc_depends=[D])
     assert built.docs.deletes == built.docs.depends == [op.DocTarget("/ns", "d", 3)]
 
 
-def test_a_change_that_resets_claims_is_a_transaction() -> None:
+def test_modify_of_builds_transaction_for_reset_claims() -> None:
     built = modify(
         changes=[{"id": "t", "version": 1, "reset_claims": True}, {"id": "u", "version": 1}]
     )
@@ -68,7 +68,7 @@ def test_a_change_that_resets_claims_is_a_transaction() -> None:
     assert [change.id for change in built.changes] == ["t", "u"]
 
 
-def test_the_mark_of_a_key_does_not_depend_on_the_ids_that_a_node_makes() -> None:
+def test_fingerprint_ignores_generated_task_and_doc_ids() -> None:
     document = {
         "idempotency_key": "k",
         "inserts": [{"queue": "/q"}, {"queue": "/q", "id": "t"}],
@@ -80,7 +80,7 @@ def test_the_mark_of_a_key_does_not_depend_on_the_ids_that_a_node_makes() -> Non
     assert [row.id for row in one.docs.inserts] == ["a2", "d"]
 
 
-def test_a_claim_of_docs_is_built() -> None:
+def test_claim_docs_of_builds_operation() -> None:
     sets = [{"namespace": "/ns", "key": "a"}, {"namespace": "/ns", "key": "b", "omit_docs": True}]
     built = claim(sets=sets, idempotency_key="k")
     assert built.sets == [op.SetClaim("/ns", "a"), op.SetClaim("/ns", "b", True)]
@@ -104,20 +104,18 @@ def test_a_claim_of_docs_is_built() -> None:
         ({"doc_deletes": [D] * 5}, "too_large", ""),
     ],
 )  # fmt: skip
-def test_what_cannot_be_is_refused_by_its_name(
-    document: dict[str, Any], code: str, field: str
-) -> None:
+def test_modify_of_names_invalid_doc_field(document: dict[str, Any], code: str, field: str) -> None:
     with pytest.raises(Refusal) as refused:
         modify(**document)
     assert (refused.value.code, refused.value.field) == (code, field)
 
 
-def test_a_claim_for_a_task_with_no_possible_id_is_refused() -> None:
+def test_claim_docs_of_rejects_invalid_task_id() -> None:
     with pytest.raises(Refusal):
         claim(sets=[{"namespace": "/ns", "key": "a"}], task={"id": " ", "version": 2})
 
 
-def test_a_key_of_docs_has_no_nul() -> None:
+def test_check_doc_key_rejects_nul() -> None:
     with pytest.raises(Refusal):
         check_doc_key("a\0")
     check_doc_key("")

@@ -26,13 +26,13 @@ def everything(measured: WorkRates, now_ms: int) -> dict[str, Percentiles | None
     }
 
 
-def test_a_bucket_is_never_more_than_an_eighth_of_its_durations_wide() -> None:
+def test_bucket_of_has_bounded_relative_error() -> None:
     for ms in [*range(2_000), *(3**power for power in range(25)), LONGEST_MS]:
         assert abs(middle_of(bucket_of(ms)) - ms) <= ms / 15
     assert bucket_of(2 * LONGEST_MS) == bucket_of(LONGEST_MS)
 
 
-def test_percentiles_tell_usual_tasks_from_slow_ones() -> None:
+def test_durations_percentiles_separate_typical_from_slow_tasks() -> None:
     measured = WorkRates()
     for number in range(100):
         run(measured, str(number), NOW_MS, 8 if number < 90 else 15 if number < 97 else 4_000)
@@ -41,7 +41,7 @@ def test_percentiles_tell_usual_tasks_from_slow_ones() -> None:
     assert row.ran_ms == Percentiles(tasks=100, p50=8, p95=15, p99=3_968)
 
 
-def test_renewed_and_expired_leases_belong_to_one_run_and_a_released_task_has_not_run() -> None:
+def test_durations_span_renewals_and_expiries_and_skip_releases() -> None:
     measured = WorkRates()
     measured.add(
         NOW_MS, [(ev.CLAIMED, "/q", id_, 1, "w", 0) for id_ in ("long", "back", "gone")], END
@@ -58,7 +58,7 @@ def test_renewed_and_expired_leases_belong_to_one_run_and_a_released_task_has_no
     assert everything(measured, NOW_MS) == {"/q": Percentiles(tasks=1, p50=9, p95=9, p99=9)}
 
 
-def test_a_run_whose_claim_is_not_known_is_not_measured() -> None:
+def test_durations_skip_run_with_unknown_claim() -> None:
     measured = WorkRates()
     measured.add(NOW_MS, [(ev.CLAIMED, "/q", "t", 1, "w", 0)], END)
     measured.tally.claimed_at.clear()
@@ -66,7 +66,7 @@ def test_a_run_whose_claim_is_not_known_is_not_measured() -> None:
     assert everything(measured, NOW_MS) == {"/q": None}
 
 
-def test_only_the_last_hour_counts() -> None:
+def test_durations_cover_only_last_hour() -> None:
     measured = WorkRates()
     run(measured, "a", NOW_MS, 5)
     run(measured, "b", NOW_MS + QUARTER_MS, 5)
@@ -77,7 +77,7 @@ def test_only_the_last_hour_counts() -> None:
     assert everything(measured, NOW_MS + 5 * QUARTER_MS) == {}
 
 
-def test_the_queues_and_the_claims_that_are_remembered_are_bounded(
+def test_durations_bound_tracked_queues_and_claims(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tally, "CLAIMED_MAX", 2)
@@ -94,7 +94,7 @@ def test_the_queues_and_the_claims_that_are_remembered_are_bounded(
     assert many.tasks == 2
 
 
-def test_histograms_count_on_for_queues_that_are_no_longer_told_apart() -> None:
+def test_duration_histograms_keep_counting_evicted_queues() -> None:
     measured = WorkRates()
     for number in range(QUEUES_MAX + 5):
         run(measured, "t", NOW_MS, 1_000, queue=f"/{number}")

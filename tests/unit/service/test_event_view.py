@@ -44,7 +44,7 @@ class Node:
         self.told += ids
 
 
-async def test_in_pieces_of_any_size_nothing_is_missed_or_told_twice(
+async def test_event_read_delivers_each_event_once_at_any_page_size(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(view, "SCAN_BYTES", 300)
@@ -68,7 +68,7 @@ async def test_in_pieces_of_any_size_nothing_is_missed_or_told_twice(
     assert counted == len(node.told)
 
 
-async def test_a_full_window_drops_the_oldest_events_and_says_so(
+async def test_event_window_drops_oldest_and_reports_expired_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(window, "WINDOW_BYTES", 10_000)
@@ -85,7 +85,7 @@ async def test_a_full_window_drops_the_oldest_events_and_says_so(
 
 
 @pytest.mark.parametrize("after", ["", "0"])
-async def test_who_has_read_nothing_yet_begins_where_a_node_begins_that_has_just_started(
+async def test_event_read_without_position_starts_at_restart_point(
     after: str,
 ) -> None:
     node = Node()
@@ -97,7 +97,7 @@ async def test_who_has_read_nothing_yet_begins_where_a_node_begins_that_has_just
     assert [event.id for event in (await reading).events] == ["a"]
 
 
-async def test_a_reader_inside_the_last_entry_of_a_snapshot_is_told_that_events_are_gone() -> None:
+async def test_event_read_reports_gap_for_cursor_inside_snapshot_entry() -> None:
     node = Node()
     node.index = 80
     node.feed.restart(80, node.now_ms)
@@ -110,7 +110,7 @@ async def test_a_reader_inside_the_last_entry_of_a_snapshot_is_told_that_events_
     ]
 
 
-async def test_a_cursor_of_another_cluster_is_refused_and_one_that_is_only_ahead_waits() -> None:
+async def test_event_read_rejects_foreign_cursor_and_waits_on_future_one() -> None:
     node = Node()
     node.entry("a")
     with pytest.raises(Refusal, match="to another cluster"):
@@ -119,9 +119,7 @@ async def test_a_cursor_of_another_cluster_is_refused_and_one_that_is_only_ahead
     assert (await node.view.read(EventsRequest(after="9-1"))).events == []
 
 
-async def test_the_entry_that_begins_a_second_leaves_the_counts_of_the_last_one_to_another_turn() -> (
-    None
-):
+async def test_event_feed_defers_rollup_of_previous_second() -> None:
     node = Node()
     node.entry("a")
     node.now_ms += 1_000
@@ -131,7 +129,7 @@ async def test_the_entry_that_begins_a_second_leaves_the_counts_of_the_last_one_
     assert [second.queues["/q"].inserted for second in node.feed.rates.seconds] == [1]
 
 
-async def test_series_and_counts_are_bounded_and_the_total_is_exact(
+async def test_event_statistics_are_bounded_with_exact_total(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rates, "QUEUES_MAX", 3)
@@ -152,9 +150,7 @@ async def test_series_and_counts_are_bounded_and_the_total_is_exact(
     assert sum(node.view.statistics().series("").inserted) == 0
 
 
-async def test_the_series_of_a_caller_adds_up_the_queues_that_it_may_read_each_step_by_itself() -> (
-    None
-):
+async def test_event_series_sums_only_readable_queues_per_step() -> None:
     node = Node()
     for queue in ("/a/old", "/a/new", "/b"):
         node.entry("t", "u", queue=queue)
@@ -166,7 +162,7 @@ async def test_the_series_of_a_caller_adds_up_the_queues_that_it_may_read_each_s
     assert node.view.restricted((("/a/*", READ),)).statistics().series("").inserted[:2] == [2, 0]
 
 
-async def test_while_many_read_from_the_beginning_others_are_served_between_small_pieces(
+async def test_event_read_yields_between_scan_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(view, "SCAN_BYTES", 300)
@@ -189,7 +185,7 @@ async def test_while_many_read_from_the_beginning_others_are_served_between_smal
     assert len(set(looks)) == len(looks)  # somebody else was served between any two
 
 
-async def test_a_node_that_stops_lets_no_reader_wait_for_a_turn(
+async def test_event_read_is_not_throttled_during_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(reader_scheduler, "CPU_SHARE", 1e-12)
@@ -202,9 +198,7 @@ async def test_a_node_that_stops_lets_no_reader_wait_for_a_turn(
         assert len((await node.view.history("t")).events) == 1
 
 
-async def test_filters_tell_nothing_of_hidden_queues_nor_a_failure_of_a_task_that_is_now_in_one() -> (
-    None
-):
+async def test_event_filters_do_not_leak_unreadable_queues() -> None:
     node = Node()
     moved = (ev.MOVED, "/hidden/payroll", "t", 1, "w", 0, "/a/in")
     failed = (ev.FAILED, "/a/in", "t", 2, "w", 0, "/hidden/err", "the password is 123")
@@ -217,7 +211,7 @@ async def test_filters_tell_nothing_of_hidden_queues_nor_a_failure_of_a_task_tha
     assert (await node.view.read(EventsRequest(after="0", prefix=["/hidden"]))).events[1].error
 
 
-async def test_the_history_of_a_short_id_is_looked_up_in_its_own_entries_only(
+async def test_event_history_decodes_only_entries_of_its_id(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     node, read = Node(), list[int]()
@@ -234,7 +228,7 @@ async def test_the_history_of_a_short_id_is_looked_up_in_its_own_entries_only(
 @pytest.mark.parametrize(
     ("filters", "counted"), [({"prefix": ["/mail"]}, ["/mail/out"]), ({"id": ["a"]}, [])]
 )
-async def test_counts_match_the_filters_of_the_request(
+async def test_event_counts_respect_request_filters(
     filters: dict[str, Any], counted: list[str]
 ) -> None:
     node = Node()
@@ -245,7 +239,7 @@ async def test_counts_match_the_filters_of_the_request(
     assert [name for event in reply.events for name in event.counts] == counted
 
 
-async def test_events_of_a_queue_with_a_longer_name_do_not_use_up_the_limit() -> None:
+async def test_of_queue_limit_ignores_queues_with_longer_name() -> None:
     node = Node()
     events = [(ev.INSERTED, "/mail/out", "a", 0, ""), (ev.INSERTED, "/mail", "b", 0, "")]
     node.feed.applied(1, node.now_ms, events)

@@ -49,13 +49,13 @@ async def shared_by(*values: bytes, **fields: Any) -> set[tuple[str, str, str, i
     }
 
 
-async def test_what_half_of_the_tasks_have_is_shared() -> None:
+async def test_shared_traits_need_half_of_tasks() -> None:
     values = [b'{"a": 1, "b": true}', b'{"a": 1, "b": false}', b'{"a": 2}', b'{"b": "x"}']
     assert await shared_by(*values) == {("value", "a", "1", 2, 4)}
     assert await shared_by(b"1", b"1", b"1", group="g") == {("group", "", "g", 3, 3)}
 
 
-async def test_two_tasks_and_values_without_fields_share_nothing() -> None:
+async def test_shared_traits_skip_small_samples_and_unusable_values() -> None:
     assert await shared_by(b'{"a": 1}', b'{"a": 1}') == set()
     assert await shared_by(*[b"[1]"] * 3) == set()
     assert await shared_by(*[b'{"#": 1, "a": [1], "b": {}}'] * 3) == set()
@@ -64,7 +64,7 @@ async def test_two_tasks_and_values_without_fields_share_nothing() -> None:
     assert await shared_by(*[b'{"a": "%s"}' % (b"x" * 201)] * 3) == set()
 
 
-async def test_an_error_of_tasks_that_will_be_tried_again_is_explained_too() -> None:
+async def test_failure_explains_error_of_retrying_tasks() -> None:
     service = Service(HeldBackend())
     await service.start()
     for number in range(3):
@@ -78,7 +78,7 @@ async def test_an_error_of_tasks_that_will_be_tried_again_is_explained_too() -> 
     await service.stop()
 
 
-async def test_tasks_with_large_values_are_not_looked_at() -> None:
+async def test_failure_skips_tasks_with_large_values() -> None:
     service = Service(HeldBackend())
     await service.start()
     await fail(service, b"1", b'"%s"' % (b"x" * VALUE_BYTES_MAX))
@@ -92,7 +92,7 @@ async def test_tasks_with_large_values_are_not_looked_at() -> None:
     [(6, [("host", "web-1", 8, 8, 1, 7)]), (2, [])],
     ids=["many", "by chance"],
 )
-async def test_several_workers_of_one_host_share_it_if_enough_tasks_were_done_elsewhere(
+async def test_failure_blames_host_if_enough_tasks_succeeded_elsewhere(
     elsewhere: int, shared: list[object]
 ) -> None:
     service = Service(HeldBackend())
@@ -112,7 +112,7 @@ async def test_several_workers_of_one_host_share_it_if_enough_tasks_were_done_el
     await service.stop()
 
 
-async def test_a_new_worker_and_a_node_that_started_and_was_lost_are_told_if_it_began_just_after(
+async def test_failure_lists_worker_and_node_changes_just_before_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     backend = HeldBackend()
@@ -136,7 +136,7 @@ async def test_a_new_worker_and_a_node_that_started_and_was_lost_are_told_if_it_
     await service.stop()
 
 
-async def test_what_changed_long_before_or_after_the_first_failure_is_not_told() -> None:
+async def test_failure_omits_changes_long_before_or_after_it() -> None:
     backend = HeldBackend()
     service = Service(backend)
     await service.start()

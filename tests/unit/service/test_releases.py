@@ -26,7 +26,7 @@ MINUTE_MS = 60_000
         ([("2", 0, "fails")], ""),
     ],
 )
-async def test_a_release_is_blamed_if_errors_began_when_it_took_over(runs, blamed) -> None:
+async def test_problems_blame_release_if_errors_began_at_its_rollout(runs, blamed) -> None:
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
@@ -46,7 +46,7 @@ async def test_a_release_is_blamed_if_errors_began_when_it_took_over(runs, blame
     await service.stop()
 
 
-async def test_a_release_that_works_all_the_time_outlasts_many_short_ones() -> None:
+async def test_queue_history_keeps_steady_release_among_many_short_ones() -> None:
     steady = "vm-1.1.0123abcd+steady"
     history = QueueHistory(0)
     for number in range(PERIODS_MAX + 2):

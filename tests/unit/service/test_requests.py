@@ -59,7 +59,7 @@ def refused(document: Any, fmt: Format = "json") -> Refusal:
 # --- what is built ----------------------------------------------------------------------------------
 
 
-def test_who_acts_in_the_name_of_a_holder_is_named_beside_it() -> None:
+def test_modify_of_appends_acting_user_to_claimant() -> None:
     delete = {"claimant": "w1", "deletes": [{"id": "x", "version": 3}]}
     assert modify(delete).claimant == modify({**delete, "by": "w1"}).claimant == "w1"
     assert modify({**delete, "by": "ada"}).claimant == "w1 ada"
@@ -69,12 +69,12 @@ def test_who_acts_in_the_name_of_a_holder_is_named_beside_it() -> None:
     assert refused({**delete, "by": "ada eve"}).code == "invalid"
 
 
-def test_a_claim_is_built_with_each_queue_once() -> None:
+def test_claim_of_deduplicates_queues() -> None:
     built = claim(queues=["/b", "/a", "/b"], claimant="w1", lease_ms=5, limit=7)
     assert built == op.Claim(op.CLAIM, "", b"", "w1", ("/b", "/a"), 5, 7, False)
 
 
-def test_a_modification_is_built_part_by_part() -> None:
+def test_modify_of_builds_every_part() -> None:
     built = modify(
         {
             "claimant": "w1",
@@ -90,18 +90,18 @@ def test_a_modification_is_built_part_by_part() -> None:
     )  # fmt: skip
 
 
-def test_inserts_without_an_id_get_one_each() -> None:
+def test_modify_of_generates_missing_ids() -> None:
     built = modify({"inserts": [{"queue": "/a"}, {"queue": "/a", "id": "mine"}, {"queue": "/a"}]})
     assert [part.id for part in built.inserts] == ["id1", "mine", "id2"]
 
 
-def test_an_insert_is_built_with_all_of_its_fields() -> None:
+def test_modify_of_builds_all_insert_fields() -> None:
     assert insert(id="x", at=5, value=[1], attempt=2, priority=-3, err="boom") == op.Insert(
         "/a", "x", op.AT, 5, b"[1]", op.JSON, 2, -3, "boom", False
     )
 
 
-def test_a_change_is_built_with_what_is_given_and_leaves_the_rest() -> None:
+def test_modify_of_builds_only_given_change_fields() -> None:
     assert change() == op.Change("x", 3)
     assert change(queue="/b", delay_ms=7, value=None, attempt=0, priority=0, err="") == op.Change(
         "x", 3, "/b", op.DELAY, 7, b"null", op.JSON, 0, 0, ""
@@ -111,13 +111,13 @@ def test_a_change_is_built_with_what_is_given_and_leaves_the_rest() -> None:
 @pytest.mark.parametrize(
     ("field", "arrival"), [("at", op.AT), ("delay_ms", op.DELAY), ("lease_ms", op.LEASE)]
 )
-def test_the_arrival_of_a_change_is_one_of_three(field: str, arrival: int) -> None:
+def test_modify_of_maps_each_arrival_field(field: str, arrival: int) -> None:
     built = change(**{field: 9})
     assert (built.arrival, built.ms) == (arrival, 9)
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_values_are_stored_as_json_or_as_bytes(fmt: Format) -> None:
+def test_modify_of_stores_values_as_json_or_bytes(fmt: Format) -> None:
     assert insert(fmt, value={"a": [1, None]}).value == b'{"a":[1,null]}'
     assert insert(fmt, value={"a": 1}).kind == op.JSON
     built = insert(fmt, value_b64=b"\x00\xff")
@@ -126,25 +126,25 @@ def test_values_are_stored_as_json_or_as_bytes(fmt: Format) -> None:
     assert (empty.value, empty.kind) == (b"", op.BYTES)
 
 
-def test_a_json_value_is_stored_as_it_was_written() -> None:
+def test_modify_of_keeps_json_value_verbatim() -> None:
     body = b'{"inserts":[{"queue":"/a","value": {"n": 1.50, "big": 123456789012345678901} }]}'
     document = decode(body, wire.ModifyRequest, "json")
     (built,) = requests.modify_of(Builder(), document, "json").inserts
     assert built.value == b'{"n": 1.50, "big": 123456789012345678901}'
 
 
-def test_no_value_is_no_bytes_in_an_insert_and_no_change_in_a_change() -> None:
+def test_modify_of_treats_absent_value_as_empty_or_unchanged() -> None:
     assert (insert().value, insert().kind) == (b"", op.JSON)
     assert change().value is None
 
 
-def test_a_renewal_is_built() -> None:
+def test_renew_of_builds_operation() -> None:
     document = wire.RenewRequest(tasks=[wire.Target(id="x", version=1)], claimant="w1", lease_ms=9)
     built = requests.renew_of(Builder(), document, "json")
     assert built == op.Renew(op.RENEW, "", b"", "w1", [op.Target("x", 1)], 9)
 
 
-def test_a_setting_that_only_does_not_name_is_refused() -> None:
+def test_configure_of_rejects_setting_not_listed_in_only() -> None:
     document = read({"pattern": "/a", "paused": True, "only": ["order"]}, ConfigureRequest, "json")
     with pytest.raises(Refusal, match="paused is given, but not named in only"):
         requests.configure_of(Builder(), document, "json")
@@ -153,7 +153,7 @@ def test_a_setting_that_only_does_not_name_is_refused() -> None:
 @pytest.mark.parametrize(
     "more", [{}, {"changes": [{"id": "y", "version": 1, "reset_claims": True}]}]
 )
-def test_who_cancels_for_a_claimant_is_named_and_does_not_change_the_mark(
+def test_fingerprint_ignores_acting_user(
     more: dict[str, Any],
 ) -> None:
     cancel = {"claimant": "w1", "deletes": [{"id": "x", "version": 3}], **more}
@@ -163,26 +163,26 @@ def test_who_cancels_for_a_claimant_is_named_and_does_not_change_the_mark(
     assert plain.mark == named.mark
 
 
-def test_settings_are_built_with_what_is_given() -> None:
+def test_configure_of_builds_only_given_settings() -> None:
     document = read({"pattern": "/a*", "paused": False}, ConfigureRequest, "json")
     built = requests.configure_of(Builder(), document, "json")
     assert built == op.Configure(op.CONFIGURE, "", b"", "/a*", None, False, None)
 
 
-def test_settings_that_bound_leases_are_built() -> None:
+def test_configure_of_builds_lease_bounds() -> None:
     document = ConfigureRequest(pattern="*", lease_ms=7, lease_ms_min=5, lease_ms_max=9)
     built = requests.configure_of(Builder(), document, "json")
     assert built == op.Configure(op.CONFIGURE, "", b"", "*", None, None, 7, 5, 9)
 
 
 @pytest.mark.parametrize("rate", ["100/s", "1/m", "999999/h"])
-def test_rates_are_built_as_they_are_written(rate: str) -> None:
+def test_configure_of_keeps_rate_verbatim(rate: str) -> None:
     document = ConfigureRequest(pattern="*", rate=rate)
     assert requests.configure_of(Builder(), document, "json").rate == rate
 
 
 @pytest.mark.parametrize("rate", ["", "100", "0/s", "1.5/s", "100/d", "1000000/s", "1/s\n", "/s"])
-def test_a_rate_that_is_none_is_refused_with_an_example(rate: str) -> None:
+def test_configure_of_rejects_invalid_rate_with_example(rate: str) -> None:
     with pytest.raises(Refusal, match="100/s") as caught:
         requests.configure_of(Builder(), ConfigureRequest(pattern="*", rate=rate), "json")
     assert (caught.value.code, caught.value.field) == ("invalid", "rate")
@@ -196,13 +196,13 @@ def test_a_rate_that_is_none_is_refused_with_an_example(rate: str) -> None:
         ({"lease_ms": 6, "lease_ms_max": 5}, "lease_ms"),
     ],
 )
-def test_bounds_that_contradict_each_other_are_refused(fields: dict[str, int], field: str) -> None:
+def test_configure_of_rejects_contradictory_bounds(fields: dict[str, int], field: str) -> None:
     with pytest.raises(Refusal) as caught:
         requests.configure_of(Builder(), ConfigureRequest(pattern="*", **fields), "json")
     assert (caught.value.code, caught.value.field) == ("invalid", field)
 
 
-def test_forgetting_is_built() -> None:
+def test_forget_of_builds_operation() -> None:
     built = requests.forget_of(Builder(), wire.ForgetRequest(keys=["k1", "k2"]), "json")
     assert built == op.Forget(op.FORGET, ("k1", "k2"))
 
@@ -227,17 +227,17 @@ def test_forgetting_is_built() -> None:
         ({"idempotency_key": "a b", "deletes": [{"id": "x", "version": 0}]}, "idempotency_key"),
     ],
 )
-def test_a_field_that_cannot_be_is_named(document: Any, field: str) -> None:
+def test_modify_of_names_invalid_field(document: Any, field: str) -> None:
     refusal = refused(document)
     assert (refusal.code, refusal.field) == ("invalid", field)
     assert refusal.detail
 
 
-def test_a_modification_of_nothing_is_refused() -> None:
+def test_modify_of_rejects_empty_request() -> None:
     assert refused({}).code == "invalid"
 
 
-def test_a_messagepack_value_that_json_cannot_say_is_refused_and_named() -> None:
+def test_modify_of_rejects_msgpack_value_without_json_form() -> None:
     refusal = refused({"inserts": [{"queue": "/a", "value": {"a": b"bytes"}}]}, "msgpack")
     assert (refusal.code, refusal.field) == ("invalid", "inserts[0].value")
 
@@ -261,7 +261,7 @@ def test_a_messagepack_value_that_json_cannot_say_is_refused_and_named() -> None
         ),
     ],
 )
-def test_what_is_too_large_is_refused_with_its_limit(
+def test_modify_of_rejects_oversized_request_and_names_limit(
     document: Any, limit_name: str, limit: int
 ) -> None:
     refusal = refused(document, "msgpack")
@@ -278,7 +278,7 @@ def test_what_is_too_large_is_refused_with_its_limit(
         {"inserts": [{"queue": "é" * 128, "id": "é" * 32}]},
     ],
 )
-def test_what_is_as_large_as_allowed_is_built(document: Any) -> None:
+def test_modify_of_accepts_request_at_limit(document: Any) -> None:
     assert modify(document).kind == op.MODIFY
 
 
@@ -303,14 +303,14 @@ def test_what_is_as_large_as_allowed_is_built(document: Any) -> None:
         (requests.forget_of, wire.ForgetRequest(keys=["ok", "a b"]), "keys"),
     ],
 )
-def test_names_of_the_other_verbs_are_checked_too(build: Any, document: Any, field: str) -> None:
+def test_request_builders_validate_names(build: Any, document: Any, field: str) -> None:
     with pytest.raises(Refusal) as caught:
         build(Builder(), document, "json")
     assert (caught.value.code, caught.value.field) == ("invalid", field)
 
 
 @pytest.mark.parametrize("pattern", ["*", "/a", "/a*", "/a/*"])
-def test_patterns_are_names_or_prefixes_with_a_star(pattern: str) -> None:
+def test_configure_of_accepts_name_or_star_prefix(pattern: str) -> None:
     built = requests.configure_of(Builder(), ConfigureRequest(pattern=pattern), "json")
     assert built.pattern == pattern
 
@@ -320,7 +320,7 @@ def test_patterns_are_names_or_prefixes_with_a_star(pattern: str) -> None:
 KEYED = {"idempotency_key": "k", "claimant": "w1", "inserts": [{"queue": "/a", "value": 1}]}
 
 
-def test_the_same_request_has_the_same_mark_although_its_generated_ids_differ() -> None:
+def test_fingerprint_ignores_generated_ids() -> None:
     one, other = modify(KEYED, builder=Builder("one")), modify(KEYED, builder=Builder("other"))
     assert one.mark == other.mark
     assert one.inserts != other.inserts
@@ -340,23 +340,23 @@ def test_the_same_request_has_the_same_mark_although_its_generated_ids_differ() 
         {"deletes": [{"id": "x", "version": 0}]},
     ],
 )
-def test_another_request_has_another_mark(other: dict[str, Any]) -> None:
+def test_fingerprint_differs_between_requests(other: dict[str, Any]) -> None:
     assert modify({**KEYED, **other}).mark != modify(KEYED).mark
 
 
-def test_parts_of_different_kinds_are_not_taken_for_each_other() -> None:
+def test_fingerprint_distinguishes_part_kinds() -> None:
     targets = [{"id": "x", "version": 0}]
     deletes = modify({"idempotency_key": "k", "deletes": targets})
     depends = modify({"idempotency_key": "k", "depends": targets})
     assert deletes.mark != depends.mark
 
 
-def test_requests_without_a_key_have_no_mark() -> None:
+def test_fingerprint_is_empty_without_key() -> None:
     assert modify({"deletes": [{"id": "x", "version": 0}]}).mark == b""
     assert claim().mark == b""
 
 
-def test_every_keyed_verb_has_a_mark_of_its_own() -> None:
+def test_fingerprint_differs_between_verbs() -> None:
     document = wire.RenewRequest(tasks=[wire.Target(id="x", version=0)], idempotency_key="k")
     settings = ConfigureRequest(pattern="*", idempotency_key="k")
     marks = {
@@ -370,7 +370,7 @@ def test_every_keyed_verb_has_a_mark_of_its_own() -> None:
     assert claim(idempotency_key="k").mark == claim(idempotency_key="k").mark
 
 
-def test_how_long_a_claim_waits_does_not_make_it_another_request() -> None:
+def test_fingerprint_ignores_claim_wait_time() -> None:
     """A retry waits for what is left of the time."""
     assert claim(idempotency_key="k", wait_ms=5).mark == claim(idempotency_key="k").mark
 

@@ -36,7 +36,7 @@ async def full() -> Service:
     return service
 
 
-async def test_a_full_node_refuses_inserts_and_names_the_limit():
+async def test_full_store_rejects_insert_and_names_limit():
     service = await full()
     _, (outcome,) = await service.run([insert("x3", b"")])
     assert isinstance(outcome, Refused)
@@ -48,7 +48,7 @@ async def test_a_full_node_refuses_inserts_and_names_the_limit():
     assert service.load().tasks == 2
 
 
-async def test_the_log_tells_once_that_a_node_refuses_new_tasks(caplog):
+async def test_full_store_logs_rejection_once(caplog):
     service = await full()
     await service.run([delete("x0")])
     assert caplog.messages == []
@@ -57,7 +57,7 @@ async def test_the_log_tells_once_that_a_node_refuses_new_tasks(caplog):
     assert caplog.messages == ["new tasks are refused: the limit bytes_held_max is 810"]
 
 
-async def test_a_full_node_still_claims_and_deletes_and_then_takes_inserts_again():
+async def test_full_store_allows_claim_and_delete_then_accepts_inserts():
     service = await full()
     _, (claimed,) = await service.run([claim("/a")])
     (row,) = claimed.tasks
@@ -73,7 +73,7 @@ class NearlyFullDisk(HeldBackend):
         return super().load()._replace(disk_free_bytes=99)
 
 
-async def test_a_nearly_full_disk_refuses_inserts_and_lets_tasks_be_claimed():
+async def test_low_disk_rejects_inserts_and_allows_claims():
     service = Service(NearlyFullDisk(), Limits(disk_free_bytes_min=100))
     _, (inserted, claimed) = await service.run([insert("x"), claim("/a")])
     assert isinstance(inserted, Refused)
@@ -84,7 +84,7 @@ async def test_a_nearly_full_disk_refuses_inserts_and_lets_tasks_be_claimed():
     assert isinstance(inserted, Modified)
 
 
-async def test_outcomes_keep_the_order_of_their_operations_when_some_are_refused():
+async def test_run_keeps_outcome_order_with_rejections():
     service = await full()
     _, outcomes = await service.run(
         [insert("x3"), claim("/a"), insert("x4"), delete("none"), op.Tick(), insert("x5")]
@@ -93,7 +93,7 @@ async def test_outcomes_keep_the_order_of_their_operations_when_some_are_refused
     assert codes == ["store_full", "Claimed", "store_full", "dependency", "Done", "store_full"]
 
 
-async def test_a_full_node_that_is_asked_for_inserts_alone_asks_its_backend_for_nothing():
+async def test_full_store_rejects_insert_only_batch_without_backend_call():
     backend = HeldBackend()
     service = Service(backend, Limits(bytes_held_max=0))
     index, (outcome,) = await service.run([insert("x")])
@@ -101,7 +101,7 @@ async def test_a_full_node_that_is_asked_for_inserts_alone_asks_its_backend_for_
     assert (index, backend.submitted) == (0, [])
 
 
-async def test_a_full_node_takes_a_modification_that_inserts_no_more_than_it_ends():
+async def test_full_store_accepts_modify_without_net_growth():
     service = await full()
     ends = [op.Target("x1", 0)]
     larger = modify(inserts=[op.Insert("/a", "x3", value=b"123456")], deletes=ends)
@@ -114,7 +114,7 @@ async def test_a_full_node_takes_a_modification_that_inserts_no_more_than_it_end
     assert service.load().tasks == 2
 
 
-async def test_a_full_node_lets_no_value_grow():
+async def test_full_store_rejects_growing_value():
     service = await full()
     grown = modify(changes=[op.Change("x1", 0, value=b"x" * 1_000)])
     _, (outcome,) = await service.run([grown])
@@ -122,7 +122,7 @@ async def test_a_full_node_lets_no_value_grow():
     assert outcome.code == "store_full"
 
 
-async def test_starting_and_stopping_starts_and_stops_the_backend():
+async def test_service_starts_and_stops_backend():
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
@@ -132,7 +132,7 @@ async def test_starting_and_stopping_starts_and_stops_the_backend():
     assert not backend.is_started
 
 
-async def test_a_stopping_node_says_that_nothing_was_done():
+async def test_drain_rejects_new_operations_as_not_done():
     backend = HeldBackend()
     service = Service(backend)
     service.drain()
@@ -142,7 +142,7 @@ async def test_a_stopping_node_says_that_nothing_was_done():
     assert backend.submitted == []
 
 
-async def test_what_was_submitted_before_a_drain_is_answered():
+async def test_drain_completes_already_submitted_operations():
     backend = HeldBackend()
     service = Service(backend)
     backend.hold_everything = True
@@ -154,7 +154,7 @@ async def test_what_was_submitted_before_a_drain_is_answered():
     assert [type(outcome) for outcome in told] == [Modified]
 
 
-async def test_a_cancelled_caller_is_told_nothing_and_disturbs_nobody():
+async def test_run_cancellation_does_not_affect_other_callers():
     backend = HeldBackend()
     service = Service(backend)
     backend.hold_outcomes = True
@@ -170,13 +170,13 @@ async def test_a_cancelled_caller_is_told_nothing_and_disturbs_nobody():
     assert len(claimed.tasks) == 1
 
 
-async def test_ids_are_made_by_whoever_was_given_to_make_them():
+async def test_new_id_uses_injected_source():
     assert Service(HeldBackend(), ids=lambda: "mine").new_id() == "mine"
     default = Service(HeldBackend())
     assert default.new_id() != default.new_id()
 
 
-async def test_status_and_load_are_the_backends():
+async def test_status_and_load_come_from_backend():
     service = await full()
     assert service.status().node == "n1"
     assert service.load().value_bytes == 10
@@ -186,7 +186,7 @@ def sink(_index: int, _outcomes: Sequence[Outcome]) -> None:
     """Nobody asks."""
 
 
-async def test_the_cluster_shows_where_this_nodes_servers_listen():
+async def test_cluster_shows_advertised_addresses():
     service = Service(HeldBackend())
     service.advertise("127.0.0.1:1", "127.0.0.1:2")
     (member,) = service.cluster().members
@@ -194,7 +194,7 @@ async def test_the_cluster_shows_where_this_nodes_servers_listen():
     assert service.status().members[0].http == ""
 
 
-async def test_a_queue_named_twice_is_waited_for_once():
+async def test_claim_with_duplicate_queue_registers_one_waiter():
     service = Service(HeldBackend())
     await service.start()
     give_up = service.claim(claim("/a", "/a"), 300_000, sink)
@@ -204,7 +204,7 @@ async def test_a_queue_named_twice_is_waited_for_once():
     await service.stop()
 
 
-async def test_the_cluster_passes_on_what_its_backend_warns_of(
+async def test_cluster_includes_backend_warnings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     backend = HeldBackend()
@@ -216,7 +216,7 @@ async def test_the_cluster_passes_on_what_its_backend_warns_of(
     await service.stop()
 
 
-async def test_the_cluster_names_what_is_off_until_an_operator_allows_it(
+async def test_cluster_lists_features_awaiting_upgrade(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(rules.CHANGES, NEWEST, ("A is new.", "B changes."))  # type: ignore[arg-type] # it is a dict

@@ -50,7 +50,7 @@ class Backend(MemoryBackend):
         self.submit([modify(inserts=inserts)], lambda *_: None)
 
 
-async def test_a_sweep_takes_pieces_until_nothing_is_left() -> None:
+async def test_collector_sweeps_in_batches_until_empty() -> None:
     backend = Backend()
     backend.fill(2 * PIECE + 1)
     collecting = Collector(backend)
@@ -59,7 +59,7 @@ async def test_a_sweep_takes_pieces_until_nothing_is_left() -> None:
     assert (collecting.tasks, collecting.docs, collecting.sweeps) == (2 * PIECE + 1, 0, 1)
 
 
-async def test_others_have_their_turn_between_two_pieces() -> None:
+async def test_collector_yields_between_batches() -> None:
     backend = Backend()
     backend.fill(5 * PIECE)
     collecting = Collector(backend)
@@ -71,7 +71,7 @@ async def test_others_have_their_turn_between_two_pieces() -> None:
     assert set(seen) >= {PIECE, 2 * PIECE, 3 * PIECE, 4 * PIECE, 5 * PIECE}
 
 
-async def test_a_node_that_does_not_lead_collects_nothing() -> None:
+async def test_collector_is_idle_on_follower() -> None:
     backend = Backend()
     backend.fill(1)
     backend.leader = "n2"
@@ -79,7 +79,7 @@ async def test_a_node_that_does_not_lead_collects_nothing() -> None:
     assert backend.pieces == []
 
 
-async def test_a_sweep_ends_when_an_outcome_is_not_known() -> None:
+async def test_collector_ends_sweep_on_unknown_outcome() -> None:
     backend = Backend()
     backend.fill(3)
     backend.is_lost = True
@@ -88,7 +88,7 @@ async def test_a_sweep_ends_when_an_outcome_is_not_known() -> None:
     assert (backend.pieces, collecting.tasks) == ([3], 0)
 
 
-async def test_a_backend_that_cannot_be_read_is_left_for_the_next_time() -> None:
+async def test_collector_retries_next_sweep_after_read_error() -> None:
     backend = Backend()
     backend.fill(1)
     backend.error = BackendError("unavailable", "no leader")
@@ -100,7 +100,7 @@ async def test_a_backend_that_cannot_be_read_is_left_for_the_next_time() -> None
     assert (collecting.tasks, collecting.sweeps) == (1, 1)
 
 
-async def test_malformed_names_are_told_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_collector_logs_malformed_names_once(caplog: pytest.LogCaptureFixture) -> None:
     backend = Backend()
     backend.fill(1, "/t/gc=whenever")
     collecting = Collector(backend)
@@ -111,7 +111,7 @@ async def test_malformed_names_are_told_once(caplog: pytest.LogCaptureFixture) -
     assert collecting.malformed == 1
 
 
-async def test_it_sweeps_again_and_again_with_pauses() -> None:
+async def test_collector_sweeps_periodically() -> None:
     backend = Backend()
     backend.fill(3)
     slept: list[float] = []
@@ -131,7 +131,7 @@ async def test_it_sweeps_again_and_again_with_pauses() -> None:
     await collecting.stop()
 
 
-async def test_a_service_has_a_collector_while_it_runs() -> None:
+async def test_service_runs_collector_until_stopped() -> None:
     def running() -> bool:
         return any(task.get_name() == "collector" for task in asyncio.all_tasks())
 
@@ -142,7 +142,7 @@ async def test_a_service_has_a_collector_while_it_runs() -> None:
     assert not running()
 
 
-async def test_a_node_that_does_not_lead_counts_no_sweep() -> None:
+async def test_collector_counts_no_sweep_on_follower() -> None:
     backend = Backend()
     backend.leader = "n2"
     collecting = Collector(backend)

@@ -64,7 +64,7 @@ async def caller(request):
     await caller.service.stop()
 
 
-async def test_a_task_goes_through_its_life(caller):
+async def test_verbs_insert_claim_renew_and_delete_task(caller):
     (inserted,) = (await caller("modify", inserts=[{"queue": "/a", "value": {"n": 1}}]))["inserted"]
     assert "value" not in inserted
     (task,) = (await caller("claim", queues=["/a"], claimant="w1"))["tasks"]
@@ -83,7 +83,7 @@ async def test_a_task_goes_through_its_life(caller):
     assert caller.index == 4
 
 
-async def test_bytes_come_back_as_bytes(caller):
+async def test_task_returns_bytes_value_as_bytes(caller):
     body = caller.value(b"\x00\xff")
     await caller("modify", inserts=[{"queue": "/a", "id": "x", "value_b64": body}])
     task = await caller("task", id="x")
@@ -91,12 +91,12 @@ async def test_bytes_come_back_as_bytes(caller):
     assert "value" not in task
 
 
-async def test_no_value_comes_back_as_null(caller):
+async def test_task_returns_absent_value_as_null(caller):
     await caller("modify", inserts=[{"queue": "/a", "id": "x"}])
     assert (await caller("task", id="x"))["value"] is None
 
 
-async def test_changed_tasks_are_answered_without_their_values(caller):
+async def test_modify_omits_values_of_changed_tasks(caller):
     await caller("modify", inserts=[{"queue": "/a", "id": "x"}])
     (changed,) = (await caller("modify", changes=[{"id": "x", "version": 0, "value": 5}]))[
         "changed"
@@ -104,7 +104,7 @@ async def test_changed_tasks_are_answered_without_their_values(caller):
     assert (changed["version"], "value" in changed) == (1, False)
 
 
-async def test_a_refused_modification_tells_every_failing_part(caller):
+async def test_modify_reports_every_failed_part(caller):
     await caller("modify", inserts=[{"queue": "/a", "id": "x"}])
     problem = await caller.refused(
         "modify",
@@ -118,7 +118,7 @@ async def test_a_refused_modification_tells_every_failing_part(caller):
     ]  # fmt: skip
 
 
-async def test_a_dry_run_answers_what_would_be_and_writes_nothing(caller):
+async def test_modify_dry_run_predicts_response_and_writes_nothing(caller):
     document = {"inserts": [{"queue": "/a", "id": "x"}], "dry_run": True}
     (foretold,) = (await caller("modify", **document))["inserted"]
     assert (foretold["id"], caller.backend.submitted) == ("x", [])
@@ -126,20 +126,20 @@ async def test_a_dry_run_answers_what_would_be_and_writes_nothing(caller):
     assert (await caller.refused("modify", **document)).code == "dependency"
 
 
-async def test_a_dry_run_is_told_from_an_operation():
+async def test_is_operation_is_false_for_dry_run():
     verb = VERBS["modify"]
     assert isinstance(verb, OperationVerb)
     assert not verb.is_operation(wire.ModifyRequest(dry_run=True))
     assert verb.is_operation(wire.ModifyRequest())
 
 
-async def test_lost_tasks_are_told_with_the_reason(caller):
+async def test_renew_reports_lost_tasks_with_reason(caller):
     await caller("modify", inserts=[{"queue": "/a", "id": "x"}])
     answer = await caller("renew", tasks=[{"id": "x", "version": 9}, {"id": "y", "version": 0}])
     assert answer["lost"] == [{"id": "x", "reason": "version"}, {"id": "y", "reason": "missing"}]
 
 
-async def test_queues_are_listed_with_their_statistics(caller):
+async def test_queues_returns_statistics(caller):
     await caller("configure", pattern="/b", order="fifo", paused=True)
     await caller(
         "modify", inserts=[{"queue": "/a", "delay_ms": 5_000}, {"queue": "/b"}, {"queue": "/c"}]
@@ -157,7 +157,7 @@ async def test_queues_are_listed_with_their_statistics(caller):
     assert len((await caller("queues", limit=1))["queues"]) == 1
 
 
-async def test_tasks_are_listed_by_queue_by_id_and_by_claimant(caller):
+async def test_tasks_filters_by_queue_id_and_claimant(caller):
     await caller("modify", inserts=[{"queue": "/a", "id": f"x{n}", "value": n} for n in range(3)])
     await caller("claim", queues=["/a"], claimant="w1", limit=2)
     by_id = (await caller("tasks", id=["x2", "none", "x0"]))["tasks"]
@@ -168,17 +168,17 @@ async def test_tasks_are_listed_by_queue_by_id_and_by_claimant(caller):
         assert not {"value", "value_b64"} & task.keys()
 
 
-async def test_a_listing_of_all_tasks_is_refused(caller):
+async def test_tasks_rejects_request_without_filter(caller):
     problem = await caller.refused("tasks")
     assert (problem.code, problem.field) == ("invalid", "queue")
 
 
-async def test_a_task_that_is_not_there_is_not_found(caller):
+async def test_task_reports_unknown_and_invalid_id(caller):
     assert (await caller.refused("task", id="x")).code == "task_not_found"
     assert (await caller.refused("task", id="a b")).code == "invalid"
 
 
-async def test_settings_come_back_as_they_were_given(caller):
+async def test_settings_round_trip_through_configure(caller):
     assert await caller("configure", pattern="/a*", paused=False) == {}
     await caller("configure", pattern="*", order="priority", lease_ms=5)
     assert (await caller("settings"))["settings"] == [
@@ -195,14 +195,14 @@ async def test_settings_come_back_as_they_were_given(caller):
     assert len((await caller("settings"))["settings"]) == 1
 
 
-async def test_keys_can_be_forgotten(caller):
+async def test_forget_drops_idempotency_keys(caller):
     await caller("modify", inserts=[{"queue": "/a", "id": "x"}], idempotency_key="k")
     assert caller.service.load().keys == 1
     assert await caller("forget", keys=["k", "none"]) == {}
     assert caller.service.load().keys == 0
 
 
-async def test_the_same_request_with_the_same_key_is_done_once(caller):
+async def test_modify_with_same_key_is_applied_once(caller):
     document = {"inserts": [{"queue": "/a"}], "idempotency_key": "k"}
     first = await caller("modify", **document)
     assert await caller("modify", **document) == first
@@ -211,12 +211,12 @@ async def test_the_same_request_with_the_same_key_is_done_once(caller):
     assert problem.code == "idempotency_key_reused"
 
 
-async def test_time_is_the_logs(caller):
+async def test_time_returns_log_time(caller):
     caller.backend.clock_ms += 5
     assert await caller("time") == {"now": START_MS + 5}
 
 
-async def test_the_cluster_is_described(caller):
+async def test_cluster_describes_members(caller):
     await caller("configure", pattern="*", paused=False)
     cluster = await caller("cluster")
     assert (cluster["node"], cluster["leader"], cluster["index"]) == ("n1", "n1", 1)
@@ -224,7 +224,7 @@ async def test_the_cluster_is_described(caller):
     assert (member["id"], member["role"], member["applied"]) == ("n1", "leader", 1)
 
 
-async def test_a_claim_waits_if_it_is_asked_to(caller):
+async def test_claim_with_wait_ms_blocks_until_insert(caller):
     waiting = asyncio.ensure_future(caller("claim", queues=["/a"], wait_ms=300_000))
     await asyncio.sleep(0)
     assert caller.service.waiting() == 1
@@ -232,12 +232,12 @@ async def test_a_claim_waits_if_it_is_asked_to(caller):
     assert [task["id"] for task in (await waiting)["tasks"]] == ["x"]
 
 
-async def test_a_claim_that_does_not_wait_is_answered_empty(caller):
+async def test_claim_without_wait_ms_returns_empty(caller):
     assert await caller("claim", queues=["/a"]) == {"tasks": []}
 
 
 @pytest.mark.parametrize("code", ["unavailable", "outcome_unknown"])
-async def test_what_was_not_certainly_done_is_never_said_to_have_failed(caller, code):
+async def test_modify_reports_unknown_outcome_as_retryable_not_failed(caller, code):
     caller.backend.failure = NotDone(code, "the leader is gone")
     problem = await caller.refused("modify", inserts=[{"queue": "/a"}])
     assert (problem.code, problem.retryable, problem.detail) == (code, True, "the leader is gone")
@@ -247,14 +247,14 @@ async def test_what_was_not_certainly_done_is_never_said_to_have_failed(caller, 
     ("name", "document"),
     [("queues", {}), ("tasks", {"queue": "/a"}), ("task", {"id": "x"}), ("settings", {})],
 )
-async def test_stale_reads_are_answered_when_nobody_can_confirm_fresh_ones(caller, name, document):
+async def test_stale_reads_succeed_when_linearizable_reads_fail(caller, name, document):
     await caller("modify", inserts=[{"queue": "/a", "id": "x"}])
     caller.backend.read_failure = BackendError("unavailable", "no leader")
     assert (await caller.refused(name, **document)).code == "unavailable"
     assert await caller(name, **document, consistency="stale") != {}
 
 
-async def test_a_verification_tells_what_every_member_has(caller):
+async def test_verify_reports_state_of_every_member(caller):
     reply = await caller("verify")
     assert [(row["id"], row["state"]) for row in reply["members"]] == [("n1", "same")]
     assert len(reply["members"][0]["digest"]) == 32
@@ -262,7 +262,7 @@ async def test_a_verification_tells_what_every_member_has(caller):
     assert (await caller.refused("verify", entry=7)).code == "unavailable"
 
 
-async def test_every_verb_is_in_the_table_by_its_name():
+async def test_verbs_table_lists_every_verb_by_name():
     assert {name: verb.name for name, verb in VERBS.items()} == {name: name for name in VERBS}
     assert set(VERBS) == {
         "claim", "modify", "renew", "configure", "forget",
@@ -273,14 +273,14 @@ async def test_every_verb_is_in_the_table_by_its_name():
 
 
 @pytest.mark.parametrize("verb", VERBS.values(), ids=VERBS)
-async def test_only_claims_wait(verb):
+async def test_verbs_other_than_claim_do_not_wait(verb):
     if isinstance(verb, QueryVerb):
         assert inspect.iscoroutinefunction(verb.run)
     else:
         assert ("wait_ms" in verb.request.__struct_fields__) == (verb.name == "claim")
 
 
-async def test_a_listing_whose_values_pass_the_limit_is_refused_by_its_name():
+async def test_tasks_rejects_listing_over_byte_limit():
     service = Service(HeldBackend(), Limits(listing_bytes_max=9))
     await service.start()
     for _ in range(2):
@@ -299,7 +299,7 @@ async def test_a_listing_whose_values_pass_the_limit_is_refused_by_its_name():
     assert sorted(task.value_b64 or b"" for task in reply.tasks) == [b"", b"", b"123"]
 
 
-async def test_an_import_is_refused_if_another_chunk_follows_its_footer() -> None:
+async def test_import_state_rejects_chunk_after_footer() -> None:
     service = Service(HeldBackend())
     await service.start()
     file = b"".join([chunk async for chunk in service.export()])
@@ -313,7 +313,7 @@ async def test_an_import_is_refused_if_another_chunk_follows_its_footer() -> Non
     await service.stop()
 
 
-async def test_a_listing_by_ids_does_not_ignore_after(caller):
+async def test_tasks_rejects_id_combined_with_after(caller):
     await caller("modify", inserts=[{"queue": "/q", "id": "a"}, {"queue": "/q", "id": "b"}])
     problem = await caller.refused("tasks", id=["a"], after="b")
     assert (problem.code, problem.field) == ("invalid", "after")

@@ -15,7 +15,7 @@ from raftq_cluster.service.workers import ENDED_MS, NAMES_MAX, QUIET_MS
 pytestmark = pytest.mark.asyncio
 
 
-async def test_workers_are_known_by_their_claims_until_they_leave(node):
+async def test_workers_are_tracked_by_claims_until_they_leave(node):
     first = node.wait("/a", "/b", claimant="worker-1")
     node.wait("/a", claimant="worker-2")
     assert [(worker.name, worker.queues) for _, worker in node.service.workers()] == [
@@ -29,7 +29,7 @@ async def test_workers_are_known_by_their_claims_until_they_leave(node):
     assert node.at_work() == []
 
 
-async def test_a_claim_of_no_tasks_waits_and_leaves_the_tasks_to_others(node):
+async def test_long_poll_with_limit_0_waits_without_taking_tasks(node):
     node.insert("x")
     busy = node.wait("/a", claimant="busy", limit=0)
     first, second = node.wait("/a"), node.wait("/a")
@@ -40,7 +40,7 @@ async def test_a_claim_of_no_tasks_waits_and_leaves_the_tasks_to_others(node):
     assert "busy" not in node.at_work()
 
 
-async def test_a_busy_worker_is_missed_whatever_it_has_claimed_meanwhile(node):
+async def test_workers_drops_disconnected_busy_worker_despite_other_claims(node):
     busy = node.wait("/a", claimant="worker-1", limit=0)
     node.wait("/a", claimant="worker-1")
     node.insert("x")
@@ -48,7 +48,7 @@ async def test_a_busy_worker_is_missed_whatever_it_has_claimed_meanwhile(node):
     assert node.at_work() == []
 
 
-async def test_a_worker_asks_for_tasks_as_long_as_it_waits(node):
+async def test_workers_lists_worker_as_active_while_it_waits(node):
     waiter = node.wait("/a", claimant="worker-1")
     node.pass_ms(QUIET_MS + 1)
     ((_, worker),) = node.service.workers()
@@ -58,7 +58,7 @@ async def test_a_worker_asks_for_tasks_as_long_as_it_waits(node):
     assert node.service.workers()[0][1] == worker
 
 
-async def test_a_worker_that_has_ended_is_remembered_for_a_day_and_may_come_again(node):
+async def test_workers_remembers_ended_worker_for_a_day(node):
     node.wait("/a", claimant="worker-1").give_up()
     node.pass_ms(ENDED_MS)
     ((_, worker),) = node.service.workers()
@@ -70,7 +70,7 @@ async def test_a_worker_that_has_ended_is_remembered_for_a_day_and_may_come_agai
     assert node.service.workers() == []
 
 
-async def test_a_node_that_has_restarted_hears_of_its_workers_from_the_others(node, monkeypatch):
+async def test_workers_are_learned_from_peers_after_restart(node, monkeypatch):
     told = {}
     monkeypatch.setattr(node.backend, "advertise", lambda *told_: told.update(of=told_[2]))
     ended = WorkerStatus("worker-1", 1, 2, ("/a",), ended_at=node.backend.clock_ms)
@@ -85,7 +85,7 @@ async def test_a_node_that_has_restarted_hears_of_its_workers_from_the_others(no
     assert told["of"]() == []
 
 
-async def test_a_process_that_has_to_connect_again_is_not_new(node, monkeypatch):
+async def test_workers_keeps_start_time_across_reconnect(node, monkeypatch):
     name = "vm-1.7.0123abcd+2.4.1"
     elsewhere = WorkerStatus(name, 1, 2, ("/a",))
     other = MemberStatus("n2", "lost", "", "", "", 1, 0, 0, "", workers=(elsewhere,))
@@ -99,7 +99,7 @@ async def test_a_process_that_has_to_connect_again_is_not_new(node, monkeypatch)
         assert worker.since == elsewhere.since
 
 
-async def test_a_worker_that_withdraws_its_claim_to_stop_has_left(node):
+async def test_workers_drops_worker_that_withdraws_its_claim(node):
     node.wait("/a", claimant="worker-1", key="first")
     node.wait("/a", claimant="worker-1", key="second")
     node.submit(op.Forget(op.FORGET, ("first",)))
@@ -108,7 +108,7 @@ async def test_a_worker_that_withdraws_its_claim_to_stop_has_left(node):
     assert node.at_work() == []
 
 
-async def test_a_worker_with_several_claims_serves_the_queues_of_all(node):
+async def test_workers_merges_queues_of_several_claims(node):
     tasks = node.wait("/a", claimant="celery")
     control = node.wait("/pidbox", claimant="celery")
     node.insert("x")  # it works on this now, and asks for no more
@@ -118,7 +118,7 @@ async def test_a_worker_with_several_claims_serves_the_queues_of_all(node):
     assert node.at_work() == []
 
 
-async def test_so_many_names_of_queues_are_told_of_workers(node):
+async def test_workers_bounds_reported_queue_names(node):
     for number in range(NAMES_MAX // 64 + 1):
         node.wait(*[f"/{name}" for name in range(64)], claimant=f"worker-{number}")
     assert len(node.service.workers()) == NAMES_MAX // 64
@@ -127,13 +127,13 @@ async def test_so_many_names_of_queues_are_told_of_workers(node):
 # --- waking -----------------------------------------------------------------------------------------
 
 
-async def test_a_claim_that_finds_a_task_does_not_wait(node):
+async def test_long_poll_returns_ready_task_immediately(node):
     node.insert("x")
     assert node.wait("/a").ids == ["x"]
     assert node.service.waiting() == 0
 
 
-async def test_a_waiting_claim_is_woken_by_an_insert(node):
+async def test_long_poll_wakes_on_insert(node):
     waiter = node.wait("/a")
     assert (waiter.ids, node.service.waiting()) == (None, 1)
     node.insert("x")
@@ -141,7 +141,7 @@ async def test_a_waiting_claim_is_woken_by_an_insert(node):
 
 
 @pytest.mark.parametrize("queue", ["/a", "/b"])
-async def test_a_claim_waits_on_all_of_its_queues(node, queue):
+async def test_long_poll_waits_on_all_its_queues(node, queue):
     waiter = node.wait("/a", "/b")
     node.insert("y", queue="/c")
     assert waiter.ids is None
@@ -149,7 +149,7 @@ async def test_a_claim_waits_on_all_of_its_queues(node, queue):
     assert waiter.ids == ["x"]
 
 
-async def test_a_waiting_claim_is_woken_by_a_move_a_release_and_a_queue_that_goes_on(node):
+async def test_long_poll_wakes_on_move_release_and_resume(node):
     node.insert("x", queue="/c")
     first = node.wait("/a")
     node.submit(modify(changes=[op.Change("x", 0, "/a")]))
@@ -164,7 +164,7 @@ async def test_a_waiting_claim_is_woken_by_a_move_a_release_and_a_queue_that_goe
     assert third.ids == ["x"]
 
 
-async def test_waiters_are_served_in_the_order_of_their_coming(node):
+async def test_long_polls_are_served_in_fifo_order(node):
     waiters = [node.wait("/a") for _ in range(4)]
     node.insert("x1")
     node.insert("x2", "x3")
@@ -173,7 +173,7 @@ async def test_waiters_are_served_in_the_order_of_their_coming(node):
     assert waiters[3].ids == ["x4"]
 
 
-async def test_a_woken_waiter_that_found_nothing_keeps_its_place(node):
+async def test_long_poll_keeps_position_after_empty_wakeup(node):
     first, second = node.wait("/a"), node.wait("/a")
     node.backend.hold_claims = True
     node.insert("x1")
@@ -185,7 +185,7 @@ async def test_a_woken_waiter_that_found_nothing_keeps_its_place(node):
     assert (first.ids, second.ids) == (["x2"], None)
 
 
-async def test_so_many_tasks_wake_so_many_waiters_and_no_more(node):
+async def test_insert_wakes_no_more_waiters_than_tasks(node):
     waiters = [node.wait("/a") for _ in range(50)]
     asked = len(node.backend.claims())
     node.insert("x1", "x2", "x3")
@@ -193,7 +193,7 @@ async def test_so_many_tasks_wake_so_many_waiters_and_no_more(node):
     assert sum(waiter.ids is not None for waiter in waiters) == 3
 
 
-async def test_a_waiter_of_two_queues_is_woken_once_by_an_entry_that_fills_both(node):
+async def test_long_poll_on_two_queues_wakes_once_per_entry(node):
     both, other = node.wait("/a", "/b"), node.wait("/b")
     asked = len(node.backend.claims())
     node.submit(modify(inserts=[op.Insert("/a", "a"), op.Insert("/b", "b")]))
@@ -201,14 +201,14 @@ async def test_a_waiter_of_two_queues_is_woken_once_by_an_entry_that_fills_both(
     assert sorted([*both.ids, *other.ids]) == ["a", "b"]
 
 
-async def test_one_arrival_wakes_one_waiter_for_all_it_can_take(node):
+async def test_insert_wakes_one_waiter_for_its_whole_limit(node):
     greedy, modest = node.wait("/a", limit=10), node.wait("/a")
     node.insert("x1", "x2", "x3")
     assert sorted(greedy.ids) == ["x1", "x2", "x3"]
     assert modest.ids is None
 
 
-async def test_nobody_is_woken_by_arrivals_elsewhere(node):
+async def test_long_poll_ignores_other_queues_and_delayed_tasks(node):
     waiter = node.wait("/a")
     asked = len(node.backend.claims())
     node.insert("x", queue="/b")
@@ -219,7 +219,7 @@ async def test_nobody_is_woken_by_arrivals_elsewhere(node):
 # --- wakes that could be missed ----------------------------------------------------------------------
 
 
-async def test_an_arrival_while_a_claim_is_under_way_is_not_missed(node):
+async def test_long_poll_sees_arrival_during_in_flight_claim(node):
     node.backend.hold_outcomes = True
     waiter = node.wait("/a")
     node.backend.hold_outcomes = False
@@ -229,7 +229,7 @@ async def test_an_arrival_while_a_claim_is_under_way_is_not_missed(node):
     assert waiter.ids == ["x"]
 
 
-async def test_a_claim_under_way_without_an_arrival_is_not_repeated(node):
+async def test_long_poll_does_not_reclaim_without_arrival(node):
     node.backend.hold_outcomes = True
     waiter = node.wait("/a")
     node.insert("x", queue="/b")
@@ -239,7 +239,7 @@ async def test_a_claim_under_way_without_an_arrival_is_not_repeated(node):
 
 
 @pytest.mark.parametrize("seed", range(8))
-async def test_a_waiter_that_took_from_another_queue_passes_its_wake_on(seed):
+async def test_wakeup_passes_on_when_waiter_claims_from_other_queue(seed):
     """Woken for one queue, it may take from the other: somebody else must come for the first."""
     node = WaitingNode(seed=seed)
     await node.service.start()
@@ -253,7 +253,7 @@ async def test_a_waiter_that_took_from_another_queue_passes_its_wake_on(seed):
     await node.service.stop()
 
 
-async def test_a_waiter_whose_claim_failed_leaves_its_wake_to_another(node):
+async def test_wakeup_passes_on_when_claim_fails(node):
     first, second = node.wait("/a"), node.wait("/a")
     node.backend.hold_claims = True
     node.insert("x")
@@ -264,7 +264,7 @@ async def test_a_waiter_whose_claim_failed_leaves_its_wake_to_another(node):
     assert second.ids == ["x"]
 
 
-async def test_a_waiter_whose_claim_was_refused_leaves_its_wake_to_another(node):
+async def test_wakeup_passes_on_when_claim_is_rejected(node):
     first, second = node.wait("/a", key="k", mark=b"one"), node.wait("/a")
     node.backend.hold_claims = True
     node.insert("x")
@@ -275,7 +275,7 @@ async def test_a_waiter_whose_claim_was_refused_leaves_its_wake_to_another(node)
     assert second.ids == ["x"]
 
 
-async def test_a_waiter_that_was_given_up_while_it_took_from_another_queue_passes_its_wake_on(node):
+async def test_wakeup_passes_on_when_cancelled_waiter_claims_from_other_queue(node):
     both, one = node.wait("/a", "/b"), node.wait("/a")
     node.backend.hold_claims = True
     node.insert("a")
@@ -288,7 +288,7 @@ async def test_a_waiter_that_was_given_up_while_it_took_from_another_queue_passe
 # --- keys that are remembered -------------------------------------------------------------------------
 
 
-async def test_a_wait_under_a_key_whose_tasks_are_gone_ends_at_once(node):
+async def test_long_poll_retry_ends_immediately_if_its_tasks_are_gone(node):
     node.insert("x")
     node.submit(claim("/a", key="k"), modify(deletes=[op.Target("x", 1)]))
     waiter = node.wait("/a", key="k")
@@ -297,14 +297,14 @@ async def test_a_wait_under_a_key_whose_tasks_are_gone_ends_at_once(node):
     assert node.wait("/a", key="other").ids == ["y"]
 
 
-async def test_a_wait_under_a_key_whose_tasks_are_still_held_ends_with_them(node):
+async def test_long_poll_retry_returns_tasks_still_held(node):
     node.insert("x", "y")
     first = node.wait("/a", key="k").ids
     assert node.wait("/a", key="k").ids == first
 
 
 @pytest.mark.parametrize("is_gone", [True, False])
-async def test_a_waiter_whose_key_was_used_meanwhile_leaves_its_wake_to_another(node, is_gone):
+async def test_wakeup_passes_on_when_waiters_key_was_used(node, is_gone):
     """Another copy of its request was done: it takes nothing of what woke it."""
     before, first, second = node.wait("/a"), node.wait("/a", key="k"), node.wait("/a")
     node.backend.hold_claims = True
@@ -323,7 +323,7 @@ async def test_a_waiter_whose_key_was_used_meanwhile_leaves_its_wake_to_another(
 # --- arrivals by time ---------------------------------------------------------------------------------
 
 
-async def test_a_delayed_task_wakes_its_waiter_on_time(node):
+async def test_long_poll_wakes_on_time_for_delayed_task(node):
     node.insert("x", delay_ms=5_000)
     waiter = node.wait("/a")
     node.pass_ms(4_999)
@@ -332,7 +332,7 @@ async def test_a_delayed_task_wakes_its_waiter_on_time(node):
     assert waiter.ids == ["x"]
 
 
-async def test_looking_too_early_logs_nothing_and_misses_nothing(node):
+async def test_early_timer_logs_no_tick_and_misses_no_task(node):
     node.insert("x", delay_ms=5)
     node.submit(op.Tick())
     waiter = node.wait("/a")
@@ -343,7 +343,7 @@ async def test_looking_too_early_logs_nothing_and_misses_nothing(node):
     assert waiter.ids == ["x"]
 
 
-async def test_an_expired_lease_wakes_a_waiter_on_time(node):
+async def test_long_poll_wakes_on_time_for_expired_lease(node):
     node.insert("x")
     node.submit(claim("/a", lease_ms=60_000))
     waiter = node.wait("/a", claimant="w2")
@@ -353,7 +353,7 @@ async def test_an_expired_lease_wakes_a_waiter_on_time(node):
     assert waiter.ids == ["x"]
 
 
-async def test_a_task_that_is_due_sooner_than_all_others_is_waited_for(node):
+async def test_long_poll_timer_moves_up_for_earlier_task(node):
     node.insert("late", delay_ms=900_000)
     waiter = node.wait("/a")
     node.insert("soon", delay_ms=2_000)
@@ -361,14 +361,14 @@ async def test_a_task_that_is_due_sooner_than_all_others_is_waited_for(node):
     assert waiter.ids == ["soon"]
 
 
-async def test_time_is_logged_only_while_somebody_waits(node):
+async def test_tick_is_logged_only_with_waiters(node):
     node.insert("x", delay_ms=1_000)
     node.pass_ms(5_000)
     assert op.TICK not in node.backend.kinds()
     assert node.wait("/a").ids == ["x"]
 
 
-async def test_a_task_due_in_a_queue_that_nobody_waits_for_wakes_nobody(node):
+async def test_due_task_in_unwatched_queue_wakes_no_waiter(node):
     node.insert("x", queue="/b", delay_ms=1_000)
     waiter = node.wait("/a")
     asked = len(node.backend.claims())
@@ -376,7 +376,7 @@ async def test_a_task_due_in_a_queue_that_nobody_waits_for_wakes_nobody(node):
     assert (waiter.ids, len(node.backend.claims())) == (None, asked)
 
 
-async def test_a_delayed_task_wakes_its_waiter_without_anybodys_help(node):
+async def test_long_poll_wakes_for_delayed_task_by_event_loop_timer(node):
     """The event loop's own timer, once; all else about time is checked by hand."""
     node.insert("x", delay_ms=20)
     node.backend.clock_ms += 19
@@ -387,7 +387,7 @@ async def test_a_delayed_task_wakes_its_waiter_without_anybodys_help(node):
     assert waiter.ids == ["x"]
 
 
-async def test_a_tick_that_cannot_be_logged_is_not_tried_again_at_once(node):
+async def test_tick_failure_is_retried_with_delay(node):
     """Without a leader nothing arrives; asking again in a loop would take all the time there is."""
     node.insert("x", delay_ms=1_000)
     waiter = node.wait("/a")
@@ -401,7 +401,7 @@ async def test_a_tick_that_cannot_be_logged_is_not_tried_again_at_once(node):
     assert waiter.ids == ["x"]
 
 
-async def test_an_arrival_that_came_due_while_a_tick_was_under_way_is_not_late(node):
+async def test_arrival_during_in_flight_tick_is_not_delayed(node):
     node.insert("x1", delay_ms=1_000)
     node.insert("x2", delay_ms=1_001)
     waiters = [node.wait("/a"), node.wait("/a")]
@@ -415,7 +415,7 @@ async def test_an_arrival_that_came_due_while_a_tick_was_under_way_is_not_late(n
     assert sorted(waiters[0].ids + waiters[1].ids) == ["x1", "x2"]
 
 
-async def test_one_tick_is_under_way_at_a_time(node):
+async def test_tick_is_in_flight_at_most_once(node):
     node.insert("x", delay_ms=1_000)
     waiter = node.wait("/a")
     node.backend.hold_everything = True
@@ -439,7 +439,7 @@ def handing(node):
     return node
 
 
-async def test_a_new_task_comes_with_the_entry_that_inserts_it_and_wakes_nobody_else(handing):
+async def test_handoff_claims_in_same_entry_as_insert(handing):
     first, second = handing.wait("/a"), handing.wait("/a")
     asked = len(handing.backend.submitted)
     handing.insert("x")
@@ -447,7 +447,7 @@ async def test_a_new_task_comes_with_the_entry_that_inserts_it_and_wakes_nobody_
     assert len(handing.backend.submitted) - asked == 1  # the insert
 
 
-async def test_a_claim_that_found_nothing_beside_its_task_waits_on(handing):
+async def test_handoff_without_result_keeps_waiting(handing):
     handing.submit(configure("/a", paused=True))
     waiter = handing.wait("/a")
     handing.insert("x")
@@ -457,9 +457,7 @@ async def test_a_claim_that_found_nothing_beside_its_task_waits_on(handing):
 
 
 @pytest.mark.parametrize("is_trying", [True, False])
-async def test_a_task_is_released_if_its_client_is_gone_and_kept_if_it_is_still_asking(
-    handing, is_trying
-):
+async def test_handoff_releases_task_if_client_left_and_keeps_it_for_retry(handing, is_trying):
     """Its claim was in an entry already."""
     waiter = handing.wait("/a", claimant="w1", key="k")
     number = 1
@@ -479,7 +477,7 @@ async def test_a_task_is_released_if_its_client_is_gone_and_kept_if_it_is_still_
     assert await handing.held_by("w1") == (["x"] if is_trying else [])
 
 
-async def test_a_claim_that_is_withdrawn_while_its_task_comes_keeps_no_task(handing):
+async def test_handoff_releases_task_of_withdrawn_claim(handing):
     waiter = handing.wait("/a", claimant="gone", key="k")
     handing.backend.hold_outcomes = True
     handing.insert("x")  # the claim is in the same entry, of which this node has not heard yet

@@ -43,7 +43,7 @@ class Shop:
         await self.service.run([modify(changes=[change(row, **fields)])])
 
 
-async def test_each_setting_that_holds_tasks_back_is_named_with_its_numbers() -> None:
+async def test_reason_names_limiting_setting_with_values() -> None:
     async with Shop("t", "u", "v", "w", group="ada") as shop:
         await shop.service.run([claim("a", lease_ms=600_000)] * 2)
         held = {
@@ -62,7 +62,7 @@ async def test_each_setting_that_holds_tasks_back_is_named_with_its_numbers() ->
 
 
 @pytest.mark.parametrize("setting", ["rate", "rate_per_group"])
-async def test_of_a_rate_it_is_told_when_the_next_task_can_begin(setting: str) -> None:
+async def test_reason_gives_time_of_next_rate_token(setting: str) -> None:
     async with Shop("t", "u", group="ada") as shop:
         await shop.service.run([configure("a")._replace(**{setting: "1/h"}), claim("a")])
         (waiting,) = (await shop.service.read(Tasks("a", "", (), 9, True, "ready"))).value
@@ -71,7 +71,7 @@ async def test_of_a_rate_it_is_told_when_the_next_task_can_begin(setting: str) -
         assert reason.text.endswith("is 1/h, and its next task can begin in 1h00m")
 
 
-async def test_a_task_in_a_queue_with_gc_0_has_ended_unless_a_worker_holds_it() -> None:
+async def test_reason_reports_unclaimed_task_in_gc_queue_as_ended() -> None:
     async with Shop("t") as shop:
         await shop.service.run([claim("a", lease_ms=600_000)])
         await shop.change("t", queue="transient/gc=0/a", arrival=op.LEASE, ms=90_000)
@@ -80,7 +80,7 @@ async def test_a_task_in_a_queue_with_gc_0_has_ended_unless_a_worker_holds_it() 
         assert (await shop.reason("t")).code == "ended"
 
 
-async def test_a_task_that_is_due_later_says_whether_it_has_failed() -> None:
+async def test_reason_distinguishes_delayed_from_failed_task() -> None:
     async with Shop("t") as shop:
         for err, code, text in (
             ("", "delayed", "it is due in 1m30s"),
@@ -100,7 +100,7 @@ async def test_a_task_that_is_due_later_says_whether_it_has_failed() -> None:
         assert (reason.code, reason.do) == ("failed", "correct the cause; then: raftq requeue t")
 
 
-async def test_a_ready_task_says_whether_there_are_workers_and_what_they_do() -> None:
+async def test_reason_describes_workers_for_ready_task() -> None:
     async with Shop("t", "u") as shop:
         reason = await shop.reason("t")
         assert (reason.code, reason.text) == ("no_worker", "no worker takes tasks from a")
@@ -113,7 +113,7 @@ async def test_a_ready_task_says_whether_there_are_workers_and_what_they_do() ->
         assert (reason.code, reason.text) == ("busy", "1 task of a runs, the first for 11s")
 
 
-async def test_a_queue_whose_last_worker_was_busy_when_it_ended_names_that_worker() -> None:
+async def test_reason_names_last_worker_that_ended_while_busy() -> None:
     async with Shop("t") as shop:
         worker = claim("a", claimant="vm-1.7.0123abcd", lease_ms=1_000)
         shop.service.claim(worker, 60_000, lambda _index, _outcomes: None)
@@ -127,7 +127,7 @@ async def test_a_queue_whose_last_worker_was_busy_when_it_ended_names_that_worke
         assert reason.do == "start workers on vm-1 again, and check their logs"
 
 
-async def test_a_worker_that_has_just_ended_is_not_taken_for_a_busy_one() -> None:
+async def test_reason_does_not_count_ended_worker_as_busy() -> None:
     async with Shop() as shop:
         give_up = shop.service.claim(claim("a"), 60_000, lambda _index, _outcomes: None)
         give_up()
@@ -136,7 +136,7 @@ async def test_a_worker_that_has_just_ended_is_not_taken_for_a_busy_one() -> Non
         assert (reason.code, reason.text) == ("no_worker", "no worker takes tasks from a")
 
 
-async def test_a_task_that_waits_for_others_names_the_one_that_has_failed() -> None:
+async def test_reason_names_failed_dependency() -> None:
     async with Shop("t", "u") as shop:
         await shop.service.run([transact(inserts=[op.Insert("b", "end")], links=[(0, ("t", "u"))])])
         assert (await shop.reason("end")).text == "it waits for the end of t, and of 1 other"

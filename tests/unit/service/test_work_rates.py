@@ -19,7 +19,7 @@ from raftq_cluster.service.events.trends import (
 NOW_MS = 1_700_000_000_000
 
 
-def test_replies_to_ten_thousand_queues_of_a_moment_cost_no_look_at_the_hour_before(
+def test_work_rates_does_not_scan_history_for_short_lived_queues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     steps = 0
@@ -38,7 +38,7 @@ def test_replies_to_ten_thousand_queues_of_a_moment_cost_no_look_at_the_hour_bef
     assert sum(work.series(NOW_MS, "", None)[0]) == 10_000
 
 
-def test_among_very_many_queues_a_second_takes_in_few_and_keeps_the_busy_one() -> None:
+def test_work_rates_admits_few_queues_per_second_and_keeps_busiest() -> None:
     work = WorkRates()
     for second in range(3):
         names = [f"/customer/{second}/{number}" for number in range(2 * QUEUES_MAX)]
@@ -54,7 +54,7 @@ def test_among_very_many_queues_a_second_takes_in_few_and_keeps_the_busy_one() -
     assert sum(sum(histogram[1:]) for histogram in waits.values()) == claims
 
 
-def test_a_queue_that_was_silent_for_a_while_has_nothing_in_between() -> None:
+def test_work_rates_series_is_zero_for_idle_steps() -> None:
     work = WorkRates()
     for step in (0, 3, 3 + rates.STEPS):
         work.add(NOW_MS + step * STEP_MS, [(INSERTED, "/q", "a", 0, "")], (step, 0))
@@ -74,7 +74,7 @@ def count(work: WorkRates, step: int, **events: int) -> None:
     work.end_second(NOW_MS + step * STEP_MS + 1_000, (step, 0))
 
 
-def test_a_queue_grows_if_more_comes_than_is_claimed_for_most_of_a_minute() -> None:
+def test_growing_queues_reports_sustained_excess_of_inserts() -> None:
     work = WorkRates()
     for step in range(GROWING_STEPS):
         assert growing_queues(work, NOW_MS + step * STEP_MS) == {}
@@ -84,7 +84,7 @@ def test_a_queue_grows_if_more_comes_than_is_claimed_for_most_of_a_minute() -> N
     assert growing_queues(work, NOW_MS + (GROWING_STEPS + 1) * STEP_MS) == {}
 
 
-def test_many_tasks_that_are_inserted_at_once_are_no_growth() -> None:
+def test_growing_queues_ignores_single_burst() -> None:
     work = WorkRates()
     count(work, 0, inserted=10_000, claimed=10)
     for step in range(1, GROWING_STEPS):
@@ -92,7 +92,7 @@ def test_many_tasks_that_are_inserted_at_once_are_no_growth() -> None:
     assert growing_queues(work, NOW_MS + GROWING_STEPS * STEP_MS) == {}
 
 
-def test_a_queue_whose_bad_release_was_taken_back_fails_no_more() -> None:
+def test_failing_queues_clears_after_rollback() -> None:
     work = WorkRates()
     count(work, 0, done=100, retried=100)
     count(work, 1, done=RECOVERED_MIN - 1)
@@ -101,7 +101,7 @@ def test_a_queue_whose_bad_release_was_taken_back_fails_no_more() -> None:
     assert failing_queues(work, NOW_MS + 2 * STEP_MS) == []
 
 
-def test_a_third_that_fails_is_told_within_half_a_minute_also_after_hours_of_good_work() -> None:
+def test_failing_queues_reports_one_third_failures_within_30_seconds() -> None:
     work = WorkRates()
     for step in range(RECENT_STEPS):
         count(work, step, done=100)
@@ -113,7 +113,7 @@ def test_a_third_that_fails_is_told_within_half_a_minute_also_after_hours_of_goo
     assert queue.done == 80
 
 
-def test_work_is_counted_up_to_now_since_the_node_began() -> None:
+def test_work_rates_totals_count_since_node_start() -> None:
     work = WorkRates()
     raw = [
         (INSERTED, "/q", "a", 0, ""),
@@ -125,7 +125,7 @@ def test_work_is_counted_up_to_now_since_the_node_began() -> None:
         assert work.totals((index, 3)) == {"/q": [index, index, 0, 0, 0]}
 
 
-def test_of_very_many_queues_those_with_most_work_are_told_apart(
+def test_work_rates_totals_keep_busiest_queues_separate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rates, "TOTALS_MAX", 1)

@@ -13,7 +13,7 @@ from raftq_cluster.shards.connection import ShardConnection
 pytestmark = pytest.mark.asyncio
 
 
-async def test_a_link_does_not_retry_an_unreachable_leader_without_a_pause(monkeypatch):
+async def test_link_backs_off_from_unreachable_leader(monkeypatch):
     monkeypatch.setattr("raftq_cluster.shards.link.STATUS_S", 3_600)
     monkeypatch.setattr("raftq_cluster.shards.connection.CHECK_S", 3_600)
     async with joined_shards(mail="mail") as shards:
@@ -28,14 +28,14 @@ async def test_a_link_does_not_retry_an_unreachable_leader_without_a_pause(monke
 
 
 @pytest.mark.parametrize("body", [None, (1, [(99, ())]), (1, [(1, [[["too short"]]])])])
-async def test_an_answer_that_cannot_be_read_leaves_the_outcome_unknown(body):
+async def test_link_reports_unknown_outcome_for_unreadable_response(body):
     async with joined_shards(mail="mail") as shards, asyncio.timeout(60):
         server = shards.nodes["mail"].server
         server._submit = lambda connection, number, *_: connection.send(number, wire.DONE, body)
         assert (await put(shards["main"], ("/mail", "x"))).code == "outcome_unknown"
 
 
-async def test_a_connection_ends_if_the_other_node_stops_sending_and_reads_nothing():
+async def test_shard_connection_ends_when_peer_half_closes_and_stops_reading():
     lost = asyncio.Event()
     connection = ShardConnection(print, lambda _: lost.set(), is_server=False)
     here, there = socket.socketpair()

@@ -9,7 +9,7 @@ from raftq_cluster.shards.shard_file import FILE_BYTES_MAX
 TEXT = file_text({"main": "", "mail": "mail, sms"})
 
 
-def test_the_first_word_of_a_name_decides(tmp_path):
+def test_shard_file_assigns_owner_by_first_prefix(tmp_path):
     file = shard_file(tmp_path, "main", TEXT)
     owners = {name: file.home(name) for name in ("/mail/out/err", "mail", "/sms", "/mailing", "x")}
     assert owners == {
@@ -32,11 +32,11 @@ def test_the_first_word_of_a_name_decides(tmp_path):
         ("/shop", {"main"}),
     ],
 )
-def test_a_pattern_goes_to_each_shard_that_can_have_such_queues(tmp_path, pattern, shards):
+def test_matching_returns_every_shard_that_pattern_can_reach(tmp_path, pattern, shards):
     assert shard_file(tmp_path, "main", TEXT).matching([pattern]) == shards
 
 
-def test_a_word_that_has_moved_is_looked_for_in_both_shards(tmp_path):
+def test_owners_returns_both_shards_for_moved_prefix(tmp_path):
     file = shard_file(tmp_path, "main", TEXT + 'was = { sms = "main" }\n')
     assert file.owners("/sms/out") == ("mail", "main")
     assert file.owners("/mail") == ("mail",)
@@ -60,12 +60,12 @@ def test_a_word_that_has_moved_is_looked_for_in_both_shards(tmp_path):
         ("[main", "main.toml: "),
     ],
 )
-def test_a_file_that_makes_no_sense_is_refused_with_the_reason(tmp_path, text, why):
+def test_shard_file_rejects_invalid_content_with_reason(tmp_path, text, why):
     with pytest.raises(StartError, match=why):
         shard_file(tmp_path, "main", text)
 
 
-def test_a_file_that_other_users_can_read_is_refused(tmp_path):
+def test_shard_file_rejects_file_readable_by_others(tmp_path):
     file = shard_file(tmp_path, "main", TEXT)
     (tmp_path / "main.toml").chmod(0o644)
     file.refresh()
@@ -73,7 +73,7 @@ def test_a_file_that_other_users_can_read_is_refused(tmp_path):
     assert file.home("/mail") == "mail"
 
 
-def test_a_node_reads_the_file_again_when_it_has_changed(tmp_path):
+def test_shard_file_refresh_loads_changes(tmp_path):
     file = shard_file(tmp_path, "main", TEXT)
     assert file.home("/shop") == "main"
     (tmp_path / "main.toml").write_text(TEXT.replace("'sms'", "'sms', 'shop'"))

@@ -19,7 +19,7 @@ INSERT = b'1 call modify 0 {"inserts": [{"queue": "%b"}]}\n'
         (INSERT % b"/mail" + INSERT % b"/shop", [1, 1]),
     ],
 )
-async def test_each_shard_gets_a_batch_of_its_own(text, sizes):
+async def test_split_by_shard_makes_one_batch_per_shard(text, sizes):
     async with joined_shards(mail="mail") as shards:
         service, requests = shards["main"], RequestParser(1_000).feed(text)
         batch = Batch(service, AckEnding())

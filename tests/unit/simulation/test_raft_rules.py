@@ -46,7 +46,7 @@ def commit(raft, *terms, term=1, life="n1.1"):
     raft.commits(probe(Log(*terms), term, life), 0, len(terms))
 
 
-def test_a_term_has_one_leader_and_one_life_of_it(raft, said):
+def test_leads_reports_two_leaders_in_one_term(raft, said):
     raft.leads("n1", "n1.1", 3, Log())
     raft.leads("n1", "n1.1", 3, Log())
     raft.leads("n2", "n2.1", 4, Log())
@@ -55,14 +55,14 @@ def test_a_term_has_one_leader_and_one_life_of_it(raft, said):
     assert "two leaders of term 3" in said[0]
 
 
-def test_terms_do_not_go_back(raft, said):
+def test_in_term_reports_decreasing_term(raft, said):
     raft.in_term("n1.1", 2, 3)
     assert said == []
     raft.in_term("n1.1", 3, 2)
     assert "went back" in said[0]
 
 
-def test_a_leader_has_all_that_was_committed_in_earlier_terms(raft, said):
+def test_leads_reports_leader_missing_committed_entries(raft, said):
     commit(raft, 1, 1)
     raft.leads("n2", "n2.1", 2, Log(1, 1))
     assert said == []
@@ -71,13 +71,13 @@ def test_a_leader_has_all_that_was_committed_in_earlier_terms(raft, said):
     assert ["without entry 2" in said[0], "another entry 2" in said[1]] == [True, True]
 
 
-def test_an_old_term_may_be_won_late(raft, said):
+def test_leads_accepts_late_win_of_old_term(raft, said):
     commit(raft, 1, 1, term=5)
     raft.leads("n2", "n2.1", 3, Log(1))
     assert said == []
 
 
-def test_entries_of_one_index_and_term_are_equal(raft, said):
+def test_written_reports_differing_entries_of_same_index_and_term(raft, said):
     raft.written("n1.1", 4, 2, 1, 77)
     raft.written("n2.1", 4, 2, 1, 77)
     assert said == []
@@ -86,7 +86,7 @@ def test_entries_of_one_index_and_term_are_equal(raft, said):
     assert len(said) == 2
 
 
-def test_what_is_committed_is_not_truncated(raft, said):
+def test_truncates_reports_truncated_committed_entry(raft, said):
     commit(raft, 1, 1)
     raft.truncates("n2.1", 2, Log(1, 9), commit=1)
     assert said == []
@@ -95,7 +95,7 @@ def test_what_is_committed_is_not_truncated(raft, said):
     assert ["entry 2, which is committed" in said[0], "truncates its log" in said[1]] == [True] * 2
 
 
-def test_nodes_commit_the_same_entries(raft, said):
+def test_commits_reports_differing_entries(raft, said):
     commit(raft, 1, 1)
     commit(raft, 1, 1, life="n2.1")
     assert said == []
@@ -103,13 +103,13 @@ def test_nodes_commit_the_same_entries(raft, said):
     assert "commits another entry 2" in said[0]
 
 
-def test_commits_do_not_go_back_nor_beyond_the_log(raft, said):
+def test_commits_reports_decrease_or_index_beyond_log(raft, said):
     raft.commits(probe(Log(1)), 1, 0)
     raft.commits(probe(Log(1)), 0, 2)
     assert ["takes back" in said[0], "its log ends at 1" in said[1]] == [True, True]
 
 
-def test_an_entry_is_committed_when_a_majority_has_it_on_disk(raft, said):
+def test_commits_requires_entry_on_majority_of_disks(raft, said):
     raft.on_disk = lambda node, _index, _term: node != "n3"
     commit(raft, 1)
     assert said == []
@@ -118,7 +118,7 @@ def test_an_entry_is_committed_when_a_majority_has_it_on_disk(raft, said):
     assert "on the disks of ['n1'] only" in said[0]
 
 
-def test_entries_are_applied_once_in_order_and_as_committed(raft, said):
+def test_applies_requires_once_in_order_and_as_committed(raft, said):
     raft.applies("n1.1", 3, 4, 77)
     assert said == []
     raft.applies("n1.1", 4, 4, 77)
@@ -128,7 +128,7 @@ def test_entries_are_applied_once_in_order_and_as_committed(raft, said):
     assert len(said) == 3
 
 
-def test_a_reset_keeps_what_was_committed_behind_the_snapshot(raft, said):
+def test_resets_reports_dropped_committed_entry(raft, said):
     commit(raft, 1, 1, 1)
     raft.resets("n2.1", 3, 1, Log(1, 1, 1))
     raft.resets("n2.1", 9, 1, Log(1, 1, 1))
@@ -137,7 +137,7 @@ def test_a_reset_keeps_what_was_committed_behind_the_snapshot(raft, said):
     assert "drops entry 3" in said[0]
 
 
-def test_a_snapshot_has_the_members_as_of_its_entry(raft, said):
+def test_restored_requires_membership_as_of_snapshot_entry(raft, said):
     commands = [NOOP, bytes((CONFIG,)) + encode_members(THREE[:2])]
     raft.commits(probe(Log(1, 1, commands=commands)), 0, 2)
     raft.restored("n2.1", 2, THREE[:2])
@@ -148,7 +148,7 @@ def test_a_snapshot_has_the_members_as_of_its_entry(raft, said):
     assert "other members" in said[0]
 
 
-def test_equal_entries_make_equal_states(raft, said):
+def test_state_check_reports_divergence_after_equal_entries(raft, said):
     machine = SimpleNamespace(seq=1, now_ms=2, tasks={}, value_bytes=0, keys={}, digest=lambda: "d")
     other = SimpleNamespace(**{**vars(machine), "now_ms": 3, "digest": lambda: "e"})
     raft.applied("n1.1", 7, machine)

@@ -13,7 +13,7 @@ def plans():
     return [plan(Random(seed), 1.0, 60.0)[1] for seed in range(900)]
 
 
-def test_each_fault_waits_for_each_state_that_it_can_meet(plans):
+def test_plan_covers_every_possible_fault_and_state(plans):
     waiting = {(fault.name, fault.state) for planned in plans for fault in planned if fault.state}
     possible = {(fault, state) for fault in FAULTS for state in HUNTED} - IMPOSSIBLE
     assert possible - waiting == set()

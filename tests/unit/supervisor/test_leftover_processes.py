@@ -8,7 +8,7 @@ import pytest
 from raftq.supervisor.processes import signal_all
 
 
-def test_a_process_of_another_user_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_signal_all_skips_process_of_other_user(monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[int] = []
 
     def refuse(pid: int, _number: int) -> None:

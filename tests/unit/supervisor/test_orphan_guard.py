@@ -6,7 +6,7 @@ from functools import cache
 from raftq.supervisor import orphan_guard
 
 
-def test_a_guard_that_replaces_a_killed_one_learns_all_groups_that_still_run(monkeypatch):
+def test_replacement_guard_learns_all_running_groups(monkeypatch):
     read_ends = []
 
     def start_session(_command, stdin, **_options):

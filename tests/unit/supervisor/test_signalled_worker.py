@@ -53,18 +53,18 @@ def work_under(*sent: Signals) -> tuple[Worker, SignalledWorker]:
     ("sent", "done", "should_restart"),
     [("USR1", 1, True), ("WINCH", 1, True), ("HUP", 0, True), ("PWR", 0, True), ("QUIT", 0, False)],
 )
-def test_signals_restart_the_worker_or_end_it(sent: str, done: int, should_restart: bool) -> None:
+def test_signals_restart_or_stop_worker(sent: str, done: int, should_restart: bool) -> None:
     worker, signalled = work_under(Signals[f"SIG{sent}"])
     assert (worker.counts.done, worker.counts.released) == (done, 1 - done)
     assert signalled.should_restart == should_restart
 
 
-def test_a_stop_beats_a_restart() -> None:
+def test_stop_signal_overrides_restart() -> None:
     _, signalled = work_under(Signals.SIGUSR1, Signals.SIGTERM)
     assert not signalled.should_restart
 
 
-def test_a_worker_that_ends_without_a_signal_is_not_restarted() -> None:
+def test_worker_exit_without_signal_does_not_restart() -> None:
     with MemoryQueue().client() as client:
         worker, signalled = Worker(client, "q", handler=print), SignalledWorker()
         worker.stop()
@@ -72,7 +72,7 @@ def test_a_worker_that_ends_without_a_signal_is_not_restarted() -> None:
     assert not signalled.should_restart
 
 
-def test_signals_that_the_system_does_not_have_are_left_out(
+def test_actions_omits_signals_missing_on_platform(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     on_macos = {name: number for name, number in Signals.__members__.items() if name != "SIGPWR"}
@@ -81,7 +81,7 @@ def test_signals_that_the_system_does_not_have_are_left_out(
     assert {*signals.actions(has_terminal=False)} - {*actions} == {Signals.SIGPWR}
 
 
-def test_a_worker_restarts_where_python_has_no_waitid(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_works_without_waitid(monkeypatch: pytest.MonkeyPatch) -> None:
     ended, restarts = [(7, 0), (0, 0)], []  # one orphan, and no other one
     monkeypatch.delattr(os, "waitid")  # as on macOS before Python 3.13
     monkeypatch.setattr(os, "waitpid", lambda _pid, _options: ended.pop(0))
@@ -90,13 +90,13 @@ def test_a_worker_restarts_where_python_has_no_waitid(monkeypatch: pytest.Monkey
     assert (ended, restarts) == ([], [own_command.working_folder()])
 
 
-def test_nohup_is_respected() -> None:
+def test_ignored_sighup_stays_ignored() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     worker, _ = work_under(Signals.SIGHUP, Signals.SIGUSR1)
     assert worker.counts.done == 1
 
 
-def test_log_files_are_opened_anew_while_the_worker_goes_on(tmp_path: Path) -> None:
+def test_log_reopen_signal_keeps_worker_running(tmp_path: Path) -> None:
     path = tmp_path / "log"
     handler = logging.FileHandler(path)
     logging.root.addHandler(handler)
@@ -120,7 +120,7 @@ def test_log_files_are_opened_anew_while_the_worker_goes_on(tmp_path: Path) -> N
         handler.close()
 
 
-def test_a_restart_follows_a_symlink_to_a_newer_release(
+def test_restart_follows_symlink_to_new_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for release in ("old", "new"):
@@ -136,9 +136,7 @@ def test_a_restart_follows_a_symlink_to_a_newer_release(
     assert Path.cwd() == tmp_path / "new"
 
 
-def test_a_name_of_another_folder_does_not_count(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_working_folder_ignores_stale_pwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PWD", "/")
     assert own_command.working_folder() == str(tmp_path)

@@ -33,9 +33,7 @@ def pipe() -> Iterator[tuple[int, int]]:
 
 
 @pytest.mark.asyncio
-async def test_a_worker_shows_no_life_once_a_handler_blocks_the_loop_beyond_its_time(
-    client, clock, pipe
-):
+async def test_heartbeat_stops_when_handler_blocks_loop_past_timeout(client, clock, pipe):
     read_end, write_end = pipe
     supervised = SupervisedWorker(write_end)
     beats = []
@@ -58,7 +56,7 @@ async def test_a_worker_shows_no_life_once_a_handler_blocks_the_loop_beyond_its_
 
 
 @pytest.mark.asyncio
-async def test_a_worker_that_finishes_its_last_tasks_tells_the_supervisor(client, pipe):
+async def test_heartbeat_reports_draining_worker_as_leaving(client, pipe):
     handler = Held()
     await client.put("q")
     worker = Worker(client, "q", handler=handler)
@@ -71,7 +69,7 @@ async def test_a_worker_that_finishes_its_last_tasks_tells_the_supervisor(client
 
 
 @pytest.mark.asyncio
-async def test_a_worker_with_too_much_memory_finishes_its_work_and_leaves(client, pipe):
+async def test_worker_drains_and_exits_over_memory_limit(client, pipe):
     handler = Held()
     await client.put("q")
     worker = Worker(client, "q", handler=handler)
@@ -86,9 +84,7 @@ async def test_a_worker_with_too_much_memory_finishes_its_work_and_leaves(client
 
 
 @pytest.mark.asyncio
-async def test_a_worker_leaves_when_a_thread_goes_on_after_its_time(
-    client, clock, pipe, monkeypatch
-):
+async def test_worker_exits_when_thread_outlives_timeout(client, clock, pipe, monkeypatch):
     monkeypatch.setattr("raftq.testing.clock.THREADS_S", 0.0)  # it waits for this test
     monkeypatch.setattr("raftq.worker.execution.CANCEL_S", 0.0)
     go_on, started = threading.Event(), threading.Event()
@@ -111,7 +107,7 @@ async def test_a_worker_leaves_when_a_thread_goes_on_after_its_time(
     go_on.set()
 
 
-def test_a_changed_source_is_noticed_also_one_that_cannot_be_imported(tmp_path, monkeypatch):
+def test_sources_detect_change_even_in_unimportable_file(tmp_path, monkeypatch):
     broken = tmp_path / "broken_source.py"
     broken.write_text("1 +")
     monkeypatch.syspath_prepend(tmp_path)
@@ -125,7 +121,7 @@ def test_a_changed_source_is_noticed_also_one_that_cannot_be_imported(tmp_path, 
     assert sources.have_changed()
 
 
-def test_log_files_are_opened_anew(tmp_path: Path):
+def test_worker_reopens_log_files(tmp_path: Path):
     path = tmp_path / "log"
     handler = logging.FileHandler(path)
     logger = logging.getLogger("test_log_files")
@@ -143,7 +139,7 @@ def test_log_files_are_opened_anew(tmp_path: Path):
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_what_a_dead_worker_has_left_running_is_killed(tmp_path, monkeypatch):
+async def test_poll_kills_leftover_processes_of_dead_worker(tmp_path, monkeypatch):
     monkeypatch.setattr(orphan_guard, "END_S", 0.1)
     fifo = tmp_path / "pid"
     os.mkfifo(fifo)
@@ -162,7 +158,7 @@ async def test_what_a_dead_worker_has_left_running_is_killed(tmp_path, monkeypat
     assert process.poll() == -9
 
 
-def test_a_worker_has_a_session_and_hears_signals_also_where_posix_spawn_cannot_do_that(
+def test_worker_process_gets_session_and_signals_without_posix_spawn(
     monkeypatch,
 ):
     monkeypatch.delattr(os, "posix_spawn")
@@ -178,7 +174,7 @@ def test_a_worker_has_a_session_and_hears_signals_also_where_posix_spawn_cannot_
 
 
 @pytest.mark.parametrize("name", ["src/shop.py", "lib-shop/shop.py"])
-def test_a_source_in_or_beside_the_folders_of_python_is_watched(tmp_path, monkeypatch, name):
+def test_sources_watch_files_in_or_beside_python_folders(tmp_path, monkeypatch, name):
     paths = {"data": str(tmp_path), "purelib": str(tmp_path / "lib")}
     monkeypatch.setattr("sysconfig.get_paths", lambda: paths)
     source = tmp_path / name
@@ -192,7 +188,7 @@ def test_a_source_in_or_beside_the_folders_of_python_is_watched(tmp_path, monkey
     assert sources.have_changed()
 
 
-def test_an_error_that_is_its_own_cause_is_read_once(monkeypatch):
+def test_add_traceback_files_handles_self_referential_cause(monkeypatch):
     tracebacks = [[]]
     monkeypatch.setattr(
         "raftq.supervisor.source_changes.traceback",

@@ -62,7 +62,7 @@ class Machine:
         self.signalled.on_signal(number, self.now)
 
 
-def test_a_worker_that_dies_is_replaced_after_a_pause_that_grows() -> None:
+def test_supervisor_replaces_crashed_worker_with_backoff() -> None:
     machine = Machine()
     lives = []
     for _ in range(8):
@@ -76,7 +76,7 @@ def test_a_worker_that_dies_is_replaced_after_a_pause_that_grows() -> None:
     assert len(machine.supervisor.workers) == 2
 
 
-def test_a_worker_that_leaves_by_itself_is_replaced_at_once() -> None:
+def test_supervisor_replaces_cleanly_exited_worker_immediately() -> None:
     machine = Machine()
     for _ in range(20):
         machine.started[-1].code = 0
@@ -84,7 +84,7 @@ def test_a_worker_that_leaves_by_itself_is_replaced_at_once() -> None:
     assert len(machine.started) == 22
 
 
-def test_a_machine_without_room_for_a_process_is_asked_again() -> None:
+def test_supervisor_retries_failed_spawn() -> None:
     machine = Machine()
     machine.has_room = False
     machine.started[0].code = 0
@@ -95,7 +95,7 @@ def test_a_machine_without_room_for_a_process_is_asked_again() -> None:
     assert len(machine.supervisor.workers) == 2
 
 
-def test_a_silent_worker_is_aborted_for_its_stacks_and_then_killed() -> None:
+def test_supervisor_aborts_then_kills_silent_worker() -> None:
     machine = Machine()
     frozen, other = machine.started
     frozen.beat = b""
@@ -108,14 +108,14 @@ def test_a_silent_worker_is_aborted_for_its_stacks_and_then_killed() -> None:
     assert other.signals == []
 
 
-def test_time_in_which_the_supervisor_was_not_awake_is_no_silence() -> None:
+def test_supervisor_does_not_count_own_suspension_as_silence() -> None:
     machine = Machine()
     machine.started[0].beat = b""
     machine.pass_s(10 * SILENCE_S, between_looks_s=SILENCE_S)  # a suspended or overloaded machine
     assert machine.started[0].signals == []
 
 
-def test_a_worker_may_take_long_to_start() -> None:
+def test_supervisor_allows_long_worker_startup() -> None:
     machine = Machine(count=1, beat=b"")
     machine.pass_s(START_S - 2)
     assert machine.started[0].signals == []
@@ -123,7 +123,7 @@ def test_a_worker_may_take_long_to_start() -> None:
     assert machine.started[0].signals == [Signals.SIGABRT]
 
 
-def test_the_first_worker_starts_alone_and_its_refusal_ends_the_supervisor() -> None:
+def test_supervisor_starts_first_worker_alone_and_exits_if_it_fails() -> None:
     machine = Machine(count=3, beat=STARTING)
     assert len(machine.started) == 1
     machine.started[0].code = 2
@@ -132,14 +132,14 @@ def test_the_first_worker_starts_alone_and_its_refusal_ends_the_supervisor() -> 
     assert machine.supervisor.exit_code == 2
 
 
-def test_a_first_worker_that_works_and_exits_between_two_checks_lets_the_others_start() -> None:
+def test_supervisor_starts_others_if_first_worker_exits_between_checks() -> None:
     machine = Machine(count=3, beat=STARTING)
     machine.started[0].beat, machine.started[0].code = LEAVING, 0
     machine.pass_s(1)
     assert len(machine.supervisor.workers) == 3
 
 
-def test_a_later_refusal_is_tried_again() -> None:
+def test_supervisor_retries_later_startup_failure() -> None:
     machine = Machine()
     machine.pass_s(PROVEN_S)
     machine.started[0].code = 6
@@ -154,7 +154,7 @@ def test_a_later_refusal_is_tried_again() -> None:
         ("WINCH", "USR1", True), ("PWR", "QUIT", True),
     ],
 )  # fmt: skip
-def test_signals_that_end_the_supervisor(sent: str, received: str, should_reexec: bool) -> None:
+def test_supervisor_exits_on_stop_signals(sent: str, received: str, should_reexec: bool) -> None:
     machine = Machine()
     machine.send(Signals[f"SIG{sent}"])
     for process in machine.started:
@@ -166,7 +166,7 @@ def test_signals_that_end_the_supervisor(sent: str, received: str, should_reexec
     assert machine.signalled.should_reexec == should_reexec
 
 
-def test_workers_that_have_to_hand_back_their_tasks_are_replaced_when_they_have_ended() -> None:
+def test_sighup_replaces_workers_after_they_release_tasks_and_exit() -> None:
     machine = Machine()
     machine.send(Signals.SIGHUP)
     for process in machine.started:
@@ -176,7 +176,7 @@ def test_workers_that_have_to_hand_back_their_tasks_are_replaced_when_they_have_
     assert len(machine.started) == 4
 
 
-def test_a_restarted_worker_finishes_its_tasks_while_the_next_one_works() -> None:
+def test_sigusr1_starts_new_workers_while_old_ones_drain() -> None:
     machine = Machine()
     machine.send(Signals.SIGUSR1)
     machine.pass_s(2)
@@ -184,7 +184,7 @@ def test_a_restarted_worker_finishes_its_tasks_while_the_next_one_works() -> Non
     assert [process.signals for process in machine.started] == [[Signals.SIGUSR1]] * 2 + [[]] * 2
 
 
-def test_the_old_code_works_until_the_new_code_can_be_loaded() -> None:
+def test_restart_keeps_old_worker_until_new_code_loads() -> None:
     machine = Machine(count=1)
     machine.beat = STARTING
     for _ in range(2):  # also if somebody is impatient
@@ -199,7 +199,7 @@ def test_the_old_code_works_until_the_new_code_can_be_loaded() -> None:
     assert machine.started[-1].signals == []
 
 
-def test_a_process_that_never_worked_has_no_tasks_that_run_again(
+def test_failed_restart_log_mentions_no_rerun_tasks(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     machine = Machine(count=1)
@@ -212,14 +212,14 @@ def test_a_process_that_never_worked_has_no_tasks_that_run_again(
     assert caplog.messages == [said]
 
 
-def test_a_worker_that_leaves_is_replaced_while_it_finishes_its_tasks() -> None:
+def test_supervisor_replaces_leaving_worker_while_it_drains() -> None:
     machine = Machine()
     machine.started[0].beat = LEAVING
     machine.pass_s(1)
     assert len(machine.started) == 3
 
 
-def test_a_place_has_two_workers_at_most() -> None:
+def test_supervisor_runs_at_most_two_workers_per_slot() -> None:
     machine = Machine(count=1)
     for _ in range(3):
         machine.started[-1].beat = LEAVING
@@ -230,7 +230,7 @@ def test_a_place_has_two_workers_at_most() -> None:
     assert len(machine.started) == 3
 
 
-def test_a_stop_also_ends_the_workers_that_finish_their_tasks() -> None:
+def test_stop_also_waits_for_draining_workers() -> None:
     machine = Machine(count=1)
     machine.started[0].beat = LEAVING
     machine.pass_s(1)
@@ -241,7 +241,7 @@ def test_a_stop_also_ends_the_workers_that_finish_their_tasks() -> None:
     assert not machine.supervisor.is_over
 
 
-def test_a_second_request_to_stop_hands_the_work_back_and_a_stop_beats_a_replacement() -> None:
+def test_second_stop_releases_tasks_and_stop_overrides_reexec() -> None:
     machine = Machine(count=1)
     machine.send(Signals.SIGWINCH)
     machine.send(Signals.SIGTERM)
@@ -254,7 +254,7 @@ def test_a_second_request_to_stop_hands_the_work_back_and_a_stop_beats_a_replace
     assert not machine.signalled.should_reexec
 
 
-def test_a_worker_that_does_not_end_is_killed_after_the_drain() -> None:
+def test_stop_kills_worker_after_drain_timeout() -> None:
     machine = Machine(count=1)
     machine.send(Signals.SIGTERM)
     machine.pass_s(DRAIN_S + HAND_BACK_S - 1)
@@ -263,7 +263,7 @@ def test_a_worker_that_does_not_end_is_killed_after_the_drain() -> None:
     assert machine.started[0].signals == [Signals.SIGUSR1, Signals.SIGABRT, Signals.SIGKILL]
 
 
-def test_a_harder_ending_is_never_softened() -> None:
+def test_stop_never_downgrades_harder_shutdown() -> None:
     machine = Machine(count=1)
     machine.supervisor.stop(Ending.HAND_BACK, machine.now)
     machine.supervisor.stop(Ending.FINISH, machine.now)
@@ -271,15 +271,13 @@ def test_a_harder_ending_is_never_softened() -> None:
     assert machine.started[0].signals == [Signals.SIGQUIT, Signals.SIGABRT]
 
 
-def test_a_terminal_that_is_resized_replaces_nothing_and_one_that_closes_stops_the_workers() -> (
-    None
-):
+def test_actions_on_terminal_ignore_sigwinch_and_stop_on_sighup() -> None:
     found = actions(has_terminal=True)
     assert Signals.SIGWINCH not in found
     assert found[Signals.SIGHUP] == ("stop", Ending.HAND_BACK)
 
 
-def test_bad_new_code_in_a_slot_without_old_code_does_not_stop_the_other_slots() -> None:
+def test_restart_failure_in_empty_slot_keeps_other_slots_running() -> None:
     machine = Machine()
     assert [worker.has_started for worker in machine.supervisor.workers] == [True, False]
     machine.beat = STARTING

@@ -85,7 +85,7 @@ def enqs(count: int, body: bytes = b"x", first: int = 0) -> bytes:
 
 
 @pytest.mark.asyncio
-async def test_one_piece_of_requests_is_one_submission_and_one_write() -> None:
+async def test_connection_handles_one_chunk_with_one_submit_and_write() -> None:
     async with room() as here:
         connection, transport = here.connect()
         connection.data_received(enqs(200) + b"7 ping\n8 deq q\n9 ack q 1\n")
@@ -95,7 +95,7 @@ async def test_one_piece_of_requests_is_one_submission_and_one_write() -> None:
 
 
 @pytest.mark.asyncio
-async def test_replies_that_come_later_are_one_write_too() -> None:
+async def test_connection_coalesces_deferred_replies() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
@@ -106,7 +106,7 @@ async def test_replies_that_come_later_are_one_write_too() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_large_piece_is_begun_in_batches_between_which_others_run() -> None:
+async def test_connection_splits_large_chunk_into_yielding_batches() -> None:
     async with room() as here:
         connection, transport = here.connect()
         other, its_transport = here.connect()
@@ -121,7 +121,7 @@ async def test_a_large_piece_is_begun_in_batches_between_which_others_run() -> N
 
 
 @pytest.mark.asyncio
-async def test_no_more_requests_are_begun_than_may_be_in_flight() -> None:
+async def test_connection_limits_in_flight_requests() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
@@ -139,7 +139,7 @@ async def test_no_more_requests_are_begun_than_may_be_in_flight() -> None:
 
 
 @pytest.mark.asyncio
-async def test_reading_stops_while_too_many_bytes_are_in_flight() -> None:
+async def test_connection_pauses_reading_at_in_flight_byte_limit() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
@@ -154,7 +154,7 @@ async def test_reading_stops_while_too_many_bytes_are_in_flight() -> None:
 
 
 @pytest.mark.asyncio
-async def test_nothing_is_begun_for_a_peer_that_does_not_read() -> None:
+async def test_connection_starts_no_requests_while_peer_is_not_reading() -> None:
     async with room() as here:
         connection, transport = here.connect()
         transport.stop_reading()
@@ -172,7 +172,7 @@ async def test_nothing_is_begun_for_a_peer_that_does_not_read() -> None:
 
 
 @pytest.mark.asyncio
-async def test_queries_run_a_few_at_a_time_and_none_for_a_peer_that_does_not_read() -> None:
+async def test_connection_limits_concurrent_queries_and_honors_backpressure() -> None:
     async with room() as here:
         connection, transport = here.connect()
         connection.data_received(b"1 enq q 100000 %b\n" % (b"x" * 100_000))
@@ -192,7 +192,7 @@ async def test_queries_run_a_few_at_a_time_and_none_for_a_peer_that_does_not_rea
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_replies_are_made_only_as_fast_as_the_peer_reads() -> None:
+async def test_connection_produces_replies_at_peer_read_speed() -> None:
     async with room() as here:
         connection, transport = here.connect()
         connection.data_received(b"1 enq q 100000 %b\n" % (b"x" * 100_000))
@@ -207,7 +207,7 @@ async def test_replies_are_made_only_as_fast_as_the_peer_reads() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_takes_nothing_for_long_is_cut_off_and_a_slow_one_is_not() -> None:
+async def test_sweep_aborts_stalled_peer_but_not_slow_one() -> None:
     async with room() as here:
         _, transport = here.connect()
         transport.stop_reading()
@@ -220,7 +220,7 @@ async def test_a_peer_that_takes_nothing_for_long_is_cut_off_and_a_slow_one_is_n
 
 
 @pytest.mark.asyncio
-async def test_an_idle_connection_stays() -> None:
+async def test_sweep_keeps_idle_connection() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.limits.sweep(LATER_S)
@@ -230,14 +230,14 @@ async def test_an_idle_connection_stays() -> None:
 
 
 @pytest.mark.asyncio
-async def test_peers_that_vanish_are_found_by_the_kernel() -> None:
+async def test_connection_enables_tcp_keepalive() -> None:
     async with room() as here:
         _, transport = here.connect()
         assert transport.options.chosen[socket.SOL_SOCKET, socket.SO_KEEPALIVE] == 1
 
 
 @pytest.mark.asyncio
-async def test_a_broken_stream_is_answered_ended_and_left_to_the_peer_to_hang_up() -> None:
+async def test_connection_reports_broken_stream_and_half_closes() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
@@ -254,7 +254,7 @@ async def test_a_broken_stream_is_answered_ended_and_left_to_the_peer_to_hang_up
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_does_not_hang_up_is_cut_off() -> None:
+async def test_sweep_aborts_peer_that_does_not_close() -> None:
     async with room() as here:
         connection, transport = here.connect()
         connection.data_received(b"x")
@@ -265,7 +265,7 @@ async def test_a_peer_that_does_not_hang_up_is_cut_off() -> None:
 
 
 @pytest.mark.asyncio
-async def test_last_words_must_be_taken_before_the_time_to_hang_up_begins() -> None:
+async def test_linger_timeout_starts_after_final_error_is_read() -> None:
     async with room() as here:
         connection, transport = here.connect()
         transport.stop_reading()
@@ -281,7 +281,7 @@ async def test_last_words_must_be_taken_before_the_time_to_hang_up_begins() -> N
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_sends_no_more_is_answered_then_closed() -> None:
+async def test_connection_responds_then_closes_after_peer_eof() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
@@ -298,7 +298,7 @@ WAITING_CLAIM = b'1 call claim 32 {"queues":["q"],"wait_ms":60000}\n'
 
 
 @pytest.mark.asyncio
-async def test_a_claim_does_not_wait_for_a_peer_that_sends_no_more() -> None:
+async def test_connection_ends_long_poll_on_peer_eof() -> None:
     async with room() as here:
         connection, transport = here.connect()
         connection.data_received(WAITING_CLAIM)
@@ -310,7 +310,7 @@ async def test_a_claim_does_not_wait_for_a_peer_that_sends_no_more() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_lost_connection_gives_up_what_it_waits_for_and_drops_what_is_in_flight() -> None:
+async def test_connection_lost_cancels_waits_and_drops_in_flight_replies() -> None:
     async with room() as here:
         connection, transport = here.connect()
         connection.data_received(WAITING_CLAIM)
@@ -327,7 +327,7 @@ async def test_a_lost_connection_gives_up_what_it_waits_for_and_drops_what_is_in
 
 
 @pytest.mark.asyncio
-async def test_a_connection_lost_while_requests_are_pending_begins_none_of_them() -> None:
+async def test_connection_lost_discards_pending_requests() -> None:
     async with room() as here:
         connection, transport = here.connect()
         connection.data_received(enqs(BATCH_REQUESTS_MAX + 1))
@@ -337,7 +337,7 @@ async def test_a_connection_lost_while_requests_are_pending_begins_none_of_them(
 
 
 @pytest.mark.asyncio
-async def test_replies_to_a_closing_transport_are_dropped() -> None:
+async def test_connection_drops_replies_to_closing_transport() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
@@ -349,7 +349,7 @@ async def test_replies_to_a_closing_transport_are_dropped() -> None:
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_fault_of_ours_ends_one_connection_and_no_other() -> None:
+async def test_internal_error_ends_only_that_connection() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.answers = Done()
@@ -362,7 +362,7 @@ async def test_a_fault_of_ours_ends_one_connection_and_no_other() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_fault_in_one_called_verb_is_an_internal_failure_of_that_call_alone() -> None:
+async def test_internal_error_in_call_fails_only_that_call() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.answers = Done()
@@ -375,7 +375,7 @@ async def test_a_fault_in_one_called_verb_is_an_internal_failure_of_that_call_al
 
 
 @pytest.mark.asyncio
-async def test_a_fault_in_a_query_is_an_internal_failure_of_that_query_alone(
+async def test_internal_error_in_query_fails_only_that_query(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with room() as here:
@@ -388,7 +388,7 @@ async def test_a_fault_in_a_query_is_an_internal_failure_of_that_query_alone(
 
 @pytest.mark.parametrize("code", ["unavailable", "outcome_unknown"])
 @pytest.mark.asyncio
-async def test_what_was_not_certainly_done_says_so(code: str) -> None:
+async def test_connection_reports_unavailable_and_unknown_outcomes(code: str) -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.answers = NotDone(code, "no leader\nis known")
@@ -398,7 +398,7 @@ async def test_what_was_not_certainly_done_says_so(code: str) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_call_of_unknown_outcome_fails_with_a_document() -> None:
+async def test_call_with_unknown_outcome_returns_problem_document() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.answers = NotDone("outcome_unknown", "the leader changed")
@@ -410,7 +410,7 @@ async def test_a_call_of_unknown_outcome_fails_with_a_document() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_draining_service_refuses_requests_and_a_draining_server_connections() -> None:
+async def test_drain_rejects_requests_and_new_connections() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.service.drain()
@@ -423,7 +423,7 @@ async def test_a_draining_service_refuses_requests_and_a_draining_server_connect
 
 
 @pytest.mark.asyncio
-async def test_a_peer_that_hung_up_unnoticed_does_not_disturb_the_end_of_its_connection() -> None:
+async def test_drain_tolerates_already_disconnected_peer() -> None:
     async with room() as here:
         _, transport = here.connect()
         transport.peer_is_gone = True
@@ -432,7 +432,7 @@ async def test_a_peer_that_hung_up_unnoticed_does_not_disturb_the_end_of_its_con
 
 
 @pytest.mark.asyncio
-async def test_one_connection_too_many_is_told_so() -> None:
+async def test_connection_over_limit_gets_error() -> None:
     async with room(connections_max=1) as here:
         _, first = here.connect()
         connection, transport = here.connect()
@@ -449,7 +449,7 @@ async def test_one_connection_too_many_is_told_so() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_crowd_of_refused_connections_is_not_told() -> None:
+async def test_connection_flood_over_limit_is_aborted_silently() -> None:
     async with room(connections_max=0) as here:
         told = [here.connect()[1] for _ in range(REFUSED_MAX)]
         assert all(b"too_busy" in transport.said for transport in told)
@@ -459,7 +459,7 @@ async def test_a_crowd_of_refused_connections_is_not_told() -> None:
 
 
 @pytest.mark.asyncio
-async def test_requests_on_their_way_have_a_limit_over_all_connections() -> None:
+async def test_receiving_byte_limit_spans_connections() -> None:
     async with room(limits=Limits(receiving_bytes_max=3 * COUNTED_BYTES)) as here:
         connection, transport = here.connect()
         other, its_transport = here.connect()
@@ -477,7 +477,7 @@ async def test_requests_on_their_way_have_a_limit_over_all_connections() -> None
 
 
 @pytest.mark.asyncio
-async def test_over_tls_who_sends_no_more_is_answered_what_is_ready_and_closed() -> None:
+async def test_tls_connection_sends_ready_replies_and_closes_on_eof() -> None:
     async with room() as here:
         connection, transport = here.connect()
         transport.knows_half_ends = False
@@ -488,7 +488,7 @@ async def test_over_tls_who_sends_no_more_is_answered_what_is_ready_and_closed()
 
 
 @pytest.mark.asyncio
-async def test_over_tls_last_words_are_followed_by_the_end() -> None:
+async def test_tls_connection_closes_after_final_error() -> None:
     async with room() as here:
         connection, transport = here.connect()
         transport.knows_half_ends = False

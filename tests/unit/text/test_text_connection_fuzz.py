@@ -91,5 +91,5 @@ def check_replies(stream: bytes, replies: list[Reply]) -> None:
 
 
 @given(streams)
-def test_any_stream_is_answered_and_another_peer_is_served(pieces: list[bytes]) -> None:
+def test_connection_handles_any_stream_and_others_are_served(pieces: list[bytes]) -> None:
     asyncio.run(serve(pieces))

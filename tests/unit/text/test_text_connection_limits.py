@@ -19,7 +19,7 @@ pytestmark = pytest.mark.asyncio
 AUTHED = b"1 authed\n"
 
 
-async def test_who_does_not_say_who_it_is_in_time_is_sent_away(tmp_path: Path) -> None:
+async def test_auth_timeout_closes_unauthenticated_connection(tmp_path: Path) -> None:
     tokens = Tokens(tmp_path, caller=["all:*"])
     async with (
         serving(tokens=tokens.store) as node,
@@ -35,7 +35,7 @@ async def test_who_does_not_say_who_it_is_in_time_is_sent_away(tmp_path: Path) -
         assert await known.ask(b"2 ping\n", 7) == b"2 pong\n"
 
 
-async def test_a_wrong_token_does_not_extend_the_time_to_send_one(
+async def test_auth_timeout_is_not_extended_by_wrong_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tokens = Tokens(tmp_path, caller=["all:*"])
@@ -51,14 +51,14 @@ async def test_a_wrong_token_does_not_extend_the_time_to_send_one(
         assert (await stranger.end()).endswith(b"no token was given within 10 s\n")
 
 
-async def test_without_tokens_nobody_is_a_stranger() -> None:
+async def test_auth_timeout_does_not_apply_without_tokens() -> None:
     timeouts = Timeouts(token_s=0.0, sweep_s=0.01)
     async with serving(timeouts=timeouts) as node, node.peer() as peer:
         for rid in range(1, 4):
             assert await peer.ask(b"%d ping\n" % rid, 7) == b"%d pong\n" % rid
 
 
-async def test_of_too_many_strangers_the_oldest_goes(
+async def test_unauthenticated_limit_evicts_oldest_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_limits, "UNAUTHENTICATED_MAX", 2)
@@ -75,7 +75,7 @@ async def test_of_too_many_strangers_the_oldest_goes(
         assert await strangers[2].ask(b"1 auth rq_caller\n", len(AUTHED)) == AUTHED
 
 
-async def test_what_a_connection_holds_counts_as_its_owner_is_known_or_not(
+async def test_receiving_bytes_are_limited_separately_when_unauthenticated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quotas, "UNAUTHENTICATED_BYTES_MAX", COUNTED_BYTES)
@@ -91,7 +91,7 @@ async def test_what_a_connection_holds_counts_as_its_owner_is_known_or_not(
         assert await known.ask(b"3 ping\n", 7) == b"3 pong\n"
 
 
-async def test_half_a_request_is_waited_for_only_for_a_while() -> None:
+async def test_partial_request_times_out() -> None:
     async with serving() as node, node.peer() as slow, node.peer() as typist:
         await typist.send(b"1 pi")
         await slow.send(b"1 enq q 100000 " + b"x" * (2 * COUNTED_BYTES))
@@ -104,7 +104,7 @@ async def test_half_a_request_is_waited_for_only_for_a_while() -> None:
         await until(lambda: node.service.shares.received.taken == 0)
 
 
-async def test_a_token_with_too_many_connections_is_told_so_and_others_come_in(
+async def test_connection_quota_rejects_greedy_token_and_admits_others(
     tmp_path: Path,
 ) -> None:
     tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
@@ -125,7 +125,7 @@ async def test_a_token_with_too_many_connections_is_told_so_and_others_come_in(
 
 
 @pytest.mark.slow
-async def test_replies_that_are_not_read_hold_up_only_the_connections_of_their_token(
+async def test_unread_replies_block_only_connections_of_their_token(
     tmp_path: Path,
 ) -> None:
     tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
@@ -150,7 +150,7 @@ async def test_replies_that_are_not_read_hold_up_only_the_connections_of_their_t
         await until(lambda: unread.taken == 0)
 
 
-async def test_large_requests_of_a_token_that_take_long_begin_one_after_the_other(
+async def test_slow_batches_of_one_token_start_sequentially(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_pacer, "LONG_BATCH_S", 0.0)

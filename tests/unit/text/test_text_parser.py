@@ -51,7 +51,7 @@ def read(*pieces: bytes, body_bytes_max: int = BODY_BYTES_MAX) -> list[Request]:
         (b"1 help\r\n", (b"help", b"1", b"", b"")),
     ],
 )
-def test_every_form_of_a_request_is_read(stream: bytes, request_read: Request) -> None:
+def test_parser_reads_every_request_form(stream: bytes, request_read: Request) -> None:
     assert read(stream) == [request_read]
 
 
@@ -65,18 +65,18 @@ def test_every_form_of_a_request_is_read(stream: bytes, request_read: Request) -
         (b"0018446744073709551615", b"18446744073709551615"),
     ],
 )
-def test_a_rid_is_echoed_without_leading_zeros(written: bytes, echoed: bytes) -> None:
+def test_parser_strips_leading_zeros_from_rid(written: bytes, echoed: bytes) -> None:
     assert read(written + b" deq q\n") == [(b"deq", echoed, b"q", b"")]
 
 
 @pytest.mark.parametrize(
     "line", [b"1 enq q 0 all of it\n", b"1 enq q 0 all of it\r\n", b"1 enq q -0 all of it\n"]
 )
-def test_with_len_0_the_body_ends_with_the_line(line: bytes) -> None:
+def test_parser_reads_body_to_line_end_for_len_0(line: bytes) -> None:
     assert read(line) == [(b"enq", b"1", b"q", b"all of it")]
 
 
-def test_pipelined_requests_are_read_in_order() -> None:
+def test_parser_reads_pipelined_requests_in_order() -> None:
     stream = b"1 enq pp 1 a\n2 enq pp 3 b\nc\n3 deq pp\n4 ack pp 1\n"
     assert read(stream) == [
         (b"enq", b"1", b"pp", b"a"),
@@ -86,12 +86,12 @@ def test_pipelined_requests_are_read_in_order() -> None:
     ]
 
 
-def test_thousands_of_requests_come_out_of_one_piece() -> None:
+def test_parser_reads_thousands_of_requests_from_one_chunk() -> None:
     stream = b"".join(b"%d enq q 3 a\nb\n%d deq q\n" % (rid, rid) for rid in range(1, 5_001))
     assert len(read(stream)) == 10_000
 
 
-def test_a_body_in_many_pieces_is_joined() -> None:
+def test_parser_joins_body_across_chunks() -> None:
     pieces = [b"1 enq q 300000 ", *[b"x\n" * 1_000] * 150, b"\n2 ping\n"]
     requests = read(*pieces)
     assert requests == [(b"enq", b"1", b"q", b"x\n" * 150_000), (b"ping", b"2", b"", b"")]
@@ -125,7 +125,7 @@ def test_a_body_in_many_pieces_is_joined() -> None:
         (b"1 enq q %d " % (SKIPPED_BYTES_MAX + 1), b"1", b"too_large"),
     ],
 )
-def test_where_the_next_request_cannot_be_found_the_stream_is_broken(
+def test_parser_reports_broken_stream_when_framing_is_lost(
     stream: bytes, rid: bytes, why: bytes
 ) -> None:
     *before, broken = read(b"8 ping\n" + stream)
@@ -134,7 +134,7 @@ def test_where_the_next_request_cannot_be_found_the_stream_is_broken(
     assert why in broken[3]
 
 
-def test_nothing_is_read_after_a_broken_request() -> None:
+def test_parser_reads_nothing_after_broken_request() -> None:
     assert [verb for verb, *_ in read(b"1 foo\n2 ping\n", b"3 ping\n")] == [BROKEN]
 
 
@@ -148,20 +148,20 @@ def test_nothing_is_read_after_a_broken_request() -> None:
         (b"0" * LINE_BYTES_MAX + b"7 deq q", b"-"),
     ],
 )
-def test_a_line_has_a_limit(line: bytes, rid: bytes, end: bytes) -> None:
+def test_parser_rejects_line_over_limit(line: bytes, rid: bytes, end: bytes) -> None:
     (broken,) = read(line + end)
     assert broken[:2] == (BROKEN, rid)
     assert b"%d" % LINE_BYTES_MAX in broken[3]
 
 
-def test_a_line_may_be_as_long_as_its_limit() -> None:
+def test_parser_accepts_line_at_limit() -> None:
     name = b"q" * (LINE_BYTES_MAX - len(b"1 deq "))
     assert read(b"1 deq %b\n" % name) == [(b"deq", b"1", name, b"")]
 
 
 @pytest.mark.parametrize("end", [b"\n", b"\r\n"])
 @pytest.mark.parametrize("cut", [14, 20, 40, 115, 116, 117, 118])
-def test_a_body_over_the_limit_is_skipped_and_the_rest_is_read(cut: int, end: bytes) -> None:
+def test_parser_skips_oversized_body_and_continues(cut: int, end: bytes) -> None:
     stream = b"1 enq qq 101 " + b"\n" * 101 + end + b"2 ping\n"
     assert read(stream[:cut], stream[cut:], body_bytes_max=100) == [
         (TOO_LARGE, b"1", b"enq", b"101"),
@@ -169,7 +169,7 @@ def test_a_body_over_the_limit_is_skipped_and_the_rest_is_read(cut: int, end: by
     ]
 
 
-def test_a_skipped_body_is_not_held() -> None:
+def test_parser_does_not_buffer_skipped_body() -> None:
     parser = RequestParser(100)
     assert parser.feed(b"1 call claim 1000000 {") == [(TOO_LARGE, b"1", b"call", b"1000000")]
     for _ in range(9):
@@ -178,25 +178,25 @@ def test_a_skipped_body_is_not_held() -> None:
 
 
 @pytest.mark.parametrize("pieces", [(b"x" * 101 + b"y\n",), (b"x" * 101, b"\r", b"x")])
-def test_a_skipped_body_must_end_where_it_said(pieces: tuple[bytes, ...]) -> None:
+def test_parser_checks_terminator_of_skipped_body(pieces: tuple[bytes, ...]) -> None:
     requests = read(b"1 enq q 101 ", *pieces, body_bytes_max=100)
     assert [verb for verb, *_ in requests] == [TOO_LARGE, BROKEN]
 
 
-def test_a_request_is_refused_by_its_declared_length_before_its_body_comes() -> None:
+def test_parser_rejects_declared_length_before_body_arrives() -> None:
     assert read(b"1 enq q %d " % (BODY_BYTES_MAX + 1)) == [
         (TOO_LARGE, b"1", b"enq", b"%d" % (BODY_BYTES_MAX + 1))
     ]
 
 
-def test_the_nul_that_follows_an_ack_is_skipped_and_remembered() -> None:
+def test_parser_skips_and_records_nul_after_ack() -> None:
     parser = RequestParser(BODY_BYTES_MAX)
     assert parser.feed(b"5 ack gq 1\n\x00") == [(b"ack", b"5", b"gq", b"1")]
     assert parser.sends_nul_after_ack
     assert parser.feed(b"6 deq gq\n") == [(b"deq", b"6", b"gq", b"")]
 
 
-def test_the_nul_may_come_with_the_next_request() -> None:
+def test_parser_accepts_nul_after_ack_in_next_chunk() -> None:
     parser = RequestParser(BODY_BYTES_MAX)
     parser.feed(b"5 ack gq 1\n")
     assert not parser.sends_nul_after_ack
@@ -204,7 +204,7 @@ def test_the_nul_may_come_with_the_next_request() -> None:
     assert parser.sends_nul_after_ack
 
 
-def test_a_nul_elsewhere_is_skipped_and_means_nothing() -> None:
+def test_parser_ignores_nul_elsewhere() -> None:
     parser = RequestParser(BODY_BYTES_MAX)
     assert parser.feed(b"\x00\x001 deq q\n\x002 ping\n\x00") == [
         (b"deq", b"1", b"q", b""),
@@ -213,7 +213,7 @@ def test_a_nul_elsewhere_is_skipped_and_means_nothing() -> None:
     assert not parser.sends_nul_after_ack
 
 
-def test_held_bytes_count_the_request_that_is_on_its_way() -> None:
+def test_held_bytes_counts_partial_request() -> None:
     parser = RequestParser(BODY_BYTES_MAX)
     parser.feed(b"1 ping\n2 enq q 100 abc")
     assert parser.held_bytes == len(b"2 enq q 100 abc")
@@ -236,7 +236,7 @@ ZEROS = b"0" * (LINE_BYTES_MAX - 100)
     ],
     ids=["zeros", "zeros and an end", "negative zeros", "words", "name", "rid"],
 )
-def test_a_line_is_read_in_a_time_that_grows_as_it_does(stream: bytes) -> None:
+def test_parser_runs_in_linear_time(stream: bytes) -> None:
     began_s = time.process_time()
     read(*[stream[at : at + 8_192] for at in range(0, len(stream), 8_192)])
     # It takes a millisecond. When the parser tried all splits, it took 60 s.

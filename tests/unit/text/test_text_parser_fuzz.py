@@ -81,20 +81,20 @@ def read(pieces: list[bytes]) -> tuple[list[Request], bool]:
 @given(cut_streams())
 @example([b"1 enq q 121 " + b"x" * 121 + b"\r", b"\n2 ping\n"])
 @example([b"1 enq q 5 ab\nc", b"d\r", b"\n"])
-def test_a_stream_gives_the_same_requests_however_it_is_cut(pieces: list[bytes]) -> None:
+def test_parser_is_independent_of_chunking(pieces: list[bytes]) -> None:
     stream = b"".join(pieces)
     assert read(pieces) == read([stream])
     assert read([bytes([byte]) for byte in stream]) == read([stream])
 
 
 @given(streams | st.binary(max_size=200))
-def test_the_requests_are_those_of_the_grammar(stream: bytes) -> None:
+def test_parser_matches_reference_grammar(stream: bytes) -> None:
     reading = Reading(stream, BODY_BYTES_MAX)
     assert read([stream]) == (reading.requests, reading.sends_nul_after_ack)
 
 
 @given(st.lists(st.binary(max_size=3_000), max_size=30))
-def test_what_is_held_of_arbitrary_bytes_is_bounded(pieces: list[bytes]) -> None:
+def test_held_bytes_is_bounded_for_arbitrary_input(pieces: list[bytes]) -> None:
     parser = RequestParser(4096)
     for piece in pieces:
         parser.feed(piece)
@@ -102,7 +102,7 @@ def test_what_is_held_of_arbitrary_bytes_is_bounded(pieces: list[bytes]) -> None
 
 
 @given(st.binary(max_size=60), streams)
-def test_a_disturbed_stream_leaves_another_one_alone(noise: bytes, stream: bytes) -> None:
+def test_parsers_share_no_state(noise: bytes, stream: bytes) -> None:
     disturbed, other = RequestParser(BODY_BYTES_MAX), RequestParser(BODY_BYTES_MAX)
     disturbed.feed(noise)
     first = other.feed(stream[:20])

@@ -13,7 +13,7 @@ from raftq_cluster.service.limits import Limits
 RATE = 1_000
 
 
-def test_twice_the_rate_may_come_at_once_and_the_rate_from_then_on() -> None:
+def test_token_bucket_bursts_twice_the_rate_then_paces() -> None:
     allowance = TokenBucket(10, 100.0)
     assert allowance.take(50, 100.0) == 20
     assert allowance.take(50, 100.0) == 0
@@ -24,13 +24,13 @@ def test_twice_the_rate_may_come_at_once_and_the_rate_from_then_on() -> None:
     assert allowance.take(50, 101.11) == 10
 
 
-def test_a_rest_gains_no_more_than_twice_the_rate() -> None:
+def test_token_bucket_caps_refill_at_twice_the_rate() -> None:
     allowance = TokenBucket(10, 0.0)
     assert allowance.take(5, 0.0) == 5
     assert allowance.take(100, 1_000.0) == 20
 
 
-def test_nobody_waits_while_there_are_tokens() -> None:
+def test_token_bucket_has_no_wait_with_tokens() -> None:
     assert TokenBucket(1, 0.0).wait_s() == 0.0
 
 
@@ -38,7 +38,9 @@ def test_nobody_waits_while_there_are_tokens() -> None:
     rate=st.integers(1, 1_000),
     steps=st.lists(st.tuples(st.integers(0, 50), st.integers(0, 3_000)), max_size=50),
 )
-def test_never_more_than_the_rate_and_a_burst(rate: int, steps: list[tuple[int, int]]) -> None:
+def test_token_bucket_never_exceeds_rate_plus_burst(
+    rate: int, steps: list[tuple[int, int]]
+) -> None:
     allowance, now_s, taken = TokenBucket(rate, 0.0), 0.0, 0
     for pause, wanted in steps:
         now_s += pause / 10
@@ -51,7 +53,7 @@ def test_never_more_than_the_rate_and_a_burst(rate: int, steps: list[tuple[int, 
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_requests_beyond_the_rate_are_delayed_and_all_answered_in_order() -> None:
+async def test_rate_limit_delays_requests_and_keeps_order() -> None:
     requests = [b"%d enq q 1 x\n" % number for number in range(1, 3 * RATE + 1)]
     replies = [b"%d enqed q %d\n" % (number, number) for number in range(1, 3 * RATE + 1)]
     async with serving(limits=Limits(text_rate_max=RATE)) as node, node.peer() as peer:
@@ -66,7 +68,7 @@ async def test_requests_beyond_the_rate_are_delayed_and_all_answered_in_order() 
 
 
 @pytest.mark.asyncio
-async def test_a_connection_that_ends_meanwhile_is_over() -> None:
+async def test_rate_limit_tolerates_disconnect_while_throttled() -> None:
     async with serving(limits=Limits(text_rate_max=1)) as node:
         async with node.peer() as peer:
             await peer.send(b"1 ping\n2 ping\n3 ping\n4 ping\n")
@@ -76,7 +78,7 @@ async def test_a_connection_that_ends_meanwhile_is_over() -> None:
 
 
 @pytest.mark.asyncio
-async def test_others_are_answered_while_a_connection_waits() -> None:
+async def test_rate_limit_does_not_delay_other_connections() -> None:
     async with serving(limits=Limits(text_rate_max=1)) as node, node.peer() as peer:
         await peer.send(b"".join(b"%d ping\n" % number for number in range(1, 100)))
         assert await peer.read(14) == b"1 pong\n2 pong\n"

@@ -33,7 +33,7 @@ def play(scene: Scene, loop: Loop) -> None:
 
 
 @on_both_loops
-def test_stopping_answers_what_is_in_flight_ends_waits_and_closes(loop: Loop) -> None:
+def test_stop_completes_in_flight_requests_ends_waits_and_closes(loop: Loop) -> None:
     async def scene() -> None:
         async with serving() as node, node.peer() as peer, node.peer() as idle:
             await peer.send(b'1 call claim 32 {"queues":["z"],"wait_ms":60000}\n')
@@ -56,7 +56,7 @@ def test_stopping_answers_what_is_in_flight_ends_waits_and_closes(loop: Loop) ->
 
 @pytest.mark.slow
 @on_both_loops
-def test_what_a_connection_took_is_free_again_when_it_is_over_without_the_collector(
+def test_closed_connection_is_freed_without_gc(
     loop: Loop,
 ) -> None:
     def connections() -> int:
@@ -80,7 +80,7 @@ def test_what_a_connection_took_is_free_again_when_it_is_over_without_the_collec
 
 
 @on_both_loops
-def test_stopping_cuts_off_what_is_not_answered_in_time(loop: Loop) -> None:
+def test_stop_aborts_requests_after_drain_timeout(loop: Loop) -> None:
     async def scene() -> None:
         async with serving() as node, node.peer() as peer:
             node.backend.is_holding = True
@@ -94,7 +94,7 @@ def test_stopping_cuts_off_what_is_not_answered_in_time(loop: Loop) -> None:
 
 
 @on_both_loops
-def test_a_client_that_dies_in_mid_batch_disturbs_nobody(loop: Loop) -> None:
+def test_text_server_tolerates_client_dying_mid_batch(loop: Loop) -> None:
     async def scene() -> None:
         async with serving() as node, node.peer() as other:
             node.backend.is_holding = True
@@ -110,7 +110,7 @@ def test_a_client_that_dies_in_mid_batch_disturbs_nobody(loop: Loop) -> None:
 
 
 @on_both_loops
-def test_replies_to_a_client_that_hung_up_disturb_nobody(loop: Loop) -> None:
+def test_text_server_tolerates_replies_to_disconnected_client(loop: Loop) -> None:
     async def scene() -> None:
         async with serving() as node, node.peer() as other:
             node.backend.is_holding = True
@@ -125,7 +125,7 @@ def test_replies_to_a_client_that_hung_up_disturb_nobody(loop: Loop) -> None:
 
 
 @on_both_loops
-def test_a_peer_that_does_not_read_stops_being_read_and_others_are_served(loop: Loop) -> None:
+def test_text_server_applies_backpressure_and_serves_others(loop: Loop) -> None:
     async def scene() -> None:
         async with serving() as node, node.peer() as greedy, node.peer() as other:
             body = b"x" * 100_000
@@ -154,7 +154,7 @@ async def until_stalled(node: Node) -> None:
 
 
 @on_both_loops
-def test_half_closing_is_answered_to_the_end(loop: Loop) -> None:
+def test_text_server_responds_fully_after_half_close(loop: Loop) -> None:
     async def scene() -> None:
         async with serving() as node, node.peer() as peer:
             count = 3_000
@@ -166,7 +166,7 @@ def test_half_closing_is_answered_to_the_end(loop: Loop) -> None:
 
 
 @on_both_loops
-def test_a_refused_connection_reads_why(loop: Loop) -> None:
+def test_text_server_explains_rejected_connection(loop: Loop) -> None:
     async def scene() -> None:
         async with serving(limits=Limits(connections_max=1)) as node, node.peer():
             await until(lambda: node.server.served == 1)
@@ -178,7 +178,7 @@ def test_a_refused_connection_reads_why(loop: Loop) -> None:
 
 
 @on_both_loops
-def test_a_peer_that_stays_after_its_last_words_is_cut_off(loop: Loop) -> None:
+def test_text_server_aborts_lingering_peer(loop: Loop) -> None:
     async def scene() -> None:
         timeouts = Timeouts(linger_s=0.0, sweep_s=0.01)
         async with serving(timeouts=timeouts) as node, node.peer() as peer:
@@ -189,14 +189,14 @@ def test_a_peer_that_stays_after_its_last_words_is_cut_off(loop: Loop) -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_taken_port_is_an_os_error() -> None:
+async def test_start_raises_os_error_for_port_in_use() -> None:
     async with serving() as node:
         with pytest.raises(OSError, match="address already in use"):
             await TextServer(Authenticator(node.service), *node.server.address).start()
 
 
 @pytest.mark.asyncio
-async def test_a_stopped_server_can_be_stopped_again() -> None:
+async def test_stop_is_idempotent() -> None:
     async with serving() as node:
         await node.server.stop(LONG_BATCH_S)
         await node.server.stop(LONG_BATCH_S)

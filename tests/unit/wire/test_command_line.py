@@ -16,6 +16,6 @@ from raftq.wire.command_line import command_line
         (("/a", "-x"), "raftq requeue --all -- /a -x"),
     ],
 )
-def test_a_name_in_a_command_is_no_option(names, line):
+def test_command_line_keeps_names_from_parsing_as_options(names, line):
     assert command_line("raftq requeue", *names, options="--all") == line
     assert [word for word in shlex.split(line) if word in names] == list(names)

@@ -43,7 +43,7 @@ def malformed(body: bytes, type_: type[Any], fmt: Format) -> MalformedError:
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_a_document_is_read_with_its_defaults(fmt: Format) -> None:
+def test_decode_applies_defaults(fmt: Format) -> None:
     body = written({"queues": ["/a"]}, fmt)
     for _ in range(2):  # the second time with the decoder of the first
         assert decode(body, wire.ClaimRequest, fmt) == wire.ClaimRequest(
@@ -52,17 +52,17 @@ def test_a_document_is_read_with_its_defaults(fmt: Format) -> None:
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_a_document_is_told_by_its_first_byte(fmt: Format) -> None:
+def test_sniff_detects_format_by_first_byte(fmt: Format) -> None:
     assert sniff(written({"queues": ["/a"]}, fmt)) == fmt
     assert sniff(encode(wire.TimeReply(now=1), fmt)) == fmt
 
 
 @pytest.mark.parametrize("body", [b"{}", b" {}", b"\n{}", b"\t{}", b"\r{}", b""])
-def test_white_space_and_nothing_are_json(body: bytes) -> None:
+def test_sniff_treats_whitespace_and_empty_body_as_json(body: bytes) -> None:
     assert sniff(body) == "json"
 
 
-def test_each_format_has_a_media_type() -> None:
+def test_media_types_cover_both_formats() -> None:
     assert MEDIA_TYPES == {"json": "application/json", "msgpack": "application/msgpack"}
 
 
@@ -88,20 +88,20 @@ def test_each_format_has_a_media_type() -> None:
         ({"idempotency_key": "k" * 129}, "idempotency_key"),
     ],
 )
-def test_a_bad_field_is_named(document: dict[str, Any], field: str, fmt: Format) -> None:
+def test_decode_names_invalid_field(document: dict[str, Any], field: str, fmt: Format) -> None:
     error = malformed(written(document, fmt), wire.ModifyRequest, fmt)
     assert (error.field, error.readable) == (field, True)
     assert str(error)
 
 
 @pytest.mark.parametrize("by", ["n", "n4", "10.0.0.4:7678"])
-def test_a_member_is_replaced_by_another_of_any_name_or_by_an_address(by: str) -> None:
+def test_replace_member_request_accepts_any_name_or_address(by: str) -> None:
     document = written({"id": "n3", "by": by}, "json")
     assert decode(document, ReplaceMemberRequest, "json").by == by
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_an_unknown_field_is_refused_and_named(fmt: Format) -> None:
+def test_decode_rejects_and_names_unknown_field(fmt: Format) -> None:
     error = malformed(written({"insert": [INSERT]}, fmt), wire.ModifyRequest, fmt)
     assert error.readable
     assert "unknown field `insert`; expected one of: claimant, inserts, changes" in str(error)
@@ -113,7 +113,7 @@ def test_an_unknown_field_is_refused_and_named(fmt: Format) -> None:
 
 @pytest.mark.parametrize("fmt", FORMATS)
 @pytest.mark.parametrize("document", [[], None, 5, "text"])
-def test_a_document_that_is_no_object_is_refused(document: Any, fmt: Format) -> None:
+def test_decode_rejects_non_object(document: Any, fmt: Format) -> None:
     assert malformed(written(document, fmt), wire.ModifyRequest, fmt).field == ""
 
 
@@ -126,7 +126,7 @@ def test_a_document_that_is_no_object_is_refused(document: Any, fmt: Format) -> 
         b'{"x":' * 100_000,
     ],
 )  # fmt: skip
-def test_what_is_no_json_is_refused(body: bytes) -> None:
+def test_decode_rejects_invalid_json(body: bytes) -> None:
     malformed(body, wire.ClaimRequest, "json")
 
 
@@ -138,12 +138,12 @@ def test_what_is_no_json_is_refused(body: bytes) -> None:
         b"\x81\xa6queues" + b"\x91" * 100_000,
     ],
 )  # fmt: skip
-def test_what_is_no_messagepack_is_refused(body: bytes) -> None:
+def test_decode_rejects_invalid_msgpack(body: bytes) -> None:
     malformed(body, wire.ClaimRequest, "msgpack")
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_a_value_may_be_nested_without_end_only_to_be_refused(fmt: Format) -> None:
+def test_decode_rejects_unbounded_nesting(fmt: Format) -> None:
     value = b"[" * 50_000 + b"]" * 50_000 if fmt == "json" else b"\x91" * 50_000 + b"\x01"
     if fmt == "json":
         body = b'{"inserts":[{"queue":"/a","value":' + value + b"}]}"
@@ -160,7 +160,7 @@ def test_a_value_may_be_nested_without_end_only_to_be_refused(fmt: Format) -> No
 
 
 @given(st.binary(max_size=80), st.sampled_from(FORMATS))
-def test_any_bytes_are_a_document_or_malformed(body: bytes, fmt: Format) -> None:
+def test_decode_raises_only_malformed_error_on_arbitrary_bytes(body: bytes, fmt: Format) -> None:
     try:
         document = decode(body, wire.ModifyRequest, fmt)
     except MalformedError:
@@ -169,7 +169,9 @@ def test_any_bytes_are_a_document_or_malformed(body: bytes, fmt: Format) -> None
 
 
 @given(st.data(), st.sampled_from(FORMATS))
-def test_damaged_documents_are_documents_or_malformed(data: st.DataObject, fmt: Format) -> None:
+def test_decode_raises_only_malformed_error_on_corrupted_document(
+    data: st.DataObject, fmt: Format
+) -> None:
     document = {
         "claimant": "é",
         "inserts": [{"queue": "/a", "value": {"n": [1, None]}, "delay_ms": 5}],
@@ -185,14 +187,14 @@ def test_damaged_documents_are_documents_or_malformed(data: st.DataObject, fmt: 
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_bytes_are_base64_in_json_and_themselves_in_messagepack(fmt: Format) -> None:
+def test_encode_writes_bytes_as_base64_in_json_and_raw_in_msgpack(fmt: Format) -> None:
     task = wire.Task(id="x", version=0, queue="/a", at=1, value_b64=b"\x00\xff")
     body = encode(task, fmt)
     assert (b'"AP8="' in body) == (fmt == "json")
     assert decode(body, wire.Task, fmt).value_b64 == b"\x00\xff"
 
 
-def test_an_unknown_word_is_answered_with_the_known_ones() -> None:
+def test_decode_lists_valid_values_for_unknown_enum() -> None:
     error = malformed(b'{"pattern":"/a","order":"lifo"}', ConfigureRequest, "json")
     assert str(error) == "Invalid enum value 'lifo'; expected one of: fifo, priority, random"
     error = malformed(b'{"kind":["done","eaten"]}', EventsRequest, "json")
@@ -200,35 +202,35 @@ def test_an_unknown_word_is_answered_with_the_known_ones() -> None:
     assert "; expected one of: arrived, changed" in str(error)
 
 
-def test_a_word_of_a_newer_node_is_called_unknown() -> None:
+def test_decode_reports_unknown_enum_in_response_of_newer_node() -> None:
     body = b'{"cursor":"","events":[{"cursor":"","at":0,"kind":"eaten"}]}'
     error = malformed(body, EventsReply, "json")
     assert (error.field, "; expected one of: arrived" in str(error)) == ("events[0].kind", True)
 
 
 @pytest.mark.parametrize("text", [r"\ud83d", r"cut \ud83d here, and more", r"\ude00"])
-def test_half_of_a_character_is_called_so(text: str) -> None:
+def test_decode_reports_lone_surrogate(text: str) -> None:
     """JavaScript writes it when it has cut a text within an emoji."""
     body = b'{"queues":["%b"]}' % text.encode()
     assert "half of a surrogate pair" in str(malformed(body, wire.ClaimRequest, "json"))
 
 
-def test_a_document_of_nothing_is_called_empty() -> None:
+def test_decode_reports_empty_document() -> None:
     assert str(malformed(b"", wire.ClaimRequest, "json")) == "the document is empty"
 
 
-def test_bad_base64_is_refused_and_named() -> None:
+def test_decode_rejects_and_names_invalid_base64() -> None:
     body = b'{"inserts":[{"queue":"/a","value_b64":"*"}]}'
     assert malformed(body, wire.ModifyRequest, "json").field == "inserts[0].value_b64"
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_readers_of_replies_pass_over_fields_that_they_do_not_know(fmt: Format) -> None:
+def test_decode_ignores_unknown_response_fields(fmt: Format) -> None:
     assert decode(written({"now": 5, "new": 1}, fmt), wire.TimeReply, fmt) == wire.TimeReply(now=5)
 
 
 @pytest.mark.parametrize("fmt", FORMATS)
-def test_fields_that_are_not_set_are_not_written(fmt: Format) -> None:
+def test_encode_omits_unset_fields(fmt: Format) -> None:
     document = msgspec.msgpack.decode(encode(Settings(pattern="*", paused=True), "msgpack"))
     assert document == {"pattern": "*", "paused": True}
     assert decode(encode(Settings(pattern="*"), fmt), Settings, fmt).order is msgspec.UNSET
@@ -240,7 +242,7 @@ def test_fields_that_are_not_set_are_not_written(fmt: Format) -> None:
 @pytest.mark.parametrize(
     "text", [b"1e999", b'{"a": [1.50, 12345678901234567890123]}', b'"\\u00e9"']
 )
-def test_a_json_value_passes_through_as_it_was_written(text: bytes) -> None:
+def test_value_to_json_keeps_json_verbatim(text: bytes) -> None:
     assert value_to_json(msgspec.Raw(text), "json") == text
     assert bytes(value_from_json(text, "json")) == text
 
@@ -254,7 +256,7 @@ JSON_VALUES = st.recursive(
 
 
 @given(JSON_VALUES)
-def test_a_value_survives_the_way_into_json_and_back(value: Any) -> None:
+def test_value_to_json_round_trips_msgpack(value: Any) -> None:
     packed = msgspec.Raw(msgspec.msgpack.encode(value))
     text = value_to_json(packed, "msgpack")
     assert json.loads(text) == value
@@ -276,12 +278,12 @@ def test_a_value_survives_the_way_into_json_and_back(value: Any) -> None:
         (b"00"[:1], 0),
     ],
 )
-def test_numbers_that_messagepack_cannot_say_become_floats(text: bytes, value: Any) -> None:
+def test_value_from_json_converts_out_of_range_numbers_to_float(text: bytes, value: Any) -> None:
     found = read(value_from_json(text, "msgpack"))
     assert found == value
     assert type(found) is type(value)
 
 
-def test_an_unknown_field_whose_name_looks_like_a_path_is_refused_like_any_other() -> None:
+def test_decode_rejects_unknown_field_named_like_path() -> None:
     error = malformed(b'{"x - at `$.foo.bar":1}', wire.ModifyRequest, "json")
     assert "unknown field" in str(error)

@@ -44,9 +44,7 @@ WHOLE = written([b"one", b"", b"three" * 20])
 
 
 @given(parts=st.lists(st.binary(max_size=50), max_size=5), cuts=st.lists(st.integers(0, 400)))
-def test_what_was_written_comes_back_in_whatever_pieces(
-    parts: list[bytes], cuts: list[int]
-) -> None:
+def test_reader_round_trips_at_any_chunking(parts: list[bytes], cuts: list[int]) -> None:
     found = frames(written(parts), cuts)
     assert found[0] == HEADER
     assert found[1:-1] == [Part(number, payload) for number, payload in enumerate(parts)]
@@ -55,13 +53,13 @@ def test_what_was_written_comes_back_in_whatever_pieces(
     assert (footer.parts, footer.counts, footer.digest) == (len(parts), COUNTS, DIGEST)
 
 
-def test_a_file_that_ends_anywhere_too_early_is_noticed() -> None:
+def test_reader_detects_truncation_at_any_byte() -> None:
     for end in range(len(WHOLE)):
         with pytest.raises(ExportFileError):
             frames(WHOLE[:end])
 
 
-def test_any_byte_that_is_another_one_is_noticed() -> None:
+def test_reader_detects_corruption_of_any_byte() -> None:
     for place in range(len(WHOLE)):
         for flip in (1, 0x80):
             damaged = bytearray(WHOLE)
@@ -70,14 +68,14 @@ def test_any_byte_that_is_another_one_is_noticed() -> None:
                 frames(bytes(damaged))
 
 
-def test_something_behind_the_end_is_noticed() -> None:
+def test_reader_rejects_data_after_footer() -> None:
     with pytest.raises(ExportFileError, match="after the footer"):
         frames(WHOLE + b"x")
     with pytest.raises(ExportFileError, match="after the footer"):
         frames(WHOLE + WHOLE)
 
 
-def test_a_part_that_was_cut_out_or_comes_from_another_file_is_noticed() -> None:
+def test_reader_detects_missing_or_foreign_part() -> None:
     framed = [Writer().part(payload) for payload in (b"one", b"", b"three" * 20)]
     for piece in framed:
         with pytest.raises(ExportFileError, match="a part of the file is missing"):
@@ -99,12 +97,12 @@ def test_a_part_that_was_cut_out_or_comes_from_another_file_is_noticed() -> None
         (written([], Header(format=1, version="0.1.0")), "development build from before raftq 0.1"),
     ],
 )
-def test_what_is_no_file_that_can_be_read_is_said(data: bytes, says: str) -> None:
+def test_reader_explains_unreadable_file(data: bytes, says: str) -> None:
     with pytest.raises(ExportFileError, match=says):
         frames(data)
 
 
-def test_a_frame_that_stands_where_it_cannot_is_damage() -> None:
+def test_reader_rejects_misplaced_frame() -> None:
     writer = Writer()
     part = writer.part(b"")
     with pytest.raises(ExportFileError, match="damaged, at byte 8"):
@@ -114,21 +112,21 @@ def test_a_frame_that_stands_where_it_cannot_is_damage() -> None:
         frames(header + header.removeprefix(export_file.MAGIC))
 
 
-def test_a_frame_with_a_payload_of_another_kind_is_damage() -> None:
+def test_reader_rejects_frame_with_wrong_payload() -> None:
     begun = Writer().header(HEADER)
     for kind in (3, 9):
         with pytest.raises(ExportFileError, match="damaged"):
             frames(begun + export_file._encode_frame(kind, msgspec.msgpack.encode([1])))
 
 
-def test_a_length_that_no_frame_has_is_refused_before_it_is_waited_for() -> None:
+def test_reader_rejects_oversized_length_before_payload() -> None:
     reader = Reader()
     head = export_file._KIND_AND_LENGTH.pack(2, export_file.PAYLOAD_BYTES_MAX + 1) + b"\0\0\0\0"
     with pytest.raises(ExportFileError, match="damaged"):
         list(reader.feed(Writer().header(HEADER) + head))
 
 
-def test_fields_of_a_later_version_are_passed_over() -> None:
+def test_reader_ignores_unknown_header_fields() -> None:
     fields = {"format": 2, "id": "x", "color": "blue"}
     framed = export_file._encode_frame(1, msgspec.msgpack.encode(fields))
     (header,) = Reader().feed(export_file.MAGIC + framed)

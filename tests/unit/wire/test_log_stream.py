@@ -50,7 +50,7 @@ def events(lines):
 
 
 @pytest.mark.slow
-def test_lines_that_are_not_read_are_dropped_and_counted(reader):
+def test_non_blocking_drops_and_counts_unread_lines(reader):
     log = logging.getLogger("node")
     for number in range(2_000):
         log.info("line %d %s", number, "." * 100)
@@ -61,7 +61,7 @@ def test_lines_that_are_not_read_are_dropped_and_counted(reader):
     assert events(reader.read()) == [missing, "read again"]
 
 
-def test_a_long_line_that_is_not_read_to_its_end_spoils_no_other(reader):
+def test_non_blocking_keeps_lines_intact_after_partial_long_line(reader):
     log = logging.getLogger("node")
     log.info("x" * 1_000_000)
     assert len(reader.read()) == 1
@@ -69,18 +69,18 @@ def test_a_long_line_that_is_not_read_to_its_end_spoils_no_other(reader):
     assert events(line for line in reader.read() if line)[-1] == "read again"
 
 
-def test_a_reader_that_is_gone_disturbs_nobody(reader):
+def test_non_blocking_tolerates_closed_reader(reader):
     os.close(reader._end)
     logging.getLogger("node").info("for nobody")
     reader._end = os.open(os.devnull, os.O_RDONLY)
 
 
-def test_a_stream_in_memory_stays_as_it_is():
+def test_non_blocking_returns_in_memory_stream_unchanged():
     out = io.StringIO()
     assert log_stream.non_blocking(out) is out
 
 
-def test_a_line_does_not_block_when_the_warning_has_taken_the_last_room(reader):
+def test_non_blocking_does_not_block_after_warning_fills_pipe(reader):
     os.set_blocking(reader.stream.fileno(), False)  # so that a write raises where it would block
     logging.getLogger("node").info("x" * 1_000_000)
     os.read(reader._end, log_stream.PIECE_BYTES)

@@ -14,5 +14,5 @@ from raftq.wire.printable import printable
         ("a\n\tb", "\n", "a\n\\tb"),
     ],
 )
-def test_what_is_not_printable_is_written_as_in_json(text: str, keep: str, shown: str) -> None:
+def test_printable_escapes_like_json(text: str, keep: str, shown: str) -> None:
     assert printable(text, keep) == shown

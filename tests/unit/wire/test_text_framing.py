@@ -56,7 +56,7 @@ def replies(draw: st.DrawFn) -> tuple[bytes, Reply]:
 
 
 @given(st.lists(replies(), max_size=8), st.integers(1, 40))
-def test_replies_are_read_however_they_are_cut(
+def test_reply_parser_handles_any_chunking(
     written: list[tuple[bytes, Reply]], piece_bytes: int
 ) -> None:
     stream = b"".join(text for text, _ in written)
@@ -67,7 +67,7 @@ def test_replies_are_read_however_they_are_cut(
     assert read == [reply for _, reply in written]
 
 
-def test_many_replies_come_out_of_one_piece() -> None:
+def test_reply_parser_reads_many_replies_from_one_chunk() -> None:
     stream = b"".join(b"%d ok 5 a\nb\nc\n" % rid for rid in range(10_000))
     assert [reply.rid for reply in ReplyParser().feed(stream)] == list(range(10_000))
 
@@ -86,22 +86,22 @@ def test_many_replies_come_out_of_one_piece() -> None:
         b"123456789012345678901 pong\n",
     ],
 )
-def test_what_is_no_reply_is_refused(garbage: bytes) -> None:
+def test_reply_parser_rejects_garbage(garbage: bytes) -> None:
     with pytest.raises(FramingError):
         ReplyParser().feed(garbage)
 
 
-def test_a_body_over_the_bound_is_refused_before_it_comes() -> None:
+def test_reply_parser_rejects_oversized_body_before_it_arrives() -> None:
     with pytest.raises(FramingError, match="over 10"):
         ReplyParser(body_bytes_max=10).feed(b"1 ok 11 ")
 
 
 @given(rids, words, st.binary(min_size=1, max_size=60))
-def test_the_node_reads_what_a_client_writes(rid: int, word: str, body: bytes) -> None:
+def test_request_with_body_is_readable_by_request_parser(rid: int, word: str, body: bytes) -> None:
     written = request_with_body(rid, "enq", word, body) + request(rid, "deq", word)
     assert RequestParser(2**20).feed(written)[0] == (b"enq", b"%d" % rid, word.encode(), body)
 
 
-def test_a_request_without_a_body_is_one_line() -> None:
+def test_request_without_body_is_one_line() -> None:
     assert request(7, "nack", "q", "1", "500") == b"7 nack q 1 500\n"
     assert request(1, "ping") == b"1 ping\n"

@@ -16,7 +16,7 @@ DOCUMENTS = [
 ]
 
 
-def test_codes_and_what_they_mean_are_these() -> None:
+def test_error_codes_keep_status_and_retryability() -> None:
     """A code is never renamed, and never changes its status or whether a retry can help."""
     assert {name: (code.status, code.retryable) for name, code in CODES.items()} == {
         "bad_request": (400, False),
@@ -45,23 +45,23 @@ def test_codes_and_what_they_mean_are_these() -> None:
 
 
 @pytest.mark.parametrize("name", CODES)
-def test_a_code_is_known_by_its_name_and_says_something(name: str) -> None:
+def test_error_codes_have_name_and_title(name: str) -> None:
     assert CODES[name].name == name
     assert CODES[name].title
 
 
 @pytest.mark.parametrize("type_", DOCUMENTS)
-def test_no_document_takes_a_field_that_it_does_not_know(type_: type[documents.Document]) -> None:
+def test_documents_forbid_unknown_fields(type_: type[documents.Document]) -> None:
     assert type_.__struct_config__.forbid_unknown_fields
     with pytest.raises(msgspec.ValidationError, match=r"unknown field|missing required field"):
         msgspec.convert({"misspelt": 1}, type_)
 
 
 @pytest.mark.parametrize("type_", DOCUMENTS)
-def test_every_document_says_what_it_is(type_: type[documents.Document]) -> None:
+def test_documents_have_docstrings(type_: type[documents.Document]) -> None:
     assert type_.__doc__
     assert type_.__doc__ != documents.Document.__doc__
 
 
-def test_the_anonymous_claimant_has_one_name_on_both_sides() -> None:
+def test_anonymous_claimant_matches_between_client_and_node() -> None:
     assert documents.ClaimRequest(queues=["/a"]).claimant == documents.ANONYMOUS == "anonymous"

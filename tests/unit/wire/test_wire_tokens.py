@@ -16,28 +16,28 @@ from raftq.wire.tokens import (
 )
 
 
-def test_secrets_are_long_and_never_the_same() -> None:
+def test_new_secret_is_long_and_unique() -> None:
     secrets = {new_secret() for _ in range(100)}
     assert len(secrets) == 100
     assert all(len(secret) == 46 and secret.startswith("rq_") for secret in secrets)
 
 
-def test_a_digest_is_sha_256_in_hexadecimal() -> None:
+def test_digest_of_is_hex_sha256() -> None:
     assert digest_of("abc") == ("ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad")
 
 
 @pytest.mark.parametrize("name", ["a", "mail.worker@host-1_x", "9" * 64])
-def test_a_name_is_taken(name: str) -> None:
+def test_check_name_accepts_valid_name(name: str) -> None:
     check_name(name)
 
 
 @pytest.mark.parametrize("name", ["", " ", "a b", "-a", "a\n", 'a"', "é", "9" * 65])
-def test_a_name_is_refused(name: str) -> None:
+def test_check_name_rejects_invalid_name(name: str) -> None:
     with pytest.raises(ValueError, match="is not a name"):
         check_name(name)
 
 
-def test_rights_of_one_pattern_add_up_and_all_is_every_one() -> None:
+def test_parse_permissions_merges_per_pattern_and_expands_all() -> None:
     assert parse_rights(["read:/a", "claim, read:/a", "all:b*"]) == {
         "/a": {"read", "claim"},
         "b*": set(RIGHTS),
@@ -58,12 +58,12 @@ def test_rights_of_one_pattern_add_up_and_all_is_every_one() -> None:
         ([f"read:{number}" for number in range(GRANTS_MAX + 1)], "more than"),
     ],
 )
-def test_rights_that_mean_nothing_are_refused(texts: list[str], why: str) -> None:
+def test_parse_permissions_rejects_invalid_text(texts: list[str], why: str) -> None:
     with pytest.raises(ValueError, match=why):
         parse_rights(texts)
 
 
-def test_an_entry_is_toml_whatever_the_pattern_holds() -> None:
+def test_entry_text_is_valid_toml_for_any_pattern() -> None:
     rights = ['read:/a"b\\c', "all:*"]
     (entry,) = tomllib.loads(entry_text("a", digest_of("x"), rights))["token"]
     assert entry == {"name": "a", "sha256": digest_of("x"), "rights": rights}

@@ -17,7 +17,7 @@ RENEWALS = 3  # more than one lease is long
 
 
 @pytest.mark.slow
-def test_a_handler_that_blocks_the_loop_for_longer_than_its_lease_runs_once(caplog):
+def test_handler_blocking_loop_beyond_lease_runs_once(caplog):
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     runs: list[Task] = []
@@ -42,7 +42,7 @@ def test_a_handler_that_blocks_the_loop_for_longer_than_its_lease_runs_once(capl
     assert "a handler blocks the event loop" in caplog.text
 
 
-def test_what_others_change_while_a_job_blocks_the_loop_is_done_afterwards():
+def test_rerun_requested_while_job_blocks_loop_runs_afterwards():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     app, runs = App("/shop", queue.client()), list[int]()
@@ -66,7 +66,7 @@ def test_what_others_change_while_a_job_blocks_the_loop_is_done_afterwards():
 
 
 @pytest.mark.asyncio
-async def test_a_commit_waits_for_a_renewal_by_the_thread_and_uses_its_version():
+async def test_commit_waits_for_rescue_renewal_and_uses_its_version():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:
@@ -86,7 +86,7 @@ async def test_a_commit_waits_for_a_renewal_by_the_thread_and_uses_its_version()
 
 
 @pytest.mark.asyncio
-async def test_a_lease_that_the_thread_renewed_ends_as_the_cluster_says():
+async def test_end_rescue_takes_lease_expiry_from_cluster():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:
@@ -99,7 +99,7 @@ async def test_a_lease_that_the_thread_renewed_ends_as_the_cluster_says():
 
 
 @pytest.mark.asyncio
-async def test_the_loop_takes_no_loss_for_true_that_comes_of_a_faster_thread():
+async def test_renewal_ignores_loss_caused_by_concurrent_rescue():
     clock = ManualClock()
     queue = MemoryQueue(clock=clock)
     async with queue.async_client("me") as client:

@@ -40,7 +40,7 @@ async def copy_out(task: Task) -> Modification:
 
 
 @pytest.mark.asyncio
-async def test_a_commit_that_was_done_unheard_is_not_done_again(client, other, clock, queue):
+async def test_commit_with_lost_response_is_applied_once(client, other, clock, queue):
     keys = KeysOf(client)
     worker = Worker(client, "q", handler=copy_out)
     async with serving(worker):
@@ -65,7 +65,7 @@ async def test_a_commit_that_was_done_unheard_is_not_done_again(client, other, c
 
 
 @pytest.mark.asyncio
-async def test_a_commit_that_no_node_can_do_now_waits(client, other, clock, queue):
+async def test_commit_is_retried_while_cluster_is_unavailable(client, other, clock, queue):
     handler = Held()
     await other.put("q")
     worker = Worker(client, "q", handler=handler)
@@ -80,9 +80,7 @@ async def test_a_commit_that_no_node_can_do_now_waits(client, other, clock, queu
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_task_whose_result_finds_no_room_runs_again_and_never_counts_as_failed(
-    client, other, clock
-):
+async def test_commit_into_full_queue_reruns_task_without_counting_failure(client, other, clock):
     await other.configure("out", tasks_max=1)
     first = await other.put("out")
     await other.put("q", 1, id="t")
@@ -98,9 +96,7 @@ async def test_a_task_whose_result_finds_no_room_runs_again_and_never_counts_as_
 
 
 @pytest.mark.asyncio
-async def test_a_worker_that_ends_while_no_node_answers_names_the_tasks_that_will_run_again(
-    client, other, clock, queue, caplog
-):
+async def test_shutdown_during_outage_logs_uncommitted_tasks(client, other, clock, queue, caplog):
     handler = Held()
     handler.go_on.set()
     await other.put("q", id="t")
@@ -119,7 +115,7 @@ async def test_a_worker_that_ends_while_no_node_answers_names_the_tasks_that_wil
 
 
 @pytest.mark.asyncio
-async def test_a_modification_that_is_refused_becomes_the_tasks_error(client, other):
+async def test_commit_rejection_becomes_task_error(client, other):
     async def work(_: Task) -> Modification:
         return Modification(inserts=[Insert("a bad name")])
 
@@ -133,7 +129,7 @@ async def test_a_modification_that_is_refused_becomes_the_tasks_error(client, ot
 
 
 @pytest.mark.asyncio
-async def test_work_whose_result_cannot_be_sent_is_not_done_again(client, other):
+async def test_commit_of_unserializable_result_dead_letters_task(client, other):
     async def work(_: Task) -> Modification:
         return Modification(inserts=[Insert("out", object())])
 
@@ -145,7 +141,7 @@ async def test_work_whose_result_cannot_be_sent_is_not_done_again(client, other)
 
 
 @pytest.mark.asyncio
-async def test_a_task_whose_end_cannot_be_committed_is_left_to_its_lease(client, other):
+async def test_commit_that_is_denied_leaves_task_to_lease_expiry(client, other):
     async def refused(**_parts):
         raise raftq.PermissionDenied("no")
 
@@ -158,7 +154,7 @@ async def test_a_task_whose_end_cannot_be_committed_is_left_to_its_lease(client,
 
 
 @pytest.mark.asyncio
-async def test_a_crash_looping_task_is_moved_before_it_runs(client, other, clock):
+async def test_worker_dead_letters_crash_looping_task_before_running(client, other, clock):
     worked: list[Task] = []
     await other.put("q", id="poison")
     for _ in range(3):  # three workers that never came back
@@ -174,9 +170,7 @@ async def test_a_crash_looping_task_is_moved_before_it_runs(client, other, clock
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_task_that_its_handler_puts_off_again_and_again_is_never_given_up(
-    client, other, clock
-):
+async def test_worker_never_dead_letters_repeatedly_postponed_task(client, other, clock):
     async def poll(task: Task) -> Modification:
         return Modification(changes=[task.change(delay="1m")])
 
@@ -189,7 +183,7 @@ async def test_a_task_that_its_handler_puts_off_again_and_again_is_never_given_u
 
 
 @pytest.mark.asyncio
-async def test_a_task_that_workers_hand_back_at_each_deploy_is_never_given_up(client, other):
+async def test_worker_never_dead_letters_repeatedly_released_task(client, other):
     task = await other.put("q", id="t")
     for _ in range(20):
         (task,) = await other.claim("q")
@@ -214,7 +208,7 @@ async def wants_too_much(_task: Task, _context: object, _more: object) -> None: 
 
 @pytest.mark.parametrize("handler", [raising, wants_too_much])
 @pytest.mark.asyncio
-async def test_an_odd_handler_harms_its_task_and_not_the_worker(client, other, handler):
+async def test_misbehaving_handler_fails_task_but_not_worker(client, other, handler):
     await other.put_many(Insert("q") for _ in range(3))
 
     def error_queue(_queue: str) -> str:
@@ -237,9 +231,7 @@ async def test_an_odd_handler_harms_its_task_and_not_the_worker(client, other, h
     ],
 )
 @pytest.mark.asyncio
-async def test_an_odd_modification_fails_its_task_and_neither_the_worker_nor_other_tasks(
-    client, other, odd
-):
+async def test_malformed_modification_fails_only_its_task(client, other, odd):
     async def work(task: Task) -> Modification | None:
         return Modification(**odd) if task.value == "odd" else None
 
@@ -252,7 +244,7 @@ async def test_an_odd_modification_fails_its_task_and_neither_the_worker_nor_oth
 
 
 @pytest.mark.asyncio
-async def test_a_modification_from_a_generator_is_repeated_as_a_whole(client, other, clock, queue):
+async def test_commit_retries_generator_modification_completely(client, other, clock, queue):
     async def work(_: Task) -> Modification:
         return Modification(inserts=(Insert("out", number) for number in range(3)))
 
@@ -266,7 +258,7 @@ async def test_a_modification_from_a_generator_is_repeated_as_a_whole(client, ot
 
 
 @pytest.mark.asyncio
-async def test_a_task_that_its_handler_moves_on_is_free_at_once(client, other):
+async def test_commit_releases_task_moved_by_handler(client, other):
     async def hand_over(task: Task) -> Modification:
         return Modification(changes=[task.change(queue="next")])
 
@@ -281,7 +273,7 @@ async def test_a_task_that_its_handler_moves_on_is_free_at_once(client, other):
 
 
 @pytest.mark.asyncio
-async def test_a_dependency_handler_may_be_synchronous_and_may_raise(client, other):
+async def test_on_dependency_may_be_synchronous_and_raise(client, other):
     def on_dependency(_task, _error):
         raise RetryError("the shelf is empty", delay="5ms")
 
@@ -296,7 +288,7 @@ async def test_a_dependency_handler_may_be_synchronous_and_may_raise(client, oth
 
 
 @pytest.mark.asyncio
-async def test_a_second_loss_is_not_asked_about_again(client, other):
+async def test_on_dependency_is_not_called_for_second_failure(client, other):
     asked: list[Task] = []
 
     async def work(_: Task) -> Modification:
@@ -315,7 +307,7 @@ async def test_a_second_loss_is_not_asked_about_again(client, other):
 
 
 @pytest.mark.asyncio
-async def test_the_lease_is_renewed_while_the_dependency_handler_works(client, other, clock):
+async def test_on_dependency_runs_with_lease_renewal(client, other, clock):
     thinking = Held()
 
     async def work(_: Task) -> Modification:
@@ -335,9 +327,7 @@ async def test_the_lease_is_renewed_while_the_dependency_handler_works(client, o
 
 
 @pytest.mark.asyncio
-async def test_the_timeout_of_a_handler_does_not_end_the_solving_of_an_id_conflict(
-    client, other, clock
-):
+async def test_on_id_conflict_is_exempt_from_handler_timeout(client, other, clock):
     thinking = Held()
 
     async def on_id_conflict(task, _error):
@@ -362,9 +352,7 @@ async def test_the_timeout_of_a_handler_does_not_end_the_solving_of_an_id_confli
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_takes_too_long_is_cancelled_and_its_task_tried_again(
-    client, other, clock
-):
+async def test_timeout_cancels_handler_and_retries_task(client, other, clock):
     handler = Held()
     await other.put("q", id="t")
     worker = Worker(client, "q", handler=handler, timeout=100.0)
@@ -383,7 +371,7 @@ async def test_a_handler_that_takes_too_long_is_cancelled_and_its_task_tried_aga
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_task_does_not_run_again_before_its_cancelled_handler_has_cleaned_up(
+async def test_timeout_does_not_retry_task_until_handler_cleans_up(
     client, other, clock, monkeypatch
 ):
     monkeypatch.setattr(execution, "CANCEL_S", 0.0)
@@ -411,7 +399,7 @@ async def test_a_task_does_not_run_again_before_its_cancelled_handler_has_cleane
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_returns_after_its_cancellation_has_failed(client, other, clock):
+async def test_timeout_fails_handler_that_suppresses_cancellation(client, other, clock):
     async def work(_: Task) -> None:
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Event().wait()
@@ -425,7 +413,7 @@ async def test_a_handler_that_returns_after_its_cancellation_has_failed(client, 
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_cancels_itself_has_failed(client, other):
+async def test_handler_raising_cancelled_error_fails_task(client, other):
     async def work(_: Task) -> None:
         raise asyncio.CancelledError
 
@@ -440,7 +428,7 @@ async def test_a_handler_that_cancels_itself_has_failed(client, other):
 
 
 @pytest.mark.asyncio
-async def test_stop_worker_hands_the_task_back_and_ends_cleanly(client, other):
+async def test_stop_worker_releases_task_and_exits_cleanly(client, other):
     async def work(_: Task) -> None:
         raise StopWorker
 
@@ -454,7 +442,7 @@ async def test_stop_worker_hands_the_task_back_and_ends_cleanly(client, other):
 
 
 @pytest.mark.asyncio
-async def test_a_handler_can_put_its_task_off_without_having_failed(client, other, clock):
+async def test_snooze_delays_task_without_using_attempt(client, other, clock):
     async def work(task: Task) -> None:
         if task.claims == 1:
             raise Snooze("5m")
@@ -470,7 +458,7 @@ async def test_a_handler_can_put_its_task_off_without_having_failed(client, othe
 
 
 @pytest.mark.asyncio
-async def test_a_retry_may_stop_the_worker_after_it(client, other):
+async def test_retry_error_with_then_stop_stops_worker(client, other):
     async def work(_: Task) -> None:
         raise RetryError("tired", then_stop=True)
 

@@ -95,17 +95,17 @@ def wrapped(task, context):
     ],
 )
 @pytest.mark.asyncio
-async def test_a_handler_of_any_shape_is_called_as_it_wants(handler, expected):
+async def test_wrap_handler_supports_every_handler_signature(handler, expected):
     assert await result_of(handler) == expected
 
 
-def test_what_cannot_be_called_is_refused():
+def test_wrap_handler_rejects_non_callable():
     with pytest.raises(TypeError, match="a handler is a function"):
         wrap_handler("send")
 
 
 @pytest.mark.asyncio
-async def test_errors_of_threads_come_back():
+async def test_wrap_handler_propagates_thread_errors():
     def fail(_):
         raise KeyError("odd")
 
@@ -115,7 +115,7 @@ async def test_errors_of_threads_come_back():
 
 @pytest.mark.parametrize("error", [StopIteration(1), SystemExit(3), KeyboardInterrupt()])
 @pytest.mark.asyncio
-async def test_errors_that_mean_something_to_python_end_no_thread(error):
+async def test_daemon_threads_survive_special_exceptions(error):
     def fail(_):
         raise error
 
@@ -126,7 +126,7 @@ async def test_errors_that_mean_something_to_python_end_no_thread(error):
 
 
 @pytest.mark.asyncio
-async def test_an_exit_within_a_coroutine_fails_the_handler_and_not_the_worker():
+async def test_wrap_handler_turns_system_exit_in_coroutine_into_failure():
     async def leave(_):
         sys.exit(3)
 
@@ -135,7 +135,7 @@ async def test_an_exit_within_a_coroutine_fails_the_handler_and_not_the_worker()
 
 
 @pytest.mark.asyncio
-async def test_threads_are_kept_and_no_more_are_made_than_work_at_once():
+async def test_daemon_threads_are_reused_and_bounded_by_concurrency():
     threads = DaemonThreads()
     seen: set[int] = set()
     for _ in range(20):
@@ -154,7 +154,7 @@ async def test_threads_are_kept_and_no_more_are_made_than_work_at_once():
 
 
 @pytest.mark.asyncio
-async def test_where_no_further_thread_can_start_handlers_take_turns_in_those_there_are(
+async def test_daemon_threads_queue_work_when_no_thread_can_start(
     monkeypatch,
 ):
     threads = DaemonThreads()
@@ -168,7 +168,7 @@ async def test_where_no_further_thread_can_start_handlers_take_turns_in_those_th
 
 
 @pytest.mark.asyncio
-async def test_threads_that_are_stopped_begin_nothing_more(monkeypatch):
+async def test_daemon_threads_start_nothing_after_stop(monkeypatch):
     threads, hangs, may_end = DaemonThreads(), threading.Event(), threading.Event()
     begun: list[int] = []
 
@@ -189,13 +189,13 @@ async def test_threads_that_are_stopped_begin_nothing_more(monkeypatch):
 
 
 @pytest.mark.asyncio
-async def test_context_variables_reach_the_thread():
+async def test_wrap_handler_propagates_contextvars_to_thread():
     variable = contextvars.ContextVar("variable", default="")
     variable.set("said")
     assert await result_of(lambda _: variable.get()) == "said"
 
 
-def test_a_thread_that_outlives_its_loop_harms_nobody():
+def test_daemon_threads_can_outlive_event_loop():
     begun, go_on, over = threading.Event(), threading.Event(), threading.Event()
 
     def work() -> None:
@@ -214,7 +214,7 @@ def test_a_thread_that_outlives_its_loop_harms_nobody():
     assert over.wait(30)
 
 
-def test_a_context_tells_a_thread_that_its_work_is_lost():
+def test_context_lost_wakes_waiting_thread():
     context = Context(TASK)
     with ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(context.lost.wait, 10)
@@ -223,7 +223,7 @@ def test_a_context_tells_a_thread_that_its_work_is_lost():
 
 
 @pytest.mark.slow
-def test_every_wait_of_a_context_ends_with_its_timeout():
+def test_context_wait_always_honors_timeout():
     """In CPython 3.11.7 and 3.12.1, ``SimpleQueue.get`` now and then misses its timeout (``_queuemodule.c``)."""
     context = Context(TASK)
     with ThreadPoolExecutor(1) as pool:
@@ -261,7 +261,7 @@ def interrupted_at(step: int, function: Callable[[], object]) -> bool:
     return has_come.is_set()
 
 
-def test_python_can_trace_functions_after_an_interruption():
+def test_interruptible_call_leaves_tracing_functional():
     call, has_begun = InterruptibleCall(), threading.Event()
 
     def compute() -> None:
@@ -281,7 +281,7 @@ def tell(context: Context) -> None:
     context.lost.set()
 
 
-def test_wherever_a_thread_is_interrupted_its_context_can_still_tell_that_it_should_stop():
+def test_context_lost_can_be_set_after_interrupt_at_any_point():
     for step in itertools.count():
         context = Context(TASK)
         was_interrupted = interrupted_at(step, lambda: context.lost.wait(0.000_001))  # noqa: B023 - called at once
@@ -295,7 +295,7 @@ def test_wherever_a_thread_is_interrupted_its_context_can_still_tell_that_it_sho
 
 
 @pytest.mark.asyncio
-async def test_a_clock_that_is_moved_waits_for_handlers_in_threads():
+async def test_manual_clock_advance_waits_for_threaded_handlers():
     threads, may_end = DaemonThreads(), threading.Event()
     slow = threads.start(may_end.wait)
     threading.Timer(0.02, may_end.set).start()
@@ -305,7 +305,7 @@ async def test_a_clock_that_is_moved_waits_for_handlers_in_threads():
 
 
 @pytest.mark.asyncio
-async def test_a_clock_that_is_moved_waits_for_handlers_that_begin_when_others_have_ended():
+async def test_manual_clock_advance_waits_for_consecutive_threaded_handlers():
     threads = DaemonThreads()
 
     async def work_in_turn() -> None:
@@ -318,7 +318,7 @@ async def test_a_clock_that_is_moved_waits_for_handlers_that_begin_when_others_h
     threads.stop()
 
 
-def test_a_function_that_is_interrupted_while_it_logs_leaves_no_lock() -> None:
+def test_interruptible_call_leaves_no_logging_lock_held() -> None:
     handler, call, has_lock = logging.StreamHandler(), InterruptibleCall(), threading.Event()
 
     def function() -> None:
@@ -336,7 +336,7 @@ def test_a_function_that_is_interrupted_while_it_logs_leaves_no_lock() -> None:
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_has_just_ended_makes_the_clock_settle_once_more():
+async def test_wait_for_threads_reports_just_finished_handler_once():
     threads = DaemonThreads()
     await threads.start(lambda: None)  # as in the last turn of ``settle``: its commit has not begun
     assert [await wait_for_threads(0), await wait_for_threads(0)] == [True, False]

@@ -28,7 +28,7 @@ class RenewalCounter:
 
 
 @pytest.mark.asyncio
-async def test_all_tasks_are_renewed_in_one_call(client, clock):
+async def test_renewal_batches_all_tasks_in_one_call(client, clock):
     renewals = RenewalCounter(client)
     handler = Held()
     await client.put_many(Insert("q") for _ in range(5))
@@ -40,7 +40,7 @@ async def test_all_tasks_are_renewed_in_one_call(client, clock):
 
 
 @pytest.mark.asyncio
-async def test_tasks_claimed_somewhat_later_join_the_renewal(client, clock):
+async def test_renewal_includes_tasks_claimed_slightly_later(client, clock):
     renewals = RenewalCounter(client)
     handler = Held()
     worker = Worker(client, "q", handler=handler, concurrency=10, lease=LEASE_MS / 1_000)
@@ -56,7 +56,7 @@ async def test_tasks_claimed_somewhat_later_join_the_renewal(client, clock):
 
 
 @pytest.mark.asyncio
-async def test_a_short_lease_is_renewed_in_time_beside_an_earlier_long_one(client, clock):
+async def test_renewal_of_short_lease_is_on_time_beside_long_one(client, clock):
     renewals = RenewalCounter(client)
     handler = Held()
     await client.configure("short", lease_max=LEASE_MS / 1_000)
@@ -70,7 +70,7 @@ async def test_a_short_lease_is_renewed_in_time_beside_an_earlier_long_one(clien
 
 
 @pytest.mark.asyncio
-async def test_a_renewal_that_fails_is_tried_again_while_the_lease_lasts(client, clock, queue):
+async def test_renewal_is_retried_while_lease_lasts(client, clock, queue):
     for _ in range(3):
         queue.fail_next("renew", raftq.Unavailable("no leader"))
     handler = Held()
@@ -85,7 +85,7 @@ async def test_a_renewal_that_fails_is_tried_again_while_the_lease_lasts(client,
 
 
 @pytest.mark.asyncio
-async def test_a_renewal_of_unknown_outcome_is_repeated_under_its_key(client, clock, queue):
+async def test_renewal_with_unknown_outcome_is_retried_with_same_key(client, clock, queue):
     await client.put("q", id="t")
     handler = Held()
     worker = Worker(client, "q", handler=handler, lease=LEASE_MS / 1_000)
@@ -103,7 +103,7 @@ async def test_a_renewal_of_unknown_outcome_is_repeated_under_its_key(client, cl
 
 
 @pytest.mark.asyncio
-async def test_a_renewed_lease_lasts_from_the_first_try_on(client, clock):
+async def test_renewal_counts_lease_from_first_try(client, clock):
     """The repeat gets the answer of the first try. Counted from then on, the next renewal could come too late."""
     await client.put("q")
     handler, renew = Held(), client.renew
@@ -128,9 +128,7 @@ async def test_a_renewed_lease_lasts_from_the_first_try_on(client, clock):
 
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_a_handler_goes_on_and_keeps_its_task_however_long_no_node_answers(
-    client, clock, queue
-):
+async def test_handler_keeps_running_through_outage_of_any_length(client, clock, queue):
     for _ in range(40):
         queue.fail_next("renew", raftq.Unavailable("no leader"))
     handler = Held()
@@ -147,7 +145,7 @@ async def test_a_handler_goes_on_and_keeps_its_task_however_long_no_node_answers
 
 
 @pytest.mark.asyncio
-async def test_a_commit_waits_for_a_renewal_under_way_to_know_the_version(client, clock):
+async def test_commit_waits_for_in_flight_renewal(client, clock):
     answer = asyncio.Event()
     renew = client.renew
 
@@ -171,7 +169,7 @@ async def test_a_commit_waits_for_a_renewal_under_way_to_know_the_version(client
 
 
 @pytest.mark.asyncio
-async def test_a_task_lost_while_its_dependency_handler_works_is_left(client, clock):
+async def test_lost_lease_cancels_on_dependency(client, clock):
     thinking = Held()
 
     async def work(_):
@@ -190,7 +188,7 @@ async def test_a_task_lost_while_its_dependency_handler_works_is_left(client, cl
 
 
 @pytest.mark.asyncio
-async def test_a_task_that_is_being_committed_is_not_renewed(client, clock, queue):
+async def test_renewal_skips_task_being_committed(client, clock, queue):
     renewals = RenewalCounter(client)
     handler = Held()
     await client.put("q")
@@ -208,7 +206,7 @@ async def test_a_task_that_is_being_committed_is_not_renewed(client, clock, queu
 
 
 @pytest.mark.asyncio
-async def test_lost_tasks_are_told_apart_from_renewed_ones(client, clock):
+async def test_renewal_separates_lost_from_renewed_tasks(client, clock):
     handler = Held()
     await client.put_many([Insert("q", id="kept"), Insert("q", id="gone")])
     worker = Worker(client, "q", handler=handler, concurrency=2, lease=LEASE_MS / 1_000)
@@ -224,7 +222,7 @@ async def test_lost_tasks_are_told_apart_from_renewed_ones(client, clock):
 
 
 @pytest.mark.asyncio
-async def test_a_lease_is_renewed_after_a_refused_commit_although_another_has_more_time(
+async def test_renewal_resumes_after_rejected_commit_despite_longer_lease(
     client, clock, queue, monkeypatch
 ):
     thinking, working, may_commit = Held(), Held(), asyncio.Event()
@@ -266,7 +264,7 @@ async def test_a_lease_is_renewed_after_a_refused_commit_although_another_has_mo
 
 
 @pytest.mark.asyncio
-async def test_a_lease_that_a_rescue_has_not_renewed_is_renewed_at_once(client, clock):
+async def test_renewal_is_immediate_after_unsuccessful_rescue(client, clock):
     await client.put_many([Insert("short"), Insert("long")])
     counts = WorkerStats()
     leases = LeaseRenewer(client, LEASE_MS / 1_000, clock, counts)
@@ -285,7 +283,7 @@ async def test_a_lease_that_a_rescue_has_not_renewed_is_renewed_at_once(client, 
 
 
 @pytest.mark.asyncio
-async def test_a_forbidden_renewal_stops_the_handlers_of_that_queue_only(client, clock):
+async def test_forbidden_renewal_stops_only_handlers_of_that_queue(client, clock):
     handler, renew = Held(), client.renew
 
     async def without_the_right(tasks, **options):
@@ -306,9 +304,7 @@ async def test_a_forbidden_renewal_stops_the_handlers_of_that_queue_only(client,
 
 
 @pytest.mark.asyncio
-async def test_a_lease_that_its_queue_has_shortened_is_renewed_at_half_its_new_length(
-    client, clock
-):
+async def test_renewal_adapts_to_lease_shortened_by_queue(client, clock):
     handler, renew, times = Held(), client.renew, []
 
     async def timed(tasks, **options):
@@ -329,7 +325,7 @@ async def test_a_lease_that_its_queue_has_shortened_is_renewed_at_half_its_new_l
 
 
 @pytest.mark.asyncio
-async def test_a_replacement_rule_that_raises_before_a_commit_stops_the_worker(client):
+async def test_replacement_rule_error_before_commit_stops_worker(client):
     def broken(_task):
         raise ZeroDivisionError
 
@@ -344,7 +340,7 @@ async def test_a_replacement_rule_that_raises_before_a_commit_stops_the_worker(c
 
 
 @pytest.mark.asyncio
-async def test_a_shard_that_is_down_holds_up_no_renewal_in_another(client, clock):
+async def test_renewal_is_not_blocked_by_other_shard_being_down(client, clock):
     renew = client.renew
 
     async def as_the_router(tasks, **options):
@@ -366,7 +362,7 @@ async def test_a_shard_that_is_down_holds_up_no_renewal_in_another(client, clock
 
 
 @pytest.mark.asyncio
-async def test_a_forbidden_renewal_of_one_task_keeps_the_other_leases_of_its_queue(client, clock):
+async def test_forbidden_renewal_of_one_task_keeps_other_leases_of_queue(client, clock):
     handler, renew = Held(), client.renew
 
     async def after_a_move(tasks, **options):

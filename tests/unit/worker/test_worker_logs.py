@@ -30,7 +30,7 @@ async def work(clock: ManualClock, queue: MemoryQueue, *values: int) -> None:
 
 
 @pytest.mark.asyncio
-async def test_each_task_has_a_line_with_its_end(caplog: pytest.LogCaptureFixture) -> None:
+async def test_worker_logs_one_line_per_task_outcome(caplog: pytest.LogCaptureFixture) -> None:
     clock = ManualClock()
     with caplog.at_level(logging.INFO, "raftq.worker"):
         await work(clock, MemoryQueue(clock=clock), 1, 0)
@@ -43,7 +43,7 @@ async def test_each_task_has_a_line_with_its_end(caplog: pytest.LogCaptureFixtur
 
 
 @pytest.mark.asyncio
-async def test_tools_get_the_exception_of_a_failure_without_the_frames_of_the_worker(
+async def test_failure_log_has_exc_info_without_worker_frames(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock = ManualClock()
@@ -60,7 +60,7 @@ async def test_tools_get_the_exception_of_a_failure_without_the_frames_of_the_wo
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_says_itself_why_it_tries_again_takes_a_single_line(
+async def test_retry_error_is_logged_without_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def ask(_task: raftq.Task) -> None:
@@ -81,7 +81,7 @@ async def test_a_handler_that_says_itself_why_it_tries_again_takes_a_single_line
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize(("level", "lines"), [(logging.INFO, 100), (logging.DEBUG, 250)])
-async def test_of_more_than_a_hundred_tasks_a_second_the_rest_is_counted(
+async def test_done_log_summarizes_above_100_tasks_per_second(
     caplog: pytest.LogCaptureFixture, level: int, lines: int
 ) -> None:
     clock = ManualClock()
@@ -101,7 +101,7 @@ async def test_of_more_than_a_hundred_tasks_a_second_the_rest_is_counted(
     assert said[lines:] == [*rest, f"task {task.id} of /a done in 0.200 s"]
 
 
-def test_who_has_set_up_no_logging_reads_it_on_stderr(
+def test_logging_to_stderr_applies_without_logging_config(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = logging.getLogger("raftq.worker")
@@ -120,7 +120,7 @@ def test_who_has_set_up_no_logging_reads_it_on_stderr(
     assert abs(written - datetime.now(UTC)) < timedelta(minutes=1)
 
 
-def test_what_strangers_wrote_cannot_look_like_another_record(
+def test_logging_to_stderr_prevents_log_injection(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(logging.Logger, "hasHandlers", lambda _: False)
@@ -152,7 +152,7 @@ class Cluster:
 @pytest.mark.parametrize("timeout_s", [1, 5, 30])
 @pytest.mark.asyncio
 @pytest.mark.slow
-async def test_an_idle_worker_tells_of_an_outage_within_seconds_and_once_of_its_end(
+async def test_idle_worker_logs_outage_promptly_and_recovery_once(
     caplog: pytest.LogCaptureFixture, timeout_s: int
 ) -> None:
     caplog.set_level(logging.INFO, "raftq.worker")
@@ -174,7 +174,7 @@ async def test_an_idle_worker_tells_of_an_outage_within_seconds_and_once_of_its_
 
 
 @pytest.mark.asyncio
-async def test_a_handler_that_blocks_the_event_loop_is_no_outage(
+async def test_blocked_event_loop_is_not_logged_as_outage(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     clock = ManualClock()
@@ -188,7 +188,7 @@ async def test_a_handler_that_blocks_the_event_loop_is_no_outage(
     telling.cancel()
 
 
-def test_a_configuration_that_silences_existing_loggers_does_not_silence_the_worker(
+def test_logging_to_stderr_reenables_disabled_logger(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     logger = logging.getLogger("raftq.worker")

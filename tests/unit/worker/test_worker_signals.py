@@ -14,7 +14,7 @@ from raftq.worker.signals import SAME_REQUEST_S, debounced
 
 
 @pytest.mark.slow
-def test_a_signal_drains_and_a_second_one_ends_the_drain():
+def test_first_signal_drains_and_second_ends_drain():
     queue = MemoryQueue()
     with queue.client() as client:
         client.put("q")
@@ -37,7 +37,7 @@ def test_a_signal_drains_and_a_second_one_ends_the_drain():
         assert len(cancelled) == worker.counts.released == 1
 
 
-def test_the_program_has_its_signal_handlers_back_after_the_worker():
+def test_run_restores_signal_handlers():
     mine = [lambda *_: None, signal.SIG_IGN]
     before = [signal.signal(signal.SIGTERM, mine[0]), signal.signal(signal.SIGINT, mine[1])]
     try:
@@ -51,7 +51,7 @@ def test_the_program_has_its_signal_handlers_back_after_the_worker():
         signal.signal(signal.SIGINT, before[1])
 
 
-def test_a_first_signal_does_not_shorten_a_drain_that_has_begun():
+def test_first_signal_does_not_shorten_running_drain():
     queue = MemoryQueue()
     with queue.client() as client:
         client.put("q")
@@ -69,7 +69,7 @@ def test_a_first_signal_does_not_shorten_a_drain_that_has_begun():
     assert worker.counts.done == 1
 
 
-def test_a_process_that_a_handler_forks_can_be_ended_and_the_worker_goes_on():
+def test_sigterm_ends_forked_child_but_not_worker():
     queue = MemoryQueue()
     with queue.client() as client:
         client.put_many(Insert("q") for _ in range(2))
@@ -90,7 +90,7 @@ def test_a_process_that_a_handler_forks_can_be_ended_and_the_worker_goes_on():
     assert codes == [-signal.SIGTERM] * 2
 
 
-def test_signals_that_come_together_are_one_request_to_stop():
+def test_debounced_merges_simultaneous_signals():
     now_s, heard = 5.0, []
     on_signal = debounced(lambda: heard.append(now_s), lambda: now_s)
     on_signal()

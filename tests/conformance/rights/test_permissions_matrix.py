@@ -1,0 +1,269 @@
+"""What a token may do: each verb of each protocol, with each right and without it.
+
+The expected answer follows from the rule of the verb in ``tests/support/auth/rights_matrix.py``. Where nothing may be told, the answer has to be
+the same as before the queue had anything in it.
+"""
+
+import json
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import quote, urlencode
+
+import pytest
+from tests.support.auth import rights_matrix
+from tests.support.auth.rights_matrix import ALL, Need, Rule
+from tests.support.auth.tokens import Tokens, secret_of
+from tests.support.in_process import http_node, text_node
+from tests.support.in_process.node import ELSEWHERE
+
+from raftq.wire.formats import decode, encode
+from raftq_cluster.auth.policy_agent import PolicyAgent
+from raftq_cluster.auth.tokens import Principal, parse_grants
+from raftq_cluster.core.rights import Grants, covers
+from raftq_cluster.dialects import taskq
+from raftq_cluster.dialects.entroq.handlers import METHODS
+from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
+from raftq_cluster.servers.http.routes import PAGE_ROUTES, VERB_ROUTES
+from raftq_cluster.servers.text.batch import HANDLERS
+from raftq_cluster.servers.text.parser import BROKEN, TOO_LARGE
+from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
+from raftq_cluster.service.access.opa import PolicyService
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.verbs import VERBS, call
+
+pytestmark = pytest.mark.asyncio
+
+BEARER: Final = ("Authorization", f"Bearer {secret_of('caller')}")
+ENTROQ: Final = (BEARER, ("entroq-protocol", "2"))
+# What differs from answer to answer, whatever the caller may see.
+CHANGING: Final = re.compile(
+    r'"(index|cursor|since|end|timeMs)": ?"?[\w-]+"?|(?<=^7 ok )\d+|(?<=^7 fail )\w+ \d+'
+)
+
+Ask = Callable[[str, Any], Awaitable[str]]
+
+
+async def ask_verb(peer: http_node.Peer, verb: str, document: dict[str, Any]) -> http_node.Answer:
+    (route,) = (route for route in VERB_ROUTES if route.verb == verb)
+    path, fields = route.path, dict(document)
+    for name in route.path_fields:
+        path = path.replace(f"{{{name}}}", fields.pop(name))
+    if route.takes_body:
+        return await peer.ask(route.method, path, BEARER, document=fields)
+    return await peer.ask(route.method, f"{path}?{urlencode(fields, doseq=True)}", BEARER)
+
+
+async def ask_rest(peer: http_node.Peer, name: str, message: dict[str, Any]) -> http_node.Answer:
+    (route,) = (route for route in ENTROQ_ROUTES if route.method == name)
+    if route.http_method == "POST":
+        return await peer.ask("POST", f"/api/v0{route.path}", *ENTROQ, document=message)
+    flat = {key: value for key, value in message.items() if key != "query"}
+    flat |= {f"query.{key}": value for key, value in message.get("query", {}).items()}
+    return await peer.ask("GET", f"/api/v0{route.path}?{urlencode(flat, doseq=True)}", *ENTROQ)
+
+
+async def ask_connect(peer: http_node.Peer, name: str, message: Any) -> http_node.Answer:
+    return await peer.ask("POST", f"/api.EntroQ/{name}", *ENTROQ, document=message)
+
+
+async def ask_path(peer: http_node.Peer, _name: str, request: list[str]) -> http_node.Answer:
+    method, path, *queue = request
+    path = path.format(*(quote(name, safe="") for name in queue))
+    return await peer.ask(method, path, BEARER, body=b"x" if method == "POST" else b"")
+
+
+@asynccontextmanager
+async def over_http(tokens: Tokens, how: Any) -> AsyncIterator[tuple[Any, Ask]]:
+    async with http_node.serving(tokens=tokens.store) as node:
+
+        async def ask(name: str, request: Any) -> str:
+            async with node.peer() as peer:
+                answer = await how(peer, name, request)
+                assert (answer.status == 401) == ("www-authenticate" in answer.headers)
+                return f"{answer.status} {answer.body.decode()}"
+
+        yield node, ask
+
+
+@asynccontextmanager
+async def over_text(tokens: Tokens, how: Any) -> AsyncIterator[tuple[Any, Ask]]:
+    async with text_node.serving(tokens=tokens.store) as node:
+
+        async def ask(name: str, request: Any) -> str:
+            async with node.peer() as peer:
+                await peer.send(f"1 auth {secret_of('caller')}\n7 {how(name, request)}\n".encode())
+                lines = [(await peer.line()).decode() for _ in range(2)]
+                return next(line for line in lines if line.startswith("7"))
+
+        yield node, ask
+
+
+def called(name: str, document: Any) -> str:
+    body = json.dumps(document)
+    return f"call {name} {len(body)} {body}"
+
+
+# How to serve and ask it, its rules, and the table of its verbs.
+PROTOCOLS: Final[dict[str, tuple[Any, Any, dict[str, tuple[Rule, ...]], Iterable[str]]]] = {
+    "http": (over_http, ask_verb, rights_matrix.VERBS, VERBS),
+    "text": (over_text, called, rights_matrix.VERBS, VERBS),
+    "entroq-rest": (over_http, ask_rest, rights_matrix.ENTROQ, METHODS),
+    "entroq-connect": (over_http, ask_connect, rights_matrix.ENTROQ, METHODS),
+    "taskq": (
+        over_http,
+        ask_path,
+        rights_matrix.TASKQ,
+        [each[2].__name__ for each in taskq.ROUTES],
+    ),
+    "lines": (
+        over_text,
+        lambda _name, line: line,
+        rights_matrix.LINES,
+        [name.decode() for name in HANDLERS if name not in {b"auth", b"call", BROKEN, TOO_LARGE}],
+    ),
+    "pages": (
+        over_http,
+        ask_path,
+        rights_matrix.PAGES,
+        [route.page for route in PAGE_ROUTES if route.needs_token],
+    ),
+}
+RULES: Final = [
+    pytest.param(protocol, verb, rule, id=f"{protocol}-{verb}-{number}")
+    for protocol, (_, _, rules, _) in PROTOCOLS.items()
+    for verb, known in rules.items()
+    for number, rule in enumerate(known)
+]
+
+
+# Each right alone on the queues of one place, and all but that one on all queues.
+RIGHTS: Final = [(frozenset({right}), False) for right in sorted(ALL)] + [
+    (ALL - {right}, True) for right in sorted(ALL)
+]
+FOR_STRANGERS: Final = {"ping", "help"}
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+async def test_permission_rules_cover_every_verb(protocol: str) -> None:
+    _, _, rules, verbs = PROTOCOLS[protocol]
+    assert set(rules) == set(verbs), (
+        "give the new verb a rule in tests/support/auth/rights_matrix.py"
+    )
+
+
+def lacking(rule: Rule, rights: frozenset[str], *, everywhere: bool) -> Need | None:
+    """Give the first need that a token does not meet."""
+    for need in rule.needs:
+        if not rights & set(need.right.split("|")) or (need.on == "*" and not everywhere):
+            return need
+    return None
+
+
+def placed(request: Any, place: str) -> Any:
+    """Write the names of one place into a request."""
+    names = {"Q": f"{place}/q", "R": f"{place}/r", "T": f"t{place[1:]}", "H": f"h{place[1:]}"}
+    names["D"] = f"d{place[1:]}"
+    written = json.dumps(request)
+    return json.loads(re.sub(r"\b[QRTHD]\b(?!\.)", lambda found: names[found[0]], written))
+
+
+async def fill(node: Any, place: str) -> None:
+    """Put something of each kind into the queues of one place."""
+    failed = {"id": f"f{place[1:]}", "version": 0}
+    documents = (
+        ("modify", {"inserts": [{"queue": "Q", "id": "H"}]}),
+        ("claim", {"queues": ["Q"], "claimant": "me", "lease_ms": 60_000}),
+        ("modify", {"inserts": [{"queue": "Q", "id": "T"}, {"queue": "Q", "id": failed["id"]}]}),
+        ("modify", {"changes": [{**failed, "queue": "Q/err", "err": "E: x"}]}),
+        ("modify", {"inserts": [{"queue": "Q", "after": ["T"]}]}),
+        ("modify", {"doc_inserts": [{"namespace": "Q", "id": "D", "key": "k"}]}),
+        ("claim", {"queues": ["Q/none"], "claimant": "w", "wait_ms": 1}),
+        ("configure", {"pattern": "Q", "tasks_max": 99}),
+    )
+    for verb, document in documents:
+        known = VERBS[verb]
+        request = decode(encode(placed(document, place), "json"), known.request, "json")
+        await call(node.service, known, request, "json")
+        node.pass_time(1_000)  # what is counted by the second is told when it is over
+
+
+@pytest.mark.parametrize(("protocol", "verb", "rule"), RULES)
+async def test_verb_enforces_its_permission_rule(
+    tmp_path: Path, protocol: str, verb: str, rule: Rule, store: str
+) -> None:
+    if (store, verb) == (ELSEWHERE, "events"):
+        pytest.skip("events that name no queue are those of the shard that is asked")
+    serving, how, _, _ = PROTOCOLS[protocol]
+    tokens = Tokens(tmp_path, other=["all:*"])
+    is_quiet = any(not need.is_told for need in rule.needs)
+    async with serving(tokens, how) as (node, ask_any):
+
+        async def ask(place: str) -> str:
+            return CHANGING.sub("", await ask_any(verb, placed(rule.request, place)))
+
+        assert verb in FOR_STRANGERS or re.search("unauthenticated|401", await ask("/x"))
+        for number, (rights, everywhere) in enumerate(RIGHTS):
+            place = f"/{number}"
+            pattern = "*" if everywhere else f"{place}/*"
+            tokens.write(caller=[f"{','.join(sorted(rights))}:{pattern}"])
+            before = await ask(place) if is_quiet else ""
+            await fill(node, place)
+            answer = await ask(place)
+            assert "internal error" not in answer
+            need = lacking(rule, rights, everywhere=everywhere)
+            if need is None:
+                assert "this needs the right" not in answer
+                assert not is_quiet or answer != before, f"{rights} find nothing"
+            elif need.is_told or "read" in rights:
+                queue = re.escape(placed(need.on, place))
+                assert re.search(f"the right ({need.right}) on queue {queue}", answer)
+            else:
+                assert answer == before, f"{rights} see that there is something"
+
+
+# What a policy agent does not decide, because it names no queue, or needs admin.
+FILE_ALONE: Final = {"configure", "events", "history", "failures", "failure", "series", "durations"}
+
+
+class Agent(PolicyAgent):
+    """Decides as a tokens file with these grants would."""
+
+    def __init__(self, grants: Grants) -> None:
+        super().__init__("")
+        self._grants = grants
+
+    async def allows(self, principal: Principal, claimant: str, needs: Iterable[Any]) -> bool:
+        return all(covers(self._grants, need.right, need.pattern) for need in needs)
+
+
+@pytest.mark.parametrize("verb", sorted(set(VERBS) - FILE_ALONE))
+async def test_policy_agent_matches_token_permissions(verb: str) -> None:
+    async def told(service: Any, request: Any) -> str:
+        document = decode(encode(request, "json"), VERBS[verb].request, "json")
+        try:
+            answer = (await call(service, VERBS[verb], document, "json"))[1]
+        except Refusal as refusal:
+            return f"{refusal.code}: {re.sub('[0-9]+', 'N', refusal.detail)}"
+        return re.sub(r'[0-9]+|"id":"\w+"', "N", encode(answer, "json").decode())
+
+    async with http_node.serving() as node:
+        place = 0
+        for rule in rights_matrix.VERBS[verb]:
+            if "after" in rule.request or not re.search(r"\b[QRTHD]\b", json.dumps(rule.request)):
+                continue  # it names neither the queues nor the tasks that it asks for
+            for lacks in {"", *(need.right for need in rule.needs)}:
+                answers = []
+                for by_agent in (False, True):
+                    place += 1
+                    await fill(node, f"/{place}")
+                    grants = parse_grants([f"{','.join(ALL - {lacks})}:/{place}/*"])
+                    service = AuthorizedService(node.service, Principal("a", grants))
+                    if by_agent:
+                        nobody, agent = Principal("a", ()), Agent(grants)
+                        waits = AuthorizedWaits(node.service)
+                        service = PolicyService(node.service, nobody, agent, digest="", waits=waits)
+                    answers.append(await told(service, placed(rule.request, f"/{place}")))
+                assert answers[0] == answers[1], (rule, lacks)

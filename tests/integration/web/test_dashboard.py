@@ -1,0 +1,495 @@
+"""The web page in a real browser, on a real node with tokens: each screen tells the truth, and its buttons work."""
+
+import re
+from itertools import cycle
+from typing import Literal
+from urllib.parse import parse_qs, quote, urlsplit
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Route, expect
+from tests.support.apps.web_shop import HOSTILE, WAIT_MS, Shop
+from tests.support.auth.tokens import secret_of
+
+from raftq import Insert
+from raftq.wire import export_file
+
+SCREENS: dict[str, str | re.Pattern[str]] = {
+    "": re.compile("needs? you"),  # after some seconds, /shop/mail also falls behind
+    "queues.html": "queues",
+    "queue.html?name=/shop/mail": "/shop/mail",
+    "failed.html": "failed, in",
+    "schedules.html": "report runs next",
+    "workers.html": "1 worker, 1 task is in hand",
+    "cluster.html": "n1 works alone",
+    "events.html?queue=/shop/mail": "What happens now",
+    "token.html": "ada may do everything",
+}
+
+
+@pytest.mark.parametrize(
+    ("path", "scheme"), [*zip(SCREENS, cycle(("light", "dark")), strict=False)], ids=SCREENS
+)
+def test_screen_opens_with_summary_and_without_errors(
+    shop: Shop, path: str, scheme: Literal["light", "dark"]
+) -> None:
+    page = shop.open(path, scheme=scheme)
+    expect(page.locator("h1")).to_contain_text(SCREENS[path])
+    assert Axe().run(page).response["violations"] == []
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_task_page_explains_and_requeues_failed_task(shop: Shop) -> None:
+    failed = shop.failed_task("/shop/charge")
+    page = shop.open(f"task.html?id={failed.id}")
+    expect(page.locator(".message")).to_have_text(HOSTILE)
+    expect(page.locator("rq-traceback .last")).to_contain_text("price = prices[order]")
+    page.keyboard.press("r")
+    expect(page.get_by_role("status").last).to_contain_text(f"raftq requeue {failed.id}")
+    expect(page.locator(".says")).to_contain_text("waiting")
+    again = shop.client.task(failed.id)
+    assert (again.queue, again.attempt, again.err) == ("/shop/charge", 0, "")
+    shop.client.delete(again)
+    expect(page.locator(".says")).to_contain_text(
+        re.compile(f"deleted .*, by {shop.client.claimant}")
+    )
+    page.context.close()
+    assert shop.errors_but_not_found() == []
+
+
+def test_schedules_page_lists_failed_schedule_first(shop: Shop) -> None:
+    failed = shop.failed_task("/shop/settle")
+    value = {"queue": "/shop/settle", "schedule": "15m", "timezone": "UTC", "last_job": failed.id}
+    schedule = shop.client.put("/shop/schedules", value, delay="2h")
+    page = shop.open("schedules.html")
+    expect(page.locator("h1")).to_have_text("settle failed last time")
+    expect(page.get_by_role("link", name="failed", exact=True)).to_have_attribute(
+        "href", f"task.html?id={failed.id}"
+    )
+    shop.client.delete(schedule)
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_schedules_page_reports_malformed_schedule_and_shows_others(shop: Shop) -> None:
+    good = {"queue": "/shop/report", "schedule": "1h"}
+    odd = [
+        5,
+        None,
+        {"queue": 5, "schedule": 7},
+        {"queue": "a b", "schedule": "1h"},
+        {"queue": "/x"},
+    ]
+    odd += [
+        good | {"schedule": {"a": 1}},
+        good | {"last_job": ["x"], "timezone": {}, "arguments": 5},
+    ]
+    tasks = shop.client.put_many(Insert("/odd/schedules", value, delay="1h") for value in odd)
+    # Too long for one answer of the node.
+    for _ in range(65):
+        tasks.append(shop.client.put("/odd/schedules", "x" * 1_040_000, delay="2h"))
+    page = shop.open("index.html")
+    expect(page.locator(".next tr")).to_contain_text(["report"] * 2 + ["not a schedule"] * 3)
+    page.goto(f"{shop.node.http_url}/ui/schedules.html")
+    expect(page.locator(".schedules tbody tr")).to_have_count(2)
+    expect(page.locator(".odd tbody tr")).to_have_count(50)
+    expect(page.locator(".odd")).to_contain_text("queue=5, schedule=7")
+    shop.client.delete(*tasks)
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_dashboard_handles_empty_errors_and_odd_queue_names(shop: Shop) -> None:
+    queue = "/odd/<img/src=x/onerror=alert(1)>"
+    task = shop.client.put(queue, {"__proto__": 5, "#": 5})
+    err = "\n\nTraceback (most recent call last):"
+    shop.client.modify(changes=[task.change(queue=f"{queue}/err", delay=0, err=err)])
+    lone = shop.client.put("/err", [])
+    option = shop.client.put("--url=raftq://h:1", 1)
+    page = shop.open(f"error.html?error=&queue={quote(queue, safe='')}/err")
+    expect(page.locator("h1")).to_have_text("No error message")
+    page.get_by_role("link", name=task.id).click()
+    expect(page.locator("h1")).to_contain_text(task.id)
+    page.goto(f"{shop.node.http_url}/ui/queue.html?name=/err")
+    expect(page.locator("h1")).to_have_text("/err")
+    page.goto(f"{shop.node.http_url}/ui/queue.html?name=--url=raftq://h:1")
+    expect(page.locator("rq-command").last).to_contain_text("raftq tasks -- --url=raftq://h:1")
+    shop.client.delete(lone, option, shop.client.task(task.id))
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_task_page_shows_celery_task_as_call(shop: Shop) -> None:
+    headers = {"task": "shop.mail.send", "argsrepr": "('ada',)", "kwargsrepr": "{'copy': True}"}
+    task = shop.client.put("celery", {"body": "W10=", "headers": headers, "properties": {}})
+    shop.client.modify(changes=[task.change(queue="celery/err", delay=0, err="KeyError: 1")])
+    page = shop.open(f"task.html?id={task.id}")
+    expect(page.locator("h1")).to_contain_text("shop.mail.send")
+    expect(page.locator(".call")).to_have_text("shop.mail.send('ada', **{'copy': True})")
+    expect(page.locator(".says")).to_contain_text("after 1 attempt,")
+    expect(page.locator(".facts")).to_contain_text("Attempts1")
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_task_page_shows_wait_reason_first(shop: Shop) -> None:
+    first = shop.client.put("/shop/pick", 1)
+    (blocked,) = shop.client.put_many([Insert("/shop/pack", 1, after=[first.id])])
+    shop.client.configure("/shop/print", running_max=1)
+    shop.client.configure("/shop/post", rate="1/h")
+    waiting = {blocked.id: f"blocked because it waits for the end of {first.id}."}
+    for queue, why in (
+        ("/shop/weigh", "1 task of /shop/weigh runs"),
+        ("/shop/print", "1 task of /shop/print runs, which is its limit."),
+        ("/shop/post", "the limit of the queue /shop/post is 1/h"),
+    ):
+        shop.client.put(queue, 1)
+        shop.client.claim(queue, lease="10m")
+        waiting[shop.client.put(queue, 2).id] = why
+    page = shop.open("")
+    for id_, why in waiting.items():
+        page.goto(f"{shop.node.http_url}/ui/task.html?id={id_}")
+        expect(page.locator(".says")).to_contain_text(why)
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_task_page_lists_dependency_states_with_failed_first(
+    shop: Shop,
+) -> None:
+    parents = shop.client.put_many(Insert("/shop/bill", n) for n in range(7))
+    failed = shop.failed_task("/shop/bill")
+    after = [*(task.id for task in parents), failed.id]
+    (total,) = shop.client.put_many([Insert("/shop/total", 1, after=after)])
+    shop.client.claim("/shop/bill", lease="10m")
+    page = shop.open(f"task.html?id={total.id}")
+    why = (
+        f"{failed.id}, which has failed for good, and of 7 others. Next: raftq requeue {failed.id}"
+    )
+    expect(page.locator(".says")).to_contain_text(why)
+    expect(page.locator(".flow li")).to_contain_text(
+        [failed.id, "running in /shop/bill", *["waiting in /shop/bill"] * 3, "and 3 more"]
+    )
+    expect(page.locator(".flow .lines path")).to_have_count(6)
+    assert Axe().run(page).response["violations"] == []
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_task_page_links_to_dependents(shop: Shop) -> None:
+    failed = shop.failed_task("/shop/pay")
+    waiting = shop.client.put_many(Insert("/shop/send", n, after=[failed.id]) for n in range(7))
+    page = shop.open(f"task.html?id={failed.id}")
+    shown = page.locator("section", has_text="What waits for it")
+    expect(shown.get_by_role("listitem")).to_have_text(
+        [re.compile("blocked in /shop/send")] * 5 + ["and more"]
+    )
+    expect(shown).to_contain_text(f"raftq tasks --after {failed.id}")
+    page.goto(f"{shop.node.http_url}/ui/queue.html?name=/shop/send")
+    expect(page.locator(".says")).to_contain_text(
+        f"it waits for the end of {failed.id}, which has failed"
+    )
+    page.locator(".says").get_by_role("link").click()
+    shown.get_by_role("link").first.click()
+    expect(page.locator("h1")).to_contain_text(re.compile("|".join(task.id for task in waiting)))
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_failed_page_requeues_all_tasks_of_error_after_one_confirmation(shop: Shop) -> None:
+    for _ in range(12):
+        shop.failed_task("/shop/ship")
+    page = shop.open("failed.html")
+
+    def begin_with_others(route: Route) -> None:
+        """Let the queue be so long that none of these tasks is on its first page."""
+        if "cursor=next" in route.request.url:
+            route.continue_(url=route.request.url.replace("cursor=next", "cursor=0"))
+        else:
+            route.fulfill(json={"tasks": [], "next": "next"}, headers={"X-Raftq-Index": "1"})
+
+    page.route("**/v1/tasks?queue=*", begin_with_others)
+    page.locator("tr", has_text="/shop/ship").get_by_role("checkbox").check()
+    page.get_by_role("button", name="Run again").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_be_visible()
+    assert Axe().run(page).response["violations"] == []
+    dialog.get_by_label("All at once").check()
+    expect(dialog).to_contain_text("raftq requeue /shop/ship/err --error")
+    dialog.get_by_role("button", name="Run 12 tasks again").click()
+    expect(page.get_by_role("status").last).to_contain_text("12 tasks run again")
+    (stats,) = shop.client.queues(exact="/shop/ship")
+    assert stats.ready == 12
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_failed_page_deletes_only_shown_tasks_of_error(shop: Shop) -> None:
+    refused = "[Errno 111] Connection refused"
+    for why in (refused, "[Errno -2] Name or service not known") * 2:
+        shop.failed_task("/shop/call", f"urllib.error.URLError: <urlopen error {why}>")
+    page = shop.open("failed.html")
+    page.get_by_role("row", name="Connection refused").get_by_role("link").click()
+    page.get_by_role("button", name="Delete").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("raftq rm --queue /shop/call/err --error")
+    shop.failed_task("/shop/call", f"urllib.error.URLError: <urlopen error {refused}>")
+    dialog.get_by_role("button", name="Delete 2 tasks").click()
+    expect(dialog).to_contain_text("Nothing was done: there were 2, and now there are 3.")
+    assert len(shop.client.tasks("/shop/call/err")) == 5
+    dialog.get_by_role("button", name="Delete 3 tasks").click()
+    expect(page.get_by_role("status").last).to_contain_text("3 tasks deleted")
+    left = shop.client.tasks("/shop/call/err")
+    assert {"not known" in task.err for task in left} == {True}
+    assert len(left) == 2
+    expect(page.locator("h1")).to_have_text("No task has this error any more")
+    page.context.close()
+    assert shop.errors_but_not_found() == []
+
+
+def test_failed_page_shows_shared_traits_and_prior_changes(shop: Shop) -> None:
+    shop.client.configure("/shop/label", order="fifo")
+    for _ in range(3):
+        shop.failed_task("/shop/label")
+    for _ in range(7):  # with fewer, the difference could be chance
+        shop.client.put("/shop/label", {"order": 8, HOSTILE: HOSTILE})
+    page = shop.open("failed.html")
+    page.get_by_role("row", name="/shop/label").get_by_role("link").click()
+    expect(page.locator("aside li")).to_contain_text(
+        [
+            "/shop/label got other rules by",
+            re.compile(r"order 7\s+100 % of these, 0 % of the others"),
+            f"worker {shop.client.claimant}",
+        ]
+    )
+    expect(page.locator("aside")).to_contain_text(
+        "Compared: 3 of these with 7 tasks in /shop/label."
+    )
+    assert Axe().run(page).response["violations"] == []
+    assert shop.errors == []
+    shop.client.requeue("/shop/label/err", err="KeyError")
+    page.reload()
+    expect(page.locator("h1")).to_have_text("No task has this error any more")
+    page.context.close()
+    assert shop.errors_but_not_found() == []
+
+
+def test_failed_page_requeues_ten_first_and_reports_missing_worker(shop: Shop) -> None:
+    failed = [shop.failed_task("/shop/pack-up") for _ in range(13)]
+    page = shop.open("failed.html")
+    page.get_by_role("row", name="/shop/pack-up").get_by_role("link").click()
+    page.get_by_role("link", name=failed[-1].id).click()
+    page.get_by_role("button", name="Run again").click()
+    expect(page.locator(".says")).to_contain_text("waiting")
+    page.go_back()
+    expect(page.get_by_role("row", name=failed[0].id)).to_be_visible()
+    expect(page.get_by_role("row", name=failed[-1].id)).to_have_count(0)
+    page.get_by_role("button", name="Run 12 again").click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog.locator("rq-command")).to_contain_text(f"raftq requeue {failed[0].id} ")
+    dialog.get_by_label("All at once").check()
+    expect(dialog.locator("rq-command")).to_contain_text("raftq requeue /shop/pack-up/err --error")
+    dialog.get_by_label("10 first").check()
+    dialog.get_by_role("button", name="Run 12 tasks again").click()
+    says = "0 of 10 done, and no worker takes from /shop/pack-up"
+    expect(page.get_by_role("status").last).to_contain_text(says)
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_queue_page_requeues_failed_tasks(shop: Shop) -> None:
+    failed = shop.failed_task("/shop/refund")
+    page = shop.open("queue.html?name=/shop/refund&state=failed")
+    expect(page.locator("rq-command").last).to_contain_text("raftq tasks /shop/refund/err")
+    page.get_by_role("button", name="Run 1 again").click()
+    page.get_by_role("dialog").get_by_role("button", name="Run 1 task again").click()
+    expect(page.get_by_role("status").last).to_contain_text("1 task runs again")
+    (again,) = shop.client.claim("/shop/refund")
+    assert again.id == failed.id
+    shop.client.delete(again)
+    expect(page.get_by_role("status").last).to_contain_text("It is done")
+    page.context.close()
+    assert shop.errors == []
+
+
+DRAW = """counts => {
+    const [none, chart] = [counts.map(() => 0), document.body.appendChild(document.createElement('rq-chart'))]
+    chart.series = { inserted: counts, done: counts, failed: none, retried: none, step: 15000, end: 36e8 }
+    const texts = [...chart.querySelectorAll('text')].map(each => each.textContent)
+    return [chart.querySelector('figure').ariaLabel, chart.querySelector('.legend').innerText, texts]
+}"""
+
+
+def test_chart_starts_with_activity_and_scales_to_peak(shop: Shop) -> None:
+    page = shop.open("")
+    says, legend, texts = page.evaluate(DRAW, [0] * 198 + [15] * 40 + [300])
+    assert "over the last 10 min;" in says
+    assert "now" not in legend
+    assert texts[:2] == ["15", "30"]  # a second
+    texts = page.evaluate(DRAW, [15] * 238 + [300])[2]
+    # The peak of a busy hour is cut, and has its height beside it.
+    assert texts[:3] == ["0.8", "1.5", "20"]
+    page.context.close()
+
+
+def test_queue_page_shows_wait_and_run_times(shop: Shop) -> None:
+    shop.client.put("/shop/wrap", 1)
+    shop.client.delete(*shop.client.claim("/shop/wrap"))
+    page = shop.open("queue.html?name=/shop/wrap")
+    for what in ("wait at most", "run at most"):
+        times = page.get_by_role("row", name=what).locator(".n")
+        expect(times).to_have_text([re.compile(r"^\d+.* m?s$")] * 3)
+    page.context.close()
+    assert shop.errors == []
+
+
+CHANGES = """async () => {
+    let changes = 0
+    const seen = new MutationObserver(records => { changes += records.length })
+    seen.observe(document.body, { subtree: true, childList: true, characterData: true, attributes: true })
+    await document.querySelector('rq-events').refresh()
+    return changes + seen.takeRecords().length
+}"""
+
+
+def test_dashboard_dom_updates_do_not_grow_with_event_rate(shop: Shop) -> None:
+    """Between two looks at the events pass 20,000 jobs, with three events each."""
+    page = shop.open("events.html")
+    happened = 1_000_000  # log entries, each with 100 events
+
+    def answer(route: Route) -> None:
+        nonlocal happened
+        asked = parse_qs(urlsplit(route.request.url).query)
+        after, limit = int(asked["after"][0].partition("-")[0]), int(asked["limit"][0])
+        events = [
+            {"cursor": f"{max(after, happened) + number // 100 + 1}-{number % 100 + 1}", "at": happened,
+             "kind": ("inserted", "claimed", "done")[number % 3], "queue": f"/shop/{number % 20}",
+             "id": f"t{happened}{number}", "version": 1, "by": f"w{number % 7}"}
+            for number in range(limit)
+        ]  # fmt: skip
+        happened += 600
+        route.fulfill(json={"events": events, "cursor": events[-1]["cursor"]})
+
+    page.route("**/v1/events?*", answer)
+    page.evaluate(CHANGES)
+    expect(page.locator(".stream li")).to_have_count(50)
+    expect(page.locator(".says")).to_contain_text("More happens than can be shown")
+    assert 50 <= page.evaluate(CHANGES) <= 50 * 12  # parts of a row
+    expect(page.locator(".stream li")).to_have_count(50)
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_queue_page_pauses_and_resumes(shop: Shop) -> None:
+    page = shop.open("queue.html?name=/shop/mail")
+    page.get_by_role("button", name="Pause").click()
+    page.get_by_role("dialog").get_by_role("button", name="Pause").click()
+    expect(page.locator(".says")).to_contain_text("paused")
+    assert shop.client.queues(exact="/shop/mail")[0].paused
+    page.get_by_role("button", name="Resume").click()
+    expect(page.get_by_role("button", name="Pause")).to_be_visible()
+    assert not shop.client.queues(exact="/shop/mail")[0].paused
+    expect(page.get_by_label("Times and rules")).to_contain_text("Last resumed by page:ada")
+    page.goto(f"{shop.node.http_url}/ui/events.html")
+    page.get_by_role("button", name="changes").click()
+    expect(page.locator(".stream li", has_text="resumed").first).to_contain_text("by page:ada")
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_queue_page_resume_keeps_setting_only_to_override_prefix(shop: Shop) -> None:
+    page = shop.open("queue.html?name=/held")
+    for pattern, kept in (("/held", []), ("/held*", [("/held", False), ("/held*", True)])):
+        shop.client.configure(pattern, paused=True)
+        page.get_by_role("button", name="Resume").click()
+        expect(page.get_by_role("button", name="Pause")).to_be_visible()
+        rows = [row for row in shop.client.settings() if row.pattern.startswith("/held")]
+        assert [(row.pattern, row.paused) for row in rows] == kept
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_dashboard_disables_buttons_for_read_only_token(shop: Shop) -> None:
+    failed = shop.failed_task("/shop/charge")
+    page = shop.open(f"task.html?id={failed.id}", token="reader")
+    press = page.get_by_role("button", name="Run again")
+    expect(press).to_be_disabled()
+    assert "delete:/shop/charge/err" in str(press.get_attribute("title"))
+    page.context.close()
+
+
+def test_token_page_shows_permissions(shop: Shop) -> None:
+    page = shop.open("token.html", token="reader")
+    expect(page.locator("h1")).to_have_text("reader may look, and change nothing")
+    expect(page.get_by_role("row", name="See tasks, errors and events read all")).to_be_visible()
+    expect(page.get_by_role("row", name="Delete and cancel tasks delete none")).to_be_visible()
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_cluster_page_downloads_complete_backup(shop: Shop) -> None:
+    page = shop.open("cluster.html")
+    page.get_by_role("button", name="Back up").click()
+    with page.expect_download() as saved:
+        page.get_by_role("dialog").get_by_role("button", name="Download").click()
+    expect(page.get_by_role("status").last).to_contain_text("is complete")
+    file = export_file.Reader()
+    assert list(file.feed(saved.value.path().read_bytes()))
+    assert file.end().counts.tasks == sum(queue.tasks for queue in shop.client.queues())
+    page.context.close()
+    assert shop.errors == []
+
+
+def test_dashboard_without_token_signs_in_and_returns_to_requested_page(shop: Shop) -> None:
+    page = shop.browser.new_page()
+    page.goto(f"{shop.node.http_url}/ui/cluster.html")
+    for secret, told in (
+        ("wrong", "does not know your token"),
+        (secret_of("ada"), "n1 works alone"),
+    ):
+        page.get_by_label("Token").fill(secret)
+        page.get_by_role("button", name="Sign in").click()
+        expect(page.locator("main")).to_contain_text(told, timeout=WAIT_MS)
+    page.context.close()
+
+
+def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None:
+    page = shop.open("queues.html")
+    queue = {
+        "tasks": 1, "ready": 1, "claimed": 0, "delayed": 0, "oldest_ready_at": 1, "paused": False, "order": "random"
+    }  # fmt: skip
+    queues = [{"name": f"/a{number:05}", **queue} for number in range(10_000)]
+    queues[7]["name"], queues[7]["ready"] = "/shop/charge", 9
+    total = {
+        "queues": 70_000, "ready": 60_000, "paused": 0, "claimed": 0, "delayed": 0, "failed": 50_000, "finished": 0,
+        "oldest_ready_at": 1,
+    }  # fmt: skip
+    largest = {"queues": queues, "total": total}
+    page.route("**/v1/queues?sort=tasks&limit=*", lambda route: route.fulfill(json=largest))
+    page.reload()
+    expect(page.locator(".notices")).to_contain_text("those with the most tasks")
+    expect(page.locator("nav .failed .count")).to_have_text("50,000")
+    expect(page.locator("tbody tr")).to_have_count(50)
+    charge = page.locator("tbody tr").first  # its error queue is not listed
+    expect(charge.locator("td").last).not_to_have_text("0")
+    page.get_by_role("searchbox").fill("/shop/mail")
+    expect(page.locator("tbody tr")).to_contain_text("/shop/mail")
+    failures = [
+        {"error": f"Error{number}", "queue": "/a/err", "origin": "/a", "tasks": 2, "first": 1, "last": 1}
+        for number in range(1_000)
+    ]  # fmt: skip
+    failures[0]["error"] = ""
+    retried = {"failures": [{**each, "queue": "/a", "origin": ""} for each in failures]}
+    page.route("**/v1/failures?*", lambda route: route.fulfill(json={"failures": failures}))
+    page.route("**/v1/failures?*retried=true*", lambda route: route.fulfill(json=retried))
+    page.goto(f"{shop.node.http_url}/ui/failed.html")
+    expect(page.locator("h1")).to_have_text("At least 2,000 tasks failed, in 1,000 ways")
+    again = page.get_by_role("region", name="Will be tried again")
+    expect(page.locator("tbody tr")).to_have_count(2 * 50)
+    expect(again.locator("tbody tr")).to_have_count(50)
+    others = page.get_by_role("link", name="No error message")
+    expect(others.first).to_have_attribute("href", "queue.html?name=%2Fa&state=failed")
+    expect(others.last).to_have_attribute("href", "queue.html?name=%2Fa&state=scheduled")
+    page.context.close()
+    assert shop.errors == []

@@ -1,0 +1,251 @@
+"""What an entry leaves to the next ones is done in the same way by a node that begins with a snapshot in between.
+
+Each limit on the work of one entry is one step here, so that there is nearly always something left.
+"""
+
+from collections.abc import Callable, Sequence
+from itertools import islice
+from random import Random
+from typing import Any
+
+import pytest
+from tests.support.state_machine.doc_table import NS, doc, transact
+from tests.support.state_machine.moves import cut
+from tests.support.state_machine.task_table import TaskTable, claim, modify, settle
+
+from raftq_cluster.codec.checks import check_snapshot
+from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
+from raftq_cluster.core import dialect_operations as dialect
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import state
+from raftq_cluster.core.handlers import queue_settings
+from raftq_cluster.core.machine import Machine
+from raftq_cluster.core.outcomes import Imported
+from raftq_cluster.core.restore import restore
+from raftq_cluster.core.snapshots.snapshot import Snapshot
+from raftq_cluster.core.tables import docs, idempotency, rate_tokens
+from raftq_cluster.core.tables.queue import Task
+
+Maker = Callable[[Random, TaskTable, int], op.Operation]
+
+ARRIVALS = [op.KEEP, op.AT, op.DELAY, op.LEASE, dialect.HOLD_UNTIL]
+QUEUES = ["/a1", "/a2", "/b", "/b/gc=0", "/a1/err"]
+PATTERNS = ["*", "/a*", "/a1", "/b*"]
+SETTINGS: dict[str, list[Any]] = {
+    "order": ["fifo", "priority", "random"],
+    "paused": [True, False],
+    "running_max": [2, 5],
+    "rate": ["2/s", "20/s"],
+    "running_max_per_group": [1, 2],
+    "tasks_max": [9, 20],
+    "claims_max": [1, 2],
+    "rate_per_group": ["1/s", "20/s"],
+}
+
+
+@pytest.fixture(autouse=True)
+def one_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_settings, "UPDATED_MAX", 1)
+    monkeypatch.setattr(idempotency, "BLOCK_RECORDS", 1)
+    monkeypatch.setattr(docs, "DELETED_SETS_MAX", 1)
+    monkeypatch.setattr(rate_tokens, "_STEPS_MAX", 1)
+    for limit in ("ARRIVALS_MAX", "MOVED_MAX", "SORTED_MAX"):
+        monkeypatch.setattr(state, limit, 1)
+    for limit in ("ended_links_max", "groups_max"):
+        monkeypatch.setattr(Machine, limit, 1)
+
+
+@pytest.mark.parametrize("seed", range(14, 26))
+@pytest.mark.slow
+def test_deferred_work_is_deterministic_across_restore(seed: int) -> None:
+    _compare(Random(seed), TaskTable(seed), TaskTable(seed), steps=70)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_deferred_work_after_import_is_deterministic_across_restore(seed: int) -> None:
+    random, source = Random(seed), TaskTable(seed)
+    for step in range(40):
+        source.entry(random.choice(OPERATIONS)(random, source, step))
+        source.now_ms += random.choice([0, 10, 700])
+    while source.machine.is_behind():
+        source.pass_ms(0)
+    table, copy = TaskTable(seed), TaskTable(seed)
+    for step in cut(source.machine).steps():
+        for one in (table, copy):
+            one.now_ms = source.now_ms
+            assert isinstance(one.do(step), Imported)
+    assert table.machine.outdated
+    _compare(random, table, copy, steps=20)
+
+
+def test_rate_wakeup_after_import_is_deterministic_across_restore() -> None:
+    source, table = TaskTable(), TaskTable()
+    source.do(op.Configure(op.CONFIGURE, "", b"", "/c", None, None, None, rate="1/s"))
+    for queue in ("/a", "/b", "/c", "/c"):
+        source.insert(queue)
+    source.delete(source.claim_one("/c"))
+    for step in cut(source.machine).steps():
+        table.do(step)
+    table.now_ms += 1_000
+    copy = restore(table.machine.snapshot())
+    entry = (copy.index + 1, table.now_ms, 1, [[op.Tick()]])
+    assert copy.apply(*entry) == table.machine.apply(*entry)
+
+
+def test_simultaneous_rate_wakeups_are_deterministic_across_restore() -> None:
+    table = TaskTable()
+    table.do(op.Configure(op.CONFIGURE, "", b"", "*", None, None, None, rate="1/s"))
+    for queue in ("/a", "/a", "/b", "/b"):
+        table.insert(queue)
+    table.claim("/a", "/b", limit=2)
+    table.pass_ms(1_000)
+    assert table.ready == {"/a": 1}
+    copy = restore(table.machine.snapshot())
+    entry = (copy.index + 1, table.now_ms, 1, [[op.Tick()]])
+    assert copy.apply(*entry) == table.machine.apply(*entry)
+
+
+@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow
+def test_changes_to_blocked_tasks_are_deterministic_across_restore(seed: int) -> None:
+    _compare(Random(seed), TaskTable(seed), TaskTable(seed), steps=70, makers=ON_BLOCKED_TASKS)
+
+
+def _compare(
+    random: Random, table: TaskTable, copy: TaskTable, steps: int, makers: Sequence[Maker] = ()
+) -> None:
+    """Do the same in two tables, of which one is replaced by what a snapshot of the other gives, now and then."""
+    for step in range(100, 100 + steps):
+        operations = random.choices(makers or OPERATIONS, k=2)
+        entry = [make(random, table, step * 2 + n) for n, make in enumerate(operations)]
+        passed_ms = random.choice([0, 0, 10, 700])
+        for one in (table, copy):
+            one.now_ms += passed_ms
+        assert table.entry(*entry) == copy.entry(*entry)
+        assert (table.ready, table.events) == (copy.ready, copy.events)
+        assert table.machine.applied_hash == copy.machine.applied_hash
+        if random.random() < 0.3:
+            copy.machine = _restored(table.machine)
+    assert table.machine.digest() == copy.machine.digest()
+
+
+@pytest.mark.parametrize("seed", range(14, 26))
+@pytest.mark.slow
+def test_deferred_work_does_not_alter_open_snapshots(seed: int) -> None:
+    random, table = Random(seed), TaskTable(seed)
+    readings: list[tuple[str, Snapshot, list[Any]]] = []
+    for step in range(70):
+        doing = random.choices([*OPERATIONS, _write_docs, _write_docs], k=2)
+        table.now_ms += random.choice([0, 0, 10, 700])
+        table.entry(*[make(random, table, step * 2 + n) for n, make in enumerate(doing)])
+        if len(readings) < 3 and random.random() < 0.3:
+            readings.append((table.machine.digest(), table.machine.snapshot(1), []))
+        for _, snapshot, chunks in readings:
+            chunks.extend(islice(snapshot, random.randrange(6)))
+        if readings and random.random() < 0.1:
+            _check(*readings.pop(random.randrange(len(readings))))
+    for reading in readings:
+        _check(*reading)
+    assert table.machine.copies is None
+
+
+def test_group_rate_change_does_not_alter_open_snapshot() -> None:
+    table, rate = TaskTable(), {"order": "fifo", "paused": None, "lease_ms": None}
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/a", **rate, rate_per_group="20/s"))
+    for group in "zyx" * 2:
+        table.insert("/a", group=group)
+    table.claim("/a", limit=3)
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/a", **rate, rate_per_group="1/m"))
+    then, snapshot = table.machine.digest(), table.machine.snapshot(1)
+    table.pass_ms(0)
+    _check(then, snapshot, [])
+
+
+def _check(digest: str, snapshot: Snapshot, chunks: list[Any]) -> None:
+    assert restore([*chunks, *snapshot]).digest() == digest
+
+
+def _restored(machine: Machine) -> Machine:
+    chunks = [decode_chunk(encode_chunk(chunk)) for chunk in machine.snapshot()]
+    for chunk in chunks:
+        check_snapshot(chunk)
+    return restore(chunks)
+
+
+def _insert(random: Random, table: TaskTable, step: int) -> op.Operation:
+    inserts = [
+        op.Insert(random.choice(QUEUES), f"{step}.{n}", priority=n, group=random.choice(["", "x", "y", "z"]))
+        for n in range(3)
+    ]  # fmt: skip
+    ids = random.sample(sorted(table.machine.tasks), min(2, len(table.machine.tasks)))
+    return transact(inserts=inserts, links=[(0, tuple(ids))])
+
+
+def _claim(random: Random, _table: TaskTable, _step: int) -> op.Operation:
+    lease_ms = random.choice([5, 500, 5_000])
+    return claim(*random.sample(QUEUES, 2), limit=random.choice([1, 4]), lease_ms=lease_ms)
+
+
+def _end(random: Random, table: TaskTable, _step: int) -> op.Operation:
+    tasks = table.machine.tasks
+    ids = random.sample(sorted(tasks), min(2, len(tasks)))
+    return modify(deletes=[op.Target(id_, tasks[id_].version) for id_ in ids])
+
+
+def _write_docs(random: Random, table: TaskTable, step: int) -> op.Operation:
+    store, key = table.machine.docs, random.choice("kl")
+    there = store.set_of(NS, key)
+    if there is None or not there.docs or random.random() < 0.6:
+        return transact(doc_inserts=[doc(f"d{step}", key)])
+    version = there.lock.version
+    if random.random() < 0.5:
+        return transact(doc_leases=[op.SetLease(NS, key, version, op.LEASE, 500)])
+    return transact(doc_deletes=[op.DocTarget(NS, next(iter(there.docs)), version)])
+
+
+def _collect(_random: Random, _table: TaskTable, _step: int) -> op.Operation:
+    return op.Collect(op.COLLECT, "/b/gc=0", 2)
+
+
+def _configure(random: Random, _table: TaskTable, _step: int) -> op.Operation:
+    names = random.sample(sorted(SETTINGS), 3)
+    fields = {"order": None, "paused": None, "lease_ms": None}
+    fields |= {name: random.choice(SETTINGS[name]) for name in names}
+    return op.Configure(op.CONFIGURE, "", b"", random.choice(PATTERNS), **fields)
+
+
+def _insert_few(random: Random, _table: TaskTable, _step: int) -> op.Operation:
+    """Insert a task with a serial. There are few ids, so they are used again."""
+    queue, arrival = random.choice(QUEUES), random.choice(ARRIVALS)
+    insert = op.Insert(queue, random.choice("abcdefgh"), arrival, serial=True)
+    return transact(inserts=[insert], links=[(0, tuple(random.sample("abcdefgh", 1)))])
+
+
+def _block(random: Random, table: TaskTable, _step: int) -> op.Operation:
+    tasks = table.machine.tasks
+    ids = random.sample(sorted(tasks), min(2, len(tasks)))
+    changes = [op.Change(id_, tasks[id_].version) for id_ in ids]
+    links = [(position, tuple(random.sample("abcdefgh", 3))) for position in range(len(ids))]
+    return transact(changes=changes, links=links, resets=ids[: random.choice([0, 0, 0, 1])])
+
+
+def _disturb(random: Random, table: TaskTable, _step: int) -> op.Operation:
+    """Return an operation that can set the time of a task, of a blocked one if there is any."""
+    tasks: list[Task] = [table.machine.tasks[id_] for id_ in sorted(table.machine.tasks)]
+    if not tasks:
+        return op.Tick()
+    task = random.choice([task for task in tasks if task.traits.after] or tasks)
+    queue, ms = random.choice([None, *QUEUES]), random.choice([0, 500, task.at])
+    change = op.Change(task.id, task.version, queue, random.choice(ARRIVALS), ms)
+    target = op.Target(task.id, task.version)
+    operations: list[op.Operation] = [
+        modify(changes=[change]),
+        op.Renew(op.RENEW, "", b"", task.work.claimant, (target,), 500),
+        settle(dialect.TOUCH, task.queue.name, task.serial),
+        settle(dialect.NACK, task.queue.name, task.serial),
+    ]
+    return random.choice(operations)
+
+
+OPERATIONS: list[Maker] = [_insert, _insert, _claim, _claim, _claim, _end, _collect, _configure]
+ON_BLOCKED_TASKS: list[Maker] = [_insert_few, _claim, _block, _disturb] * 4 + [_end, _configure]

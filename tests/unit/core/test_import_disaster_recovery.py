@@ -1,0 +1,113 @@
+"""A backup can be imported although workers of the lost cluster still ask the new one."""
+
+import pytest
+from tests.support.state_machine import moves
+from tests.support.state_machine.task_table import modify
+from tests.unit.core.test_state_import import cut, fresh, full, refused
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.handlers import state_import
+from raftq_cluster.core.outcomes import Imported, Refused
+
+
+def test_import_ignores_keys_of_rejected_requests() -> None:
+    state, finished = (
+        cut(full().machine),
+        modify(deletes=[op.Target("x", 1)], key="k", mark=b"8 bytes."),
+    )
+    target = fresh()
+    assert isinstance(target.do(finished), Refused)  # sent by a worker of the lost cluster
+    assert target.do(moves.begin(state)) == Imported(0)
+    target = fresh()
+    row = target.do(modify(inserts=[op.Insert("/a", "x")], key="k", mark=b"8 bytes.")).inserted[0]
+    target.delete(row)
+    assert "1 idempotency keys" in refused(target.do(moves.begin(state)))
+
+
+def test_import_end_paused_pauses_all_queues() -> None:
+    source = fresh()
+    for pattern, is_paused in (("/open", False), ("/broken", True)):
+        source.do(op.Configure(op.CONFIGURE, "", b"", pattern, None, is_paused, None))
+    for queue in ("/open", "/broken", "/a"):
+        source.insert(queue)
+    target, state = fresh(), cut(source.machine)
+    end = moves.end(state)._replace(step="end_paused")
+    for step in [*state.steps()[:-1], end]:
+        assert isinstance(target.do(step), Imported)
+    assert target.claim("/a", "/open", "/broken") == ()
+    target.do(op.Configure(op.CONFIGURE, "", b"", "*", None, False, None))
+    assert {row.queue for row in target.claim("/a", "/open", "/broken", limit=3)} == {"/a", "/open"}
+
+
+def test_import_end_paused_retry_does_not_pause_again() -> None:
+    source = fresh()
+    source.insert("/a")
+    target, state = fresh(), cut(source.machine)
+    end = moves.end(state)._replace(step="end_paused")
+    for step in [*state.steps()[:-1], end]:
+        target.do(step)
+    target.configure("*", paused=False)
+    assert isinstance(target.do(end), Imported)
+    assert target.claim("/a")
+
+
+def test_import_end_paused_fails_at_pattern_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(state_import, "PATTERNS_MAX", 1)
+    source = fresh()
+    source.do(op.Configure(op.CONFIGURE, "", b"", "/a", None, True, None))
+    target, state = fresh(), cut(source.machine)
+    for step in state.steps()[:-1]:
+        target.do(step)
+    end = moves.end(state)
+    assert "too many patterns" in refused(target.do(end._replace(step="end_paused")))
+    assert isinstance(target.do(end), Imported)
+
+
+def test_import_end_paused_without_import_pauses_nothing() -> None:
+    target = fresh()
+    assert isinstance(
+        target.do(moves.end(cut(full().machine))._replace(step="end_paused")), Refused
+    )
+    assert target.machine.settings.rows() == []
+
+
+def test_import_end_paused_with_missing_parts_pauses_nothing() -> None:
+    target, state = fresh(), cut(full().machine)
+    target.do(moves.begin(state))
+    assert "parts came" in refused(target.do(moves.end(state)._replace(step="end_paused")))
+    assert target.machine.settings.rows() == []
+
+
+def test_import_replace_overwrites_existing_state() -> None:
+    source = fresh()
+    source.insert("/a", "saved")
+    target, state = full(), cut(source.machine)
+    replace = moves.begin(state)._replace(step="replace")
+    for step in [replace, *state.part_steps(), replace, moves.end(state)]:  # a step may be repeated
+        assert isinstance(target.do(step), Imported)
+    assert cut(target.machine).digest() == state.digest()
+    assert [row.id for row in target.claim("/a")] == ["saved"]
+
+
+def test_import_replace_retry_keeps_later_writes() -> None:
+    target, state = fresh(), cut(full().machine)
+    replace = moves.begin(state)._replace(step="replace")
+    for step in [replace, *state.steps()[1:]]:
+        target.do(step)
+    target.insert("/a", "newer")
+    assert "imported here already" in refused(target.do(replace))
+    assert "newer" in target.machine.tasks
+
+
+def test_import_suppresses_lease_extension_after_outage() -> None:
+    source = fresh()
+    source.insert("/a", "held")
+    source.claim("/a", lease_ms=1_000)
+    target, state = fresh(), cut(source.machine)
+    for step in state.steps()[:-1]:
+        target.do(step)
+    target.machine.grace.interrupt()
+    target.pass_ms(2_000)
+    assert cut(target.machine).digest() == state.digest()

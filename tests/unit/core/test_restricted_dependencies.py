@@ -1,0 +1,68 @@
+"""New tasks that wait for others, inserted by somebody with few rights: the answer does not tell which tasks exist."""
+
+from typing import Any
+
+import pytest
+from tests.support.state_machine.doc_table import DocTable, transact
+
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries, rights
+from raftq_cluster.core.outcomes import Refused, TaskRow, Transacted
+
+GUEST = (("/blog/comments", rights.INSERT),)
+NAMED = "/payroll:raise"
+
+
+def table() -> DocTable:
+    filled = DocTable()
+    filled.insert("/payroll", "december")
+    filled.insert("/payroll", NAMED)
+    return filled
+
+
+def waiting(*after: str, delay_ms: int = 0) -> op.Transact:
+    return transact(
+        inserts=[op.Insert("/blog/comments", "new", op.DELAY, delay_ms)], links=[(0, after)]
+    )
+
+
+def answers(operation: op.Transact, grants: rights.Grants = GUEST) -> list[Any]:
+    """Give the answers to the operation and its dry run."""
+    tasks = table()
+    foretold = tasks.ask(queries.DryRun(operation, grants))
+    return [foretold, tasks.do(op.Restricted(op.RESTRICTED, "", b"", grants, operation))]
+
+
+@pytest.mark.parametrize("delay_ms", [0, 5_000])
+def test_restricted_link_does_not_reveal_whether_task_exists(delay_ms: int) -> None:
+    there, gone = [answers(waiting(id_, delay_ms=delay_ms)) for id_ in ("december", "january")]
+    assert there == gone
+    assert isinstance(there[0], Transacted)
+
+
+def test_restricted_link_blocks_on_unreadable_task() -> None:
+    tasks = table()
+    tasks.do(op.Restricted(op.RESTRICTED, "", b"", GUEST, waiting("december")))
+    assert tasks.claim("/blog/comments") == ()
+    tasks.delete(tasks.task("december"))
+    assert len(tasks.claim("/blog/comments")) == 1
+
+
+def test_restricted_link_response_names_only_readable_tasks() -> None:
+    grants = (*GUEST, ("/seen", rights.READ))
+    tasks = table()
+    tasks.insert("/seen", "seen")
+    operation = op.Restricted(op.RESTRICTED, "", b"", grants, waiting("december", "seen"))
+    row: TaskRow = tasks.do(operation).inserted[0]
+    assert row.after == "seen"
+
+
+@pytest.mark.parametrize("id_", [NAMED, "/payroll:none"])
+def test_restricted_link_to_queue_prefixed_id_requires_permission(
+    id_: str,
+) -> None:
+    forbidden = Refused("forbidden", "this needs the right read on queue /payroll")
+    assert answers(waiting(id_)) == [forbidden] * 2
+    for right in (rights.READ, rights.INSERT):
+        _, done = answers(waiting(id_), (*GUEST, ("/payroll", right)))
+        assert isinstance(done, Transacted)

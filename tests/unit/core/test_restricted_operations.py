@@ -1,0 +1,235 @@
+"""Operations that carry grants: what a caller may not read is not there, what it may not do is refused."""
+
+from typing import Any
+
+import pytest
+from tests.support.state_machine.task_table import TaskTable, modify, target
+
+from raftq_cluster.codec.checks import check_segment
+from raftq_cluster.codec.entries import decode_segment, encode_segment
+from raftq_cluster.codec.errors import CodecError
+from raftq_cluster.core import operations as op
+from raftq_cluster.core import queries, rights
+from raftq_cluster.core.outcomes import FailedPart, LostTask, Modified, Refused, Renewed
+
+ALL_OF_MINE = (("/mine*", rights.ALL),)
+LOOKING_AT_OTHERS = (*ALL_OF_MINE, ("/others*", rights.READ))
+PARTS = {
+    "changes": (rights.CHANGE, lambda id_: op.Change(id_, 0, err="x")),
+    "deletes": (rights.DELETE, lambda id_: op.Target(id_, 0)),
+    "depends": (rights.READ, lambda id_: op.Target(id_, 0)),
+}
+
+
+def guarded(
+    grants: rights.Grants, operation: Any, key: str = "", mark: bytes = b""
+) -> op.Restricted:
+    return op.Restricted(op.RESTRICTED, key, mark, grants, operation)
+
+
+def renew(*targets: op.Target) -> op.Renew:
+    return op.Renew(op.RENEW, "", b"", "w", targets, 1_000)
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_restricted_modify_succeeds_with_permission_on_queue(part: str) -> None:
+    right, make = PARTS[part]
+    table = TaskTable()
+    table.insert("/mine/a", "t")
+    outcome = table.do(guarded((("/mine/*", right),), modify(**{part: [make("t")]})))
+    assert isinstance(outcome, Modified)
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_restricted_modify_reports_unreadable_task_as_missing(part: str) -> None:
+    _, make = PARTS[part]
+    table = TaskTable()
+    row = table.insert("/others", "t")
+    outcomes = [
+        table.do(guarded(ALL_OF_MINE, modify(**{part: [make(id_)]}))) for id_ in ("t", "nothing")
+    ]
+    kind = part.removesuffix("s")
+    assert outcomes == [
+        Refused("dependency", "1 of 1 parts do not hold", (FailedPart(kind, 0, id_, "missing"),))
+        for id_ in ("t", "nothing")
+    ]
+    assert table.tasks(ids=["t"]) == [row]
+
+
+@pytest.mark.parametrize(("part", "right"), [("changes", "change"), ("deletes", "delete")])
+def test_restricted_modify_names_missing_permission_for_readable_task(
+    part: str, right: str
+) -> None:
+    _, make = PARTS[part]
+    table = TaskTable()
+    table.insert("/others", "t")
+    outcome = table.do(guarded(LOOKING_AT_OTHERS, modify(**{part: [make("t")]})))
+    assert outcome == Refused("forbidden", f"this needs the right {right} on queue /others")
+
+
+def test_restricted_modify_reports_hidden_and_failed_parts_in_request_order() -> None:
+    table = TaskTable()
+    table.insert("/others", "hidden")
+    table.insert("/mine", "old")
+    parts = modify(
+        inserts=[op.Insert("/mine", "old")],
+        changes=[op.Change("hidden", 0, err="x")],
+        deletes=[op.Target("none", 0)],
+    )
+    outcome = table.do(guarded(ALL_OF_MINE, parts))
+    assert isinstance(outcome, Refused)
+    assert [(part.part, part.id, part.reason) for part in outcome.failed] == [
+        ("insert", "old", "exists"),
+        ("change", "hidden", "missing"),
+        ("delete", "none", "missing"),
+    ]
+
+
+def test_restricted_move_needs_only_delete_on_source_and_insert_on_target() -> None:
+    table = TaskTable()
+    table.insert("/a", "t")
+    grants = (("/a", rights.DELETE), ("/b", rights.INSERT))
+    outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/b")])))
+    assert isinstance(outcome, Modified)
+    assert outcome.changed[0].queue == "/b"
+
+
+@pytest.mark.parametrize(
+    ("grants", "lacking"),
+    [
+        ((("/a", rights.READ | rights.CHANGE), ("/b", rights.INSERT)), "delete on queue /a"),
+        ((("/a", rights.ALL), ("/b", rights.ALL - rights.INSERT)), "insert on queue /b"),
+    ],
+)
+def test_restricted_move_is_forbidden_without_either_permission(
+    grants: rights.Grants, lacking: str
+) -> None:
+    table = TaskTable()
+    table.insert("/a", "t")
+    outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/b")])))
+    assert outcome == Refused("forbidden", f"this needs the right {lacking}")
+
+
+def test_restricted_change_to_same_queue_is_not_a_move() -> None:
+    table = TaskTable()
+    table.insert("/a", "t")
+    grants = (("/a", rights.CHANGE),)
+    assert isinstance(
+        table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/a")]))), Modified
+    )
+
+
+def test_restricted_modify_checks_current_queue_of_reused_id() -> None:
+    table = TaskTable()
+    table.delete(table.insert("/mine", "t"))
+    row = table.insert("/others", "t")  # the same id, and the same version
+    outcome = table.do(guarded(ALL_OF_MINE, modify(deletes=[target(row)])))
+    assert isinstance(outcome, Refused)
+    assert table.tasks(ids=["t"]) == [row]
+
+
+def test_restricted_renew_reports_unreadable_task_as_missing() -> None:
+    table = TaskTable()
+    mine, other = table.insert("/mine", "m"), table.insert("/others", "o")
+    rows = table.do(op.Claim(op.CLAIM, "", b"", "w", ("/mine", "/others"), 1_000, 2, False)).tasks
+    assert {row.id for row in rows} == {mine.id, other.id}
+    targets = [op.Target(id_, 1) for id_ in ("m", "o")]
+    outcome = table.do(guarded(ALL_OF_MINE, renew(*targets)))
+    assert isinstance(outcome, Renewed)
+    assert [row.id for row in outcome.renewed] == ["m"]
+    assert outcome.lost == (LostTask("o", "missing"),)
+
+
+def test_restricted_renew_forbids_read_only_task() -> None:
+    table = TaskTable()
+    table.insert("/others", "o")
+    outcome = table.do(guarded(LOOKING_AT_OTHERS, renew(op.Target("o", 0))))
+    assert outcome == Refused("forbidden", "this needs the right claim on queue /others")
+
+
+def test_restricted_operation_with_key_is_applied_once() -> None:
+    table = TaskTable()
+    table.insert("/mine", "t")
+    again = guarded(ALL_OF_MINE, modify(deletes=[op.Target("t", 0)]), "k", b"1")
+    assert table.do(again) == table.do(again) == Modified((), ())
+
+
+def test_restricted_operation_rejects_key_with_other_fingerprint() -> None:
+    table = TaskTable()
+    table.insert("/mine", "t")
+    table.do(guarded(ALL_OF_MINE, modify(deletes=[op.Target("t", 0)]), "k", b"1"))
+    outcome = table.do(guarded(ALL_OF_MINE, modify(deletes=[op.Target("t", 0)]), "k", b"2"))
+    assert isinstance(outcome, Refused)
+    assert outcome.code == "idempotency_key_reused"
+
+
+def test_restricted_dry_run_matches_real_outcome() -> None:
+    table = TaskTable()
+    row = table.insert("/others", "t")
+    question = queries.DryRun(modify(deletes=[target(row)]), ALL_OF_MINE)
+    outcome = table.machine.query(question, table.machine.now_ms)
+    assert isinstance(outcome, Refused)
+    assert outcome.failed == (FailedPart("delete", 0, "t", "missing"),)
+
+
+def test_restricted_grants_round_trip_through_log() -> None:
+    table = TaskTable()
+    row = table.insert("/others", "t")
+    operation = guarded(ALL_OF_MINE, modify(deletes=[target(row)]))
+    (decoded,) = decode_segment(encode_segment([operation]))
+    check_segment([decoded])
+    assert isinstance(table.do(decoded), Refused)
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        (op.RESTRICTED, "", b"", (("/a", "all"),), modify()),
+        (op.RESTRICTED, "", b"", (("/a",),), modify()),
+        (op.RESTRICTED, "", b"", (), (op.TICK,)),
+        (op.RESTRICTED, "", b"", (), (op.RESTRICTED, "", b"", (), modify())),
+        (op.RESTRICTED, "", b"", ()),
+    ],
+)
+def test_check_segment_rejects_malformed_restricted_operation(bad: Any) -> None:
+    with pytest.raises(CodecError):
+        check_segment(decode_segment(encode_segment([bad])))
+
+
+def test_restricted_with_all_permissions_equals_unrestricted() -> None:
+    guard, plain = TaskTable(), TaskTable()
+    for table in (guard, plain):
+        table.insert("/a", "t")
+    operation = modify(changes=[op.Change("t", 0, "/b", err="x")])
+    assert guard.do(guarded((("*", rights.ALL),), operation)) == plain.do(operation)
+
+
+APPROVED = b'{"#": {"steps": [{"call": "wait_for(\\"approval\\")", "result": true}]}}'
+
+
+@pytest.mark.parametrize(
+    ("source", "value", "is_done"),
+    [("/mine", None, False), ("/mine", APPROVED, False), ("/mine", b"{}", True),
+     ("/order/err", None, True), ("/order/err", APPROVED, False)],
+)  # fmt: skip
+def test_restricted_move_with_workflow_steps_needs_change_permission(
+    source: str, value: bytes | None, *, is_done: bool
+) -> None:
+    table = TaskTable()
+    table.do(modify(inserts=[op.Insert(source, "t", value=APPROVED)]))
+    grants = (*ALL_OF_MINE, ("/order*", rights.INSERT | rights.DELETE))
+    outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/order", value=value)])))
+    refused = Refused("forbidden", "this needs the right change on queue /order")
+    assert isinstance(outcome, Modified) if is_done else outcome == refused
+
+
+def test_restricted_insert_with_workflow_steps_needs_change_permission() -> None:
+    insert = modify(inserts=[op.Insert("/order", "t", value=APPROVED)])
+    outcome = TaskTable().do(guarded((("/order", rights.INSERT),), insert))
+    assert outcome == Refused("forbidden", "this needs the right change on queue /order")
+
+
+def test_has_steps_detects_escaped_field_names() -> None:
+    assert rights.has_steps(rb'{"\u0023" : {"st\u0065ps"	: [{"ca\u006C\u006c": "f()"}]}}')
+    assert not rights.has_steps(b'{"#": {"keep_ms": 1}, "steps": [1, 2]}')
+    assert not rights.has_steps(b'{"steps": [{"call": "Ada"}], "#": {"keep_ms": 1}}')

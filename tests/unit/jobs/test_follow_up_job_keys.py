@@ -1,0 +1,158 @@
+"""Jobs that enqueue others by key when they finish: a key that is taken is no reason to do their work again."""
+
+from collections.abc import Iterator
+
+import pytest
+
+import raftq
+from raftq import App, current_job
+from raftq.testing import AppInMemory
+
+app = App("/keys")
+runs: list[str] = []
+
+
+@app.job
+def change(customer: str) -> None:
+    runs.append(f"change {customer}")
+    current_job().then(index.options(key=customer, delay="1m"), customer)
+
+
+@app.job(attempts=1)
+def index(customer: str) -> None:
+    runs.append(f"index {customer}")
+    if customer == "odd" and len(runs) == 2:
+        raise ValueError(customer)
+
+
+@app.job
+def look(times: int) -> None:
+    runs.append(f"look {times}")
+    if times > 1:
+        look.options(key="look", delay="1h").enqueue(times - 1)
+
+
+@app.job(keep="1d")
+async def look_and_tell(times: int) -> int:
+    runs.append(f"look {times}")
+    if times > 1:
+        current_job().then(look_and_tell.options(key="look"), times - 1)
+    return times
+
+
+@app.job(attempts=1)
+def audit() -> None:
+    current_job().then(index.options(key="ada"), "ada")
+    current_job().also(raftq.Modification(inserts=[raftq.Insert("/audit", id="only-once")]))
+
+
+@pytest.fixture
+def jobs() -> Iterator[AppInMemory]:
+    runs.clear()
+    with AppInMemory(app) as running:
+        yield running
+
+
+def test_follow_up_with_same_key_runs_once_for_all_parents(jobs: AppInMemory) -> None:
+    for _ in range(3):
+        change.enqueue("ada")
+    jobs.advance("1h")
+    assert sorted(runs) == ["change ada"] * 3 + ["index ada"]
+
+
+def test_follow_up_reruns_permanently_failed_job_with_its_key(jobs: AppInMemory) -> None:
+    for _ in range(2):
+        change.enqueue("odd")
+        jobs.advance("1h")
+    assert runs == ["change odd", "index odd"] * 2
+
+
+def test_job_can_enqueue_itself_by_own_key(jobs: AppInMemory) -> None:
+    assert look.options(key="look").enqueue(3).is_new
+    jobs.advance("1h")
+    assert runs == ["look 3", "look 2"]
+    jobs.advance("1d")
+    assert runs == ["look 3", "look 2", "look 1"]
+
+
+def test_follow_up_reruns_retained_job_and_keeps_last_result(
+    jobs: AppInMemory,
+) -> None:
+    job = look_and_tell.options(key="look").enqueue(2)
+    jobs.advance()
+    assert runs == ["look 2", "look 1"]
+    assert job.result() == 1
+
+
+def test_follow_up_raw_insert_with_taken_id_fails_job(jobs: AppInMemory) -> None:
+    app.client.put("/audit", id="only-once")
+    audit.enqueue()
+    jobs.advance()
+    (failed,) = app.client.tasks(audit.error_queue)
+    assert "only-once: exists" in failed.err
+
+
+def test_enqueue_inside_job_raises_early_at_request_limit() -> None:
+    app, enqueued = App("/news"), list[int]()
+
+    @app.job(external=True)
+    def mail(to: str) -> None: ...
+
+    @app.job
+    def newsletter(customer: int, text: str) -> None:
+        for _ in range(customer):
+            try:
+                current_job().then(mail, text)
+                enqueued[-1] += 1
+            except raftq.Reject:
+                break
+        with pytest.raises(raftq.Reject, match="999 others"):
+            current_job().also(raftq.Modification(inserts=[raftq.Insert("/a", 1)] * 999))
+
+    with AppInMemory(app) as jobs:
+        for text in ("short", "x" * 500_000):
+            enqueued.append(0)
+            newsletter.enqueue(1_001, text)
+            jobs.advance()
+    assert enqueued == [999, 6]
+
+
+def test_follow_up_with_own_key_waits_for_dependencies() -> None:
+    app, ran = App("/rounds"), list[str]()
+
+    @app.job
+    def fetch() -> None:
+        ran.append("fetch")
+
+    @app.job
+    def poll(is_first: bool) -> None:
+        ran.append("poll")
+        if is_first:
+            other = current_job().then(fetch.options(delay="1h"))
+            current_job().then(poll.options(key="a", after=[other]), False)
+
+    with AppInMemory(app) as jobs:
+        poll.options(key="a").enqueue(True)
+        jobs.advance("2h")
+    assert ran == ["poll", "fetch", "poll"]
+
+
+def test_follow_up_accepts_job_retained_by_option() -> None:
+    app, results = App("/relay"), list[int]()
+
+    @app.job
+    def fetch() -> int:
+        return 7
+
+    @app.job
+    def show(fetched: raftq.Job[int]) -> None:
+        results.append(fetched.result())
+
+    @app.job
+    def relay(fetched: raftq.Job[int]) -> None:
+        current_job().then(show, fetched)
+
+    with AppInMemory(app) as jobs:
+        relay.enqueue(fetch.options(keep="1h").enqueue())
+        jobs.advance()
+    assert results == [7]

@@ -1,0 +1,147 @@
+"""Old and new code side by side: which of them decides about schedules and limits."""
+
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+from tests.support.client.workers import serving
+
+import raftq
+from raftq import AsyncClient, Overloaded
+from raftq.jobs.scheduling.deploy_sync import SeenCode
+from raftq.testing import ManualClock, MemoryQueue
+from raftq.testing.clock import settle
+
+MINUTE_MS = 60_000
+
+clock = ManualClock()
+
+
+@pytest_asyncio.fixture
+async def client() -> AsyncIterator[AsyncClient]:
+    async with MemoryQueue(clock=clock).async_client() as client:
+        yield client
+
+
+def worker(client: AsyncClient, schedule: str, running: int | None = None) -> raftq.Worker:
+    """Make a worker with one version of the code."""
+    app = raftq.App("/shop")
+
+    @app.job(schedule=schedule, running_max=running)
+    async def look_for_mail() -> None: ...
+
+    return app.worker(client=client)
+
+
+async def pass_minutes(count: int) -> None:
+    for _ in range(count):
+        clock.jump(MINUTE_MS)
+        await settle()
+
+
+async def stored(client: AsyncClient) -> tuple[object, ...]:
+    """Give what the cluster has: the schedule, whether the code still has it, and the limit."""
+    found = [
+        (task.value["schedule"], "unused_since" not in task.value)
+        for task in await client.tasks("/shop/schedules")
+    ]
+    return (*found, *[row.running_max for row in await client.settings()])
+
+
+OLD, NEW = ("30d", 5), ("10d", 1)
+HAS_OLD, HAS_NEW = (("30d", True), 5), (("10d", True), 1)
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_old_worker_does_not_overwrite_settings_of_running_new_code(client):
+    old = [serving(worker(client, *OLD)) for _ in range(2)]
+    async with old[0], serving(worker(client, *NEW)), old[1]:
+        assert await stored(client) == HAS_NEW
+        await pass_minutes(15)
+        assert await stored(client) == HAS_NEW
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_worker_without_schedule_keeps_schedule_of_newer_code(client):
+    async with serving(worker(client, *NEW)), serving(worker(client, "")):
+        await pass_minutes(15)
+        assert await stored(client) == HAS_NEW
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("restarts", [True, False])
+async def test_rollback_restores_old_settings_after_delay(client, restarts):
+    async with serving(worker(client, *OLD)):
+        async with serving(worker(client, *NEW)):
+            pass
+        if not restarts:  # the new code was tried on one machine only
+            await pass_minutes(10)
+            assert await stored(client) == HAS_OLD
+            return
+    async with serving(worker(client, *OLD)):
+        assert await stored(client) == HAS_NEW
+        await pass_minutes(10)
+        assert await stored(client) == HAS_OLD
+
+
+@pytest.mark.asyncio
+async def test_schedule_removed_in_new_code_ends_after_delay(client):
+    async with serving(worker(client, *NEW)):
+        pass
+    async with serving(worker(client, "", 1)):
+        await pass_minutes(10)
+        assert await stored(client) == (("10d", False), 1)
+
+
+@pytest.mark.asyncio
+async def test_worker_rewrites_externally_replaced_schedule(client):
+    async with serving(worker(client, *NEW)):
+        (task,) = await client.tasks("/shop/schedules")
+        await client.modify(changes=[task.change(value=task.value | {"schedule": "30d"})])
+        await pass_minutes(2)
+        assert await stored(client) == HAS_NEW
+
+
+@pytest.mark.asyncio
+async def test_worker_starts_despite_full_store():
+    queue = MemoryQueue(clock=clock)
+    async with queue.async_client() as client:
+        queue.fail_next("modify", Overloaded("no room", code="store_full"))
+        async with serving(worker(client, *NEW)) as running:
+            await pass_minutes(0)
+            assert await stored(client) == ()
+            assert not running.done()
+            await pass_minutes(2)
+            assert await stored(client) == HAS_NEW
+
+
+@pytest.mark.asyncio
+async def test_worker_starts_despite_malformed_schedule_task(client):
+    await client.put(
+        "/shop/schedules", "odd", id="/shop/look_for_mail:schedule", delay=MINUTE_MS / 1_000
+    )
+    async with serving(worker(client, *NEW)):
+        assert await stored(client) == HAS_NEW
+
+
+@pytest.mark.asyncio
+async def test_operator_limit_holds_until_worker_restart(client):
+    async with serving(worker(client, *NEW)):
+        await client.configure("/shop/look_for_mail", running_max=7)
+        await pass_minutes(15)
+        assert await stored(client) == (("10d", True), 7)
+
+
+def test_seen_code_prefers_most_recently_seen_version() -> None:
+    seen = SeenCode(seen=("a", "b"), current="a")
+    assert seen.after_check("b", 0) == SeenCode(seen=("a", "b"), current="b")
+    assert seen.after_check("c", 0).current == "c"
+
+
+def test_seen_code_counts_simultaneous_checks_once() -> None:
+    seen = SeenCode(seen=("a", "b"), current="b")
+    for _ in range(100):
+        seen = seen.after_check("a", 1_000_000)
+    assert seen.current == "b"

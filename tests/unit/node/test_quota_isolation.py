@@ -1,0 +1,192 @@
+"""For each thing that clients of a node share: one client takes all it can, and another one works."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+import pytest
+from tests.support.in_process.http_node import request
+from tests.support.in_process.node import ANSWER_S
+from tests.support.in_process.shared_node import (
+    GREEDY,
+    HONEST,
+    SharedNode,
+    bearer,
+    shared_node,
+    text_call,
+)
+
+from raftq.testing.clock import settle
+from raftq_cluster.core.tables import docs, idempotency
+from raftq_cluster.service.limits import Limits
+
+pytestmark = pytest.mark.asyncio
+
+LIMITS = Limits(
+    connections_max=40,
+    waiters_max=40,
+    readers_max=40,
+    receiving_bytes_max=2**20,
+    sending_bytes_max=16 * 2**20,
+)
+KEY_BYTES_MAX = 100_000
+EMPTY_SETS_MAX = 200
+
+Greedy = Callable[[SharedNode], Awaitable[None]]
+
+
+async def repeat(node: SharedNode, call: bytes, refused: bytes) -> None:
+    """Send a call on one connection, again and again, until it is refused for this limit."""
+    peer, _ = await node.text_peer(GREEDY)
+    await peer.send(call * 60)
+    while refused not in (line := await peer.line()):
+        assert b" ok " in line, line
+
+
+async def open_connections(node: SharedNode) -> None:
+    """Over both protocols."""
+    for _ in range(60):
+        _, said = await node.text_peer(GREEDY)
+        peer = await node.http_peer()
+        answer = await peer.ask("GET", "/v1/time", bearer(GREEDY))
+    assert b"too_busy" in said
+    assert answer.status == 429
+
+
+async def wait_for_tasks(node: SharedNode) -> None:
+    await repeat(node, text_call("claim", queues=["/none"], wait_ms=300_000), b"waiters_max")
+
+
+async def watch_a_task(node: SharedNode) -> None:
+    peer, _ = await node.text_peer(GREEDY)
+    await peer.ask_line(text_call("modify", inserts=[{"queue": "/watched", "id": "watched"}]))
+    watch = text_call("task", id="watched", newer_than=9, wait_ms=300_000)
+    await repeat(node, watch, b"waiters_max")
+
+
+async def follow_events(node: SharedNode) -> None:
+    await repeat(node, text_call("events", wait_ms=300_000), b"readers_max")
+
+
+async def send_halves(node: SharedNode) -> None:
+    """Begin large requests over both protocols, and end none."""
+    received = node.service.shares.received
+    head = request("POST", "/v1/modify", [bearer(GREEDY), ("Content-Type", "application/json")])
+    head = head.replace(b"Content-Length: 0", b"Content-Length: 200000")
+    for _ in range(8):
+        peer, _ = await node.text_peer(GREEDY)
+        await peer.send(b"2 enq /a 200000 " + b"x" * 150_000)
+        await (await node.http_peer()).send(head + b"x")
+    async with asyncio.timeout(ANSWER_S):
+        while received.taken < received.share_of(GREEDY) - 200_000:
+            await asyncio.sleep(0)
+
+
+async def leave_answers_unread(node: SharedNode) -> None:
+    """Ask for long lists, and read nothing.
+
+    Linux buffers up to 4 MB for a connection (``tcp_wmem``). Only what is longer stays in the node.
+    """
+    peer, _ = await node.text_peer(GREEDY)
+    insert = text_call("modify", inserts=[{"queue": "/large", "value": "x" * 1_000_000}])
+    for _ in range(5):
+        await peer.ask_line(insert)
+    unread = node.service.shares.unread
+    # One after another, because answers that are made at the same time can take each other's room and all be refused.
+    # The margin has room for an answer, and for a write buffer that the node has not counted yet.
+    while unread.taken < unread.share_of(GREEDY) - 5_500_000:
+        peer, said = await node.text_peer(GREEDY)
+        assert said == b"1 authed\n"
+        assert await peer.ask(text_call("tasks", queue="/large"), 5) == b"7 ok "
+        peer.stop_reading()
+        await settle()  # until the system takes no more
+
+
+async def leave_exports_unread(node: SharedNode) -> None:
+    """Begin exports as an administrator does, and take only the first piece."""
+    exports = [node.service.export(owner=GREEDY) for _ in range(LIMITS.exports_max)]
+    for pieces in exports[:-1]:
+        node.opened.push_async_callback(pieces.aclose)  # type: ignore[attr-defined] # it is a generator
+        await anext(pieces)
+    with pytest.raises(Exception, match="exports_max"):
+        await anext(exports[-1])
+    other = node.service.export(owner=HONEST)
+    assert await anext(other)
+    await other.aclose()  # type: ignore[attr-defined] # it is a generator
+
+
+async def read_for_long(node: SharedNode) -> None:
+    """Send dry runs faster than they can be answered."""
+    dry_run = text_call("modify", dry_run=True, inserts=[{"queue": "/a"}] * 200)
+    for _ in range(4):
+        peer, _ = await node.text_peer(GREEDY)
+        await peer.send(dry_run * 16)
+
+
+async def change_many_tasks(node: SharedNode) -> None:
+    """Send changes with many parts over both protocols."""
+    deletes = [{"id": f"{number:060}", "version": 1} for number in range(500)]
+    for _ in range(3):
+        peer, _ = await node.text_peer(GREEDY)
+        await peer.send(text_call("modify", deletes=deletes) * 16)
+        change = request("POST", "/v1/modify", [bearer(GREEDY)], document={"deletes": deletes})
+        await (await node.http_peer()).send(change * 16)
+
+
+async def search_events(node: SharedNode) -> None:
+    """Ask for all events, again and again."""
+    peers = [(await node.text_peer(GREEDY))[0] for _ in range(4)]
+    for peer in peers:
+        await peer.send(text_call("events", after="0") * 16)
+
+
+async def use_keys(node: SharedNode) -> None:
+    """Have answers remembered, with a request that changes nothing."""
+    peer, _ = await node.text_peer(GREEDY)
+    deletes = [{"id": f"{number:060}", "version": 1} for number in range(100)]
+    for number in range(60):
+        said = await peer.ask_line(
+            text_call("modify", idempotency_key=f"k{number}", deletes=deletes)
+        )
+        if b"key_bytes_held_max" in said:
+            return
+    pytest.fail("the keys of one token have no limit")
+
+
+async def lock_empty_sets(node: SharedNode) -> None:
+    peer, _ = await node.text_peer(GREEDY)
+    for number in range(60):
+        sets = [{"namespace": "/a", "key": f"{number}-{place}"} for place in range(10)]
+        if b"empty_sets_max" in await peer.ask_line(text_call("claim_docs", sets=sets)):
+            return
+    pytest.fail("the locks of one token have no limit")
+
+
+CLIENTS: Final[dict[str, Greedy]] = {
+    "connections to one port": open_connections,
+    "claims that wait for a task": wait_for_tasks,
+    "requests that wait until a task changes": watch_a_task,
+    "requests and streams that wait for events": follow_events,
+    "requests without an answer, in bytes": send_halves,
+    "answers that are not read yet, in bytes": leave_answers_unread,
+    "exports": leave_exports_unread,
+    "time for long lists and dry runs": read_for_long,
+    "time for requests that change many tasks": change_many_tasks,
+    "time to search events": search_events,
+    "remembered idempotency keys, in bytes": use_keys,
+    "locked sets without docs": lock_empty_sets,
+}
+
+
+@pytest.mark.parametrize("take", CLIENTS.values(), ids=CLIENTS)
+@pytest.mark.slow
+async def test_quotas_keep_other_client_working_beside_greedy_one(
+    take: Greedy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(idempotency, "KEY_BYTES_MAX", KEY_BYTES_MAX)
+    monkeypatch.setattr(docs, "EMPTY_SETS_MAX", EMPTY_SETS_MAX)
+    async with shared_node(tmp_path, LIMITS) as node:
+        await take(node)
+        answers = await node.work(HONEST)
+        assert [answer.status for answer in answers] == [200] * len(answers), answers

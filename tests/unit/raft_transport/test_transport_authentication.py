@@ -1,0 +1,218 @@
+"""Who gets in: the secret of a cluster, names in certificates, authorities that were replaced."""
+
+import asyncio
+import shutil
+
+import pytest
+from tests.support.auth.peer_certificates import Authority
+from tests.support.virtual.peer_nodes import TrustAll
+from tests.support.virtual.raft_cluster import until
+
+from raftq_cluster.backends.raft.transport import outbound
+from raftq_cluster.backends.raft.transport.api import PeerError, PeerRequestError
+from raftq_cluster.backends.raft.transport.authentication import NotSealedError, Seals
+from raftq_cluster.backends.raft.transport.framing import LENGTH_BYTES, frame_header
+from raftq_cluster.backends.raft.transport.handshake import (
+    ASK,
+    PEER,
+    Hello,
+    HelloRefused,
+    pack,
+    read_answer,
+)
+
+WAIT_S = 30.0
+OTHER_SECRET = b"the secret of other nodes"
+
+
+def hello(purpose=PEER, **more):
+    frame = pack(Hello(protocol_min=2, protocol_max=2, purpose=purpose, cluster_id="c1", node_id="n2",
+                       data_dir_id="data_dir_id-n2", to="n1", **more))  # fmt: skip
+    return frame_header(frame) + frame
+
+
+async def all_of(reader):
+    async with asyncio.timeout(WAIT_S):
+        return await reader.read()
+
+
+async def is_refused(asker, asked):
+    with pytest.raises(PeerRequestError) as refused:
+        await asker.network.ask(asked.network.address, b"q", timeout_s=WAIT_S)
+    return str(refused.value)
+
+
+# --- the secret ---------------------------------------------------------------------------------
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("purpose", [PEER, ASK])
+async def test_handshake_reveals_nothing_to_unauthenticated_peer(nodes, purpose):
+    one = await nodes("n1", cluster_id="c1")
+    reader, writer = await one.connect()
+    writer.write(hello(purpose) + frame_header(b"q") + b"q")
+    said = await all_of(reader)
+    writer.close()
+    assert b"does not prove that it knows the cluster secret" in said
+    assert b"c1" not in said
+    assert b"n1" not in said
+
+
+@pytest.mark.asyncio
+async def test_handshake_rejects_other_secret_with_reason(nodes):
+    one, stranger = await nodes("n1"), await nodes("n2", secret=lambda: OTHER_SECRET)
+    assert "another cluster secret" in await is_refused(stranger, one)
+    assert "another cluster secret" in await is_refused(one, stranger)
+    stranger.know(one), one.know(stranger)
+    await until(lambda: one.network.refused > 1 and stranger.network.refused > 1)
+    assert not one.network.is_up("n2")
+    assert not stranger.network.is_up("n1")
+
+
+@pytest.mark.asyncio
+async def test_handshake_rejects_replay(nodes):
+    one, other = await nodes("n1"), await nodes("n2")
+    recorded = []
+
+    async def record(reader, writer):
+        one_reader, one_writer = await one.connect()
+        for _ in range(2):  # the hello and the proof
+            head = await reader.readexactly(LENGTH_BYTES)
+            recorded.append(head + await reader.readexactly(int.from_bytes(head)))
+            one_writer.write(recorded[-1])
+            writer.write(await one_reader.read(10_000))
+        one_writer.close(), writer.close()
+
+    between = await asyncio.start_server(record, "127.0.0.1", 0)
+    port = between.sockets[0].getsockname()[1]
+    with pytest.raises(PeerRequestError):
+        await other.network.ask(f"127.0.0.1:{port}", b"q", timeout_s=WAIT_S)
+    between.close()
+    assert len(recorded) == 2
+    reader, writer = await one.connect()
+    writer.write(b"".join(recorded))
+    said = await all_of(reader)
+    writer.close()
+    assert b"raftq challenge" in said
+    assert b"raftq welcome" not in said
+
+
+@pytest.mark.asyncio
+async def test_handshake_hides_request_from_relay_on_other_nodes_port(nodes):
+    one, other = await nodes("n1"), await nodes("n2")
+    passed_on = []
+
+    async def pass_on(reader, writer):
+        one_reader, one_writer = await one.connect()
+        while said := await reader.read(10_000):
+            passed_on.append(said)
+            one_writer.write(said)
+            writer.write(await one_reader.read(10_000))
+        one_writer.close(), writer.close()
+
+    between = await asyncio.start_server(pass_on, "127.0.0.1", 0)
+    port = between.sockets[0].getsockname()[1]
+    with pytest.raises(PeerRequestError, match="another program passes connections on to"):
+        await other.network.ask(f"127.0.0.1:{port}", b"the question", timeout_s=WAIT_S)
+    between.close()
+    assert b"the question" not in b"".join(passed_on)
+
+
+def test_seal_is_bound_to_direction_frame_and_connection():
+    def both(challenge):
+        return (
+            Seals(b"secret", b"hello", challenge, accepts=False),
+            Seals(b"secret", b"hello", challenge, accepts=True),
+        )
+
+    (dialler, acceptor), (other, _) = both(b"1"), both(b"2")
+    sealed = dialler.seal(b"question")
+    assert acceptor.open(sealed) == b"question"
+    for opens, frame in (
+        (acceptor, sealed),  # again
+        (both(b"1")[0], sealed),  # sent back
+        (both(b"1")[1], b"Question" + sealed[8:]),  # changed
+        (both(b"1")[1], other.seal(b"question")),  # of another connection
+        (both(b"1")[1], b""),
+    ):
+        with pytest.raises(NotSealedError):
+            opens.open(frame)
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_peer_without_secret_cannot_shut_down_node(nodes):
+    one = await nodes("n1")
+    stranger = await nodes("n2", secret=lambda: OTHER_SECRET)
+    stranger.owner.lost = "lost"  # "never start again"
+    one.know(stranger)
+    await until(lambda: stranger.network.refused > 1)
+    stranger.network.trust = TrustAll(None, uses_tls=False)
+    asked = stranger.owner.asked
+    await until(lambda: stranger.owner.asked > asked + 1)
+    assert one.owner.unfit == []
+
+
+@pytest.mark.asyncio
+async def test_peer_network_refuses_a_member_without_a_secret_in_both_directions(nodes):
+    one, other = await nodes("n1"), await nodes("n2", secret=None)
+    assert "n2 does not prove that it knows" in await is_refused(other, one)
+    assert "does not prove that it knows" in await is_refused(one, other)
+
+
+@pytest.mark.asyncio
+async def test_peer_network_refuses_a_development_build(nodes, monkeypatch):
+    one, old = await nodes("n1"), await nodes("n2")
+    monkeypatch.setattr(outbound, "PROTOCOL_MIN", 1)
+    monkeypatch.setattr(outbound, "PROTOCOL_MAX", 1)
+    assert "n2 runs a development build from before raftq 0.1" in await is_refused(old, one)
+
+
+def test_read_answer_explains_the_refusal_of_a_development_build():
+    why = "node n1 speaks versions 2 to 2 of the peer protocol, this node 1 to 1"
+    with pytest.raises(PeerError, match="the other node runs a development build"):
+        read_answer(pack(HelloRefused(why=why)))
+
+
+# --- certificates -------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory):
+    return Authority(tmp_path_factory.mktemp("authority"))
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_certificate_common_name_does_not_identify_node(nodes, authority):
+    one = await nodes("n1", tls=authority.certify("n1"), secret=None)
+    ada = await nodes("ada", tls=authority.certify("ada", names=False), secret=None)
+    assert "lacks the name URI:raftq:node:ada" in await is_refused(ada, one)
+    assert "lacks the name URI:raftq:node:ada" in await is_refused(one, ada)
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_secret_is_required_in_addition_to_certificates(nodes, authority):
+    one = await nodes("n1", tls=authority.certify("n1"))
+    other = await nodes("n2", tls=authority.certify("n2"), secret=None)
+    assert "cluster secret" in await is_refused(other, one)
+
+
+@pytest.mark.asyncio
+@pytest.mark.slow
+async def test_replaced_ca_is_distrusted_without_restart(nodes, authority, tmp_path):
+    new = Authority(tmp_path / "new")
+    live, old = authority.certify("n1"), authority.certify("n2")
+    live = live._replace(ca=shutil.copy(live.ca, tmp_path / "ca.pem"))
+    one = await nodes("n1", tls=live, secret=None)
+    other = await nodes("n2", tls=old, secret=None)
+    assert await other.network.ask(one.network.address, b"q", timeout_s=WAIT_S)
+    replaced = new.certify("n1")
+    for name in ("cert", "key", "ca"):
+        shutil.copy(getattr(replaced, name), getattr(live, name))
+    one.network.refresh(always=True)
+    thief = await nodes("n2", tls=old._replace(ca=replaced.ca), secret=None)
+    await is_refused(thief, one)
+    friend = await nodes("n3", tls=new.certify("n3"), secret=None)
+    assert await friend.network.ask(one.network.address, b"q", timeout_s=WAIT_S)

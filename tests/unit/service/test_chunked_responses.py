@@ -1,0 +1,81 @@
+"""A reply in pieces says the same as in one, and leaves others their turns."""
+
+import asyncio
+
+import pytest
+from msgspec import UNSET, Raw
+
+from raftq.wire.documents import Task, TasksReply
+from raftq.wire.formats import Format, encode
+from raftq_cluster.service.limits import Limits
+from raftq_cluster.service.protocol.long_replies import (
+    PIECE_BYTES,
+    ROWS_AT_ONCE,
+    convert_rows,
+    encoded,
+)
+from raftq_cluster.service.quotas import Holding, Shares
+
+
+def reply(tasks: int, value: bytes = b"1") -> TasksReply:
+    """Give a listing, with a claimant that looks like the end of one."""
+    rows = [
+        Task(
+            id=f"t{number}", version=0, queue="q", at=0, claimant='"tasks":[]', claims=0, attempt=0,
+            priority=0, err="", origin="", expired_leases=0, created=0, modified=0, value=Raw(value),
+        )
+        for number in range(tasks)
+    ]  # fmt: skip
+    return TasksReply(index=7, tasks=rows, next="cursor")
+
+
+@pytest.mark.parametrize("fmt", ["json", "msgpack"])
+@pytest.mark.parametrize("tasks", [0, 1, 2, 20, ROWS_AT_ONCE, ROWS_AT_ONCE + 1, 3 * ROWS_AT_ONCE])
+@pytest.mark.asyncio
+async def test_encoded_chunks_concatenate_to_whole_response(tasks: int, fmt: Format) -> None:
+    whole = reply(tasks)
+    pieces = await encoded(whole, fmt, Holding(Shares(Limits()).unread, ""))
+    assert len(pieces) == max(1, -(-tasks // ROWS_AT_ONCE))
+    assert b"".join(pieces) == encode(whole, fmt)
+
+
+@pytest.mark.asyncio
+async def test_encoded_splits_on_large_values() -> None:
+    large = encode("x" * PIECE_BYTES, "json")
+    pieces = await encoded(reply(5, large), "json", Holding(Shares(Limits()).unread, ""))
+    assert len(pieces) == 5
+    assert b"".join(pieces) == encode(reply(5, large), "json")
+
+
+@pytest.mark.asyncio
+async def test_encoded_does_not_overestimate_from_one_large_value() -> None:
+    whole = reply(1_000)
+    whole.tasks[0] = reply(1, encode("x" * 1_000_000, "json")).tasks[0]
+    unread = Holding(Shares(Limits()).unread, "shop")
+    pieces = await encoded(whole, "json", unread)
+    assert unread.amount == len(b"".join(pieces)) == len(encode(whole, "json"))
+
+
+@pytest.mark.asyncio
+async def test_encoded_returns_one_chunk_without_rows() -> None:
+    whole = TasksReply(index=7, tasks=[], next=UNSET)
+    assert await encoded(whole, "json", Holding(Shares(Limits()).unread, "")) == [
+        b'{"index":7,"tasks":[]}'
+    ]
+
+
+@pytest.mark.asyncio
+async def test_row_conversion_yields_to_event_loop() -> None:
+    turns = 0
+
+    async def others() -> None:
+        nonlocal turns
+        while True:
+            turns += 1
+            await asyncio.sleep(0)
+
+    task = asyncio.create_task(others())
+    rows = await convert_rows(range(5 * ROWS_AT_ONCE), str)
+    task.cancel()
+    assert rows == [str(number) for number in range(5 * ROWS_AT_ONCE)]
+    assert turns == 5

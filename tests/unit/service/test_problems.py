@@ -1,0 +1,477 @@
+"""What needs attention is told, the worst first, and nothing on a good day."""
+
+import shlex
+from dataclasses import replace
+
+import pytest
+from tests.support.in_process.held_backend import START_MS, HeldBackend
+from tests.support.state_machine.task_table import change, claim, configure, modify
+
+from raftq_cluster.backends.api import MemberStatus
+from raftq_cluster.core import operations as op
+from raftq_cluster.core.events import ERROR_CHARS_MAX
+from raftq_cluster.core.queries import Tasks
+from raftq_cluster.service.diagnostics.node_problems import node_needs
+from raftq_cluster.service.diagnostics.problems import LATE_MS, UNSERVED_MS, needs_of
+from raftq_cluster.service.diagnostics.task_problems import NEW_MS
+from raftq_cluster.service.events.rates import STEP_MS
+from raftq_cluster.service.events.trends import FAILED_IN_A_ROW_MIN, FAILED_MIN, RECENT_STEPS
+from raftq_cluster.service.refusals import Refusal
+from raftq_cluster.service.service import Service
+
+pytestmark = pytest.mark.asyncio
+
+
+@pytest.fixture(autouse=True)
+def _time_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each look writes to the log, and so lets the time of the test's clock pass."""
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_CACHE_S", -1)
+
+
+async def test_problems_report_new_failures_and_late_and_paused_queues() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    assert (await needs_of(service))[1] == []
+    await service.run([modify(inserts=[op.Insert(name, name) for name in ("a", "b", "c")])])
+    _, (claimed,) = await service.run([claim("a")])
+    failed = change(claimed.tasks[0], queue="a/err", arrival=op.DELAY, err="boom")
+    await service.run([modify(changes=[failed]), configure("c", paused=True)])
+    backend.clock_ms += LATE_MS + 2_000
+    _, needs = await needs_of(service)
+    assert [(need.kind, need.queue, need.tasks) for need in needs] == [
+        ("failed", "a", 1),
+        ("late", "b", 1),
+        ("paused", "c", 1),
+    ]
+    assert (needs[0].why, needs[0].error, needs[0].since) == ("boom", "boom", START_MS)
+    assert needs[0].do.endswith("raftq requeue a/err --error boom")
+    assert needs[1].do == "start a worker for it with raftq work, unless these are external jobs"
+    assert needs[2].do == "raftq queues resume c"
+    service.claim(claim("b", "d"), 60_000, lambda _index, _outcomes: None)
+    service.submit([modify(inserts=[op.Insert("b", "b2")])], lambda _index, _outcomes: None)
+    backend.clock_ms += LATE_MS + 2_000
+    kinds = [need.kind for need in (await needs_of(service))[1]]
+    assert kinds == ["unserved", "failed", "paused"]  # a worker had asked for tasks of b
+    backend.clock_ms += NEW_MS
+    assert "failed" not in [need.kind for need in (await needs_of(service))[1]]
+    await service.stop()
+
+
+async def test_problems_name_worker_that_connected_just_before_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    service.claim(claim("a", claimant="w4"), 60_000, lambda _index, _outcomes: None)
+    backend.clock_ms += 20_000
+    service.claim(claim("a", claimant="gone"), 60_000, lambda _index, _outcomes: None)()
+    backend.clock_ms += 20_000
+    await service.run([modify(inserts=[op.Insert("a", "a1")])])
+    (held,) = (await service.read(Tasks("a", "", (), 1, omit_values=True))).value
+    failed = change(held, queue="a/err", arrival=op.DELAY, err="boom")
+    await service.run([modify(changes=[failed], claimant="w4")])
+    (need,) = (await needs_of(service))[1]
+    assert need.before == "It began 40 s after a worker had connected: w4."
+    status = service.cluster()
+    # The nodes have started 45 s ago, so each worker had to connect again.
+    members = [member._replace(up_ms=45_000) for member in status.members]
+    monkeypatch.setattr(service, "cluster", lambda: replace(status, members=tuple(members)))
+    (need,) = (await needs_of(service))[1]
+    assert need.before == ""
+    await service.stop()
+
+
+async def test_problems_report_always_failing_queue_until_task_succeeds() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+
+    async def attempt(**fields: object) -> None:
+        _, (claimed,) = await service.run([claim("a")])
+        await service.run([modify(changes=[change(claimed.tasks[0], arrival=op.DELAY, **fields)])])
+        backend.clock_ms += 1_000
+
+    backend.clock_ms += 500
+    service.claim(claim("a", claimant="w4"), 60_000, lambda _index, _outcomes: None)
+    await service.run([modify(inserts=[op.Insert("a", name) for name in "tuvwxyz"])])
+    for _ in range(FAILED_IN_A_ROW_MIN):
+        assert (await needs_of(service))[1] == []
+        await attempt(attempt=1, err="boom\nTraceback", ms=60_000)
+    (need,) = (await needs_of(service))[1]
+    assert (need.kind, need.queue, need.since) == ("retried", "a", START_MS)
+    assert need.what == "All tasks of a fail"
+    assert need.why == "boom. They will be tried again; no task was done since then."
+    assert need.before == "It began right after a worker had connected: w4."
+    await attempt(queue="done")
+    assert (await needs_of(service))[1] == []
+    await service.stop()
+
+
+async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
+    backend, worker = HeldBackend(), "vm-1.7.0123abcd+2.4.1"
+    service = Service(backend)
+    await service.start()
+    service.claim(claim("a", claimant=worker), 60_000, lambda _index, _outcomes: None)
+    inserts = [op.Insert("a", f"t{number}") for number in range(3 * FAILED_MIN + 1)]
+    await service.run([modify(inserts=inserts)])
+    for number in range(3 * FAILED_MIN - 2):
+        assert (await needs_of(service))[1] == []
+        _, (claimed,) = await service.run([claim("a", claimant=worker)])
+        fields = {"queue": "kept"} if number % 3 else {"attempt": 1, "err": "KeyError: 'gross'"}
+        ended = change(claimed.tasks[0], arrival=op.DELAY, ms=99_999, **fields)
+        await service.run([modify(changes=[ended], claimant=worker)])
+        backend.clock_ms += 1_000
+    (need,) = (await needs_of(service))[1]
+    assert need.what == "38 % of the tasks of a fail"
+    assert (need.kind, need.error, need.tasks) == ("retried", "KeyError: 'gross'", FAILED_MIN)
+    assert (
+        need.before
+        == "Since release 2.4.1: it began right after the first worker of this release had started."
+    )
+    assert "go back to the release before 2.4.1" in need.do
+    rows = (await service.read(Tasks("a", "", (), 100, omit_values=True))).value
+    gone = [row for row in rows if row.err][:2]
+    for row in gone:
+        to_errors = change(row, queue="a/err", arrival=op.DELAY, err=f"gave up {row.id}")
+        await service.run([modify(changes=[to_errors])])
+    backend.clock_ms += 1_000  # only whole seconds are counted
+    need = (await needs_of(service))[1][-1]
+    assert (need.what, need.tasks) == ("38 % of the tasks of a fail", FAILED_MIN - len(gone))
+    backend.clock_ms += RECENT_STEPS * STEP_MS
+    assert (await needs_of(service))[1][0].kind == "unserved"
+    await service.stop()
+
+
+async def test_problems_do_not_blame_old_release_for_new_worker() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    end = service.claim(claim("a", claimant="vm.7.0123abcd+2.4.1"), NEW_MS, lambda *_: None)
+    backend.clock_ms += LATE_MS
+    await needs_of(service)
+    end()  # as with --max-jobs
+    service.claim(claim("a", claimant="vm.8.0123abcd+2.4.1"), NEW_MS, lambda *_: None)
+    await service.run([modify(inserts=[op.Insert("a", "t")])])
+    (held,) = (await service.read(Tasks("a", "", (), 1, omit_values=True))).value
+    failed = change(held, queue="a/err", arrival=op.DELAY, err="boom")
+    await service.run([modify(changes=[failed], claimant=held.claimant)])
+    (need,) = (await needs_of(service))[1]
+    assert (need.before, need.do) == (
+        "",
+        "correct the cause; then: raftq requeue a/err --error boom",
+    )
+    await service.stop()
+
+
+async def test_problems_report_old_error_while_many_tasks_fail_with_it() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+
+    async def fail(error: str, later_ms: int) -> list[str]:
+        await service.run([modify(inserts=[op.Insert("a", service.new_id())])])
+        _, (claimed,) = await service.run([claim("a")])
+        failed = change(claimed.tasks[0], queue="a/err", arrival=op.DELAY, err=error)
+        await service.run([modify(changes=[failed])])
+        backend.clock_ms += later_ms
+        return [need.error for need in (await needs_of(service))[1]]
+
+    await fail("past", 0)
+    assert await fail("boom", NEW_MS) == []
+    for _ in range(FAILED_MIN - 1):
+        assert await fail("boom", STEP_MS) == []
+    assert await fail("boom", STEP_MS) == ["boom"]
+    backend.clock_ms += RECENT_STEPS * STEP_MS
+    assert (await needs_of(service))[1] == []
+    await service.stop()
+
+
+async def test_problems_report_queue_immediately_when_last_worker_leaves() -> None:
+    backend, worker = HeldBackend(), "vm-1.7.0123abcd"
+    service = Service(backend)
+    await service.start()
+    give_up = service.claim(
+        claim("a", "b", claimant=worker), 60_000, lambda _index, _outcomes: None
+    )
+    backend.clock_ms += 1_000
+    give_up()
+    await service.run(
+        [modify(inserts=[op.Insert("a", "t"), op.Insert("b", "u"), op.Insert("c", "v")])]
+    )
+    ended_at = backend.clock_ms
+    backend.clock_ms += UNSERVED_MS - 1
+    assert (await needs_of(service))[1] == []
+    backend.clock_ms += 2
+    (need,) = (await needs_of(service))[1]
+    assert (need.kind, need.severity, need.since, need.tasks) == (
+        "unserved",
+        "critical",
+        ended_at,
+        2,
+    )
+    assert need.what == "No worker takes tasks from a and 1 more"
+    assert need.do == "start workers on vm-1 again, and check their logs"
+    service.claim(claim("b", claimant="new"), 60_000, lambda _index, _outcomes: None)
+    backend.clock_ms += UNSERVED_MS
+    (need,) = (await needs_of(service))[1]
+    assert need.queue == "a"
+    await service.stop()
+
+
+async def test_problems_treat_worker_holding_tasks_as_present() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    service.claim(
+        claim("a", "b", claimant="w", lease_ms=60_000), 60_000, lambda _index, _outcomes: None
+    )
+    await service.run([modify(inserts=[op.Insert("a", "t")])])  # the worker takes it
+    await service.run([modify(inserts=[op.Insert("b", "u")])])
+    backend.clock_ms += UNSERVED_MS + 1_000
+    assert (await needs_of(service))[1] == []
+    backend.clock_ms += 60_000  # its lease has expired
+    (need,) = (await needs_of(service))[1]
+    assert (need.kind, need.tasks) == ("unserved", 2)
+    await service.stop()
+
+
+async def test_problems_report_killed_worker_before_leases_expire() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    await service.run([modify(inserts=[op.Insert("a", "t")])])
+    await service.run([claim("a", claimant="w", lease_ms=600_000)])
+    give_up = service.claim(claim("a", claimant="w"), 60_000, lambda _index, _outcomes: None)
+    give_up()
+    await service.run([modify(inserts=[op.Insert("a", "u")])])
+    backend.clock_ms += UNSERVED_MS + 1_000
+    (need,) = (await needs_of(service))[1]
+    assert (need.kind, need.tasks) == ("unserved", 1)
+    await service.run([claim("a", claimant="other", lease_ms=600_000)])
+    await service.run([modify(inserts=[op.Insert("a", "v")])])
+    backend.clock_ms += UNSERVED_MS + 1_000
+    assert (await needs_of(service))[1] == []
+    await service.stop()
+
+
+async def test_problems_rank_stalled_writes_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_TIMEOUT_S", 0)
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    backend.hold_everything = True
+    (need,) = (await needs_of(service))[1]
+    assert (need.kind, need.severity, need.what) == ("writes", "critical", "Nothing can be changed")
+    backend.hold_everything = False
+    assert (await needs_of(service))[1] == []
+    await service.stop()
+
+
+async def test_problems_explain_stalled_disk_on_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_TIMEOUT_S", 0)
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    status = service.cluster()
+    (own,) = [member for member in status.members if member.id == status.node]
+    hung = replace(status, leader="n2", members=(own._replace(disk_hangs=True),))
+    monkeypatch.setattr(service, "cluster", lambda: hung)
+    backend.hold_everything = True  # no change comes back through this node's log
+    assert [need.kind for need in (await needs_of(service))[1]] == ["warning"]
+    hung = replace(hung, leader=status.node)
+    assert [need.kind for need in (await needs_of(service))[1]] == ["writes", "warning"]
+    await service.stop()
+
+
+async def test_problems_merge_error_of_failed_and_retrying_tasks() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    await service.run([modify(inserts=[op.Insert("a", name) for name in "tuvw"])])
+    for fields in [{"attempt": 1}] * FAILED_IN_A_ROW_MIN + [{"queue": "a/err"}]:
+        _, (claimed,) = await service.run([claim("a")])
+        ended = change(claimed.tasks[0], arrival=op.DELAY, ms=60_000, err="boom", **fields)
+        await service.run([modify(changes=[ended])])
+        backend.clock_ms += 1_000
+    assert [need.kind for need in (await needs_of(service))[1]] == ["failed"]
+    await service.stop()
+
+
+async def test_problems_truncate_long_error() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    await service.run([modify(inserts=[op.Insert("a", name) for name in "tuv"])])
+    for _ in range(FAILED_IN_A_ROW_MIN):
+        _, (claimed,) = await service.run([claim("a")])
+        retried = change(claimed.tasks[0], arrival=op.DELAY, ms=60_000, attempt=1, err="x" * 5_000)
+        await service.run([modify(changes=[retried])])
+        backend.clock_ms += 1_000
+    (need,) = (await needs_of(service))[1]
+    assert need.why.partition(".")[0] == "x" * ERROR_CHARS_MAX
+    await service.stop()
+
+
+async def test_problems_rank_missing_leader_and_lost_or_lagging_nodes_first(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    service = Service(HeldBackend())
+    await service.start()
+    members = (
+        MemberStatus("n1", "follower", "", "", "", 1, 20_000, 0, ""),
+        MemberStatus("n2", "lost", "", "", "", 1, 0, 9_000, ""),
+    )
+    status = replace(service.cluster(), leader="", members=members, warnings=("the disk is full",))
+    monkeypatch.setattr(service, "cluster", lambda: status)
+    _, needs = await needs_of(service)
+    assert [(need.kind, need.node) for need in needs] == [
+        ("leader", ""),
+        ("behind", "n1"),
+        ("lost", "n2"),
+        ("warning", status.node),
+    ]
+    await service.stop()
+
+
+@pytest.mark.parametrize(
+    ("trouble", "what", "node"),
+    [
+        ({"is_full": True, "disk_ms": 0}, "The disk of n2 is nearly full", "n2"),
+        ({"disk_hangs": True}, "The disk of n2 does not finish writing", "n2"),
+        ({"clock": "off", "clock_offset_ms": -3_600_000}, "The clock of n2 is 1h00m slow", "n2"),
+        ({"clock": "split"}, "No majority of the nodes agrees on the time", "n1"),
+        ({"is_full": True, "disk_ms": 0, "role": "lost"}, "n2 is lost", "n2"),  # it refuses nothing
+    ],
+)
+async def test_problems_report_host_trouble_of_any_node_by_name(
+    monkeypatch: pytest.MonkeyPatch, trouble: dict[str, object], what: str, node: str
+) -> None:
+    service = Service(HeldBackend())
+    await service.start()
+    status = service.cluster()
+    other = MemberStatus("n2", "follower", "", "", "", 1, 0, 0, "")._replace(**trouble)
+    status = replace(status, members=(*status.members, other))
+    monkeypatch.setattr(service, "cluster", lambda: status)
+    (need,) = (await needs_of(service))[1]
+    assert (need.what, need.node) == (what, node)
+    assert need.do
+    assert need.since == (START_MS if "disk_ms" in trouble else 0)
+    await service.stop()
+
+
+async def test_problems_mention_stalled_disk_of_lost_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    service = Service(HeldBackend())
+    await service.start()
+    lost = MemberStatus("n2", "lost", "", "", "", 1, 0, 0, "", disk_hangs=True)
+    status = replace(service.cluster(), members=(*service.cluster().members, lost))
+    monkeypatch.setattr(service, "cluster", lambda: status)
+    (need,) = (await needs_of(service))[1]
+    assert need.why == "Its last report was that its disk does not finish writing."
+    await service.stop()
+
+
+@pytest.mark.parametrize("leader", ["", "n1"])
+async def test_problems_blame_database_for_stalled_writes_on_postgresql(
+    monkeypatch: pytest.MonkeyPatch, leader: str
+) -> None:
+    monkeypatch.setattr("raftq_cluster.service.service.TEST_WRITE_TIMEOUT_S", 0)
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    status = replace(service.cluster(), backend="postgres", node="n1", leader=leader)
+    monkeypatch.setattr(service, "cluster", lambda: status)
+    backend.hold_everything = bool(leader)
+    (need,) = (await needs_of(service))[1]
+    assert "PostgreSQL does not" in need.what + need.why
+    assert "look at the database" in need.do
+    backend.hold_everything = False
+    await service.stop()
+
+
+async def test_problems_report_unreadable_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def read(*_: object, **_options: bool) -> None:
+        raise Refusal("unavailable", "the database did not answer")
+
+    service = Service(HeldBackend())
+    await service.start()
+    monkeypatch.setattr(service, "read", read)
+    (need,) = (await needs_of(service))[1]
+    assert (need.kind, need.why) == ("leader", "the database did not answer")
+    await service.stop()
+
+
+async def test_problems_shell_quote_queue_name_in_command() -> None:
+    backend, name = HeldBackend(), "/a/x;touch${IFS}pwned;#"
+    service = Service(backend)
+    await service.start()
+    await service.run([modify(inserts=[op.Insert(name, "t"), op.Insert(name, "u")])])
+    _, (claimed,) = await service.run([claim(name)])
+    failed = change(claimed.tasks[0], queue=f"{name}/err", arrival=op.DELAY, err="boom")
+    await service.run([modify(changes=[failed]), configure(name, paused=True)])
+    backend.clock_ms += LATE_MS + 1_000
+    _, (failure, paused) = await needs_of(service)
+    words = list(shlex.shlex(failure.do, posix=True, punctuation_chars=True))
+    assert words[-3:] == [f"{name}/err", "--error", "boom"]
+    assert list(shlex.shlex(paused.do, posix=True, punctuation_chars=True))[-1] == name
+    await service.stop()
+
+
+async def test_problems_report_growing_queue_within_a_minute_with_run_time() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    await service.run([modify(inserts=[op.Insert("a", "first")])])
+    await service.run([claim("a", lease_ms=LATE_MS)])
+    for step in range(3):
+        assert (await needs_of(service))[1] == []
+        await service.run([modify(inserts=[op.Insert("a", f"{step}-{n}") for n in range(20)])])
+        backend.clock_ms += STEP_MS
+    (need,) = (await needs_of(service))[1]
+    assert (need.kind, need.what, need.tasks) == ("late", "a falls behind", 60)
+    assert (
+        need.why
+        == "81 tasks arrive per minute, and workers start 1. 1 task of a runs, the first for 45s."
+    )
+    assert need.do.endswith("; or see what the first is doing: raftq get first")
+    await service.stop()
+
+
+async def test_problems_suggest_higher_limit_for_throttled_late_queue() -> None:
+    backend = HeldBackend()
+    service = Service(backend)
+    await service.start()
+    limit = configure("a")._replace(running_max=1)
+    await service.run([limit, modify(inserts=[op.Insert("a", "t"), op.Insert("a", "u")])])
+    await service.run([claim("a", lease_ms=LATE_MS * 2)])
+    backend.clock_ms += LATE_MS + 2_000
+    _, (late,) = await needs_of(service)
+    assert "1 task of a runs, which is its limit" in late.why
+    assert "workers" not in late.do
+    await service.run([limit._replace(running_max=None, rate="1/h")])
+    await service.run([claim("a", lease_ms=1)])
+    await service.run([modify(inserts=[op.Insert("a", "v")])])
+    backend.clock_ms += LATE_MS + 2_000
+    _, (late,) = await needs_of(service)
+    assert "The limit of the queue a is 1/h, and its next task" in late.why
+    assert late.do.endswith("raftq queues set a --rate NUMBER/s")
+    await service.stop()
+
+
+async def test_problems_exclude_lost_learner_from_fault_tolerance() -> None:
+    voters = [MemberStatus(f"n{n}", "follower", "", "", "", 1, 0, 0, "") for n in (1, 2, 3)]
+    learner = MemberStatus("n4", "lost", "", "", "", 1, 0, 9_000, "", is_voter=False)
+    status = replace(HeldBackend().status(), members=(*voters, learner))
+    (lost,) = node_needs(status, START_MS)
+    assert "work stops" not in lost.why
+    no_leader, _lost = node_needs(replace(status, leader=""), START_MS)
+    assert "n4" not in no_leader.do

@@ -1,0 +1,400 @@
+"""The rules of the house that no linter knows: sizes, names, who may import what, what lies where."""
+
+import ast
+import os
+import re
+import tomllib
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import pytest
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
+FUNCTION_LINES_MAX: Final = 50
+VAGUE_NAMES: Final = frozenset(
+    f"{name}{plural}"
+    for name in ("util", "helper", "common", "manager", "misc")
+    for plural in ("", "s")
+)
+# Foreign libraries that stay behind one door: the folders that may import them.
+DOORS: Final = {
+    "celery": ("client/raftq/adapters/celery",),
+    "kombu": ("client/raftq/adapters/celery",),
+    "django": ("client/raftq/django",),
+    "taskiq": ("client/raftq/adapters/taskiq",),
+    "opentelemetry": ("client/raftq/adapters",),
+    "pysyncobj": ("cluster/raftq_cluster/backends/raft/consensus",),
+    "asyncpg": ("cluster/raftq_cluster/backends/postgres",),
+    "aiohttp": (
+        "client/raftq/transport",
+        "cluster/raftq_cluster/auth",
+        "cluster/raftq_cluster/servers/http",
+        "cluster/raftq_cluster/dialects",
+        "cluster/raftq_cluster/dialects/entroq",
+    ),
+}
+PACKAGES_WITH_A_DESIGN: Final = (
+    "client/raftq",
+    "client/raftq/adapters",
+    "client/raftq/cli",
+    "client/raftq/worker",
+    "cluster",
+    "cluster/raftq_cluster/backends",
+    "cluster/raftq_cluster/backends/postgres",
+    "cluster/raftq_cluster/backends/raft",
+    "cluster/raftq_cluster/codec",
+    "cluster/raftq_cluster/core",
+    "cluster/raftq_cluster/dialects",
+    "cluster/raftq_cluster/servers/http",
+    "cluster/raftq_cluster/servers/text",
+    "cluster/raftq_cluster/service",
+)
+# Directories that no clone has, or that tools fill.
+NOT_OURS: Final = frozenset({"__pycache__", "node_modules", "build", "dist"})
+TEXT_SUFFIXES: Final = frozenset(
+    {"", ".md", ".py", ".toml", ".txt", ".yml", ".yaml", ".json", ".sh", ".sql", ".js", ".html"}
+)
+MACHINE_PATHS: Final = re.compile(r"(?<![\w.$}{~-])/(?:work|root|home|Users|farm)/\w")
+SCRIPT: Final = re.compile(r"\bscripts/(?:(e2e|generate) ([a-z][\w-]+)|[\w./-]*\w)")
+LINK: Final = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
+HEADING: Final = re.compile(r"^#+ (.+)$", re.MULTILINE)
+CODE_BLOCK: Final = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
+MODULE_TABLE: Final = re.compile(
+    r"^\| (?:module|package) \|.*\n\|[-|]+\n((?:\|.*\n)+)", re.MULTILINE
+)
+MODULE_NAMES: Final = re.compile(r"`([\w/]+)`")
+UNFINISHED: Final = re.compile(
+    r"\b(?:TO" r"DO|FIX" r"ME|XX" r"X|NotImplemented" r"Error)\b|mark\.(?:sk" r"ip|xf" r"ail)\b"
+)
+
+TORN_COMMENT: Final = re.compile(r"^ *[])}]+[:,]?  # (?!fmt:|noqa|type:|pragma).*", re.MULTILINE)
+WORD: Final = re.compile(r"\w+")
+COMMENT: Final = re.compile(r"#.*")
+# In docstrings: names in backquotes, and the errors that a section "Raises:" lists.
+NAMED: Final = re.compile(r"``([A-Za-z_][\w.]*)``|:\w+:`~?([\w.]+)`|^ +(\w+Error): ", re.MULTILINE)
+ARGUMENTS: Final = re.compile(r"^Args:\n((?:    .*\n?|\n)*)", re.MULTILINE)
+NAMED_ELSEWHERE: Final = frozenset({"psql"})
+
+
+def files() -> Iterator[Path]:
+    """Every file of the checkout that is written by hand, relative to the root."""
+    for folder, folders, names in os.walk(ROOT):
+        inside = folder != str(ROOT)
+        folders[:] = [
+            name
+            for name in folders
+            if name not in NOT_OURS
+            and not name.endswith(".egg-info")
+            and (not name.startswith(".") or (not inside and name in {".ci", ".github"}))
+        ]
+        for name in names:
+            if not name.startswith("."):
+                yield (Path(folder) / name).relative_to(ROOT)
+
+
+def modules() -> list[Path]:
+    return sorted(
+        path for path in files() if path.suffix == ".py" and path.parts[0] in SOURCE_ROOTS
+    )
+
+
+class Facts(NamedTuple):
+    """What the rules ask of a module. Its syntax tree is not kept: the collector would look through all of them for ever."""
+
+    says_what_it_is: bool
+    imports: frozenset[str]  # modules, at its head or late
+    functions: tuple[tuple[int, str, int], ...]  # line, name, lines without the docstring
+    sleeps: tuple[int, ...]  # lines of unit tests that wait for time to pass
+    untaken: tuple[str, ...]  # arguments that a class documents, and its constructor does not take
+
+
+@cache
+def facts(path: Path) -> Facts:
+    text = (ROOT / path).read_text(encoding="utf-8")
+    module = ast.parse(text)
+    imports: set[str] = set()
+    functions, untaken = [], list[str]()
+    for node in statements(module):
+        if isinstance(node, ast.Import):
+            imports |= {alias.name for alias in node.names}
+        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
+            imports.add(node.module)
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            functions.append((node.lineno, node.name, body_lines(node)))
+        elif isinstance(node, ast.ClassDef):
+            untaken += untaken_arguments(node)
+    is_unit_test = path.parts[:2] == ("tests", "unit")
+    nodes = ast.walk(module) if is_unit_test and ".sleep(" in text else ()
+    sleeps = tuple(node.lineno for node in nodes if isinstance(node, ast.Call) and is_sleep(node))
+    says = ast.get_docstring(module) is not None
+    return Facts(says, frozenset(imports), tuple(functions), sleeps, tuple(untaken))
+
+
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Give all statements in a node, at any depth, without the expressions that they are made of."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.stmt | ast.excepthandler | ast.match_case):
+            yield child
+            yield from statements(child)
+
+
+def untaken_arguments(node: ast.ClassDef) -> list[str]:
+    listed = ARGUMENTS.search(ast.get_docstring(node) or "")
+    made = [part for part in node.body if getattr(part, "name", "") == "__init__"]
+    if not (listed and made):
+        return []
+    taken = {part.arg for each in made for part in ast.walk(each) if isinstance(part, ast.arg)}
+    named = re.findall(r"^    \*?(\w+): ", listed[1], re.MULTILINE)
+    return [f"{node.name}: {name}" for name in named if name not in taken]
+
+
+def is_sleep(call: ast.Call) -> bool:
+    function = call.func
+    return (
+        isinstance(function, ast.Attribute)
+        and function.attr == "sleep"
+        and ast.unparse(function.value) in {"time", "asyncio"}
+        and ast.unparse(call.args[0]) != "0"
+    )
+
+
+def imported_names(path: Path) -> set[str]:
+    """Top-level packages that a module imports."""
+    return {name.partition(".")[0] for name in facts(path).imports}
+
+
+def body_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
+    """Lines from ``def`` to the end, the docstring not counted."""
+    lines = (function.end_lineno or function.lineno) - function.lineno + 1
+    if ast.get_docstring(function, clean=False) is not None:
+        said = function.body[0]
+        lines -= (said.end_lineno or said.lineno) - said.lineno + 1
+    return lines
+
+
+def test_module_discovery_finds_modules() -> None:
+    assert len(modules()) > 20
+
+
+def test_functions_are_within_line_limit() -> None:
+    long = [
+        f"{path}:{line} {name} has {count} lines"
+        for path in modules()
+        for line, name, count in facts(path).functions
+        if count > FUNCTION_LINES_MAX
+    ]
+    assert long == []
+
+
+def test_paths_have_no_vague_names() -> None:
+    vague = {
+        str(path)
+        for path in modules()
+        if not path.name.startswith("test_")  # named after what they test, "service manager" say
+        for part in path.parts
+        for word in part.removesuffix(".py").split("_")
+        if word in VAGUE_NAMES
+    }
+    assert vague == set()
+
+
+@pytest.mark.parametrize("library", DOORS)
+def test_third_party_library_is_imported_only_by_allowed_packages(library: str) -> None:
+    importers = {
+        path.parent.as_posix()
+        for path in modules()
+        if path.parts[0] in {"client", "cluster"} and library in imported_names(path)
+    }
+    assert importers <= set(DOORS[library])
+
+
+def test_node_imports_only_wire_from_client() -> None:
+    imports = {
+        f"{path}: {name}"
+        for path in modules()
+        if path.parts[0] == "cluster"
+        for name in facts(path).imports
+        if name.partition(".")[0] == "raftq" and not f"{name}.".startswith("raftq.wire.")
+    }
+    assert imports == set()
+
+
+def test_pysyncobj_is_imported_by_one_module() -> None:
+    importers = [
+        path
+        for path in modules()
+        if path.parts[0] in {"client", "cluster"} and "pysyncobj" in imported_names(path)
+    ]
+    assert len(importers) == 1
+
+
+def test_files_contain_no_machine_specific_paths() -> None:
+    found = []
+    for path in files():
+        if path.suffix in TEXT_SUFFIXES:
+            text = (ROOT / path).read_text("utf-8", errors="replace")  # vectors hold odd bytes
+            found += [f"{path}: {match[0]}…" for match in MACHINE_PATHS.finditer(text)]
+    assert found == []
+
+
+def test_modules_contain_no_todo_markers() -> None:
+    found = [
+        f"{path}: {match[0]}"
+        for path in modules()
+        for match in UNFINISHED.finditer((ROOT / path).read_text("utf-8"))
+    ]
+    assert found == []
+
+
+def test_comments_never_trail_closing_bracket() -> None:
+    """The formatter splits a line whose comment is too long. Such a comment belongs above its statement."""
+    found = [
+        f"{path}: {match[0]}"
+        for path in modules()
+        if path.parts[0] in ("client", "cluster")
+        for match in TORN_COMMENT.finditer((ROOT / path).read_text("utf-8"))
+    ]
+    assert found == []
+
+
+def test_modules_have_docstrings() -> None:
+    silent = [
+        str(path)
+        for path in modules()
+        if path.name != "__init__.py" and not facts(path).says_what_it_is
+    ]
+    assert silent == []
+
+
+@pytest.mark.parametrize("package", PACKAGES_WITH_A_DESIGN)
+def test_packages_have_design_document(package: str) -> None:
+    design = ROOT / package / "DESIGN.md"
+    assert design.is_file()
+    assert len(design.read_text("utf-8").split()) > 50
+
+
+def test_design_documents_list_only_existing_modules() -> None:
+    missing, count = [], 0
+    for path in files():
+        if path.name != "DESIGN.md":
+            continue
+        folder = ROOT / path.parent
+        folder = folder / "raftq_cluster" if path.parent.name == "cluster" else folder
+        for table in MODULE_TABLE.findall((ROOT / path).read_text("utf-8")):
+            for row in table.splitlines():
+                for name in MODULE_NAMES.findall(row.split("|")[1]):
+                    count += 1
+                    if not ((folder / name).is_dir() or (folder / f"{name}.py").is_file()):
+                        missing.append(f"{path}: {name}")
+    assert missing == []
+    assert count > 100
+
+
+def test_compiled_modules_have_no_lazy_generator_expression() -> None:
+    """In the compiled build, all of it is calculated at once: a page of ten tasks would look at a million."""
+    build = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["hatch"]["build"]
+    globs = build["targets"]["wheel"]["hooks"]["custom"]["modules"]
+    found = []
+    for path in [path for name in globs for path in ROOT.glob(name)]:
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        consumed = {
+            id(argument)
+            for node in nodes
+            if isinstance(node, ast.Call) and ast.unparse(node.func) != "islice"
+            for argument in node.args
+        }
+        found += [
+            f"{path.name}:{node.lineno}"
+            for node in nodes
+            if isinstance(node, ast.GeneratorExp) and id(node) not in consumed
+        ]
+    assert found == []
+
+
+@cache
+def anchors(page: Path) -> frozenset[str]:
+    """Names under which GitHub links to the headings of a page."""
+    text = CODE_BLOCK.sub("", page.read_text("utf-8"))
+    titles = [
+        LINK.sub(lambda link: link[0][1:].partition("]")[0], one) for one in HEADING.findall(text)
+    ]
+    return frozenset(re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles)
+
+
+def test_markdown_links_resolve() -> None:
+    broken = []
+    for path in files():
+        if path.suffix == ".md":
+            for link in LINK.findall((ROOT / path).read_text("utf-8")):
+                name, _, anchor = link.partition("#")
+                target = ROOT / path.parent / name if name else ROOT / path
+                if "://" in link or (target.exists() and not anchor):
+                    continue
+                if not (target.suffix == ".md" and target.exists() and anchor in anchors(target)):
+                    broken.append(f"{path}: {link}")
+    assert broken == []
+
+
+def test_threat_model_attackers_each_have_tests() -> None:
+    rows = {}
+    for page in ("docs/security.md", ".github/SECURITY.md"):
+        _, _, table = (ROOT / page).read_text("utf-8").partition("| an attacker who |")
+        lines = table.partition("\n\n")[0].splitlines()[2:]
+        rows[page] = {line.split("|")[1].strip(): line.split("|")[2] for line in lines}
+    promised, tested = rows.values()
+    assert list(promised) == list(tested)
+    tests = re.findall(r"`(\S+)`", " ".join(tested.values()))
+    assert len(tests) > 10
+    assert [name for name in tests if not (ROOT / "tests" / name).is_file()] == []
+
+
+def test_docstrings_reference_only_existing_names() -> None:
+    """A name that was changed everywhere else misleads whoever reads the old one."""
+    known, named = set(NAMED_ELSEWHERE), set()
+    for path in files():
+        if path.suffix in {".py", ".sql", ".toml"}:
+            known |= {path.stem, *path.parts}
+            # Whatever stands between triple quotes is prose, with so few exceptions that they do not matter.
+            code = (ROOT / path).read_text("utf-8").split('"""')
+            known |= set(WORD.findall(COMMENT.sub("", "\n".join(code[::2]))))
+            if path.parts[0] in {"client", "cluster"} and path.suffix == ".py":
+                found = NAMED.findall("\n".join(code[1::2]))
+                named |= {(f"{path}", "".join(names)) for names in found}
+    unknown = [
+        f"{path}: {name}" for path, name in sorted(named) if not known.issuperset(name.split("."))
+    ]
+    assert len(named) > 1_000
+    assert unknown == []
+
+
+def test_class_docstrings_list_only_existing_arguments() -> None:
+    assert [f"{path}: {name}" for path in modules() for name in facts(path).untaken] == []
+
+
+def test_module_names_of_tests_are_unique() -> None:
+    names = [path.name for path in modules() if path.name.startswith("test_")]
+    assert sorted(set(names)) == sorted(names)
+
+
+def test_unit_tests_do_not_sleep() -> None:
+    assert [f"{path}:{line}" for path in modules() for line in facts(path).sleeps] == []
+
+
+def test_scripts_are_executable() -> None:
+    scripts = [path for path in files() if path.parts[0] in {"scripts", ".ci"} and not path.suffix]
+    assert {path.name for path in scripts} >= {"run", "test", "check", "bench", "lint", "venv"}
+    assert [str(path) for path in scripts if not os.access(ROOT / path, os.X_OK)] == []
+
+
+def test_scripts_that_are_named_exist() -> None:
+    named = {
+        f"scripts/{match[1]}.d/{match[2]}" if match[1] else match[0]
+        for path in files()
+        if path.suffix in TEXT_SUFFIXES and path.name != "CHANGELOG.md"
+        for match in SCRIPT.finditer((ROOT / path).read_text("utf-8", errors="replace"))
+    }
+    assert len(named) > 20
+    assert sorted(name for name in named if not (ROOT / name).exists()) == []

@@ -1,0 +1,24 @@
+"""The list of settings that a queue can have, from which commands, pages and documents are made."""
+
+import pytest
+
+from raftq.wire.queue_settings import SETTINGS, fields_of
+
+
+def test_setting_derives_keyword_flag_and_heading_from_name():
+    (setting,) = [setting for setting in SETTINGS if setting.name == "lease_ms_max"]
+    assert (setting.keyword, setting.flag, setting.heading) == (
+        "lease_max",
+        "--lease-max",
+        "Lease max",
+    )
+
+
+def test_fields_of_converts_keywords_to_wire_fields():
+    changes = {"lease_max": "10m", "lease": None, "running_max": 5}
+    assert fields_of(changes) == {"lease_ms_max": 600_000, "lease_ms": None, "running_max": 5}
+
+
+def test_fields_of_rejects_unknown_setting_and_lists_valid_ones():
+    with pytest.raises(TypeError, match="a queue has no setting speed; expected one of: order, "):
+        fields_of({"speed": 7})

@@ -1,0 +1,128 @@
+"""Commits of tasks that end together: one request, and nobody fails for another one's reason."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftq import DependencyError, OutcomeUnknown, Overloaded
+from raftq.model.tasks import Insert, Modification, Target
+from raftq.testing import ManualClock
+from raftq.wire.documents import DocInsert
+from raftq.worker import commits
+from raftq.worker.commits import Committer
+from raftq.worker.stats import WorkerStats
+
+pytestmark = pytest.mark.asyncio
+
+
+class Cluster:
+    """Takes modifications one at a time, when a test lets it; refuses those that delete what ``refused`` says."""
+
+    def __init__(self) -> None:
+        self.asked: list[tuple[int, str]] = []
+        self.refused: dict[str, list[Exception]] = {}
+        self.gate = asyncio.Semaphore(0)
+
+    async def modify(self, *, deletes: Any = (), idempotency_key: str, **_: Any) -> None:
+        await self.gate.acquire()
+        self.asked.append((len(deletes), idempotency_key))
+        for target in deletes:
+            if errors := self.refused.get(target.id):
+                raise errors.pop(0)
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    return Cluster()
+
+
+async def commit(committer: Committer, parts: Modification | Target) -> None:
+    told = asyncio.get_running_loop().create_future()
+    committer.submit(parts, told.set_result)
+    if (error := await told) is not None:
+        raise error
+
+
+def commit_all(cluster: Cluster, clock: ManualClock, count: int) -> "asyncio.Future[list[Any]]":
+    committer = Committer(cluster, clock, WorkerStats())  # type: ignore[arg-type] # it has what is needed
+    all_of_them = [
+        commit(committer, Modification(deletes=[Target(f"t{n}", 1)])) for n in range(count)
+    ]
+    return asyncio.gather(*all_of_them, return_exceptions=True)
+
+
+async def test_committer_batches_commits_queued_during_request(
+    cluster: Cluster, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commits, "MERGED_COMMITS_MAX", 4)
+    cluster.gate.release()
+    done = commit_all(cluster, clock, 6)
+    for _ in range(2):
+        cluster.gate.release()
+    assert await done == [None] * 6
+    assert [count for count, _ in cluster.asked] == [4, 2]
+
+
+@pytest.mark.parametrize(
+    ("first", "requests"),
+    [(Target("t", 1), [1_000, 1]), (Modification(deletes=[Target("t", 1)]), [200, 801])],
+)
+async def test_committer_allows_larger_batches_of_plain_deletes(cluster, clock, first, requests):
+    committer = Committer(cluster, clock, WorkerStats())
+    cluster.gate = asyncio.Semaphore(2)
+    others = [Target(f"t{n}", 1) for n in range(1_000)]
+    await asyncio.gather(*[commit(committer, parts) for parts in (first, *others)])
+    assert [count for count, _ in cluster.asked] == requests
+
+
+async def test_committer_isolates_rejected_commit(cluster: Cluster, clock: ManualClock) -> None:
+    gone = DependencyError("gone", failed=[])
+    cluster.refused["t1"] = [gone, gone]
+    done = commit_all(cluster, clock, 3)
+    for _ in range(4):
+        cluster.gate.release()
+    assert await done == [None, gone, None]
+    assert [count for count, _ in cluster.asked] == [3, 1, 1, 1]
+
+
+async def test_committer_does_not_block_others_on_backoff(
+    cluster: Cluster, clock: ManualClock
+) -> None:
+    cluster.refused["t0"] = [Overloaded("the store is full"), Overloaded("the store is full")]
+    done = commit_all(cluster, clock, 2)
+    for _ in range(3):
+        cluster.gate.release()
+    await clock.advance(0)
+    assert [count for count, _ in cluster.asked] == [2, 1, 1]
+    assert not done.done()
+    cluster.gate.release()
+    await clock.advance(10_000)
+    assert await done == [None, None]
+
+
+async def test_committer_retries_unknown_outcome_unchanged(
+    cluster: Cluster, clock: ManualClock
+) -> None:
+    cluster.refused["t0"] = [OutcomeUnknown("cut", idempotency_key="k")]
+    done = commit_all(cluster, clock, 2)
+    for _ in range(2):
+        cluster.gate.release()
+    await clock.advance(10_000)
+    assert await done == [None, None]
+    assert cluster.asked == [(2, ""), (2, "k")]
+
+
+async def test_committer_sends_docs_and_depends_unbatched(
+    cluster: Cluster, clock: ManualClock
+) -> None:
+    committer = Committer(cluster, clock, WorkerStats())  # type: ignore[arg-type] # the same
+    alone = [
+        Modification(deletes=[Target("a", 1)], doc_inserts=[DocInsert(namespace="/n", key="k")]),
+        Modification(deletes=[Target("b", 1)], depends=[Target("c", 1)]),
+        Modification(deletes=[Target("d", 1)], inserts=[Insert("/q")]),
+    ]
+    for _ in alone:
+        cluster.gate.release()
+    await asyncio.gather(*(commit(committer, parts) for parts in alone))
+    assert [count for count, _ in cluster.asked] == [1, 1, 1]
