@@ -50,7 +50,7 @@ services:
     environment:
       NODE_UID: 10001
       PROMETHEUS_UID: 65534
-      # Name and rights (docs/security.md) of each token; take a line in or out, and say up again.
+      # Name and permissions (docs/security.md) of each token; take a line in or out, and say up again.
       TOKENS: |
         admin all:*
         prometheus read:*

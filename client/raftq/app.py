@@ -21,7 +21,7 @@ from raftq.jobs.definition import InMemory
 from raftq.jobs.functions import AsyncFunction, JobFunction, SyncFunction, id_from_url
 from raftq.jobs.handler import Middleware, is_async_middleware
 from raftq.jobs.handles import Job, job_not_found
-from raftq.jobs.job_state import QUEUE_OF_JOBS_BYTES_MAX, State
+from raftq.jobs.job_state import MAX_QUEUE_OF_JOBS_BYTES, State
 from raftq.jobs.listing import page_of_jobs, queues_for_state
 from raftq.jobs.migration_hints import (
     APP_EQUIVALENTS,
@@ -154,9 +154,9 @@ class App(HintsForeignNames):
         expires: Duration | None = None,
         timeout: Duration | None = None,
         keep: Duration | None = None,
-        running_max: int | None = None,
+        max_running: int | None = None,
         rate: str | None = None,
-        running_max_per_group: int | None = None,
+        max_running_per_group: int | None = None,
         rate_per_group: str | None = None,
         order: Order | None = None,
         schedule: Duration | Schedule = "",
@@ -168,26 +168,26 @@ class App(HintsForeignNames):
 
         Args:
             name: the name of the job; its queue is ``PATH/NAME``. Default: the name of the function.
-            attempts: how often the job can fail before it moves to the error queue ``PATH/NAME/err``; 0 means no limit.
+            attempts: how often the job can fail before it moves to the dead-letter queue ``PATH/NAME/err``; 0 means no limit.
             backoff: the longest pause after the first failure; default 1 s. It doubles with each failure, up to an
                 hour.
             retry_on: exceptions after which the job runs again. After any other, it moves to the
-                error queue at once.
+                dead-letter queue at once.
             expires: cancel the job if no worker has started it in this time after it was due.
             timeout: how long one run may take; 0: no limit.
             keep: how long a finished job is kept with its result and its key; up to 5 seconds
                 longer. Default: it is deleted at once.
-            running_max: how many of these jobs can run at the same time, in all workers together.
+            max_running: how many of these jobs can run at the same time, in all workers together.
                 Workers write this limit into the settings of the queue.
             rate: how many of these jobs can start in a second, minute or hour: ``"100/s"``,
-                ``"20/m"``, ``"5000/h"``. Stored like ``running_max``.
-            running_max_per_group: how many of these jobs can run at the same time for each group; see
-                :meth:`JobFunction.options`. Stored like ``running_max``.
+                ``"20/m"``, ``"5000/h"``. Stored like ``max_running``.
+            max_running_per_group: how many of these jobs can run at the same time for each group; see
+                :meth:`JobFunction.options`. Stored like ``max_running``.
             rate_per_group: like ``rate``, but for each group.
-            order: ``"priority"`` or ``"fifo"``; by default, jobs run in random order. Stored like ``running_max``.
-            schedule: run the job regularly, without arguments: a cron line with five fields, or an
+            order: ``"priority"`` or ``"fifo"``; by default, jobs run in random order. Stored like ``max_running``.
+            schedule: run the job regularly, without arguments: a cron expression with five fields, or an
                 interval such as ``"15m"``. :class:`~raftq.Schedule` has more options.
-            timezone: the time zone of the cron line, such as ``"Europe/Berlin"``.
+            timezone: the time zone of the cron expression, such as ``"Europe/Berlin"``.
             external: workers do not run this job. A person or another program finishes it.
 
         Raises:
@@ -216,9 +216,9 @@ class App(HintsForeignNames):
         expires: Duration | None = None,
         timeout: Duration | None = None,
         keep: Duration | None = None,
-        running_max: int | None = None,
+        max_running: int | None = None,
         rate: str | None = None,
-        running_max_per_group: int | None = None,
+        max_running_per_group: int | None = None,
         rate_per_group: str | None = None,
         order: Order | None = None,
         schedule: Duration | Schedule = "",
@@ -227,7 +227,7 @@ class App(HintsForeignNames):
     ) -> JobFunction[..., Any]:
         """Check the options of :meth:`job`, and register the function under its queue."""
         queue = self._new_queue(function, name or getattr(function, "__name__", ""))
-        check_limits(queue, (running_max, running_max_per_group), (rate, rate_per_group), order)
+        check_limits(queue, (max_running, max_running_per_group), (rate, rate_per_group), order)
         function_class = AsyncFunction if is_async_function(function) else SyncFunction
         rules = JobRules(
             attempts=attempts,
@@ -236,9 +236,9 @@ class App(HintsForeignNames):
             expires_ms=None if expires is None else duration_ms(expires),
             timeout_s=None if timeout is None else duration_s(timeout) or None,  # 0: no limit
             keep_ms=None if keep is None else duration_ms(keep),
-            running_max=running_max,
+            max_running=max_running,
             rate=rate,
-            running_max_per_group=running_max_per_group,
+            max_running_per_group=max_running_per_group,
             rate_per_group=rate_per_group,
             order=order,
             schedule=schedule_of(schedule, timezone),
@@ -263,8 +263,8 @@ class App(HintsForeignNames):
             )
         if queue in self.functions and not is_at_prompt:
             raise ValueError(f"there are two jobs {queue}: give one of them another name=")
-        if len(queue.encode()) > QUEUE_OF_JOBS_BYTES_MAX:
-            raise ValueError(f"{queue} is longer than {QUEUE_OF_JOBS_BYTES_MAX} bytes")
+        if len(queue.encode()) > MAX_QUEUE_OF_JOBS_BYTES:
+            raise ValueError(f"{queue} is longer than {MAX_QUEUE_OF_JOBS_BYTES} bytes")
         return queue
 
     def middleware(self, function: Middleware, /) -> Middleware:

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
-from raftq.model.values import VALUE_BYTES_MAX, encode_value
+from raftq.model.values import MAX_VALUE_BYTES, encode_value
 from raftq.wire.durations import Duration, duration_ms
 
 # The SQL types of the parameters of the SQL functions, other than ``value``, whose type is json or bytea.
@@ -50,7 +50,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
     group: str = "",
     wake: bool = False,
     schema: str = _SCHEMA,
-    value_bytes_max: int = VALUE_BYTES_MAX,
+    max_value_bytes: int = MAX_VALUE_BYTES,
 ) -> Any:
     """Insert a task through ``conn``, in whatever transaction it is in.
 
@@ -68,7 +68,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
         wake: notify waiting workers at the commit; otherwise they find the task within a second. PostgreSQL commits
             only one notifying transaction at a time, so use this only in programs that insert rarely.
         schema: the database schema that has raftq's tables.
-        value_bytes_max: the largest value, in bytes. The nodes have their own limit, too.
+        max_value_bytes: the largest value, in bytes. The nodes have their own limit, too.
 
     Returns:
         The task's id. With an asynchronous connection, an awaitable that returns the id.
@@ -79,7 +79,7 @@ def insert(  # noqa: PLR0913 - the fields of a task
     """
     if not (schema.isidentifier() and schema.isascii()):
         raise InvalidRequest(f"{schema!r} is not a valid schema name")
-    value_json, value_bytes = encode_value(value, value_bytes_max)
+    value_json, value_bytes = encode_value(value, max_value_bytes)
     arguments = {
         "queue": queue,
         "value": value_bytes if value_json is UNSET else bytes(value_json).decode(),

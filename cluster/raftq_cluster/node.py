@@ -221,12 +221,12 @@ class Node:
             on_fatal=self.fail,
             environment=NodeEnvironment(
                 compaction_limits=CompactionLimits(
-                    bytes_between_min=settings.snapshot_bytes,
-                    disk_free_bytes_min=settings.disk_free_bytes_min,
+                    min_bytes_between=settings.snapshot_bytes,
+                    min_disk_free_bytes=settings.min_disk_free_bytes,
                 ),
                 network=self._network,
                 plan=_bootstrap_plan(settings),
-                clock_skew_ms_max=settings.clock_skew_ms_max,
+                max_clock_skew_ms=settings.max_clock_skew_ms,
                 try_ports=self._check_ports,
             ),
         )
@@ -419,12 +419,12 @@ def _bootstrap_plan(settings: Settings) -> Plan:
 
 def _limits(settings: Settings) -> Limits:
     return Limits(
-        body_bytes_max=settings.body_bytes_max,
-        value_bytes_max=settings.value_bytes_max,
-        bytes_held_max=settings.bytes_held_max,
-        disk_free_bytes_min=settings.disk_free_bytes_min,
-        operations_max=settings.operations_max,
-        connections_max=settings.connections_max,
-        text_rate_max=settings.text_rate_max,
-        waiters_max=settings.waiters_max,
+        max_body_bytes=settings.max_body_bytes,
+        max_value_bytes=settings.max_value_bytes,
+        max_bytes_held=settings.max_bytes_held,
+        min_disk_free_bytes=settings.min_disk_free_bytes,
+        max_operations=settings.max_operations,
+        max_connections=settings.max_connections,
+        max_text_rate=settings.max_text_rate,
+        max_waiters=settings.max_waiters,
     )

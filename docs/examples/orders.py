@@ -13,7 +13,7 @@ def send(customer: str, order: int) -> float:
     return 0
 
 
-@app.job(rate="10/s", running_max_per_group=2, attempts=8, backoff="2s")
+@app.job(rate="10/s", max_running_per_group=2, attempts=8, backoff="2s")
 def push(customer: str, order: int) -> None:
     if wait_s := send(customer, order):
         raise raftq.Snooze(wait_s)

@@ -135,9 +135,9 @@ def main() -> None:
         uvloop.run(take_all(address, GREEDY[kind]))
     with tempfile.TemporaryDirectory() as folder:
         tokens = Path(folder) / "tokens.toml"
-        rights = ["read,insert,claim,change,delete:*"]
+        permissions = ["read,insert,claim,change,delete:*"]
         tokens.write_text(
-            "\n".join(entry_text(n, digest_of(n), rights) for n in ("honest", "greedy"))
+            "\n".join(entry_text(n, digest_of(n), permissions) for n in ("honest", "greedy"))
         )
         tokens.chmod(0o600)
         with LocalCluster(Path(folder) / "data", 1, "--tokens", str(tokens)) as cluster:

@@ -112,10 +112,10 @@ def fill(node: RunningNode, queues: int) -> None:
 
 def snapshot(node: RunningNode) -> None:
     """Let a snapshot begin with the next log entry."""
-    usual, compaction.ENTRIES_BETWEEN_MAX = compaction.ENTRIES_BETWEEN_MAX, 1  # type: ignore[misc]
+    usual, compaction.MAX_ENTRIES_BETWEEN = compaction.MAX_ENTRIES_BETWEEN, 1  # type: ignore[misc]
     node.ask("POST", "/v1/forget", {"keys": ["none"]})
     time.sleep(0.05)
-    compaction.ENTRIES_BETWEEN_MAX = usual  # type: ignore[misc]
+    compaction.MAX_ENTRIES_BETWEEN = usual  # type: ignore[misc]
     time.sleep(2)
 
 

@@ -19,13 +19,13 @@ from raftq.cli.main import root
 from raftq.wire.codes import CODES
 from raftq.wire.events import MEANINGS
 from raftq_cluster.config.settings import OPTIONS, Option
-from raftq_cluster.core.handlers.leases import CLAIM_BYTES_MAX
-from raftq_cluster.core.tables.docs import EMPTY_SETS_MAX
-from raftq_cluster.core.tables.idempotency import KEY_BYTES_MAX as KEY_BYTES_HELD_MAX
-from raftq_cluster.core.tables.idempotency import KEYS_MAX
-from raftq_cluster.servers.http.limits import HEADER_BYTES_MAX
+from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
+from raftq_cluster.core.tables.docs import MAX_EMPTY_SETS
+from raftq_cluster.core.tables.idempotency import MAX_KEY_BYTES as MAX_KEY_BYTES_HELD
+from raftq_cluster.core.tables.idempotency import MAX_KEYS
+from raftq_cluster.servers.http.limits import MAX_HEADER_BYTES
 from raftq_cluster.servers.http.openapi import openapi_document, openapi_text
-from raftq_cluster.servers.http.requests import PARAMETERS_MAX
+from raftq_cluster.servers.http.requests import MAX_PARAMETERS
 from raftq_cluster.service import names
 from raftq_cluster.service.limits import Limits
 
@@ -51,7 +51,7 @@ node](../operations.md#settings) explains which one counts. SIZE is a number of 
 _LIMITS: Final = """## Limits
 
 If a request exceeds a limit, it is refused, and the error has the name and the value of the limit. The limits above
-are flags, so `--body-bytes-max` is `body_bytes_max` in an error. These cannot be changed:
+are flags, so `--max-body-bytes` is `max_body_bytes` in an error. These cannot be changed:
 """
 _COMMANDS: Final = """# Reference: the raftq command
 
@@ -62,19 +62,19 @@ _COMMANDS: Final = """# Reference: the raftq command
 
 
 _FIXED: Final = {
-    "queue_name_bytes_max": (names.QUEUE_BYTES_MAX, "the name of a queue; printable and without spaces"),
-    "id_bytes_max": (names.ID_BYTES_MAX, "the id of a task or a doc; printable and without spaces"),
-    "claimant_bytes_max": (names.CLAIMANT_BYTES_MAX, "the name of a claimant; printable and without spaces"),
-    "group_bytes_max": (names.GROUP_BYTES_MAX, "the name of a group; printable and without spaces"),
-    "key_bytes_max": (names.KEY_BYTES_MAX, "an idempotency key; printable and without spaces"),
-    "namespace_bytes_max": (names.NAMESPACE_BYTES_MAX, "the name of a namespace; printable and without spaces"),
-    "doc_key_bytes_max": (names.DOC_KEY_BYTES_MAX, "the key of a doc; any text without NUL"),
-    "claim_bytes_max": (CLAIM_BYTES_MAX, "the docs in the answer to a claim of docs: their values, and 350 bytes for each"),
-    "empty_sets_max": (EMPTY_SETS_MAX, "sets without docs that are locked, or were locked recently"),
-    "keys_held_max": (KEYS_MAX, "idempotency keys that the cluster remembers. Above it, only inserts are refused, and everything at twice as many"),
-    "key_bytes_held_max": (KEY_BYTES_HELD_MAX, "memory for these keys and their answers; likewise"),
-    "header_bytes_max": (HEADER_BYTES_MAX, "one header of a request"),
-    "parameters_max": (PARAMETERS_MAX, "query parameters of a request"),
+    "max_queue_name_bytes": (names.MAX_QUEUE_BYTES, "the name of a queue; printable and without spaces"),
+    "max_id_bytes": (names.MAX_ID_BYTES, "the id of a task or a doc; printable and without spaces"),
+    "max_claimant_bytes": (names.MAX_CLAIMANT_BYTES, "the name of a claimant; printable and without spaces"),
+    "max_group_bytes": (names.MAX_GROUP_BYTES, "the name of a group; printable and without spaces"),
+    "max_key_bytes": (names.MAX_KEY_BYTES, "an idempotency key; printable and without spaces"),
+    "max_namespace_bytes": (names.MAX_NAMESPACE_BYTES, "the name of a namespace; printable and without spaces"),
+    "max_doc_key_bytes": (names.MAX_DOC_KEY_BYTES, "the key of a doc; any text without NUL"),
+    "max_claim_bytes": (MAX_CLAIM_BYTES, "the docs in the answer to a claim of docs: their values, and 350 bytes for each"),
+    "max_empty_sets": (MAX_EMPTY_SETS, "sets without docs that are locked, or were locked recently"),
+    "max_keys_held": (MAX_KEYS, "idempotency keys that the cluster remembers. Above it, only inserts are refused, and everything at twice as many"),
+    "max_key_bytes_held": (MAX_KEY_BYTES_HELD, "memory for these keys and their answers; likewise"),
+    "max_header_bytes": (MAX_HEADER_BYTES, "one header of a request"),
+    "max_parameters": (MAX_PARAMETERS, "query parameters of a request"),
 }  # fmt: skip
 """Limits that are no settings: their values, and what they limit."""
 
@@ -91,7 +91,7 @@ _METHODS: Final = {
     "App": "job batch find jobs middleware resource worker inline",
     "Job": "result status cancel requeue send finish",
     "CurrentJob": "note then also step sleep map wait_for unique_id created is_cancelled is_final is_worker_stopping",
-    "AsyncClient": "put put_many claim renew modify delete release retry quarantine requeue move peek task tasks"
+    "AsyncClient": "put put_many claim renew modify delete release retry dead_letter requeue move peek task tasks"
     " page queues wait_empty configure settings events history series durations docs claim_docs namespaces time close",
     "Worker": "handler run serve stop stop_now stop_when_done",
     "Task": "change delete depend value_as",

@@ -140,7 +140,7 @@ def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
     """Let tasks fail, lose their worker, and come faster than they go, in the smallest of many queues."""
     client.put("/refund", 1)
     (task,) = client.claim("/refund")
-    client.quarantine(task, err="card refused")
+    client.dead_letter(task, err="card refused")
     prometheus.fires("RaftqTasksFailed", cluster=cluster, queue="/refund")
     client.put("/mail", 1)
     for _ in range(4):
@@ -160,7 +160,7 @@ def fail_and_wait(prometheus: Prometheus, client: Client, cluster: str) -> None:
 def fill_a_disk(prometheus: Prometheus, folder: Path, nodes: list[str]) -> None:
     """Let a node of a third cluster refuse tasks, because its disk is too full."""
     folder.mkdir()
-    with ClusterProcess(folder, 1, "--disk-free-bytes-min=1024GiB") as full:
+    with ClusterProcess(folder, 1, "--min-disk-free-bytes=1024GiB") as full:
         prometheus.watch([*nodes, full["n1"].facts["http"]])
         prometheus.fires("RaftqWarning", node="n1")
         prometheus.watch(nodes)

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from tests.chaos.disks import FREE_BYTES_MIN, Disk
+from tests.chaos.disks import MIN_FREE_BYTES, Disk
 from tests.chaos.networks.api import HTTP, TEXT, Network
 from tests.chaos.raftqd import CLOCK, HANGS, MUTANT, NAMESPACE, WallClock
 from tests.support.auth.peer_certificates import Authority
@@ -91,7 +91,7 @@ class ChaosCluster:
         own = (
             *self.network.flags(place), "--node-id", id_,
             "--snapshot-bytes", str(SNAPSHOT_BYTES), "--drain", "3s",
-            *(("--disk-free-bytes-min", str(FREE_BYTES_MIN)) if self.has_disks else ()),
+            *(("--min-disk-free-bytes", str(MIN_FREE_BYTES)) if self.has_disks else ()),
         )  # fmt: skip
         if namespace:  # others could connect: peers show certificates
             own += self._certificate(id_)

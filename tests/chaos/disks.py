@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 DISK_BYTES: Final = 192 << 20  # some log segments of 16 MiB, a snapshot, and room
-FREE_BYTES_MIN: Final = 48 << 20  # ``--disk-free-bytes-min``: so that a node notices in time
+MIN_FREE_BYTES: Final = 48 << 20  # ``--min-disk-free-bytes``: so that a node notices in time
 _PIECE_BYTES: Final = 1 << 20
 _NAME: Final = "raftq-chaos-"
 

@@ -18,7 +18,7 @@ from typing import Final
 from raftq_cluster.core.outcomes import TaskRow
 from tests.checkers.evidence import evidence
 from tests.checkers.history import DONE, HARNESS_ERROR, History
-from tests.checkers.queues import RUNNING_MAX, above_limit
+from tests.checkers.queues import MAX_RUNNING, above_limit
 from tests.checkers.violations import violations
 from tests.clients.kinds import LIMITED, NUMBERED, QUEUES
 from tests.clients.pool import DIALECTS, client_pool
@@ -26,7 +26,7 @@ from tests.clients.speaking import Address
 from tests.clients.text import Numbered, V1Text
 
 LEASE_MS: Final = 2_000  # TaskQ's, which names none
-LISTING_MAX: Final = 10_000
+MAX_LISTING: Final = 10_000
 BROKEN_S: Final = 10.0  # for clients to finish once a promise is broken
 QUIET_S: Final = 20.0  # the same without: every call ends
 _SETTINGS_S: Final = 60.0
@@ -81,7 +81,7 @@ class Load:
         speaker = V1Text(self._address)
         for settings in (
             {"pattern": self.prefix + NUMBERED, "lease_ms": LEASE_MS, "order": "fifo"},
-            {"pattern": self.prefix + LIMITED, "running_max": RUNNING_MAX},
+            {"pattern": self.prefix + LIMITED, "max_running": MAX_RUNNING},
         ):
             deadline_s = time.monotonic() + _SETTINGS_S
             # A node that finds a difference stops itself, and may be the one that is asked.
@@ -164,12 +164,12 @@ class Load:
         speaker = V1Text(self._address)
         rows: dict[str, TaskRow] = {}
         for queue in QUEUES:
-            document = {"queue": self.prefix + queue, "limit": LISTING_MAX}
+            document = {"queue": self.prefix + queue, "limit": MAX_LISTING}
             told = await speaker.call(id_, "tasks", document, wait_s=_LIST_S)
             if told.status != DONE:
                 self.report(f"no progress: {id_} cannot list tasks: {told.code}")
                 break
-            if len(told.outcome) >= LISTING_MAX:
+            if len(told.outcome) >= MAX_LISTING:
                 self.report(f"{HARNESS_ERROR}{queue} has more tasks than one listing can return")
             # An outage extends leases.
             found = [row._replace(at=0) if row.claimant else row for row in told.outcome]

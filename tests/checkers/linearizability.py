@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, Final
 
 FOREVER_NS: Final = 1 << 62
-NODES_MAX: Final = 200_000  # of the search; beyond, nothing is known
+MAX_NODES: Final = 200_000  # of the search; beyond, nothing is known
 
 Step = tuple[int, int, Any]
 """(began, ended or FOREVER_NS, what was asked and answered)."""
@@ -31,7 +31,7 @@ def is_linearizable(steps: Sequence[Step], start: Hashable, model: Model) -> boo
         if (placed, state) in seen:
             continue
         seen.add((placed, state))
-        if len(seen) > NODES_MAX:
+        if len(seen) > MAX_NODES:
             return None
         for place in _next(ordered, placed):
             stack += [(placed | 1 << place, after) for after in model(state, ordered[place][2])]

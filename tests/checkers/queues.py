@@ -12,8 +12,8 @@ from tests.checkers.history import REFUSED, Call, History
 from tests.checkers.tasks import deleted, is_made, made
 
 LIMITED: Final = "/few"  # the queue that has a limit on its held tasks, once it was configured
-RUNNING_MAX: Final = 2
-CLAIMS_MAX: Final = 1
+MAX_RUNNING: Final = 2
+MAX_CLAIMS: Final = 1
 
 
 def links(history: History) -> Iterator[str]:
@@ -50,7 +50,7 @@ def running(history: History) -> Iterator[str]:
 
 
 def set_aside(history: History) -> Iterator[str]:
-    """Of a queue with ``claims_max``, no task is claimed again whose leases have expired so often in a row."""
+    """Of a queue with ``max_expired_leases``, no task is claimed again whose leases have expired so often in a row."""
     known = [call.index for call in history.done("configure") if call.operation[3] == LIMITED]
     since = min(known, default=0)
     is_old = {
@@ -61,7 +61,7 @@ def set_aside(history: History) -> Iterator[str]:
     }
     for call in history.done("claim") if known else ():
         for row in made(call):
-            if row.queue == LIMITED and row.expired_leases >= CLAIMS_MAX and row.id not in is_old:
+            if row.queue == LIMITED and row.expired_leases >= MAX_CLAIMS and row.id not in is_old:
                 yield f"claimed again: {row.id}, at entry {call.index}, after {row.expired_leases} expired leases"
 
 
@@ -81,7 +81,7 @@ def above_limit(history: History, queue: str, since: int = 0) -> Iterator[str]:
         own = {row.id for row in taken}
         others = [id_ for id_ in rows if id_ not in own and _is_held(
             queue, rows[id_], touched.get(id_, []), call.index, taken[0].modified)]  # fmt: skip
-        if len(own) + len(others) > RUNNING_MAX:
+        if len(own) + len(others) > MAX_RUNNING:
             yield f"limit exceeded: {own} of {queue} were claimed at entry {call.index}, while {others} were held"
 
 

@@ -14,7 +14,7 @@ ATTEMPTS: Final = 8  # of a keyed call, over as many nodes as there are
 REPEAT_SHARE: Final = 0.06  # of keyed calls that are asked once more although they were answered
 # Of calls before which an old one is asked once more, over whatever has happened since.
 OLD_SHARE: Final = 0.03
-OLD_MAX: Final = 30
+MAX_OLD: Final = 30
 FORGET_SHARE: Final = 0.3  # of keys whose answer has arrived
 FORGOTTEN: Final = 8  # at a time
 _PAUSE_S: Final = 0.3  # between two attempts
@@ -117,7 +117,7 @@ class DocumentClient(Client):
     def __init__(self, run: Surroundings, name: str, chance: Random, speaker: Speaker) -> None:
         super().__init__(run, name, chance)
         self.speaker = speaker
-        self._old: deque[tuple[Call, str, dict[str, Any]]] = deque(maxlen=OLD_MAX)
+        self._old: deque[tuple[Call, str, dict[str, Any]]] = deque(maxlen=MAX_OLD)
         self._answered: list[str] = []  # keys that can be forgotten
         self.has_keys = speaker.dialect != "entroq"
 
@@ -141,7 +141,7 @@ class DocumentClient(Client):
             # A node repeats what EntroQ's clients ask, so its answer may be about an earlier entry than its index.
             call.attempts += 1 if self.has_keys else 2
             is_possibly_done = is_possibly_done or told.status != REFUSED
-            call.met_full_store |= getattr(told.outcome, "limit_name", "") == "bytes_held_max"
+            call.met_full_store |= getattr(told.outcome, "limit_name", "") == "max_bytes_held"
             if told.status == DONE:
                 self.end(call, told, self.speaker.dialect)
                 if "idempotency_key" in document:

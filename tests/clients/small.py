@@ -14,7 +14,7 @@ from tests.clients.client import DocumentClient, Surroundings
 from tests.clients.speaking import Speaker, Told
 
 LONG_MS: Final = 3_600_000
-CALLS_MAX: Final = 24  # of one history
+MAX_CALLS: Final = 24  # of one history
 
 Step = tuple[Any, bool] | None
 """What was asked and answered, and whether that is known; None: nothing was done."""
@@ -26,12 +26,12 @@ class Shared:
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
         self.number = 0
-        self.calls = CALLS_MAX
+        self.calls = MAX_CALLS
 
     def take(self) -> str:
         """The name for one more call."""
         self.calls += 1
-        if self.calls > CALLS_MAX:
+        if self.calls > MAX_CALLS:
             self.calls = 1
             self.number += 1
         return f"{self._prefix}{self.number}"

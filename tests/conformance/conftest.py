@@ -40,7 +40,7 @@ OF_ONE_SHARD = {
     "test_call_supports_every_query": _INDEX,
     "test_probes_report_non_serving_node_live_but_not_ready": "a node is ready if its own shard is",
 }
-# What is refused before a store is asked, and how a dialect names rights.
+# What is refused before a store is asked, and how a dialect names permissions.
 OVER_MEMORY = {
     "entroq/test_entroq_over_grpc.py",
     "entroq/test_entroq_permissions.py",

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from tests.fuzz.corpus import (
-    FOUND_BYTES_MAX,
-    FOUND_MAX,
+    MAX_FOUND,
+    MAX_FOUND_BYTES,
     NAMES,
     keep,
     kept,
@@ -21,9 +21,9 @@ from tests.fuzz.corpus import (
 )
 
 SCRATCH: Final = Path(".fuzz")  # what searches have met so far; not part of the repository
-INPUT_BYTES_MAX: Final = 4_096
-INPUT_S_MAX: Final = 20  # for one input: then it hangs
-MEMORY_MIB_MAX: Final = 1_024
+MAX_INPUT_BYTES: Final = 4_096
+MAX_INPUT_S: Final = 20  # for one input: then it hangs
+MAX_MEMORY_MIB: Final = 1_024
 _STATISTIC: Final = re.compile(r"^stat::(\w+):\s+(\d+)$", re.MULTILINE)
 
 
@@ -59,8 +59,8 @@ def search(name: str, seconds: int) -> Search:
         (corpus / word).write_bytes(data)
     before = set(crashes.iterdir())
     flags = [
-        f"-max_total_time={seconds}", f"-max_len={INPUT_BYTES_MAX}", f"-timeout={INPUT_S_MAX}",
-        f"-rss_limit_mb={MEMORY_MIB_MAX}", f"-artifact_prefix={crashes}/{name}-", "-print_final_stats=1",
+        f"-max_total_time={seconds}", f"-max_len={MAX_INPUT_BYTES}", f"-timeout={MAX_INPUT_S}",
+        f"-rss_limit_mb={MAX_MEMORY_MIB}", f"-artifact_prefix={crashes}/{name}-", "-print_final_stats=1",
         "-verbosity=1", str(corpus),
     ]  # fmt: skip
     began_s = time.monotonic()
@@ -100,8 +100,8 @@ def keep_found(name: str) -> None:
     )
     new = sorted((path.read_bytes() for path in least.iterdir() if path.name not in words), key=len)
     inputs = seeded(name)
-    room = FOUND_MAX - sum(1 for word in inputs if word.startswith("found-"))
-    fitting = [data for data in new if len(data) <= FOUND_BYTES_MAX and data not in inputs.values()]
+    room = MAX_FOUND - sum(1 for word in inputs if word.startswith("found-"))
+    fitting = [data for data in new if len(data) <= MAX_FOUND_BYTES and data not in inputs.values()]
     keep(name, inputs | {word_of(data): data for data in fitting[: max(0, room)]})
 
 

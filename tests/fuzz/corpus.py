@@ -14,8 +14,8 @@ from typing import Final
 from tests.fuzz import targets
 
 CORPUS: Final = Path(__file__).with_name("corpus")
-FOUND_BYTES_MAX: Final = 512  # of an input that is kept; longer ones say little more
-FOUND_MAX: Final = 60  # inputs of a target
+MAX_FOUND_BYTES: Final = 512  # of an input that is kept; longer ones say little more
+MAX_FOUND: Final = 60  # inputs of a target
 NAMES: Final = tuple(
     sorted(
         path.stem for path in Path(targets.__file__).parent.glob("*.py") if path.stem != "__init__"

@@ -33,7 +33,7 @@ from raftq_cluster.service.service import Service
 from tests.support.in_process.node import START_MS
 from tests.support.in_process.text_transport import FakeTransport
 
-TURNS_MAX = 300  # of the loop, until an answer must be there
+MAX_TURNS = 300  # of the loop, until an answer must be there
 
 
 class Complaints(logging.Handler):
@@ -88,7 +88,7 @@ class Served:
         self._http_guard = ConnectionLimits(10, timeouts)
         context = Context(
             service=self.service, authenticator=self.authenticator, responses=responses,
-            bodies=BodyReader(limits.body_bytes_max, timeouts.body_s), limits=self._http_guard,
+            bodies=BodyReader(limits.max_body_bytes, timeouts.body_s), limits=self._http_guard,
             metrics=Metrics("0"),
         )  # fmt: skip
         application = Application(context, dialects.ALL.over_http)
@@ -107,7 +107,7 @@ class Served:
 async def settle(transport: FakeTransport) -> None:
     """Let the loop turn until nothing more is said."""
     silent = 0
-    for _ in range(TURNS_MAX):
+    for _ in range(MAX_TURNS):
         said = len(transport.writes)
         await asyncio.sleep(0)
         silent = silent + 1 if len(transport.writes) == said else 0

@@ -31,8 +31,8 @@ from raftq_cluster.service.refusals import Refusal
 from tests.fuzz.targets import identity, log_commands, text_requests
 
 SIZE: Final = 1 << 18
-SECONDS_MAX: Final = 10.0
-BYTES_PER_BYTE_MAX: Final = 120  # a list of a million small things takes some fifty times its bytes
+MAX_SECONDS: Final = 10.0
+MAX_BYTES_PER_BYTE: Final = 120  # a list of a million small things takes some fifty times its bytes
 REFUSALS: Final = (MalformedError, FramingError, PeerError, CodecError, Refusal)
 _NESTED_JSON: Final = (b"[", b'{"a":', b'[{"a":[')
 _PACKED: Final = {
@@ -203,7 +203,7 @@ def test_parser_cpu_time_is_bounded_on_large_hostile_input(
     began_s = time.process_time()
     with suppress(*REFUSALS):
         read(data)
-    assert time.process_time() - began_s < SECONDS_MAX
+    assert time.process_time() - began_s < MAX_SECONDS
 
 
 @pytest.mark.parametrize(("read", "data"), CASES)
@@ -218,4 +218,4 @@ def test_parser_memory_is_linear_on_large_hostile_input(
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak_bytes < BYTES_PER_BYTE_MAX * len(part) + SIZE
+    assert peak_bytes < MAX_BYTES_PER_BYTE * len(part) + SIZE

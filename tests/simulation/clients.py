@@ -12,7 +12,7 @@ from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core.outcomes import Claimed, TaskRow
 from raftq_cluster.service.protocol import numbered_tasks
 from tests.checkers.history import DONE
-from tests.checkers.queues import CLAIMS_MAX, RUNNING_MAX
+from tests.checkers.queues import MAX_CLAIMS, MAX_RUNNING
 from tests.clients.client import Client, DocumentClient
 from tests.clients.features import FeatureClient, IntegerIdClient
 from tests.clients.generator import RequestGenerator
@@ -60,7 +60,7 @@ class Configurer(DocumentClient):
     async def set(self, name: str, **settings: Any) -> None:
         """Replace the settings of a queue; one of them has limits then."""
         if name == LIMITED:
-            settings |= {"running_max": RUNNING_MAX, "claims_max": CLAIMS_MAX}
+            settings |= {"max_running": MAX_RUNNING, "max_expired_leases": MAX_CLAIMS}
         pattern = self.run_of.prefix + name
         await self.call("configure", {"pattern": pattern, **settings}, keyed=1.0)
 

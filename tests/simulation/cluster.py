@@ -34,9 +34,9 @@ from tests.simulation.raft_rules import Raft
 from tests.simulation.world import World
 from tests.support.state_machine.later_version import LATER
 
-NODES_MAX: Final = 20  # machines, as long as there are faults
+MAX_NODES: Final = 20  # machines, as long as there are faults
 # One that is damaged permanently leaves a majority of three, and of no fewer.
-VOTERS_MIN: Final = 3
+MIN_VOTERS: Final = 3
 LET_IN_TRIES: Final = 30
 OLD_SHARE: Final = 0.25
 REFUSED: Final = "refused"
@@ -46,7 +46,7 @@ ORDER_S: Final = 12.0  # the operator's patience with one node
 def _bounds(chance: Random) -> tuple[CompactionLimits, int]:
     """Small bounds, so that snapshots, compaction and installs happen within a minute; and a segment's bytes."""
     bounds = CompactionLimits(
-        bytes_between_min=chance.choice((12, 24, 48, 96)) << 10,
+        min_bytes_between=chance.choice((12, 24, 48, 96)) << 10,
         entries_kept=chance.choice((0, 10, 60, 200)),
         bytes_kept=chance.choice((8, 64)) << 10,
         bytes_lagging=chance.choice((0, 0, 32 << 10, 64 << 20)),
@@ -141,7 +141,7 @@ class Cluster:
         known = [member.id for node in self.alive() if node.engine is not None
                  for member in node.engine.members]  # fmt: skip
         is_only = not any(self.nodes[name].is_damaged for name in known)
-        return is_only and len(self.staying_voters()) >= VOTERS_MIN
+        return is_only and len(self.staying_voters()) >= MIN_VOTERS
 
     def note_removed(self, node: SimNode, sentence: str) -> None:
         """A node says that it was removed: then a committed list must be without it."""
@@ -165,7 +165,7 @@ class Cluster:
         for node in self.nodes.values():
             if node.is_waiting and node.name not in known:
                 return node
-        if len(self.nodes) >= NODES_MAX and not self.is_closing:
+        if len(self.nodes) >= MAX_NODES and not self.is_closing:
             return None
         name = f"n{len(self.nodes) + 1}"
         node = self.nodes[name] = SimNode(self, name, JoinCluster(()))
@@ -253,7 +253,7 @@ class Cluster:
 
     async def remove(self, name: str) -> None:
         rest = [voter for voter in self.staying_voters() if voter != name]
-        if len(rest) >= max(VOTERS_MIN, self.size - 1):
+        if len(rest) >= max(MIN_VOTERS, self.size - 1):
             self._let_go(name)
             await self.change(RemoveMember(name))
 

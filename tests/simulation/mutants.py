@@ -36,7 +36,7 @@ from raftq_cluster.backends.raft.snapshots import compaction, receiver, recovery
 from raftq_cluster.backends.raft.storage import errors
 from raftq_cluster.backends.raft.storage.journal import Journal
 from raftq_cluster.backends.raft.storage.snapshots import SnapshotWriter
-from raftq_cluster.core.handlers import job_links, quarantine, repeated_requests
+from raftq_cluster.core.handlers import dead_lettering, job_links, repeated_requests
 from raftq_cluster.core.machine import ApplyResult, Machine
 from raftq_cluster.core.tables.idempotency import IdempotencyTable
 from raftq_cluster.core.tables.job_links import JobLinks
@@ -256,9 +256,9 @@ def log_a_segment_again(patch: Any) -> None:
 def send_again_what_may_be_logged(patch: Any) -> None:
     send = LocalProposals.take_for_sending
 
-    def again(self: Any, term: int, bytes_max: int) -> Any:
+    def again(self: Any, term: int, max_bytes: int) -> Any:
         self._requeue([item for item in self._sent.values() if item.sent_term < term])
-        return send(self, term, bytes_max)
+        return send(self, term, max_bytes)
 
     patch(LocalProposals, "take_for_sending", again)
 
@@ -305,7 +305,7 @@ def pass_over_limits_of_queues(patch: Any) -> None:
 
 
 def let_tasks_end_workers_again_and_again(patch: Any) -> None:
-    patch(quarantine, "quarantine_expired", lambda state: None)
+    patch(dead_lettering, "dead_letter_expired", lambda state: None)
 
 
 def refuse_all_work_when_full(patch: Any) -> None:

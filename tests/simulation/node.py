@@ -213,7 +213,7 @@ class SimNode:
         bounds = upkeep._limits._replace(entries_kept=0, bytes_lagging=0)
 
         def take() -> None:
-            upkeep._limits = bounds._replace(bytes_between_min=0)
+            upkeep._limits = bounds._replace(min_bytes_between=0)
             upkeep._last_bytes = 0
             upkeep.consider()
             upkeep._limits = bounds

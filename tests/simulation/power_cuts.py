@@ -28,14 +28,14 @@ from tests.simulation.simulation import Simulation, undisturbed
 from tests.support.virtual.disk import Loss
 
 BOUNDS: Final = CompactionLimits(
-    bytes_between_min=12 << 10, entries_kept=10, bytes_kept=8 << 10, bytes_lagging=0
+    min_bytes_between=12 << 10, entries_kept=10, bytes_kept=8 << 10, bytes_lagging=0
 )
 SEGMENT_BYTES: Final = 8 << 10
 SCRIPT_S: Final = 6.1
 THINK_S: Final = 0.25  # of each client, at most: the script is short, and its calls shall be many
 CLIENTS: Final = (0, 1, 4, 5, 8, 10, 13, 16, 18, 19, 21)
 TAIL: Final = 60  # lines of the trace that are shown
-AGAIN_CALLS_MAX: Final = 80  # within which the power fails once more
+MAX_AGAIN_CALLS: Final = 80  # within which the power fails once more
 
 
 # What becomes of what was not synced. The last two differ from node to node, and in the last the power fails again
@@ -59,7 +59,7 @@ class Cut:
         return self._chance.choice(list(Loss))
 
     def calls_until_again(self) -> int:
-        return self._chance.randint(1, AGAIN_CALLS_MAX)
+        return self._chance.randint(1, MAX_AGAIN_CALLS)
 
     def command(self) -> str:
         mutated = f" --mutant {self._mutant}" if self._mutant else ""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 # Small portions: so snapshots of some ten kilobytes are taken and sent in many steps, and tasks that are due together
 # arrive with several entries.
 PORTIONS: Final = (
-    (state, "ARRIVALS_MAX", 9),
+    (state, "MAX_ARRIVALS", 9),
     (compaction, "SLICE_RECORDS", 9),
     (compaction, "SYNC_BYTES", 12 << 10),
     (receiver, "SYNC_BYTES", 12 << 10),

@@ -323,7 +323,7 @@ def _snapshot_of_a_leader_that_is_cut_off() -> list[str]:
     for other in cluster.nodes:
         cluster.fabric.cut(leader.name, other, is_reset=True)
     engine, upkeep = leader.engine, leader.running._compactor
-    upkeep._limits = upkeep._limits._replace(bytes_between_min=0)
+    upkeep._limits = upkeep._limits._replace(min_bytes_between=0)
     upkeep._last_bytes = 0
     leader.process.deliver(
         lambda: engine.append_config(_list_of((*engine.members, _LEARNER))) and None

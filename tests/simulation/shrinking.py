@@ -11,7 +11,7 @@ from typing import Final
 from tests.simulation.options import Options
 from tests.simulation.simulation import Result
 
-RUNS_MAX: Final = 60
+MAX_RUNS: Final = 60
 
 
 class Shrinker:
@@ -43,7 +43,7 @@ class Shrinker:
         with_only: Callable[[Options, tuple[int, ...]], Options],
     ) -> Result:
         kept, parts = tuple(numbers), 2
-        while kept and self._runs < RUNS_MAX:
+        while kept and self._runs < MAX_RUNS:
             size = max(1, len(kept) // parts)
             for start in range(0, len(kept), size):
                 fewer = kept[:start] + kept[start + size :]
@@ -59,7 +59,7 @@ class Shrinker:
         return result
 
     def _try(self, options: Options) -> Result | None:
-        if self._runs >= RUNS_MAX:
+        if self._runs >= MAX_RUNS:
             return None
         self._runs += 1
         result = self._run(options)

@@ -44,11 +44,11 @@ SERVE_S: Final = 45.0
 REPLACE_S: Final = 60.0  # and a damaged one is replaced
 QUIET_S: Final = 12.0  # for clients to finish what they are at
 EQUAL_S: Final = 6.0  # for states to become equal
-LISTING_MAX: Final = 10_000
-LISTINGS_MAX: Final = 20  # times, until nothing was applied meanwhile
+MAX_LISTING: Final = 10_000
+MAX_LISTINGS: Final = 20  # times, until nothing was applied meanwhile
 LISTING_MS: Final = 600  # what it takes
 SETTLE_S: Final = 10.0  # for what becomes due after all has ended
-CLOSES_MAX: Final = 20
+MAX_CLOSES: Final = 20
 
 
 @dataclass
@@ -228,7 +228,7 @@ class Simulation:
         Lists of different moments may differ: what is collected by time goes on. So all are asked again
         if an entry was applied meanwhile.
         """
-        for _ in range(LISTINGS_MAX):
+        for _ in range(MAX_LISTINGS):
             self._settle()
             before, listings = self._entries(), self._listings()
             if self.cluster.checker.is_broken:
@@ -270,11 +270,11 @@ class Simulation:
         listings: dict[str, dict[str, TaskRow]] = {}
 
         async def list_all(name: str) -> None:
-            queues = await self.gateway.read(name, Queues((), (), LISTING_MAX))
+            queues = await self.gateway.read(name, Queues((), (), MAX_LISTING))
             rows: dict[str, TaskRow] = {}
             for queue in queues.outcome if queues.status == DONE else ():
                 told = await self.gateway.read(
-                    name, Tasks(queue.name, "", (), LISTING_MAX, omit_values=False)
+                    name, Tasks(queue.name, "", (), MAX_LISTING, omit_values=False)
                 )
                 rows.update((row.id, row) for row in told.outcome)
             listings[name] = rows
@@ -371,7 +371,7 @@ def _end_tasks() -> None:
 
 def _close(work: Any) -> None:
     """End a coroutine. One that awaits something at its end has to be told several times."""
-    for _ in range(CLOSES_MAX):
+    for _ in range(MAX_CLOSES):
         try:
             work.close()
         except RuntimeError:  # it goes on awaiting

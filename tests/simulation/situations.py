@@ -18,7 +18,7 @@ from raftq_cluster.core.handlers import leases
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.operations import CLAIM, Claim
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.rights import INSERT
+from raftq_cluster.core.permissions import INSERT
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.protocol import requests
 from tests.checkers.history import DONE
@@ -319,7 +319,7 @@ def a_task_ends_its_worker() -> str:
     """The worker of a task that may be claimed only once dies, and another worker asks."""
 
     async def work(_simulation: Simulation, ask: Callable[..., Any]) -> str:
-        await ask(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, claims_max=1))
+        await ask(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_expired_leases=1))
         await ask(modify(inserts=[op.Insert("/a", "t")]))
         await ask(claim("/a", lease_ms=300))
         await asyncio.sleep(1.0)
@@ -333,7 +333,7 @@ def the_cluster_is_away_for_longer_than_a_lease() -> str:
     """A healthy worker has a task that may be claimed only once, and all nodes are away for a while."""
 
     async def work(simulation: Simulation, ask: Callable[..., Any]) -> str:
-        await ask(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, claims_max=1))
+        await ask(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_expired_leases=1))
         await ask(modify(inserts=[op.Insert("/a", "t")]))
         (row,) = (await ask(claim("/a", lease_ms=2_000))).tasks
         for node in simulation.cluster.nodes.values():

@@ -45,7 +45,7 @@ name = "email"
 [[issuer.grant]]
 claim = "groups"
 has = "mailers"
-rights = ["read,claim:*"]
+permissions = ["read,claim:*"]
 """
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final, get_args, get_type_hints
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 from raftq_cluster.core.field_types import Order, RareFields
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.tables.settings import SettingsRow
@@ -44,22 +44,22 @@ _FEATURES: Final = (
 _PREREQUISITES: Final = {
     "Settle": "serial", "SkipSerials": "serial", "Retry": "key", "Forget": "key", "Withdraw": "key", "token": "key",
     "ClaimDocs": "docs", "CollectDocs": "docs /a/done/gc=0", "Collect": "/a/done/gc=0", "forgery": "Import", "docs": "value arrival",
-    "rate_per_group": "group batches", "running_max_per_group": "group", "priority": "order", "kind": "value",
+    "rate_per_group": "group batches", "max_running_per_group": "group", "priority": "order", "kind": "value",
     "paused": "rare", "/a/err": "queue err", "/a/done/gc=0": "queue", "/a/ask=x": "links",
     "/a/ask=x;gc=0": "links queue", "Import": "key Forget", "Restricted": "queue",
 }  # fmt: skip
 _RATES: Final = ("1/h", "1/h", "30/m", "2/s", "300/s")
 _SETTING_VALUES: Final[dict[str, tuple[Any, ...]]] = {
-    "order": get_args(Order)[1], "paused": (True, True, False), "lease_ms": (500,), "lease_ms_min": (100,),
-    "lease_ms_max": (2_000,), "running_max": (1, 2), "rate": _RATES, "running_max_per_group": (1, 2),
-    "tasks_max": (2, 4), "claims_max": (1, 2), "rate_per_group": _RATES,
+    "order": get_args(Order)[1], "paused": (True, True, False), "lease_ms": (500,), "min_lease_ms": (100,),
+    "max_lease_ms": (2_000,), "max_running": (1, 2), "rate": _RATES, "max_running_per_group": (1, 2),
+    "max_tasks": (2, 4), "max_expired_leases": (1, 2), "rate_per_group": _RATES,
 }  # fmt: skip
 _TIME_JUMPS_MS: Final = (1, 7, 200, 500, 1_024, 5_000, 61_000, 301_000, 3_600_000, -3_000)
 _DURATIONS_MS: Final = (1, 150, 1_000, 30_000, 400_000)
 _GRANTS: Final = (
-    (("/a", rights.ALL), ("/b", rights.INSERT)),
-    (("/a*", rights.READ | rights.INSERT | rights.CLAIM),),
-    (("/*", rights.ALL),),
+    (("/a", permissions.ALL), ("/b", permissions.INSERT)),
+    (("/a*", permissions.READ | permissions.INSERT | permissions.CLAIM),),
+    (("/*", permissions.ALL),),
 )
 ENTRIES: Final = 30  # in an episode
 
@@ -302,7 +302,7 @@ _FIELDS: Final[dict[str, Callable[[Generator, dict[str, Any]], Any]]] = {
     "InsertCommitted.inserts": lambda g, _: [g._draw(op.Insert, id=g._task_id(exists=False))],
     "skipped": _one_of(10),
     "grants": _one_of(*_GRANTS),
-    "WhenFull.limit": _one_of(("bytes_held_max", 1)),
+    "WhenFull.limit": _one_of(("max_bytes_held", 1)),
     "step": lambda g, _: g._import_step(),
     "Import.id": _one_of(""),
     "number": _one_of(0),

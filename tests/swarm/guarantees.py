@@ -137,7 +137,7 @@ class GuaranteeChecker:
                 is_paused = machine.settings.resolve(row.queue).paused
                 require(not is_paused, "a task expires in a paused queue", row)
         for task in held:
-            limit = machine.settings.resolve(before[task.id].queue).claims_max
+            limit = machine.settings.resolve(before[task.id].queue).max_expired_leases
             if limit and task.pos >= 0 and before[task.id].expired_leases + 1 >= limit:
                 is_moved = task.queue.name == before[task.id].queue + "/err"
                 require(is_moved, "a task is not dead-lettered after its last lease", task.row())
@@ -331,9 +331,9 @@ class GuaranteeChecker:
     def _may_be_held_back(self, row: TaskRow) -> bool:
         settings = self._machine.settings.resolve(row.queue)
         limits = (
-            settings.running_max,
+            settings.max_running,
             settings.rate,
-            row.group and (settings.running_max_per_group or settings.rate_per_group),
+            row.group and (settings.max_running_per_group or settings.rate_per_group),
         )
         return bool(settings.paused) or any(limits)
 
@@ -364,7 +364,7 @@ class GuaranteeChecker:
         )
         for (queue, group), count in (new - old).items():
             settings = self._machine.settings.resolve(queue)
-            limit = settings.running_max_per_group if group else settings.running_max
+            limit = settings.max_running_per_group if group else settings.max_running
             require(
                 limit is None or old[queue, group] + count <= limit,
                 "too many tasks are held",

@@ -104,7 +104,7 @@ def _check_groups(machine: Machine, queue: Queue, tasks: list[Task]) -> None:
         if not group:
             claimable += ready
         elif f"{queue.name} {group}" not in machine.rate_limits.resting:
-            claimable += max(0, min(ready, (queue.running_max_per_group or maxsize) - held[group]))
+            claimable += max(0, min(ready, (queue.max_running_per_group or maxsize) - held[group]))
     _equal("claimable tasks of groups", queue.groups.claimable_total, claimable)
 
 

@@ -97,7 +97,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str]] = {
     "an import forgets refusals by blocks": (
         IdempotencyTable.forget_refusals,
         "in self._blocks]",
-        "in list(self._blocks)[: EXPIRED_MAX // BLOCK_RECORDS]]",
+        "in list(self._blocks)[: MAX_EXPIRED // BLOCK_RECORDS]]",
         "a restored machine has",
     ),
     "abandoned signals are left for the next entry": (
@@ -112,7 +112,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str]] = {
         "False",
         "an expired task is delivered",
     ),
-    "running_max is off by one": (
+    "max_running is off by one": (
         Queue.room,
         "- self.held",
         "- self.held + 1",

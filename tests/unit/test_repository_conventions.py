@@ -13,7 +13,7 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 SOURCE_ROOTS: Final = ("client", "cluster", "scripts", "tests")
-FUNCTION_LINES_MAX: Final = 50
+MAX_FUNCTION_LINES: Final = 50
 VAGUE_NAMES: Final = frozenset(
     f"{name}{plural}"
     for name in ("util", "helper", "common", "manager", "misc")
@@ -184,7 +184,7 @@ def test_functions_are_within_line_limit() -> None:
         f"{path}:{line} {name} has {count} lines"
         for path in modules()
         for line, name, count in facts(path).functions
-        if count > FUNCTION_LINES_MAX
+        if count > MAX_FUNCTION_LINES
     ]
     assert long == []
 

@@ -1,7 +1,7 @@
 """Hold claimed tasks for another task library, and renew their leases until the library settles them.
 
 A *delivery* is one claim of a task, and is identified by a *tag*. To *settle* a delivery is to delete its task, release
-it, or move it to the error queue. This module is independent of any particular library, and runs in the client's event
+it, or move it to the dead-letter queue. This module is independent of any particular library, and runs in the client's event
 loop.
 """
 
@@ -14,7 +14,7 @@ from typing import Final
 from raftq.adapters.until_known import until_known
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, RaftqError
-from raftq.model.tasks import Change, Task, error_queue
+from raftq.model.tasks import Change, Task, dead_letter_queue
 from raftq.transport.backoff import Backoff
 from raftq.wire.durations import Duration
 from raftq.worker.leases import Lease, LeaseRenewer
@@ -69,17 +69,21 @@ class Deliveries:
             tag, lambda task: task.change(delay=delay) if was_started else task.unclaim(delay=delay)
         )
 
-    def quarantine(self, tag: str, err: str) -> None:
-        """Move the task to its error queue."""
-        self._settle(tag, lambda task: task.change(queue=error_queue(task.queue), delay=0, err=err))
+    def dead_letter(self, tag: str, err: str) -> None:
+        """Move the task to its dead-letter queue."""
+        self._settle(
+            tag, lambda task: task.change(queue=dead_letter_queue(task.queue), delay=0, err=err)
+        )
 
-    def retry(self, tag: str, err: str, attempts_max: int) -> None:
-        """Count a failed attempt and release the task with a backoff, or quarantine it at ``attempts_max`` (1 or more)."""
+    def retry(self, tag: str, err: str, max_attempts: int) -> None:
+        """Count a failed attempt and release the task with a backoff, or dead-letter it at ``max_attempts`` (1 or more)."""
 
         def change(task: Task) -> Change:
             attempt = task.attempt + 1
-            if attempt >= attempts_max:
-                return task.change(queue=error_queue(task.queue), delay=0, attempt=attempt, err=err)
+            if attempt >= max_attempts:
+                return task.change(
+                    queue=dead_letter_queue(task.queue), delay=0, attempt=attempt, err=err
+                )
             return task.change(delay=RETRY_BACKOFF.pause_s(task.attempt), attempt=attempt, err=err)
 
         self._settle(tag, change)

@@ -14,8 +14,8 @@ from raftq.model.tasks import Insert, Modified
 
 CLAIMANT: Final = "expiring-docs"
 # The longest lease, and so the longest lifetime of a doc that expires.
-LEASE_MS_MAX: Final = 7 * 86_400_000
-IDS_MAX: Final = 500  # doc ids to read in one request
+MAX_LEASE_MS: Final = 7 * 86_400_000
+MAX_IDS: Final = 500  # doc ids to read in one request
 
 
 class ExpiringDocs:
@@ -35,9 +35,9 @@ class ExpiringDocs:
     async def read(self, client: AsyncClient, ids: Sequence[str]) -> dict[str, Any]:
         """Return the values of the docs that exist, by id."""
         docs: list[Doc] = []
-        for start in range(0, len(ids), IDS_MAX):
-            chunk = ids[start : start + IDS_MAX]
-            docs += await client.docs(self.namespace, id=chunk, limit=IDS_MAX)
+        for start in range(0, len(ids), MAX_IDS):
+            chunk = ids[start : start + MAX_IDS]
+            docs += await client.docs(self.namespace, id=chunk, limit=MAX_IDS)
         return {doc.id: doc.value for doc in docs}
 
     async def write(

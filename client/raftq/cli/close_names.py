@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     from raftq import Client
     from raftq.cli.invocation import Invocation
 
-_QUEUES_MAX: Final = 100_000  # the most queues that one request can list
+_MAX_QUEUES: Final = 100_000  # the most queues that one request can list
 
 
 def warn_if_unknown_path(invocation: "Invocation", client: "Client", path: str) -> None:
@@ -76,7 +76,7 @@ def _known_queues(client: "Client", wanted: str) -> set[str]:
     """
     from raftq.jobs.listing import queue_of_function
 
-    queues = client.queues(limit=_QUEUES_MAX)
+    queues = client.queues(limit=_MAX_QUEUES)
     # If the node asks a policy agent (raftqd --authorize), a token may see a queue only in a request that names it.
     # Such a node also lists only the workers of queues that the token's previous read was allowed to see
     # (``service/access/opa.py``). So no other request may come between this one and served_queues.

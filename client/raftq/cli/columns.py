@@ -38,12 +38,12 @@ if TYPE_CHECKING:
 Formatter: TypeAlias = Callable[[Any, int], str]
 """Returns the text of a cell, given the row and the log time in ms."""
 
-_ERROR_CHARS_MAX: Final = 80  # longer errors are truncated in tables
-_ERROR_CHARS_MIN: Final = 24  # a narrow terminal may truncate errors down to this length
-_VALUE_CHARS_MAX: Final = 60  # longer values are truncated in tables; JSON has them in full
+_MAX_ERROR_CHARS: Final = 80  # longer errors are truncated in tables
+_MIN_ERROR_CHARS: Final = 24  # a narrow terminal may truncate errors down to this length
+_MAX_VALUE_CHARS: Final = 60  # longer values are truncated in tables; JSON has them in full
 # A worker that has not asked for tasks for this long is shown as busy, because an idle one keeps asking.
 # `raftq workers` hides it if it holds no task.
-SILENCE_MS_MAX: Final = 10_000
+MAX_SILENCE_MS: Final = 10_000
 
 
 class Column(NamedTuple):
@@ -54,7 +54,7 @@ class Column(NamedTuple):
     show: Formatter
     right: bool = False  # right-aligned
     wide: bool = False  # shown only with -o wide
-    chars_min: int = 0  # a narrow terminal may truncate it to this width; 0 means never
+    min_chars: int = 0  # a narrow terminal may truncate it to this width; 0 means never
     only_if_any: bool = False  # hidden if it is empty in all rows, except with -o wide
     spare: bool = False  # may be dropped, rightmost first, if the terminal is too narrow
 
@@ -78,8 +78,8 @@ def value_text(value: Any) -> str:
     return printable(json.dumps(value, ensure_ascii=False))
 
 
-def _truncate(text: str, chars_max: int) -> str:
-    return text if len(text) <= chars_max else text[: chars_max - 1] + "…"
+def _truncate(text: str, max_chars: int) -> str:
+    return text if len(text) <= max_chars else text[: max_chars - 1] + "…"
 
 
 def _field(name: str) -> Formatter:
@@ -102,7 +102,7 @@ def _document_field(to_document: Callable[[Any], Document], name: str) -> Format
         if value is None:
             return ""
         text = value if isinstance(value, str) else value_text(value)
-        return _truncate(printable(text), _VALUE_CHARS_MAX)
+        return _truncate(printable(text), _MAX_VALUE_CHARS)
 
     return show
 
@@ -128,12 +128,12 @@ def task_state(task: "Task", now_ms: int) -> str:
 
 
 def _value(row: "Task | Doc", _now_ms: int) -> str:
-    return _truncate(value_text(row.value), _VALUE_CHARS_MAX)
+    return _truncate(value_text(row.value), _MAX_VALUE_CHARS)
 
 
 def _error(task: "Task", _now_ms: int) -> str:
     """Return the first line of the error. The rest is a traceback, which ``raftq get`` shows."""
-    return _truncate(printable(task.err.partition("\n")[0]), _ERROR_CHARS_MAX)
+    return _truncate(printable(task.err.partition("\n")[0]), _MAX_ERROR_CHARS)
 
 
 def _lease_left(doc: "Doc", now_ms: int) -> str:
@@ -143,21 +143,21 @@ def _lease_left(doc: "Doc", now_ms: int) -> str:
 _TASK_COLUMNS: Final = (
     Column("id", "ID", _field("id")),
     _number_column("version", "VERSION", spare=True),
-    Column("queue", "QUEUE", _field("queue"), chars_min=16, spare=True),
+    Column("queue", "QUEUE", _field("queue"), min_chars=16, spare=True),
     Column("at", "STATE", task_state),
-    Column("group", "GROUP", _field("group"), chars_min=12, only_if_any=True, spare=True),
-    Column("claimant", "CLAIMANT", _field("claimant"), chars_min=12, only_if_any=True, spare=True),
+    Column("group", "GROUP", _field("group"), min_chars=12, only_if_any=True, spare=True),
+    Column("claimant", "CLAIMANT", _field("claimant"), min_chars=12, only_if_any=True, spare=True),
     _number_column("claims", "CLAIMS", spare=True),
     _number_column("attempt", "ATTEMPT", spare=True),
     _number_column("priority", "PRIORITY", wide=True),
     Column("created", "CREATED", _time_field("created"), wide=True),
     Column("modified", "MODIFIED", _time_field("modified"), wide=True),
-    Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
+    Column("err", "ERROR", _error, min_chars=_MIN_ERROR_CHARS, only_if_any=True),
 )
 TASKS: Final = TableLayout(
     noun="task",
     key="id",
-    columns=(*_TASK_COLUMNS, Column("value", "VALUE", _value, chars_min=10)),
+    columns=(*_TASK_COLUMNS, Column("value", "VALUE", _value, min_chars=10)),
     document=task_document,
 )
 TASKS_WITHOUT_VALUES: Final = TableLayout(
@@ -172,13 +172,13 @@ _DOC_COLUMNS: Final = (
     Column("secondary_key", "SECONDARY KEY", _field("secondary_key"), only_if_any=True),
     _number_column("version", "VERSION", spare=True),
     Column("at", "HELD", _lease_left, only_if_any=True),
-    Column("claimant", "CLAIMANT", _field("claimant"), chars_min=12, only_if_any=True),
+    Column("claimant", "CLAIMANT", _field("claimant"), min_chars=12, only_if_any=True),
     Column("modified", "MODIFIED", _time_field("modified"), wide=True),
 )
 DOCS: Final = TableLayout(
     noun="doc",
     key="id",
-    columns=(*_DOC_COLUMNS, Column("value", "VALUE", _value, chars_min=10)),
+    columns=(*_DOC_COLUMNS, Column("value", "VALUE", _value, min_chars=10)),
     document=doc_document,
 )
 DOCS_WITHOUT_VALUES: Final = TableLayout(
@@ -224,7 +224,7 @@ def _last_asked(worker: "Worker", now_ms: int) -> str:
     if worker.ended_at:
         return f"ended {format_duration(now_ms - worker.ended_at)} ago"
     silent_ms = now_ms - worker.asked_at
-    busy = ", busy" if silent_ms > SILENCE_MS_MAX else ""
+    busy = ", busy" if silent_ms > MAX_SILENCE_MS else ""
     return f"{format_duration(silent_ms)} ago{busy}"
 
 
@@ -232,7 +232,7 @@ QUEUES: Final = TableLayout(
     noun="queue",
     key="name",
     columns=(
-        Column("name", "QUEUE", _field("name"), chars_min=36),
+        Column("name", "QUEUE", _field("name"), min_chars=36),
         _number_column("tasks", "TASKS"),
         _number_column("ready", "READY"),
         _number_column("claimed", "CLAIMED"),
@@ -259,11 +259,11 @@ FAILURES: Final = TableLayout(
     noun="error",
     key="queue",
     columns=(
-        Column("origin", "QUEUE", _field("origin"), chars_min=16),
+        Column("origin", "QUEUE", _field("origin"), min_chars=16),
         _number_column("tasks", "TASKS"),
         Column("first", "FIRST", _optional_time_field("first"), spare=True),
         Column("last", "LAST", _optional_time_field("last"), spare=True),
-        Column("error", "ERROR", _field("error"), chars_min=_ERROR_CHARS_MIN),
+        Column("error", "ERROR", _field("error"), min_chars=_MIN_ERROR_CHARS),
         Column("queue", "ERROR QUEUE", _field("queue"), wide=True),
     ),
     document=failure_document,
@@ -307,22 +307,22 @@ def _next_run(task: "Task", now_ms: int) -> str:
 
 _JOB_NAME_COLUMNS: Final = (
     Column("id", "ID", _field("id")),
-    Column("function", "JOB", _document_field(job_document, "function"), chars_min=16),
+    Column("function", "JOB", _document_field(job_document, "function"), min_chars=16),
 )
 _JOB_DETAIL_COLUMNS: Final = (
-    Column("arguments", "ARGUMENTS", _document_field(job_document, "arguments"), chars_min=10),
+    Column("arguments", "ARGUMENTS", _document_field(job_document, "arguments"), min_chars=10),
     Column("claimed_at", "RUNNING FOR", _running_for, right=True, only_if_any=True),
     _number_column("attempt", "ATTEMPTS", spare=True),
     Column(
         "note",
         "NOTE",
         _document_field(job_document, "note"),
-        chars_min=8,
+        min_chars=8,
         only_if_any=True,
         spare=True,
     ),
     Column("created", "CREATED", _time_field("created"), wide=True),
-    Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
+    Column("err", "ERROR", _error, min_chars=_MIN_ERROR_CHARS, only_if_any=True),
 )
 JOBS: Final = TableLayout(
     noun="job", key="id", columns=(*_JOB_NAME_COLUMNS, *_JOB_DETAIL_COLUMNS), document=job_document
@@ -334,7 +334,7 @@ JOB_COUNTS: Final = TableLayout(
     noun="function",
     key="name",
     columns=(
-        Column("name", "JOB", _field("name"), chars_min=24),
+        Column("name", "JOB", _field("name"), min_chars=24),
         _number_column("waiting", "WAITING"),
         _number_column("scheduled", "SCHEDULED", spare=True),
         _number_column("retrying", "RETRYING"),
@@ -355,14 +355,14 @@ SCHEDULES: Final = TableLayout(
     key="id",
     columns=(
         Column("id", "ID", _field("id")),
-        Column("job", "JOB", _document_field(schedule_document, "job"), chars_min=16),
+        Column("job", "JOB", _document_field(schedule_document, "job"), min_chars=16),
         Column("schedule", "SCHEDULE", _document_field(schedule_document, "schedule")),
         Column("timezone", "TIME ZONE", _document_field(schedule_document, "timezone"), spare=True),
         Column("next", "NEXT RUN", _next_run),
         Column(
             "arguments", "ARGUMENTS", _document_field(schedule_document, "arguments"), wide=True
         ),
-        Column("err", "ERROR", _error, chars_min=_ERROR_CHARS_MIN, only_if_any=True),
+        Column("err", "ERROR", _error, min_chars=_MIN_ERROR_CHARS, only_if_any=True),
     ),
     document=schedule_document,
 )

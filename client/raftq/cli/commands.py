@@ -28,7 +28,7 @@ VERBS: Final[dict[str, dict[str, Entry]]] = {
         "claim": Entry("claim", "Claim tasks"),
         "renew": Entry("renew", "Extend the lease of claimed tasks"),
         "done": Entry("done", "Delete claimed tasks after their work is done"),
-        "fail": Entry("fail", "Move tasks to the error queue, or run them again later"),
+        "fail": Entry("fail", "Move tasks to the dead-letter queue, or run them again later"),
         "move": Entry("move", "Move the tasks of a queue to another one"),
         "requeue": Entry("requeue", "Run failed tasks again"),
         "send": Entry("send", "Answer a question that a job is waiting for"),

@@ -36,7 +36,7 @@ _NO_NODE_REACHABLE: Final = Advice(
     "check that a node is running (raftqd dev starts one), and that --url or RAFTQ_URL has its address",
 )
 _QUEUE_FULL: Final = Advice(
-    ERROR, "finish or delete tasks, or raise the limit: raftq queues set QUEUE --tasks-max N"
+    ERROR, "finish or delete tasks, or raise the limit: raftq queues set QUEUE --max-tasks N"
 )
 _ADVICE: Final[dict[str, Advice]] = {
     "bad_request": Advice(USAGE),
@@ -89,7 +89,7 @@ def _advice(error: "RaftqError") -> Advice:
         key = getattr(error, "idempotency_key", "")
         next_step = f"run the command again with --idempotency-key {key}" if key else ""
         return Advice(OUTCOME_UNKNOWN, next_step)
-    if error.code == "store_full" and error.limit_name == "tasks_max":
+    if error.code == "store_full" and error.limit_name == "max_tasks":
         return _QUEUE_FULL
     return _ADVICE.get(error.code, Advice(ERROR))
 

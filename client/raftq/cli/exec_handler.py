@@ -19,7 +19,7 @@ from raftq.supervisor import orphan_guard
 from raftq.worker import Reject, RetryError
 
 TRY_AGAIN: Final = 75  # EX_TEMPFAIL of sysexits.h
-ERR_BYTES_MAX: Final = 8 * 1024  # how much of the end of stderr is stored as the task's error
+MAX_ERR_BYTES: Final = 8 * 1024  # how much of the end of stderr is stored as the task's error
 _CHUNK_BYTES: Final = 64 * 1024
 _GRACE_S: Final = 5.0  # the wait between SIGTERM and SIGKILL, and the wait for stderr to close
 _POLL_S: Final = 0.02  # how often to check whether a process group has ended
@@ -110,7 +110,7 @@ class _StderrPipe:
             self._write_end = -1  # closed
 
     async def forward(self) -> bytes:
-        """Copy the command's stderr to this process's stderr, and return its last ``ERR_BYTES_MAX`` bytes."""
+        """Copy the command's stderr to this process's stderr, and return its last ``MAX_ERR_BYTES`` bytes."""
         loop = asyncio.get_running_loop()
         reader = asyncio.StreamReader()
         with os.fdopen(os.dup(self._read_end), "rb") as pipe:
@@ -123,7 +123,7 @@ class _StderrPipe:
                     with suppress(OSError):  # the reader of our stderr may have gone
                         sys.stderr.buffer.write(chunk)
                         sys.stderr.flush()
-                    tail = (tail + chunk)[-ERR_BYTES_MAX:]
+                    tail = (tail + chunk)[-MAX_ERR_BYTES:]
             except asyncio.CancelledError:
                 return tail  # _collect_stderr has stopped waiting for EOF
             finally:

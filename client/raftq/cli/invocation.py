@@ -29,8 +29,8 @@ TIMEOUT_S: Final = 10.0  # longer than a leader election, but short enough for i
 UNREACHABLE_S: Final = 2.0
 OUTPUTS: Final = ("table", "wide", "json", "jsonl", "csv", "id")
 # In effect no client-side limit, because nodes may be configured for larger values.
-_BYTES_MAX: Final = 2**40
-_CLAIMANT_CHARS_MAX: Final = 64  # the protocol's limit
+_MAX_BYTES: Final = 2**40
+_MAX_CLAIMANT_CHARS: Final = 64  # the protocol's limit
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -52,8 +52,8 @@ def open_client(url: str, *, unreachable_s: float | None = None, **options: Any)
     if unreachable_s is not None:
         timeouts = Timeouts(unreachable_s=unreachable_s)
         credentials = options.pop("credentials", None)
-        options["transport"] = open_transport(url, _BYTES_MAX, timeouts, credentials)
-    return Client(url, value_bytes_max=_BYTES_MAX, **options)
+        options["transport"] = open_transport(url, _MAX_BYTES, timeouts, credentials)
+    return Client(url, max_value_bytes=_MAX_BYTES, **options)
 
 
 class Invocation:
@@ -163,7 +163,7 @@ def default_claimant() -> str:
 
     user = os.environ.get("USER") or os.environ.get("LOGNAME") or _login_name()
     name = "".join(char if char.isprintable() and char != " " else "_" for char in user)
-    return f"{name}@{gethostname()}"[:_CLAIMANT_CHARS_MAX]
+    return f"{name}@{gethostname()}"[:_MAX_CLAIMANT_CHARS]
 
 
 def _login_name() -> str:

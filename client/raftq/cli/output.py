@@ -124,11 +124,11 @@ def _write_table(printer: Printer, layout: TableLayout, rows: Sequence[Any], now
         column: [column.show(row, now_ms) for row in rows]
         for column in printer.visible_columns(layout, rows, now_ms)
     }
-    width_max = _available_width()
+    max_width = _available_width()
     has_default_columns = printer.fmt == "table" and not printer.columns
-    omitted = drop_spare_columns(texts, width_max) if has_default_columns else []
+    omitted = drop_spare_columns(texts, max_width) if has_default_columns else []
     # If the table is still too wide, let the terminal wrap its lines, so that rich does not cut them off.
-    open_console(_UNLIMITED_WIDTH).print(make_table(texts, width_max))
+    open_console(_UNLIMITED_WIDTH).print(make_table(texts, max_width))
     printer.report_omitted(omitted)
 
 
@@ -153,28 +153,28 @@ def _available_width() -> int:
     return get_terminal_size().columns if sys.stdout.isatty() else _UNLIMITED_WIDTH
 
 
-def drop_spare_columns(texts: dict[Column, list[str]], width_max: int) -> list[str]:
-    """Remove columns marked ``spare``, rightmost first, until ``texts`` fits ``width_max``. Return their headers."""
+def drop_spare_columns(texts: dict[Column, list[str]], max_width: int) -> list[str]:
+    """Remove columns marked ``spare``, rightmost first, until ``texts`` fits ``max_width``. Return their headers."""
     min_widths = {}
     for column, cells in texts.items():
         narrowest, _ = _width_range(column, cells)
         min_widths[column] = _GAP + narrowest
     omitted = []
     for column in [column for column in reversed(texts) if column.spare]:
-        if sum(min_widths.values()) - _GAP > width_max:
+        if sum(min_widths.values()) - _GAP > max_width:
             del texts[column], min_widths[column]
             omitted.append(column.header)
     return omitted
 
 
-def make_table(texts: Mapping[Column, Sequence[str]], width_max: int) -> "Table":
-    """Return a borderless table. If it is wider than ``width_max``, truncate columns, leftmost first."""
+def make_table(texts: Mapping[Column, Sequence[str]], max_width: int) -> "Table":
+    """Return a borderless table. If it is wider than ``max_width``, truncate columns, leftmost first."""
     from rich.table import Table
     from rich.text import Text
 
     table = Table(box=None, pad_edge=False, padding=(0, _GAP, 0, 0), header_style="bold")
     widths = [_width_range(*item) for item in texts.items()]
-    excess = sum(_GAP + widest for _, widest in widths) - _GAP - width_max
+    excess = sum(_GAP + widest for _, widest in widths) - _GAP - max_width
     for column, (narrowest, widest) in zip(texts, widths, strict=True):
         cut = max(0, min(excess, widest - narrowest))
         excess -= cut
@@ -195,7 +195,7 @@ def _width_range(column: Column, texts: Sequence[str]) -> tuple[int, int]:
     from rich.cells import cell_len
 
     widest = max(map(cell_len, (column.header, *texts)))
-    truncated = min(widest, column.chars_min) if column.chars_min else widest
+    truncated = min(widest, column.min_chars) if column.min_chars else widest
     return max(truncated, len(column.header)), widest
 
 

@@ -10,7 +10,7 @@ def send(task: Task) -> None:
     """Accept a task whose value has an e-mail address under ``to``.
 
     Raises:
-        Reject: there is no address. The worker then moves the task to the error queue, with this error.
+        Reject: there is no address. The worker then moves the task to the dead-letter queue, with this error.
     """
     value: Any = task.value
     to = value.get("to") if isinstance(value, dict) else None

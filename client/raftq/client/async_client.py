@@ -22,7 +22,7 @@ from raftq.client.calls import (
 from raftq.errors import DependencyError, InvalidRequest, NotFound, ProtocolError, TooLarge
 from raftq.model.docs import Doc, DocChange, DocInsert, DocSet, DocTarget, add_docs
 from raftq.model.tasks import (
-    ERROR_QUEUE_SUFFIX,
+    DEAD_LETTER_QUEUE_SUFFIX,
     Change,
     IndexedReply,
     Insert,
@@ -33,18 +33,18 @@ from raftq.model.tasks import (
     TaskList,
     TaskPage,
     complete_reply,
-    error_queue,
+    dead_letter_queue,
     versions_of,
     with_err,
     with_value,
 )
-from raftq.model.values import VALUE_BYTES_MAX
+from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
 from raftq.transport.event_loop import enter_loop
 from raftq.transport.factory import open_transport
-from raftq.transport.failover import BODY_BYTES_MAX
+from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import documents, membership, verification
 from raftq.wire.diagnosis import (
     Failure,
@@ -101,20 +101,20 @@ R = TypeVar("R")
 # The default timeout of a call with all its retries; much longer than a leader election takes.
 TIMEOUT_S: Final = 30.0
 # The most inserts that put_many sends in one request; a node's default limit.
-PARTS_MAX: Final = 1_000
+MAX_PARTS: Final = 1_000
 # The most ids in one request of tasks(), because over HTTP they must fit into the request line.
 IDS_PER_REQUEST: Final = 64
 _ENVELOPE_BYTES: Final = 1024  # room for the fields of a request other than its inserts
-POLL_S_FIRST: Final = 0.05  # the first pause of wait_empty; it doubles up to POLL_S_MAX
-POLL_S_MAX: Final = 2.0
+POLL_S_FIRST: Final = 0.05  # the first pause of wait_empty; it doubles up to MAX_POLL_S
+MAX_POLL_S: Final = 2.0
 
 FIRST: Final = "0"  # the cursor of the first page
 PAGE_TASKS: Final = 1_000  # the default page size
 
 Part = TypeVar("Part", bound="Change | Task | Target")
 
-# The default error of a quarantined task. It needs one, because a move without an error does not count as a failure.
-DEFAULT_QUARANTINE_ERROR: Final = "quarantined without an error text"
+# The default error of a dead-lettered task. It needs one, because a move without an error does not count as a failure.
+DEFAULT_DEAD_LETTER_ERROR: Final = "dead-lettered without an error text"
 
 
 class ClaimedDocs(IndexedReply, kw_only=True):
@@ -142,7 +142,7 @@ class AsyncClient:
         claimant: the name under which this client claims tasks. Default: a random name.
         timeout: how long a call may take with all its retries. The time that a call waits for a task
             is not counted.
-        value_bytes_max: the largest value of a task, in bytes. Larger ones are not sent.
+        max_value_bytes: the largest value of a task, in bytes. Larger ones are not sent.
         transport: sends the calls in place of ``urls``, for tests.
         clock: measures waits and pauses, for tests.
 
@@ -160,15 +160,15 @@ class AsyncClient:
         credentials: Credentials | None = None,
         claimant: str | None = None,
         timeout: Duration = TIMEOUT_S,
-        value_bytes_max: int = VALUE_BYTES_MAX,
+        max_value_bytes: int = MAX_VALUE_BYTES,
         transport: Transport | None = None,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
         self.claimant = claimant or default_claimant()
         self.clock = clock
-        self._value_bytes_max = value_bytes_max
-        body_bytes_max = max(BODY_BYTES_MAX, 2 * value_bytes_max)  # for base64 and other fields
-        transport = transport or open_transport(urls, body_bytes_max, credentials=credentials)
+        self._max_value_bytes = max_value_bytes
+        max_body_bytes = max(MAX_BODY_BYTES, 2 * max_value_bytes)  # for base64 and other fields
+        transport = transport or open_transport(urls, max_body_bytes, credentials=credentials)
         self._calls = Calls(transport, duration_s(timeout), self._release_unstarted, clock)
 
     async def __aenter__(self) -> Self:
@@ -248,14 +248,14 @@ class AsyncClient:
         request = documents.ModifyRequest(
             claimant=claimant or self.claimant,
             by=self.claimant if claimant not in {"", self.claimant} else "",
-            inserts=[insert_document(insert, self._value_bytes_max) for insert in inserts],
-            changes=[change_document(change, self._value_bytes_max) for change in changes],
+            inserts=[insert_document(insert, self._max_value_bytes) for insert in inserts],
+            changes=[change_document(change, self._max_value_bytes) for change in changes],
             deletes=versions_of(deletes),
             depends=versions_of(depends),
             dry_run=dry_run,
         )
-        bytes_max = self._value_bytes_max
-        add_docs(request, bytes_max, doc_inserts, doc_changes, doc_deletes, doc_depends, doc_leases)
+        max_bytes = self._max_value_bytes
+        add_docs(request, max_bytes, doc_inserts, doc_changes, doc_deletes, doc_depends, doc_leases)
         known = [change.task for change in changes]
         return await self.send_modification(request, idempotency_key, known)
 
@@ -713,7 +713,7 @@ class AsyncClient:
         Raises:
             InvalidRequest: two of the tasks have the same id. No task was inserted.
         """
-        wire_inserts = [insert_document(insert, self._value_bytes_max) for insert in inserts]
+        wire_inserts = [insert_document(insert, self._max_value_bytes) for insert in inserts]
         check_unique_ids(wire_inserts)
         inserted: list[Task] = []
         while len(inserted) < len(wire_inserts):
@@ -742,13 +742,15 @@ class AsyncClient:
         change = task.change(delay=delay, attempt=task.attempt + 1, err=err)
         return (await self.modify(changes=[change])).changed[0]
 
-    async def quarantine(self, task: Task, err: str = "", *, queue: str | None = None) -> Task:
-        """Move a task to the error queue with its error: to ``QUEUE/err``, or to ``queue``.
+    async def dead_letter(self, task: Task, err: str = "", *, queue: str | None = None) -> Task:
+        """Move a task to the dead-letter queue with its error: to ``QUEUE/err``, or to ``queue``.
 
         The task remembers the queue from which it came, and :meth:`requeue` brings it back there.
         """
         change = task.change(
-            queue=queue or error_queue(task.queue), delay=0, err=err or DEFAULT_QUARANTINE_ERROR
+            queue=queue or dead_letter_queue(task.queue),
+            delay=0,
+            err=err or DEFAULT_DEAD_LETTER_ERROR,
         )
         return (await self.modify(changes=[change])).changed[0]
 
@@ -766,7 +768,7 @@ class AsyncClient:
         The tasks are ready at once, with no failures counted. This also works for a task that is waiting in its own
         queue for a retry. Claimed tasks stay where they are.
 
-        Pass an error queue or the ids of tasks. With an error queue, ``err`` selects the tasks whose error contains
+        Pass a dead-letter queue or the ids of tasks. With a dead-letter queue, ``err`` selects the tasks whose error contains
         this text, and ``error`` those with exactly this error, as :meth:`failures` returns it. With ids, both are
         ignored. ``to`` moves all the tasks to that queue instead.
 
@@ -775,7 +777,7 @@ class AsyncClient:
         """
         ids = as_list(id)
         if bool(ids) == bool(queue):
-            raise InvalidRequest("name an error queue, or the ids of tasks")
+            raise InvalidRequest("name a dead-letter queue, or the ids of tasks")
         if ids:
             return await requeue_tasks(self, ids, to)
         return await requeue_all(self, queue, ErrorFilter(err, error), to)
@@ -797,7 +799,7 @@ class AsyncClient:
             if (left_s := deadline - self.clock.monotonic()) <= 0:
                 return False
             await self.clock.sleep(min(pause_s, left_s))
-            pause_s = min(2 * pause_s, POLL_S_MAX)
+            pause_s = min(2 * pause_s, MAX_POLL_S)
         return True
 
     def new_key(self) -> str:
@@ -845,9 +847,9 @@ def _reply_matches(modified: Modified, request: documents.ModifyRequest) -> bool
 
 def _next_batch(inserts: Sequence[documents.Insert], start: int) -> list[documents.Insert]:
     """Return as many inserts from index ``start`` on as fit into one request, but at least one."""
-    room_bytes = BODY_BYTES_MAX - _ENVELOPE_BYTES
+    room_bytes = MAX_BODY_BYTES - _ENVELOPE_BYTES
     batch: list[documents.Insert] = []
-    for insert in inserts[start : start + PARTS_MAX]:
+    for insert in inserts[start : start + MAX_PARTS]:
         room_bytes -= len(encode(insert, "json")) + 1
         if room_bytes < 0 and batch:
             break
@@ -882,7 +884,7 @@ async def requeue_tasks(
 
 
 async def requeue_all(client: AsyncClient, queue: str, errors: ErrorFilter, to: str) -> int:
-    """Requeue the tasks of an error queue that match ``errors``. Return their number.
+    """Requeue the tasks of a dead-letter queue that match ``errors``. Return their number.
 
     Tasks that fail after the call began are skipped. Otherwise fast workers could keep the call running forever.
     """
@@ -922,7 +924,7 @@ async def _requeue_pages(
 
 
 def _requeue_change(task: Task, to: str) -> Change:
-    queue = to or task.origin or task.queue.removesuffix(ERROR_QUEUE_SUFFIX)
+    queue = to or task.origin or task.queue.removesuffix(DEAD_LETTER_QUEUE_SUFFIX)
     if queue == task.queue and not task.err:
         raise InvalidRequest(f"task {task.id} has not failed")
     # Keep the claim count. It shows that the task was started before, so that a job's ``expires`` no longer applies.
@@ -950,7 +952,7 @@ async def _send_skipping_conflicts(
         except DependencyError as error:
             failed = {part.id for part in error.failed}
             parts = [part for part in parts if part.id not in failed]
-        except TooLarge:  # an operator can lower operations_max
+        except TooLarge:  # an operator can lower max_operations
             if len(parts) == 1:
                 raise
             half = len(parts) // 2

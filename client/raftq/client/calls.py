@@ -40,7 +40,7 @@ from raftq.wire.queue_settings import ConfigureRequest
 R = TypeVar("R")
 
 # The longest wait in one request. Longer waits are split, so that the client notices a lost node within this time.
-REQUEST_WAIT_MS_MAX: Final = 20_000
+MAX_REQUEST_WAIT_MS: Final = 20_000
 # How long close() waits for the tasks of cancelled claims to be released. After that, their leases simply expire.
 CLOSE_S: Final = 2.0
 
@@ -51,11 +51,11 @@ BATCH_KEYS: Final = 500
 # Also send a batch when the stored answers have this many tasks or docs, a few hundred kilobytes at each node.
 BATCH_ROWS: Final = 10_000
 # The most keys to buffer while a batch is in flight. Further keys are not reported, and expire.
-KEYS_MAX: Final = 100_000
+MAX_KEYS: Final = 100_000
 
 _KEY_RANDOM_BYTES: Final = 9  # the length of a key prefix; enough to make collisions negligible
-_CLAIMANT_CHARS_MAX: Final = 64
-_RELEASE_CHARS_MAX: Final = 24
+_MAX_CLAIMANT_CHARS: Final = 64
+_MAX_RELEASE_CHARS: Final = 24
 _INVALID_CHARS: Final = re.compile(r"[^A-Za-z0-9._-]")
 
 Name = TypeVar("Name", bound=str)
@@ -136,7 +136,7 @@ class Calls:
         """Long-poll until ``is_wanted`` accepts a reply or ``wait_ms`` has passed. Return the last reply."""
         deadline = self._clock.monotonic() + wait_ms / 1_000
         while True:
-            document.wait_ms = min(wait_ms, REQUEST_WAIT_MS_MAX)
+            document.wait_ms = min(wait_ms, MAX_REQUEST_WAIT_MS)
             reply = await self.reply(verb, document, reply_type, document.wait_ms / 1_000)
             wait_ms = max(0, round((deadline - self._clock.monotonic()) * 1_000))
             if is_wanted(reply) or not wait_ms:
@@ -180,7 +180,7 @@ class Calls:
         deadline = self._clock.monotonic() + request.wait_ms / 1_000
         remaining_ms = request.wait_ms
         while True:
-            request.wait_ms = min(remaining_ms, REQUEST_WAIT_MS_MAX)
+            request.wait_ms = min(remaining_ms, MAX_REQUEST_WAIT_MS)
             send = self._wait_and_claim if remaining_ms else self._claim
             answer = await send(request)
             can_forget_key = can_forget_key and answer.is_first_try
@@ -288,7 +288,7 @@ class AnsweredKeys:
 
     def add(self, key: str, rows: int = 1) -> None:
         """Record the key of an answered call. ``rows`` is the number of tasks or docs in the answer."""
-        if len(self._keys) < KEYS_MAX:
+        if len(self._keys) < MAX_KEYS:
             self._keys.append(key)
             self._rows += rows
 
@@ -328,12 +328,12 @@ def default_claimant() -> str:
     If the environment variable ``RAFTQ_RELEASE`` is set, +RELEASE is appended. The history of a task then shows
     which release of the program worked on it.
     """
-    release = _INVALID_CHARS.sub("-", os.environ.get("RAFTQ_RELEASE", ""))[:_RELEASE_CHARS_MAX]
+    release = _INVALID_CHARS.sub("-", os.environ.get("RAFTQ_RELEASE", ""))[:_MAX_RELEASE_CHARS]
     suffix = f".{os.getpid()}.{secrets.token_hex(4)}"
     if release:
         suffix += f"+{release}"
     host = _INVALID_CHARS.sub("-", socket.gethostname())
-    return host[: _CLAIMANT_CHARS_MAX - len(suffix)] + suffix
+    return host[: _MAX_CLAIMANT_CHARS - len(suffix)] + suffix
 
 
 def key_source() -> Callable[[], str]:
@@ -357,7 +357,7 @@ def consistency(stale: bool) -> Literal["linearizable", "stale"]:
     return "stale" if stale else "linearizable"
 
 
-def insert_document(insert: Insert, value_bytes_max: int) -> documents.Insert:
+def insert_document(insert: Insert, max_value_bytes: int) -> documents.Insert:
     """Return the wire document for a new task.
 
     Raises:
@@ -366,7 +366,7 @@ def insert_document(insert: Insert, value_bytes_max: int) -> documents.Insert:
     """
     if insert.at is not None and insert.delay_ms is not None:
         raise InvalidRequest("at most one of at and delay can be given")
-    value, value_b64 = encode_value(insert.value, value_bytes_max)
+    value, value_b64 = encode_value(insert.value, max_value_bytes)
     delay_ms, expires_ms, keep_ms = insert.delay_ms, insert.expires_ms, insert.keep_ms
     # None means the default, also in the fields whose type does not allow None, because callers may be untyped.
     return documents.Insert(
@@ -400,7 +400,7 @@ def check_unique_ids(inserts: Sequence[documents.Insert]) -> None:
             seen.add(insert.id)
 
 
-def change_document(change: Change, value_bytes_max: int) -> documents.Change:
+def change_document(change: Change, max_value_bytes: int) -> documents.Change:
     """Return the wire document for a change of a task.
 
     Raises:
@@ -411,7 +411,7 @@ def change_document(change: Change, value_bytes_max: int) -> documents.Change:
     if sum(ms is not None for ms in arrivals) > 1:
         raise InvalidRequest("at most one of at, delay and lease can be given")
     value, value_b64 = (
-        (UNSET, UNSET) if change.value is UNSET else encode_value(change.value, value_bytes_max)
+        (UNSET, UNSET) if change.value is UNSET else encode_value(change.value, max_value_bytes)
     )
     return documents.Change(
         id=change.id,

@@ -18,7 +18,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
 from raftq.client.async_client import TIMEOUT_S, AsyncClient
 from raftq.errors import MisuseError
-from raftq.model.values import VALUE_BYTES_MAX
+from raftq.model.values import MAX_VALUE_BYTES
 from raftq.transport.api import Transport
 from raftq.transport.clock import SYSTEM_CLOCK, Clock
 from raftq.transport.credentials import Credentials
@@ -63,7 +63,7 @@ class Client:
         credentials: Credentials | None = None,
         claimant: str | None = None,
         timeout: Duration = TIMEOUT_S,
-        value_bytes_max: int = VALUE_BYTES_MAX,
+        max_value_bytes: int = MAX_VALUE_BYTES,
         transport: Transport | None = None,
         clock: Clock = SYSTEM_CLOCK,
     ) -> None:
@@ -73,7 +73,7 @@ class Client:
                 credentials=credentials,
                 claimant=claimant,
                 timeout=timeout,
-                value_bytes_max=value_bytes_max,
+                max_value_bytes=max_value_bytes,
                 transport=transport,
                 clock=clock,
             )
@@ -224,7 +224,7 @@ class Client:
     delete = _blocking(AsyncClient.delete)
     release = _blocking(AsyncClient.release)
     retry = _blocking(AsyncClient.retry)
-    quarantine = _blocking(AsyncClient.quarantine)
+    dead_letter = _blocking(AsyncClient.dead_letter)
     requeue = _blocking(AsyncClient.requeue)
     move = _blocking(AsyncClient.move)
     peek = _blocking(AsyncClient.peek)

@@ -55,10 +55,10 @@ __all__ = ["RaftqBackend", "task_backends"]  # task_backends is that of django.t
 # The field of the job's header (:mod:`raftq.jobs.job_state`) that lists the start time and the worker of each run.
 RUNS: Final = "runs"
 # Only this many runs are recorded, because a task that keeps raising Snooze can run any number of times.
-RUNS_MAX: Final = 100
+MAX_RUNS: Final = 100
 # Only the end of a worker's name is recorded, which identifies the process. Each run adds one name to the job, and a full
 # node lets a value grow by only 400 bytes in one write.
-WORKER_CHARS_MAX: Final = 40
+MAX_WORKER_CHARS: Final = 40
 # Finds the class in an error that format_error has written: "CLASS: MESSAGE", an empty line, and the traceback.
 _EXCEPTION_NAME: Final = re.compile(
     r"([\w.]+)(?::.*)?\n\n.*Traceback \(most recent call last\)", re.DOTALL
@@ -270,9 +270,9 @@ class RaftqBackend(BaseTaskBackend):
         """Record this run in the job's header, and send ``task_started``."""
         close_old_connections()  # Django does the same around each request
         current = current_job()
-        worker = current.task.claimant[-WORKER_CHARS_MAX:]
+        worker = current.task.claimant[-MAX_WORKER_CHARS:]
         runs = [*current.header.get(RUNS, []), (self.app.client.clock.time_ms(), worker)]
-        if len(runs) > RUNS_MAX:
+        if len(runs) > MAX_RUNS:
             del runs[1]  # the first run stays, because it gives ``started_at``
         current.store(RUNS, runs)
         result = self._build_result(

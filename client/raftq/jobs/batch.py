@@ -22,7 +22,7 @@ from raftq.jobs.definition import JobApp, inline_runner
 from raftq.jobs.handles import Job
 from raftq.model.tasks import Insert
 
-JOBS_MAX: Final = 1_000  # the most jobs in one request
+MAX_JOBS: Final = 1_000  # the most jobs in one request
 
 PreparedJob: TypeAlias = tuple[Job[Any], Insert]
 
@@ -233,7 +233,7 @@ def _split_into_requests(prepared: Sequence[PreparedJob]) -> list[list[PreparedJ
             ids.add(job.id)
             unique.append((job, insert))
     return [
-        *(unique[start : start + JOBS_MAX] for start in range(0, len(unique), JOBS_MAX)),
+        *(unique[start : start + MAX_JOBS] for start in range(0, len(unique), MAX_JOBS)),
         *duplicates,
     ]
 
@@ -242,15 +242,15 @@ def _check_fits_in_queue(prepared: Sequence[PreparedJob], error: Overloaded) -> 
     """Check that a request that a full queue has refused would fit if the queue were empty.
 
     Raises:
-        TooLarge: the request has more jobs than the queue's ``tasks_max``, so it can never succeed.
+        TooLarge: the request has more jobs than the queue's ``max_tasks``, so it can never succeed.
     """
-    if error.limit_name != "tasks_max" or error.limit is None:
+    if error.limit_name != "max_tasks" or error.limit is None:
         return
     for queue, jobs in Counter([insert.queue for _, insert in prepared]).items():
         is_full_queue = error.detail.endswith(f" {queue}")  # only the error's text names the queue
         if is_full_queue and jobs > error.limit:
             refusal = TooLarge(
-                f"the queue {queue} can have {error.limit:,} tasks at most (tasks_max), and {jobs:,} jobs were to be enqueued"
+                f"the queue {queue} can have {error.limit:,} tasks at most (max_tasks), and {jobs:,} jobs were to be enqueued"
                 " together: use smaller batches, or raise the limit"
             )
             refusal.limit, refusal.limit_name = error.limit, error.limit_name

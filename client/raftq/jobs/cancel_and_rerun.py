@@ -47,7 +47,7 @@ from raftq.jobs.job_state import (
 from raftq.model.tasks import Change, Task
 from raftq.worker.settlements import Replacement
 
-TRIES_MAX: Final = 50  # how often a change is tried if it conflicts with other clients' changes
+MAX_TRIES: Final = 50  # how often a change is tried if it conflicts with other clients' changes
 RETRY_PAUSE_S: Final = 0.02  # the pause between two tries
 
 DELETE: Final = "delete"
@@ -153,7 +153,7 @@ async def change_held(
     Raises:
         DependencyError: the task has changed during each try.
     """
-    for _ in range(TRIES_MAX):
+    for _ in range(MAX_TRIES):
         task = await find()
         action = decide(task)
         if action is None:
@@ -168,4 +168,4 @@ async def change_held(
             await asyncio.sleep(RETRY_PAUSE_S)
         else:
             return task
-    raise DependencyError(f"the task {task.id} has changed during each of {TRIES_MAX} tries")
+    raise DependencyError(f"the task {task.id} has changed during each of {MAX_TRIES} tries")

@@ -21,7 +21,7 @@ from raftq.wire.durations import Duration
 P = ParamSpec("P")
 R = TypeVar("R")
 
-NOTE_BYTES_MAX: Final = 300  # as JSON; a full node refuses to grow a value by much more
+MAX_NOTE_BYTES: Final = 300  # as JSON; a full node refuses to grow a value by much more
 
 
 class CurrentJob(HintsForeignNames):
@@ -84,8 +84,8 @@ class CurrentJob(HintsForeignNames):
     def note(self, note: object) -> None:
         encoded = encode(note, "note")
         size_bytes = len(msgspec.json.encode(encoded))
-        if size_bytes > NOTE_BYTES_MAX:
-            raise ValueError(f"the note has {size_bytes} bytes; it may have {NOTE_BYTES_MAX}")
+        if size_bytes > MAX_NOTE_BYTES:
+            raise ValueError(f"the note has {size_bytes} bytes; it may have {MAX_NOTE_BYTES}")
         self.store(job_state.NOTE, encoded)
 
     @property
@@ -112,7 +112,7 @@ class CurrentJob(HintsForeignNames):
         return self._state.context.is_worker_stopping
 
     def is_final(self, error: BaseException) -> bool:
-        """Whether the job moves to the error queue after this error, and does not run again. For middlewares."""
+        """Whether the job moves to the dead-letter queue after this error, and does not run again. For middlewares."""
         return self._state.is_final(error)
 
     # --- steps ----------------------------------------------------------------------------------
@@ -154,7 +154,7 @@ class CurrentJob(HintsForeignNames):
     def map(self, function: JobFunction[..., R], items: Iterable[Any]) -> list[R]:
         """Run a job for each item, on any workers, and return the results in order.
 
-        This job occupies no worker while it waits. If one of the jobs moves to the error queue, this job waits until
+        This job occupies no worker while it waits. If one of the jobs moves to the dead-letter queue, this job waits until
         you requeue that one.
         """
         return cast(list[R], self._steps.run_sync(self._steps.map(function, list(items))))

@@ -58,7 +58,7 @@ class JobDefinition(Protocol):
     function: Callable[..., Any]
     name: str
     queue: str
-    error_queue: str
+    dead_letter_queue: str
     rules: JobRules
     arguments: Arguments
 

@@ -83,7 +83,7 @@ def ended_jobs(app: JobApp, ids: Sequence[str]) -> Headers:
 
     Raises:
         Reject: one of them was cancelled, or is gone.
-        Snooze: one of them has not ended, or is in its error queue and may yet be requeued.
+        Snooze: one of them has not ended, or is in its dead-letter queue and may yet be requeued.
     """
     return _headers_of(ids, run_on(app.client, lambda client: client.tasks(id=ids, limit=len(ids))))
 

@@ -26,7 +26,7 @@ from raftq.model.tasks import Change, Insert, Task
 
 # How often to try while other clients keep changing the task with the job's id. A task that the token may not read looks
 # like one that was just deleted, so it uses up all tries too.
-TRIES_MAX: Final = 50
+MAX_TRIES: Final = 50
 POLL_S: Final = 0.5  # how often ``send_follow_up`` checks whether the old job has stopped
 
 
@@ -41,7 +41,7 @@ async def send(client: AsyncClient, job: Job[Any], insert: Insert) -> None:
         DependencyError: the id belongs to a task that is not a job of this function, or that the token may not read.
             Or the job has ``after=``, and the old job was cancelled but still runs.
     """
-    for _ in range(TRIES_MAX):
+    for _ in range(MAX_TRIES):
         try:
             await client.modify(inserts=[insert])
         except DependencyError:
@@ -92,9 +92,11 @@ async def _read_old_job(client: AsyncClient, job: Job[Any]) -> Task | None:
     except NotFound:
         return None
     queue = job.function.queue
-    own_queues = queues_for_state(queue, None)  # the queue, its error queue and its done queue
+    own_queues = queues_for_state(
+        queue, None
+    )  # the queue, its dead-letter queue and its done queue
     has_own_id = task.id.startswith(f"{queue}:")  # QUEUE:KEY; a long key gets a hashed id instead
-    has_failed_here = task.origin == queue  # and may be in another error queue
+    has_failed_here = task.origin == queue  # and may be in another dead-letter queue
     if not (task.queue in own_queues or has_own_id or has_failed_here):
         raise DependencyError(f"{job} is not enqueued: a task in the queue {task.queue} has its id")
     return task

@@ -40,23 +40,23 @@ from raftq.jobs.migration_hints import (
 )
 from raftq.jobs.rules import JobRules
 from raftq.jobs.serialization.arguments import HEADER, Arguments, decode_custom, encode_custom
-from raftq.model.tasks import Insert, error_queue
+from raftq.model.tasks import Insert, dead_letter_queue
 from raftq.postgres import insert as insert_in_transaction
 from raftq.wire.durations import Duration, duration_ms, duration_s
 
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
 
-ID_BYTES_MAX: Final = 64
-AFTER_MAX: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
-ENQUEUED_IDS_MAX: Final = (
+MAX_ID_BYTES: Final = 64
+MAX_AFTER: Final = 999  # a node accepts 1,000 tasks in one request, including the job itself
+MAX_ENQUEUED_IDS: Final = (
     10_000  # how many enqueued jobs a run remembers, so that it cannot wait for them
 )
 _RANDOM_ID_BYTES: Final = 10
 # A hashed id is NAME:DIGEST. These lengths must not change, because stored jobs would no longer be found by their keys.
 _DIGEST_CHARS: Final = 20
 _NAME_CHARS: Final = 31
-_NAME_BYTES: Final = ID_BYTES_MAX - len(":") - _DIGEST_CHARS
+_NAME_BYTES: Final = MAX_ID_BYTES - len(":") - _DIGEST_CHARS
 _SCHEDULE: Final = "schedule"  # the key of the task that stores a function's schedule
 _AFTER_IS_A_LIST: Final = "after= is a list of jobs, as enqueue returns them"
 
@@ -94,7 +94,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
         self.app = app
         self.function = function
         self.queue = queue
-        self.error_queue = error_queue(queue)
+        self.dead_letter_queue = dead_letter_queue(queue)
         self.rules = rules
         self.arguments = Arguments(function)
         self.name = queue.rpartition("/")[2]
@@ -135,7 +135,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
                 the key runs once more when it has ended. A waiting job gets the new arguments.
             delay: run the job after this delay.
             at: run the job at this time. A datetime without a time zone is local time.
-            after: run the job when these jobs have finished or were cancelled, plus ``delay``. A job in the error queue
+            after: run the job when these jobs have finished or were cancelled, plus ``delay``. A job in the dead-letter queue
                 blocks it until you requeue that job. Jobs that you pass as arguments are waited for automatically.
             priority: jobs with a higher priority run first, if the function has ``order="priority"``.
             group: a customer, a tenant or the like. Groups take turns, however many jobs one of them has.
@@ -378,7 +378,7 @@ class JobFunction(HintsForeignNames, Generic[P, R_co]):
     def _id(self, key: str) -> str:
         """Return ``QUEUE:KEY`` if that is a valid task id, otherwise a hashed id."""
         id_ = f"{self.queue}:{key}"
-        if len(id_.encode()) <= ID_BYTES_MAX and id_.isprintable() and " " not in id_:
+        if len(id_.encode()) <= MAX_ID_BYTES and id_.isprintable() and " " not in id_:
             return id_
         name = self.name[:_NAME_CHARS].encode()[:_NAME_BYTES].decode(errors="ignore")
         return f"{name}:{hashlib.sha256(id_.encode()).hexdigest()[:_DIGEST_CHARS]}"
@@ -391,7 +391,7 @@ def _try_defer(job: Job[Any], insert: Insert) -> bool:
     """
     if (run := active_run.get()) is not None:
         current = run.state()
-        if len(current.enqueued) < ENQUEUED_IDS_MAX:
+        if len(current.enqueued) < MAX_ENQUEUED_IDS:
             current.enqueued.add(job.id)
         if current.id == job.id:
             current.add_follow_up(job, insert)
@@ -415,9 +415,9 @@ def id_from_url(app_path: str, id_: str) -> str:
 
 def _check_dependency_count(after: list[str]) -> None:
     """Refuse too many dependencies now. The node would refuse them only after part of a batch is enqueued."""
-    if len(after) > AFTER_MAX:
+    if len(after) > MAX_AFTER:
         raise ValueError(
-            f"a job can wait for {AFTER_MAX} others at most, not for {len(after):,}: combine the results in groups,"
+            f"a job can wait for {MAX_AFTER} others at most, not for {len(after):,}: combine the results in groups,"
             " and let one more job combine the groups"
         )
 

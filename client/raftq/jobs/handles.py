@@ -202,7 +202,7 @@ class Job(HintsForeignNames, Generic[R_co]):
         """Cancel the job, also while it runs. Return False if it was over.
 
         Its worker stops the function within half of the lease. Until the function has ended, the job keeps its key and
-        still counts towards ``running_max=``.
+        still counts towards ``max_running=``.
         """
         return await self._end(client, {job_state.CANCELLED: True})
 
@@ -276,11 +276,11 @@ class Job(HintsForeignNames, Generic[R_co]):
         """Return whether the job is not over yet. Raise if waiting is useless or not allowed.
 
         Raises:
-            JobFailed: the job is in the error queue.
+            JobFailed: the job is in the dead-letter queue.
             JobNotFound: the job's result is not kept.
             Reject: the caller is a job that may not wait for this one.
         """
-        if task.queue == self.function.error_queue:
+        if task.queue == self.function.dead_letter_queue:
             raise JobFailed(task.err)
         header = job_state.header_of(task)
         if header.get(job_state.KEEP_MS, self.function.rules.keep_ms) is None:

@@ -3,7 +3,7 @@
 A job is a task, and the task's queue shows most of its state. For the function ``mail`` of the app ``/shop``:
 
 - ``/shop/mail`` has the jobs that wait or run.
-- ``/shop/mail/err``, the error queue, has those that have *failed*.
+- ``/shop/mail/err``, the dead-letter queue, has those that have *failed*.
 - ``/shop/mail/done/gc=0``, the *done queue*, keeps those that have *finished* or were *cancelled*.
 
 The task's value holds the arguments by name, and the *header* with raftq's own fields under ``#``. So a finished job
@@ -22,7 +22,7 @@ from typing import Any, Final, Literal, TypeAlias
 from msgspec import UNSET
 
 from raftq.jobs.serialization.arguments import HEADER, Arguments
-from raftq.model.tasks import QUEUE_BYTES_MAX, Change, Task, error_queue
+from raftq.model.tasks import MAX_QUEUE_BYTES, Change, Task, dead_letter_queue
 from raftq.wire.diagnosis import OTHER_CODE_SUFFIX
 
 State: TypeAlias = Literal[
@@ -31,7 +31,7 @@ State: TypeAlias = Literal[
 
 # The cluster deletes a task in a gc=0 queue at its arrival time, which is set to the end of the job's keep time.
 DONE_SUFFIX: Final = "/done/gc=0"
-QUEUE_OF_JOBS_BYTES_MAX: Final = QUEUE_BYTES_MAX - len(DONE_SUFFIX)
+MAX_QUEUE_OF_JOBS_BYTES: Final = MAX_QUEUE_BYTES - len(DONE_SUFFIX)
 # Follows a function's queue in the queues of its questions. ``raftq_cluster.core.patterns`` has the same text.
 QUESTION: Final = "/ask="
 _UNIQUE_BYTES: Final = 16
@@ -75,7 +75,7 @@ def state_of(task: Task, queue: str, now_ms: int) -> State:
     """Return the state of a job. ``queue`` is its function's queue, and ``now_ms`` the cluster's time."""
     if task.queue == done_queue(queue):
         return "cancelled" if header_of(task).get(CANCELLED) else "finished"
-    if task.queue == error_queue(queue):
+    if task.queue == dead_letter_queue(queue):
         return "failed"
     if header_of(task).get(CANCELLED):  # its function may still run
         return "cancelled"

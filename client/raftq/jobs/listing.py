@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from raftq.client.async_client import FIRST, PAGE_TASKS, AsyncClient
 from raftq.jobs.job_state import CANCELLED, DONE_SUFFIX, QUESTION, State, done_queue, header_of
-from raftq.model.tasks import ERROR_QUEUE_SUFFIX, Task, error_queue
+from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, Task, dead_letter_queue
 from raftq.wire.documents import TaskState
 from raftq.wire.queues import Queue
 
@@ -37,9 +37,9 @@ def queues_for_state(queue: str, state: State | None) -> list[str]:
     if state not in {None, *get_args(State)}:
         raise ValueError(f"no job is ever {state}; the states are {', '.join(get_args(State))}")
     if state is None:
-        return [queue, error_queue(queue), done_queue(queue)]
+        return [queue, dead_letter_queue(queue), done_queue(queue)]
     if state == "failed":
-        return [error_queue(queue)]
+        return [dead_letter_queue(queue)]
     return [done_queue(queue) if state in {"finished", "cancelled"} else queue]
 
 
@@ -96,17 +96,17 @@ class JobCounts:
 
 
 def queue_of_function(queue: str) -> str:
-    """Return a function's queue, given that queue, its error queue or its done queue."""
-    return queue.removesuffix(DONE_SUFFIX).removesuffix(ERROR_QUEUE_SUFFIX)
+    """Return a function's queue, given that queue, its dead-letter queue or its done queue."""
+    return queue.removesuffix(DONE_SUFFIX).removesuffix(DEAD_LETTER_QUEUE_SUFFIX)
 
 
 def is_full(queue: Queue) -> bool:
-    """Return whether a queue has reached its ``tasks_max``, so that inserts have to wait."""
-    return queue.tasks_max is not UNSET and queue.tasks >= queue.tasks_max
+    """Return whether a queue has reached its ``max_tasks``, so that inserts have to wait."""
+    return queue.max_tasks is not UNSET and queue.tasks >= queue.max_tasks
 
 
 def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCounts]:
-    """Return the counts of each function, including its error queue and its done queue, sorted by name.
+    """Return the counts of each function, including its dead-letter queue and its done queue, sorted by name.
 
     The queues in ``known`` are listed even if they are empty. The queues of questions are skipped.
     """
@@ -121,7 +121,7 @@ def count_jobs(queues: Iterable[Queue], known: Iterable[str] = ()) -> list[JobCo
         entry = entry_for(queue_of_function(queue.name))
         if queue.name.endswith(DONE_SUFFIX):
             entry.finished += queue.tasks
-        elif queue.name.endswith(ERROR_QUEUE_SUFFIX):
+        elif queue.name.endswith(DEAD_LETTER_QUEUE_SUFFIX):
             entry.failed += queue.tasks
         else:
             entry.waiting = queue.ready

@@ -24,9 +24,9 @@ class JobRules:
     expires_ms: int | None
     timeout_s: float | None
     keep_ms: int | None
-    running_max: int | None
+    max_running: int | None
     rate: str | None
-    running_max_per_group: int | None
+    max_running_per_group: int | None
     rate_per_group: str | None
     order: Order | None
     schedule: Schedule | None
@@ -50,14 +50,14 @@ def check_limits(
 ) -> None:
     """Raise ValueError if a setting of ``queue`` is invalid.
 
-    ``running`` is ``(running_max, running_max_per_group)``, and ``rates`` is ``(rate, rate_per_group)``.
+    ``running`` is ``(max_running, max_running_per_group)``, and ``rates`` is ``(rate, rate_per_group)``.
     """
     if order is not None and order not in get_args(Order):
         raise ValueError(f"{queue}: order= is one of {', '.join(get_args(Order))}")
     for limit in running:
         if limit is not None and not (isinstance(limit, int) and limit >= 1):
             raise ValueError(
-                f"{queue}: running_max= and running_max_per_group= must be integers of 1 or more"
+                f"{queue}: max_running= and max_running_per_group= must be integers of 1 or more"
             )
     for rate in rates:
         if rate is not None and not re.match(RATE_PATTERN, str(rate)):

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftq.client.async_client import PARTS_MAX
+from raftq.client.async_client import MAX_PARTS
 from raftq.client.calls import change_document, insert_document
 from raftq.client.sync_client import arun_on
 from raftq.errors import DependencyError
@@ -24,8 +24,8 @@ from raftq.jobs.rules import JobRules
 from raftq.jobs.serialization.arguments import HEADER
 from raftq.model.docs import add_docs
 from raftq.model.tasks import Change, Insert, Modification, Task, versions_of
-from raftq.model.values import VALUE_BYTES_MAX
-from raftq.transport.failover import BODY_BYTES_MAX
+from raftq.model.values import MAX_VALUE_BYTES
+from raftq.transport.failover import MAX_BODY_BYTES
 from raftq.wire import formats
 from raftq.wire.documents import ModifyRequest
 from raftq.worker.exceptions import FatalWorkerError, Reject, Snooze, StopWorker, only_error
@@ -33,8 +33,8 @@ from raftq.worker.handlers import Context, HandlerFunction
 from raftq.worker.settlements import with_lists
 
 # These limits leave room for the job's own task with its result, and for the rest of the request.
-ADDED_PARTS_MAX: Final = PARTS_MAX - 1
-ADDED_BYTES_MAX: Final = BODY_BYTES_MAX - VALUE_BYTES_MAX - 4096
+MAX_ADDED_PARTS: Final = MAX_PARTS - 1
+MAX_ADDED_BYTES: Final = MAX_BODY_BYTES - MAX_VALUE_BYTES - 4096
 
 
 class FinalCommitSize:
@@ -53,9 +53,9 @@ class FinalCommitSize:
         """
         count = self._parts + sum(len(getattr(parts, field.name)) for field in fields(parts))
         size_bytes = self._bytes + _size_of(parts)
-        if count > ADDED_PARTS_MAX or size_bytes > ADDED_BYTES_MAX:
+        if count > MAX_ADDED_PARTS or size_bytes > MAX_ADDED_BYTES:
             raise ValueError(
-                f"at its end, a job can enqueue or change {ADDED_PARTS_MAX} others at most, of {ADDED_BYTES_MAX / 2**20:.0f} MiB together:"
+                f"at its end, a job can enqueue or change {MAX_ADDED_PARTS} others at most, of {MAX_ADDED_BYTES / 2**20:.0f} MiB together:"
                 " enqueue a few jobs that enqueue the others"
             )
         self._parts, self._bytes = count, size_bytes
@@ -64,14 +64,14 @@ class FinalCommitSize:
 def _size_of(parts: Modification) -> int:
     """Return the size of a modification in a request, in bytes."""
     request = ModifyRequest(
-        inserts=[insert_document(insert, VALUE_BYTES_MAX) for insert in parts.inserts],
-        changes=[change_document(change, VALUE_BYTES_MAX) for change in parts.changes],
+        inserts=[insert_document(insert, MAX_VALUE_BYTES) for insert in parts.inserts],
+        changes=[change_document(change, MAX_VALUE_BYTES) for change in parts.changes],
         deletes=versions_of(parts.deletes),
         depends=versions_of(parts.depends),
     )
     add_docs(
         request,
-        VALUE_BYTES_MAX,
+        MAX_VALUE_BYTES,
         parts.doc_inserts,
         parts.doc_changes,
         parts.doc_deletes,

@@ -116,7 +116,7 @@ class DocChange:
 
 def add_docs(
     request: documents.ModifyRequest,
-    value_bytes_max: int,
+    max_value_bytes: int,
     inserts: Iterable[DocInsert],
     changes: Iterable[DocChange],
     deletes: Iterable[Doc | DocTarget],
@@ -131,8 +131,8 @@ def add_docs(
     """
     if not any((inserts, changes, deletes, depends, leases)):
         return  # fast path: most calls have no docs
-    request.doc_inserts = [_insert_document(insert, value_bytes_max) for insert in inserts]
-    request.doc_changes = [_change_document(change, value_bytes_max) for change in changes]
+    request.doc_inserts = [_insert_document(insert, max_value_bytes) for insert in inserts]
+    request.doc_changes = [_change_document(change, max_value_bytes) for change in changes]
     request.doc_deletes = [
         documents.DocTarget(namespace=doc.namespace, id=doc.id, version=doc.version)
         for doc in deletes
@@ -141,8 +141,8 @@ def add_docs(
     request.doc_leases = list(leases)
 
 
-def _insert_document(insert: DocInsert, value_bytes_max: int) -> documents.DocInsert:
-    value, value_b64 = encode_value(insert.value, value_bytes_max)
+def _insert_document(insert: DocInsert, max_value_bytes: int) -> documents.DocInsert:
+    value, value_b64 = encode_value(insert.value, max_value_bytes)
     return documents.DocInsert(
         namespace=insert.namespace,
         key=insert.key,
@@ -154,9 +154,9 @@ def _insert_document(insert: DocInsert, value_bytes_max: int) -> documents.DocIn
     )
 
 
-def _change_document(change: DocChange, value_bytes_max: int) -> documents.DocChange:
+def _change_document(change: DocChange, max_value_bytes: int) -> documents.DocChange:
     value, value_b64 = (
-        (UNSET, UNSET) if change.value is UNSET else encode_value(change.value, value_bytes_max)
+        (UNSET, UNSET) if change.value is UNSET else encode_value(change.value, max_value_bytes)
     )
     return documents.DocChange(
         namespace=change.namespace,

@@ -21,8 +21,8 @@ from raftq.wire.durations import Duration, duration_ms
 
 T = TypeVar("T")
 
-ERROR_QUEUE_SUFFIX: Final = "/err"
-QUEUE_BYTES_MAX: Final = 256  # the longest queue name that a node accepts
+DEAD_LETTER_QUEUE_SUFFIX: Final = "/err"
+MAX_QUEUE_BYTES: Final = 256  # the longest queue name that a node accepts
 
 
 class Target(NamedTuple):
@@ -40,7 +40,7 @@ class Task(Struct, frozen=True, kw_only=True, dict=True):
 
     ``claims`` counts claims, and ``attempt`` failures. ``expired_leases`` counts the leases that expired in a row
     without a result; a high number suggests that the task crashes its workers. ``err`` is the last error, and ``error``
-    its short form in ``raftq failures``. In an error queue, ``origin`` is the queue in which the task failed.
+    its short form in ``raftq failures``. In a dead-letter queue, ``origin`` is the queue in which the task failed.
     ``after``, ``group``, ``expires_ms`` and ``keep_ms`` are explained in :class:`Insert`.
 
     Two tasks are equal if their values and all fields except ``claimed_at`` are equal.
@@ -336,7 +336,7 @@ def complete_reply(
     return modified
 
 
-def error_queue(queue: str) -> str:
-    """Return the name of a queue's error queue, ``QUEUE/err``. A long name is truncated to fit the suffix."""
-    room_bytes = QUEUE_BYTES_MAX - len(ERROR_QUEUE_SUFFIX)
-    return queue.encode()[:room_bytes].decode(errors="ignore") + ERROR_QUEUE_SUFFIX
+def dead_letter_queue(queue: str) -> str:
+    """Return the name of a queue's dead-letter queue, ``QUEUE/err``. A long name is truncated to fit the suffix."""
+    room_bytes = MAX_QUEUE_BYTES - len(DEAD_LETTER_QUEUE_SUFFIX)
+    return queue.encode()[:room_bytes].decode(errors="ignore") + DEAD_LETTER_QUEUE_SUFFIX

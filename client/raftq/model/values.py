@@ -16,7 +16,7 @@ from msgspec import UNSET, Raw, UnsetType
 
 from raftq.errors import InvalidRequest, TooLarge
 
-VALUE_BYTES_MAX: Final = 2**20  # a node's default limit for one value
+MAX_VALUE_BYTES: Final = 2**20  # a node's default limit for one value
 
 
 def to_plain(value: object) -> object:
@@ -52,7 +52,7 @@ _decode = msgspec.json.Decoder().decode
 
 
 def encode_value(
-    value: object, bytes_max: int = VALUE_BYTES_MAX
+    value: object, max_bytes: int = MAX_VALUE_BYTES
 ) -> tuple[Raw | UnsetType, bytes | UnsetType]:
     """Return the fields ``value`` (JSON text) and ``value_b64`` (bytes) of a document. One of them is UNSET.
 
@@ -61,14 +61,14 @@ def encode_value(
 
     Raises:
         InvalidRequest: the value cannot be encoded as JSON.
-        TooLarge: the encoded value has more than ``bytes_max`` bytes.
+        TooLarge: the encoded value has more than ``max_bytes`` bytes.
     """
     if isinstance(value, bytes | bytearray | memoryview):
         data = bytes(value)
-        _check_size(len(data), bytes_max)
+        _check_size(len(data), max_bytes)
         return UNSET, data
     text = _encode_json(value)
-    _check_size(len(text), bytes_max)
+    _check_size(len(text), max_bytes)
     return Raw(text), UNSET
 
 
@@ -117,11 +117,11 @@ def _check_finite(value: object) -> None:
     json.dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=to_plain), allow_nan=False)
 
 
-def _check_size(size_bytes: int, bytes_max: int) -> None:
-    if size_bytes > bytes_max:
+def _check_size(size_bytes: int, max_bytes: int) -> None:
+    if size_bytes > max_bytes:
         error = TooLarge(
-            f"the value has {size_bytes} bytes; the limit value_bytes_max is {bytes_max}"
+            f"the value has {size_bytes} bytes; the limit max_value_bytes is {max_bytes}"
         )
-        error.limit = bytes_max
-        error.limit_name = "value_bytes_max"
+        error.limit = max_bytes
+        error.limit_name = "max_value_bytes"
         raise error

@@ -22,7 +22,7 @@ HEARTBEATS: Final = {"new": STARTING, "draining": LEAVING}
 # The heartbeat interval during startup. It is short, because the other workers start only after the first one is up.
 START_CHECK_INTERVAL_S: Final = 0.1
 # The worker is replaced if a handler that should have stopped is still running at this many checks in a row.
-STUCK_CHECKS_MAX: Final = 10
+MAX_STUCK_CHECKS: Final = 10
 _STATM: Final = Path("/proc/self/statm")
 
 _log = logging.getLogger("raftq.worker")
@@ -33,15 +33,15 @@ class SupervisedWorker:
 
     Args:
         pipe: file descriptor of the pipe to the supervisor.
-        memory_bytes_max: above this resident size, the worker finishes its tasks and exits; 0 means no limit.
+        max_memory_bytes: above this resident size, the worker finishes its tasks and exits; 0 means no limit.
         reload: exit when a source file changes.
     """
 
     has_supervisor: Final = True  # if so, ``raftq work`` shows the process in each log line
 
-    def __init__(self, pipe: int, *, memory_bytes_max: int = 0, reload: bool = False) -> None:
+    def __init__(self, pipe: int, *, max_memory_bytes: int = 0, reload: bool = False) -> None:
         self._pipe = pipe
-        self._memory_bytes_max = memory_bytes_max
+        self._max_memory_bytes = max_memory_bytes
         self._sources = Sources() if reload else None
         self._worker: Worker | None = None
         self._stopped = threading.Event()
@@ -103,7 +103,7 @@ class SupervisedWorker:
             _log.info("a source file has changed: restarting")
             self._sources = None  # report the change only once
             worker.stop()
-        if self._memory_bytes_max and resident_bytes() > self._memory_bytes_max:
+        if self._max_memory_bytes and resident_bytes() > self._max_memory_bytes:
             self._retire(worker, "this process has reached its --max-memory")
         self._retire_if_stuck(worker)
 
@@ -111,7 +111,7 @@ class SupervisedWorker:
         # A run stops delaying the shutdown when the worker gives up waiting for a handler that it has told to stop.
         is_stuck = any(not run.delays_shutdown() for run in worker.active_runs)
         self._stuck_checks = self._stuck_checks + 1 if is_stuck else 0
-        if self._stuck_checks >= STUCK_CHECKS_MAX:
+        if self._stuck_checks >= MAX_STUCK_CHECKS:
             self._retire(worker, "a handler is still running after it was told to stop")
 
     def _retire(self, worker: Worker, reason: str) -> None:

@@ -11,7 +11,7 @@ from raftq.transport.backoff import Backoff
 CHECK_INTERVAL_S: Final = 1.0  # the interval of heartbeats, and of the supervisor's checks
 # The longest wait for a worker's first heartbeat; enough for Python to start on a very busy machine.
 START_S: Final = 120.0
-SILENCE_S_MIN: Final = 5.0  # callers give a ``SilenceTimer`` the lease, but at least this
+MIN_SILENCE_S: Final = 5.0  # callers give a ``SilenceTimer`` the lease, but at least this
 HAND_BACK_S: Final = 7.0  # how long a worker may take to release its tasks; its own limit is 5 s
 ABORT_S: Final = 2.0  # between SIGABRT and SIGKILL, to let the worker dump its stacks
 HEALTHY_S: Final = 10.0  # a worker that ran for longer than this resets the restart backoff

@@ -22,7 +22,7 @@ from typing import Final, Literal, NoReturn
 
 from raftq.supervisor.log_files import reopen_log_files_soon
 from raftq.supervisor.own_command import change_folder, process_command, working_folder
-from raftq.supervisor.policy import CHECK_INTERVAL_S, SILENCE_S_MIN, Ending
+from raftq.supervisor.policy import CHECK_INTERVAL_S, MIN_SILENCE_S, Ending
 from raftq.supervisor.processes import WorkerProcess, reap_orphans
 from raftq.supervisor.supervisor import Supervisor
 from raftq.worker import Worker
@@ -153,7 +153,7 @@ def supervise(count: int, *, drain_s: float, lease_s: float) -> int:
         start,
         count=count,
         drain_s=drain_s,
-        silence_s=max(SILENCE_S_MIN, lease_s),
+        silence_s=max(MIN_SILENCE_S, lease_s),
     )
     signalled = SignalledSupervisor(supervisor, process_actions())
     # Block the signals and fetch them with sigtimedwait, so that no handler can interrupt the supervisor. macOS has

@@ -21,7 +21,7 @@ LEAVING: Final = WORKING + b"l"
 # Exit codes that a restart cannot fix: a wrong command line, and a refused token or certificate (docs/cli.md).
 FATAL_EXIT_CODES: Final = frozenset({2, 6})
 # The most workers in one slot. Otherwise tasks that never end would fill the memory with draining processes.
-SLOT_WORKERS_MAX: Final = 2
+MAX_SLOT_WORKERS: Final = 2
 # Once the first worker has been up for this time, the command line is known to be right. A fatal exit code then no longer
 # stops the supervisor.
 PROVEN_S: Final = 10.0
@@ -109,7 +109,7 @@ class Slot:
     def needs_worker(self, now: float) -> bool:
         """Return whether a new worker should be started in this slot now."""
         is_free = all(worker.is_leaving or worker is self.outdated for worker in self.workers)
-        return is_free and len(self.workers) < SLOT_WORKERS_MAX and now >= self.restarts.next_at
+        return is_free and len(self.workers) < MAX_SLOT_WORKERS and now >= self.restarts.next_at
 
     def stop_outdated(self, now: float) -> None:
         """Stop the outdated worker if its successor has begun to claim tasks."""

@@ -13,7 +13,7 @@ START_MS: Final = 1_700_000_000_000  # an arbitrary start time that is easy to r
 THREADS_S: Final = 1.0
 SETTLE_TURNS: Final = 400  # event loop iterations; enough for the callbacks that a wake-up triggers
 # The most rounds of waiting for threads in settle(). Limited, because each handler can start another one.
-THREAD_ROUNDS_MAX: Final = 1_000
+MAX_THREAD_ROUNDS: Final = 1_000
 
 
 class ManualClock:
@@ -94,7 +94,7 @@ class ManualClock:
 
 async def settle(turns: int = SETTLE_TURNS) -> None:
     """Run the event loop, and wait for handlers in threads, until work that needs no time to pass is done."""
-    for _ in range(THREAD_ROUNDS_MAX):
+    for _ in range(MAX_THREAD_ROUNDS):
         for _ in range(turns):
             await asyncio.sleep(0)
         if not await wait_for_threads(THREADS_S):

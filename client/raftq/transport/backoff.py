@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 
 # Caps the exponent, so that the power cannot overflow. Any max_s is reached long before.
-_DOUBLINGS_MAX: Final = 60
+_MAX_DOUBLINGS: Final = 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,5 +17,5 @@ class Backoff:
 
     def pause_s(self, rounds: int) -> float:
         """Return the pause in seconds before a retry. ``rounds`` is 0 for the first retry, 1 for the second."""
-        longest_s = min(self.max_s, self.first_s * 2.0 ** min(rounds, _DOUBLINGS_MAX))
+        longest_s = min(self.max_s, self.first_s * 2.0 ** min(rounds, _MAX_DOUBLINGS))
         return longest_s * (0.5 + random.random() / 2)  # noqa: S311 - jitter, not security

@@ -13,9 +13,9 @@ from raftq.transport.event_loop import monotonic
 from raftq.wire.text import FramingError, Reply, ReplyParser, request, request_with_body
 
 # The most blocking connections to one node. It is small, because they stay open and a node serves only 4,096.
-CONNECTIONS_MAX: Final = 4
+MAX_CONNECTIONS: Final = 4
 # The largest request on this path. It fits into the send buffer of a new socket, so sending does not block.
-BODY_BYTES_MAX: Final = 16 * 1024
+MAX_BODY_BYTES: Final = 16 * 1024
 # The connect timeout. It can be short, because the event loop is already connected to the same address.
 CONNECT_S: Final = 1.0
 # After a failed connect, this path is skipped for this time, because the node may have too many connections.
@@ -24,11 +24,11 @@ PAUSE_S: Final = 5.0
 _NO_CALL_RID: Final = 0
 _READ_BYTES: Final = 64 * 1024
 _EARLY_S: Final = 0.01  # how early a socket timeout may fire, for example with gevent
-_TIMEOUT_S_MIN: Final = 0.01  # a timeout of 0 would make the socket non-blocking
+_MIN_TIMEOUT_S: Final = 0.01  # a timeout of 0 would make the socket non-blocking
 
 
 class BlockingConnections:
-    """A pool of connections to one node: one for each thread with a call in flight, up to ``CONNECTIONS_MAX``.
+    """A pool of connections to one node: one for each thread with a call in flight, up to ``MAX_CONNECTIONS``.
 
     Args:
         name: the node's address, for error messages.
@@ -54,7 +54,7 @@ class BlockingConnections:
         self._pause_until = 0.0
         # A stack of free slots; None is a slot without a connection. Threads and signal handlers share it without a
         # lock, because pop and append are atomic.
-        self._slots: list[_BlockingConnection | None] = [None] * CONNECTIONS_MAX
+        self._slots: list[_BlockingConnection | None] = [None] * MAX_CONNECTIONS
 
     def request(self, verb: str, body: bytes, timeout_s: float) -> Reply | None:
         """Send a call and return the reply, or return None if the call cannot be sent on this path.
@@ -90,7 +90,7 @@ class BlockingConnections:
 
     def _can_send(self, body: bytes) -> bool:
         is_paused = monotonic() < self._pause_until
-        return len(body) <= BODY_BYTES_MAX and not self._is_closed and not is_paused
+        return len(body) <= MAX_BODY_BYTES and not self._is_closed and not is_paused
 
     def _connect(self, timeout_s: float) -> "_BlockingConnection | None":
         """Open a connection. Other calls skip this path meanwhile, and for ``PAUSE_S`` if it fails and returns None."""
@@ -179,7 +179,7 @@ class _BlockingConnection:
     def _set_timeout(self, deadline: float, timeout_s: float) -> None:
         """Set the socket's timeout to ``timeout_s``, or to the time until ``deadline`` if that is shorter."""
         now = monotonic()
-        timeout_s = max(_TIMEOUT_S_MIN, min(timeout_s, deadline - now))
+        timeout_s = max(_MIN_TIMEOUT_S, min(timeout_s, deadline - now))
         self._timeout_at = now + timeout_s
         if timeout_s != self._timeout_s:
             self._timeout_s = timeout_s

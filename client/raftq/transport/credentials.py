@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from raftq.errors import InvalidRequest
-from raftq.wire.tokens import SECRET_CHARS_MAX
+from raftq.wire.tokens import MAX_SECRET_CHARS
 
 TOKEN_VARIABLE: Final = "RAFTQ_TOKEN"  # noqa: S105 - the name of a variable
 TOKEN_FILE_VARIABLE: Final = "RAFTQ_TOKEN_FILE"  # noqa: S105 - the name of a variable
@@ -78,8 +78,8 @@ class Credentials:
             if not secret:
                 raise InvalidRequest(f"the token file {self.token_file} is empty")
         is_plain = secret.isascii() and secret.isprintable() and " " not in secret
-        if secret and not (is_plain and len(secret) <= SECRET_CHARS_MAX):
+        if secret and not (is_plain and len(secret) <= MAX_SECRET_CHARS):
             raise InvalidRequest(
-                f"a token must be at most {SECRET_CHARS_MAX} printable characters without a space"
+                f"a token must be at most {MAX_SECRET_CHARS} printable characters without a space"
             )
         return secret

@@ -24,7 +24,7 @@ def resolve_target(
 
 def open_transport(
     urls: str | Sequence[str] | None,
-    body_bytes_max: int,
+    max_body_bytes: int,
     timeouts: Timeouts | None = None,
     credentials: Credentials | None = None,
 ) -> Transport:
@@ -36,7 +36,7 @@ def open_transport(
     addresses, credentials = resolve_target(urls, credentials)
     credentials.secret()  # report an unusable token now, not at the first call
     channels = [_create_channel(address, credentials) for address in addresses]
-    return Failover(channels, body_bytes_max=body_bytes_max, timeouts=timeouts)
+    return Failover(channels, max_body_bytes=max_body_bytes, timeouts=timeouts)
 
 
 def _create_channel(address: Address, credentials: Credentials) -> Channel:

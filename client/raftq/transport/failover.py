@@ -29,10 +29,10 @@ from raftq.wire.formats import MalformedError, decode, encode
 
 R = TypeVar("R")
 
-BODY_BYTES_MAX: Final = 4 * 2**20  # a node's default limit for one request
+MAX_BODY_BYTES: Final = 4 * 2**20  # a node's default limit for one request
 
 # How many calls of unknown outcome are remembered, in case they are repeated.
-UNKNOWN_CALLS_MAX: Final = 1_000
+MAX_UNKNOWN_CALLS: Final = 1_000
 KEY_LIFETIME_S: Final = 300.0  # how long a cluster remembers an idempotency key
 
 # The pause after each round in which all nodes failed. It starts short, because an election takes only about a second.
@@ -58,7 +58,7 @@ class Failover:
         channels: Sequence[Channel],
         *,
         timeouts: Timeouts | None = None,
-        body_bytes_max: int = BODY_BYTES_MAX,
+        max_body_bytes: int = MAX_BODY_BYTES,
     ) -> None:
         self._channels = list(channels)
         # Keeps the retries of a call within one cluster, because another cluster does not know its idempotency key.
@@ -67,7 +67,7 @@ class Failover:
         self._unknown_calls: OrderedDict[str, tuple[Node, float]] = OrderedDict()
         self._current = 0  # the position in ``_channels`` of the node that gets the next attempt
         self._timeouts = timeouts or Timeouts()
-        self._body_bytes_max = body_bytes_max
+        self._max_body_bytes = max_body_bytes
         self._is_closed = False
 
     async def call(
@@ -143,7 +143,7 @@ class Failover:
         first_node = None if failures.was_never_sent else failures.first_node
         if isinstance(verdict, OutcomeUnknown) and failures.key and first_node is not None:
             self._unknown_calls[failures.key] = first_node, monotonic() + KEY_LIFETIME_S
-            if len(self._unknown_calls) > UNKNOWN_CALLS_MAX:
+            if len(self._unknown_calls) > MAX_UNKNOWN_CALLS:
                 self._unknown_calls.popitem(last=False)
         return verdict
 
@@ -157,12 +157,12 @@ class Failover:
 
     def _encode_body(self, document: Document) -> bytes:
         body = encode(document, "json")
-        if len(body) > self._body_bytes_max:
-            limit = self._body_bytes_max
+        if len(body) > self._max_body_bytes:
+            limit = self._max_body_bytes
             error = TooLarge(
-                f"the request has {len(body)} bytes; the limit body_bytes_max is {limit}"
+                f"the request has {len(body)} bytes; the limit max_body_bytes is {limit}"
             )
-            error.limit, error.limit_name = limit, "body_bytes_max"
+            error.limit, error.limit_name = limit, "max_body_bytes"
             raise error
         return body
 

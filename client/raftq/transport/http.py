@@ -38,7 +38,7 @@ _STREAM_READ_S: Final = 600.0
 _OK: Final = 200
 _KEEPALIVE_S: Final = 15.0  # an idle connection is closed after this time
 # The pool size for one node. A further attempt waits up to CONNECT_S for a connection; then it fails and is retried.
-CONNECTIONS_MAX: Final = 100
+MAX_CONNECTIONS: Final = 100
 # How a text port answers an HTTP request, as aiohttp quotes it in its error message.
 _TEXT_PORT_REPLY: Final = "'- error "
 _JSON_HEADERS: Final = {"Content-Type": "application/json", "Accept": "application/json"}
@@ -251,7 +251,7 @@ class HttpChannel:
             tls = True if self._tls is None else self._tls.context()
             # Disable the DNS cache, because it would return the old address of a moved node for ten seconds.
             connector = aiohttp.TCPConnector(
-                limit=CONNECTIONS_MAX, ssl=tls, use_dns_cache=False, keepalive_timeout=_KEEPALIVE_S
+                limit=MAX_CONNECTIONS, ssl=tls, use_dns_cache=False, keepalive_timeout=_KEEPALIVE_S
             )
             self._session = aiohttp.ClientSession(
                 connector=connector, headers=_JSON_HEADERS, cookie_jar=aiohttp.DummyCookieJar()

@@ -45,16 +45,16 @@ from raftq.wire.text import (
 CONNECT_S: Final = 3.0  # the connect timeout; a node on the same continent needs under a second
 # If a host name has several addresses, the next one is tried in parallel after this time (RFC 8305).
 NEXT_ADDRESS_S: Final = 0.25
-SWEEP_S_MIN: Final = 0.02  # the shortest time between sweeps, and so the precision of deadlines
+MIN_SWEEP_S: Final = 0.02  # the shortest time between sweeps, and so the precision of deadlines
 # If calls are in flight and a node sends nothing for this time, the client pings it.
 QUIET_S: Final = 0.5
 # If the ping is not answered within this time, the client closes the connection, and its calls are retried at the next
 # node. A healthy node answers within milliseconds.
 PONG_S: Final = 1.0
-UNSENT_BYTES_MAX: Final = 1024 * 1024  # new calls wait while the write buffer is above this size
+MAX_UNSENT_BYTES: Final = 1024 * 1024  # new calls wait while the write buffer is above this size
 _HTTP_START: Final = b"HTTP/"
 _REPLY_START: Final = re.compile(rb"[0-9]{1,20} ")  # the start of a reply: a request id and a space
-_FIRST_BYTES_MAX: Final = 21  # enough to match _REPLY_START
+_MAX_FIRST_BYTES: Final = 21  # enough to match _REPLY_START
 _SPEAKS_HTTP: Final = "the server speaks HTTP, not the text protocol (http:// for an HTTP port)"
 _BAD_REQUEST_PREFIX: Final = "bad_request: "
 _NO_CREDENTIALS: Final = Credentials()
@@ -318,15 +318,15 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Set up the new transport."""
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is no subclass of it
-        self._transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
+        self._transport.set_write_buffer_limits(high=MAX_UNSENT_BYTES)
         self._upload = UploadProgress(self._transport)
 
     def data_received(self, data: bytes) -> None:
         """Parse the received bytes, and resolve the future of each call whose reply is complete."""
         self._last_heard_at = self._loop.time()
         self._pinged_at = 0.0
-        if len(self._first_bytes) < _FIRST_BYTES_MAX:
-            self._first_bytes += data[:_FIRST_BYTES_MAX]
+        if len(self._first_bytes) < _MAX_FIRST_BYTES:
+            self._first_bytes += data[:_MAX_FIRST_BYTES]
         try:
             replies = self._parser.feed(data)
         except FramingError as error:
@@ -432,7 +432,7 @@ class _Connection(asyncio.Protocol):
         if self._pending and not self.is_closed:
             soonest = min(expires_at for _, _, expires_at in self._pending.values())
             soonest = min(soonest, self._check_liveness(now))
-            self._schedule_sweep(max(soonest, now + SWEEP_S_MIN))
+            self._schedule_sweep(max(soonest, now + MIN_SWEEP_S))
 
     def _check_liveness(self, now: float) -> float:
         """Ping a quiet node, or give up on it if the ping is overdue. Return the time of the next check."""
@@ -448,7 +448,7 @@ class _Connection(asyncio.Protocol):
             self._pinged_at = now
         elif now >= self._pinged_at + self._pong_s:
             # If this process was busy, the pong may be waiting unread. Let the event loop read before giving up.
-            self._loop.call_later(SWEEP_S_MIN, self._abort_if_silent, self._pinged_at)
+            self._loop.call_later(MIN_SWEEP_S, self._abort_if_silent, self._pinged_at)
             return now + self._pong_s
         return self._pinged_at + self._pong_s
 

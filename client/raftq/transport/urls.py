@@ -13,7 +13,7 @@ from raftq.errors import InvalidRequest
 
 DEFAULT_URL: Final = "raftq://127.0.0.1:7979"
 URL_VARIABLE: Final = "RAFTQ_URL"
-ADDRESSES_MAX: Final = 64  # a cluster has a handful of nodes; more is a mistake
+MAX_ADDRESSES: Final = 64  # a cluster has a handful of nodes; more is a mistake
 _DEFAULT_PORTS: Final = {"raftq": 7979, "raftqs": 7979, "http": 7677, "https": 7677}
 # "node1" or "[::1]", with an optional port: "node1:7979".
 _HOST_PORT: Final = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:\[\]]+))(?::(?P<port>[^:]*))?")
@@ -73,8 +73,8 @@ def parse_urls(text: str) -> list[Address]:
             addresses.append(address)
     if len({address.scheme for address in addresses}) > 1:
         raise _invalid_url(text, "all addresses must have the same scheme")
-    if len(addresses) > ADDRESSES_MAX:
-        raise _invalid_url(text, f"more than {ADDRESSES_MAX} addresses")
+    if len(addresses) > MAX_ADDRESSES:
+        raise _invalid_url(text, f"more than {MAX_ADDRESSES} addresses")
     return addresses
 
 

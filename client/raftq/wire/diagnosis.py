@@ -185,8 +185,8 @@ ReasonCode: TypeAlias = Literal[
     "other_code",  # it is a job that needs another version of the program: see ``OTHER_CODE_SUFFIX``
     "delayed",  # its arrival time has not come
     "paused",  # its queue is paused
-    "running_max",  # this and the next three: the queue's setting of that name allows no claim now
-    "running_max_per_group",
+    "max_running",  # this and the next three: the queue's setting of that name allows no claim now
+    "max_running_per_group",
     "rate",
     "rate_per_group",
     "no_worker",  # it is ready, but no worker claims from its queue

@@ -71,7 +71,7 @@ class Task(Answer, kw_only=True):
     attempt: int = 0
     priority: int = 0
     err: str = ""
-    origin: str = ""  # in an error queue: the queue in which the task failed
+    origin: str = ""  # in a dead-letter queue: the queue in which the task failed
     expired_leases: int = 0  # leases that expired since a holder last changed the task
     created: int = 0
     modified: int = 0
@@ -349,7 +349,7 @@ class TasksRequest(Document):
     tasks that match. To read a long queue page by page, begin with ``cursor=0``, and then send ``next`` of each answer
     as ``cursor``. With ``after``, the answer has the tasks that wait for the end of the task with this id, in pages.
 
-    ``omit_values`` leaves out all values, and ``value_bytes_max`` those that are longer.
+    ``omit_values`` leaves out all values, and ``max_value_bytes`` those that are longer.
     """
 
     queue: str = ""
@@ -358,7 +358,7 @@ class TasksRequest(Document):
     id: Annotated[list[Id], Meta(max_length=1_000)] = []
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
     omit_values: bool = False
-    value_bytes_max: Annotated[int, Meta(ge=0, le=2**31)] = 2**31
+    max_value_bytes: Annotated[int, Meta(ge=0, le=2**31)] = 2**31
     # Opaque to clients, which send "0" or the ``next`` of an answer.
     cursor: Annotated[str, Meta(pattern=r"^([0-9]{1,18}(-[0-9]{1,18})?|=[^\x00-\x20]{1,64})?$")] = (
         ""

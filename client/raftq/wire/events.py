@@ -46,7 +46,7 @@ MEANINGS: Final[dict[Kind, str]] = {
     "renewed": "A client extended the lease of a task.",
     "expired": "A lease expired before the task was done. `by` is the client that had the task.",
     "retried": "A task failed, and will run again at `due`.",
-    "failed": "A task failed, and moved to the error queue `to`.",
+    "failed": "A task failed, and moved to the dead-letter queue `to`.",
     "done": "The client that had claimed a task deleted it, or moved it to the queue `to`.",
     "moved": "A client that had not claimed a task moved it to the queue `to`.",
     "released": "A task was given back before it was done.",
@@ -84,7 +84,7 @@ OTHERS: Final = ""
 
 
 class Counts(Reply):
-    """How many tasks of a queue were inserted, claimed, completed, retried, and moved to an error queue."""
+    """How many tasks of a queue were inserted, claimed, completed, retried, and moved to a dead-letter queue."""
 
     inserted: int = 0
     claimed: int = 0

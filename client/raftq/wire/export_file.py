@@ -26,7 +26,7 @@ FORMAT: Final = 2
 _DEVELOPMENT_FORMAT: Final = 1  # of builds before 0.1
 MEDIA_TYPE: Final = "application/octet-stream"
 # The largest payload of one frame; several times the size of the largest operation.
-PAYLOAD_BYTES_MAX: Final = 64 * 2**20
+MAX_PAYLOAD_BYTES: Final = 64 * 2**20
 _CHECKSUM_BYTES: Final = 16
 _HEADER, _PART, _FOOTER = 1, 2, 3
 _KIND_AND_LENGTH: Final = Packing("<BI")
@@ -180,7 +180,7 @@ class Reader:
             return None
         kind, length = _KIND_AND_LENGTH.unpack_from(buffer)
         (stored_crc,) = _CRC.unpack_from(buffer, _KIND_AND_LENGTH.size)
-        if length > PAYLOAD_BYTES_MAX:
+        if length > MAX_PAYLOAD_BYTES:
             raise self._damage_error()
         end = _HEAD_BYTES + length
         if len(buffer) < end:

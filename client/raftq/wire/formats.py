@@ -20,9 +20,9 @@ MEDIA_TYPES: Final[dict[Format, str]] = {
     "msgpack": "application/msgpack",
 }
 # The deepest nesting of a value; low enough that a recursive decoder can read it even from a deep call stack.
-NESTING_MAX: Final = 200
+MAX_NESTING: Final = 200
 
-_INTEGER_CHARS_MAX: Final = 20  # the longest decimal form of a 64-bit integer
+_MAX_INTEGER_CHARS: Final = 20  # the longest decimal form of a 64-bit integer
 
 T = TypeVar("T")
 
@@ -30,13 +30,13 @@ T = TypeVar("T")
 _JSON_BRACKETS: Final = re.compile(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[\[\]{}]', re.DOTALL)
 # Field name -> the name of its size limit, for the error about a text that is too long.
 _LIMITS: Final = {
-    **dict.fromkeys(("queue", "queues", "pattern"), "queue_name_bytes_max"),
-    **dict.fromkeys(("id", "after"), "id_bytes_max"),
-    **dict.fromkeys(("key", "secondary_key", "key_start", "key_end"), "doc_key_bytes_max"),
-    **dict.fromkeys(("idempotency_key", "keys"), "key_bytes_max"),
-    "claimant": "claimant_bytes_max",
-    "group": "group_bytes_max",
-    "namespace": "namespace_bytes_max",
+    **dict.fromkeys(("queue", "queues", "pattern"), "max_queue_name_bytes"),
+    **dict.fromkeys(("id", "after"), "max_id_bytes"),
+    **dict.fromkeys(("key", "secondary_key", "key_start", "key_end"), "max_doc_key_bytes"),
+    **dict.fromkeys(("idempotency_key", "keys"), "max_key_bytes"),
+    "claimant": "max_claimant_bytes",
+    "group": "max_group_bytes",
+    "namespace": "max_namespace_bytes",
 }
 # The JSON escape of a high surrogate (D800 to DBFF) that no low surrogate (DC00 to DFFF) follows.
 _LONE_SURROGATE: Final = re.compile(rb"\\u[dD][89abAB]..(?!\\u[dD][c-fC-F])", re.DOTALL)
@@ -154,12 +154,12 @@ def value_to_json(raw: msgspec.Raw, fmt: Format) -> bytes:
     """Return the JSON text of a value that arrived in a document of the format ``fmt``.
 
     Raises:
-        MalformedError: the value is nested deeper than ``NESTING_MAX``, or is MessagePack that JSON cannot express
+        MalformedError: the value is nested deeper than ``MAX_NESTING``, or is MessagePack that JSON cannot express
         (bytes, extension types, keys that are not strings, infinities).
     """
     if fmt == "json":
         text = bytes(raw)
-        if text.count(b"[") + text.count(b"{") > NESTING_MAX:
+        if text.count(b"[") + text.count(b"{") > MAX_NESTING:
             _check_nesting(text)
         return text
     try:
@@ -177,7 +177,7 @@ def _check_nesting(text: bytes) -> None:
         bracket = match[0]
         if bracket in (b"[", b"{"):
             depth += 1
-            if depth > NESTING_MAX:
+            if depth > MAX_NESTING:
                 raise MalformedError("the value is nested too deeply")
         elif bracket in (b"]", b"}"):
             depth -= 1
@@ -188,7 +188,7 @@ def _check_json_compatible(value: Any) -> None:
     level = [value]
     depth = 0
     while level:
-        if depth == NESTING_MAX and any(isinstance(item, dict | list) for item in level):
+        if depth == MAX_NESTING and any(isinstance(item, dict | list) for item in level):
             raise ValueError("it is nested too deeply")
         deeper: list[Any] = []
         for item in level:
@@ -221,6 +221,6 @@ def value_from_json(text: bytes, fmt: Format) -> msgspec.Raw:
 
 
 def _parse_msgpack_integer(digits: str) -> int | float:
-    if len(digits) <= _INTEGER_CHARS_MAX and -(2**63) <= int(digits) < 2**64:
+    if len(digits) <= _MAX_INTEGER_CHARS and -(2**63) <= int(digits) < 2**64:
         return int(digits)
     return float(digits)

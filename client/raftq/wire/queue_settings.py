@@ -47,19 +47,21 @@ class Settings(Document, forbid_unknown_fields=False):  # a newer node may have 
     pattern: QueueName
     order: Annotated[Order | UnsetType, _doc("which ready task is claimed first")] = UNSET
     paused: Annotated[bool | UnsetType, _doc("whether claims are stopped")] = UNSET
-    running_max: Annotated[_Count, _doc("how many tasks can run at the same time")] = UNSET
-    running_max_per_group: Annotated[
+    max_running: Annotated[_Count, _doc("how many tasks can run at the same time")] = UNSET
+    max_running_per_group: Annotated[
         _Count, _doc("how many tasks of one group can run at the same time")
     ] = UNSET
     rate: Annotated[_Rate, _doc("how many tasks can start in a time: 100/s, 20/m, 5000/h")] = UNSET
     rate_per_group: Annotated[_Rate, _doc("how many tasks of one group can start in a time")] = (
         UNSET
     )
-    tasks_max: Annotated[_Count, _doc("how many tasks a queue can have")] = UNSET
-    claims_max: Annotated[_Count, _doc("after how many lost leases in a row a task fails")] = UNSET
+    max_tasks: Annotated[_Count, _doc("how many tasks a queue can have")] = UNSET
+    max_expired_leases: Annotated[
+        _Count, _doc("after how many lost leases in a row a task fails")
+    ] = UNSET
     lease_ms: Annotated[_Lease, _doc("lease for clients that cannot choose one (TaskQ)")] = UNSET
-    lease_ms_min: Annotated[_Lease, _doc("shortest lease; others are extended to it")] = UNSET
-    lease_ms_max: Annotated[_Lease, _doc("longest lease; others are shortened to it")] = UNSET
+    min_lease_ms: Annotated[_Lease, _doc("shortest lease; others are extended to it")] = UNSET
+    max_lease_ms: Annotated[_Lease, _doc("longest lease; others are shortened to it")] = UNSET
 
 
 class Changes(TypedDict, total=False):
@@ -67,15 +69,15 @@ class Changes(TypedDict, total=False):
 
     order: Order | None
     paused: bool | None
-    running_max: int | None
-    running_max_per_group: int | None
+    max_running: int | None
+    max_running_per_group: int | None
     rate: str | None
     rate_per_group: str | None
-    tasks_max: int | None
-    claims_max: int | None
+    max_tasks: int | None
+    max_expired_leases: int | None
     lease: Duration | None
-    lease_min: Duration | None
-    lease_max: Duration | None
+    min_lease: Duration | None
+    max_lease: Duration | None
 
 
 SETTING_NAMES = Settings.__struct_fields__[1:]  # all but ``pattern``
@@ -96,11 +98,11 @@ class ConfigureRequest(Settings, forbid_unknown_fields=True):
 
     - ``order`` is ``random`` by default, or ``fifo`` if the queue's first task came from a TaskQ client.
     - ``rate`` allows a burst of one second's worth of tasks after an idle period.
-    - ``running_max_per_group`` and ``rate_per_group`` do not apply to tasks without a group.
-    - ``tasks_max``: an insert above it is refused with ``store_full``, unless the same request removes as many tasks.
-    - ``claims_max``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2 or more,
+    - ``max_running_per_group`` and ``rate_per_group`` do not apply to tasks without a group.
+    - ``max_tasks``: an insert above it is refused with ``store_full``, unless the same request removes as many tasks.
+    - ``max_expired_leases``: a release, a success or a reported failure resets the count. For EntroQ clients choose 2 or more,
       because a delay that they set is stored as a lease, and its end counts as a lost lease.
-    - ``lease_ms_min`` is 1 ms by default (1 second for EntroQ clients), and ``lease_ms_max`` 7 days. These two can change
+    - ``min_lease_ms`` is 1 ms by default (1 second for EntroQ clients), and ``max_lease_ms`` 7 days. These two can change
       the lease that a client asks for, so read its end from the field ``at`` of the claimed task.
     - ``claimant`` is not a setting, but the name that events show for this change. Default: the name of the token.
     """

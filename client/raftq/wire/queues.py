@@ -30,17 +30,19 @@ class Queue(Answer, kw_only=True):
     ready: int  # due and not claimed, even if the queue is paused
     claimed: int  # under a lease that has not expired
     delayed: int  # blocked, or unclaimed with an arrival time in the future
-    max_claims: int  # the largest claim count of any task in it; not the limit ``claims_max``
+    max_claims: (
+        int  # the largest claim count of any task in it; not the limit ``max_expired_leases``
+    )
     oldest_ready_at: int | None  # arrival time of the oldest ready task, to about a second
     order: Order
     paused: bool
-    running_max: int | UnsetType = UNSET  # how many tasks can be claimed at the same time
+    max_running: int | UnsetType = UNSET  # how many tasks can be claimed at the same time
     rate: str | UnsetType = UNSET  # the rate limit of claims, such as "100/s"
-    running_max_per_group: int | UnsetType = UNSET  # ``running_max`` for each group
+    max_running_per_group: int | UnsetType = UNSET  # ``max_running`` for each group
     # When the rate allows the next claim; may be in the past.
     next_claim_at: int | UnsetType = UNSET
-    tasks_max: int | UnsetType = UNSET  # inserts beyond this many tasks are refused
-    claims_max: int | UnsetType = UNSET  # how many leases of a task may expire in a row
+    max_tasks: int | UnsetType = UNSET  # inserts beyond this many tasks are refused
+    max_expired_leases: int | UnsetType = UNSET  # how many leases of a task may expire in a row
     rate_per_group: str | UnsetType = UNSET  # ``rate`` for each group
 
 
@@ -52,7 +54,7 @@ class QueuesTotal(Answer, kw_only=True):
     paused: int  # ready, in paused queues
     claimed: int
     delayed: int
-    failed: int  # in error queues: QUEUE/err
+    failed: int  # in dead-letter queues: QUEUE/err
     finished: int  # results that are kept for a while, in QUEUE/done/gc=0
     oldest_ready_at: int | None  # arrival time of the oldest task that is counted in ``ready``
 

@@ -8,9 +8,9 @@ import re
 from typing import Final, NamedTuple
 
 # The longest head of a reply: everything before the body, including the message of an error.
-HEAD_BYTES_MAX: Final = 64 * 1024
+MAX_HEAD_BYTES: Final = 64 * 1024
 # The largest body; ample for 1,000 tasks of 64 KiB in base64.
-BODY_BYTES_MAX: Final = 256 * 1024 * 1024
+MAX_BODY_BYTES: Final = 256 * 1024 * 1024
 CONNECTION_RID: Final = -1  # rid of a reply that is about the connection, not about a request
 
 # The head of a reply. It begins with the request id, or "-" for the connection, and continues in one of two ways:
@@ -65,8 +65,8 @@ def request_with_body(rid: int, verb: str, word: str, body: bytes) -> bytes:
 class ReplyParser:
     """An incremental parser for a stream of replies. It buffers at most one incomplete reply."""
 
-    def __init__(self, *, body_bytes_max: int = BODY_BYTES_MAX) -> None:
-        self._body_bytes_max = body_bytes_max
+    def __init__(self, *, max_body_bytes: int = MAX_BODY_BYTES) -> None:
+        self._max_body_bytes = max_body_bytes
         self._pieces: list[bytes] = []  # the buffered chunks of an incomplete reply
         self._buffered_bytes = 0
         # The size of that reply, if its head has arrived, and otherwise 0. Until so many bytes are buffered, ``feed``
@@ -110,8 +110,8 @@ class ReplyParser:
             return Reply(_parse_rid(rid), line_word.decode(), text, b""), head.end()
         body_start = head.end()
         end = body_start + int(length)
-        if end - body_start > self._body_bytes_max:
-            raise FramingError(f"a reply of {int(length)} bytes, over {self._body_bytes_max}")
+        if end - body_start > self._max_body_bytes:
+            raise FramingError(f"a reply of {int(length)} bytes, over {self._max_body_bytes}")
         if len(stream) <= end:
             self._needed_bytes = end + 1
             return None
@@ -122,8 +122,8 @@ class ReplyParser:
 
     def _check_incomplete(self, stream: bytes, start: int) -> None:
         """Raise FramingError if more bytes cannot turn the data at ``start`` into the head of a reply."""
-        line_end = stream.find(b"\n", start, start + HEAD_BYTES_MAX)
-        if line_end >= 0 or len(stream) - start >= HEAD_BYTES_MAX:
+        line_end = stream.find(b"\n", start, start + MAX_HEAD_BYTES)
+        if line_end >= 0 or len(stream) - start >= MAX_HEAD_BYTES:
             excerpt = stream[start : start + 40]
             raise FramingError(f"not a reply of the text protocol: {excerpt!r}")
         self._needed_bytes = 0

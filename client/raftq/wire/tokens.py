@@ -1,7 +1,7 @@
-"""Create tokens, and read and write the rights in the tokens file.
+"""Create tokens, and read and write the permissions in the tokens file.
 
 A secret has 256 random bits and cannot be guessed, so the file stores a plain SHA-256 hash instead of a slow password
-hash. An entry lists rights as ``RIGHT[,RIGHT...]:PATTERN``. See ``docs/security.md``.
+hash. An entry lists permissions as ``RIGHT[,RIGHT...]:PATTERN``. See ``docs/security.md``.
 """
 
 import re
@@ -12,28 +12,28 @@ from typing import Final
 
 from raftq.wire.documents import Reply
 
-RIGHTS: Final = ("read", "insert", "claim", "change", "delete", "admin")
-ALL_RIGHTS: Final = "all"  # shorthand for all of RIGHTS
+PERMISSIONS: Final = ("read", "insert", "claim", "change", "delete", "admin")
+ALL_PERMISSIONS: Final = "all"  # shorthand for all of PERMISSIONS
 PREFIX: Final = "rq_"  # lets secret scanners recognize tokens in repositories and logs
 SECRET_BYTES: Final = 32
 # The longest secret that a client may present. Ours are short, but those of a single sign-on provider are not.
-SECRET_CHARS_MAX: Final = 8_000
-# The most grants (a queue pattern with its rights) of one token. Limited, because they go into log entries.
-GRANTS_MAX: Final = 64
-PATTERN_BYTES_MAX: Final = 256  # the same limit as for a queue name
-NAME_CHARS_MAX: Final = 64
+MAX_SECRET_CHARS: Final = 8_000
+# The most grants (a queue pattern with its permissions) of one token. Limited, because they go into log entries.
+MAX_GRANTS: Final = 64
+MAX_PATTERN_BYTES: Final = 256  # the same limit as for a queue name
+MAX_NAME_CHARS: Final = 64
 
-_NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._@-]{{0,{NAME_CHARS_MAX - 1}}}")
+_NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._@-]{{0,{MAX_NAME_CHARS - 1}}}")
 
 
 class TokenReply(Reply):
-    """The name and the rights of the token in the request.
+    """The name and the permissions of the token in the request.
 
     If the node does not use tokens, the name is empty and the right is ``all:*``.
     """
 
     name: str
-    rights: list[str]
+    permissions: list[str]
 
 
 def new_secret() -> str:
@@ -54,12 +54,12 @@ def check_name(name: str) -> None:
     """
     if not _NAME.fullmatch(name):
         raise ValueError(
-            f"{name!r} is not a name of at most {NAME_CHARS_MAX} letters, digits and . _ @ -"
+            f"{name!r} is not a name of at most {MAX_NAME_CHARS} letters, digits and . _ @ -"
         )
 
 
-def parse_rights(texts: Iterable[str]) -> dict[str, frozenset[str]]:
-    """Parse ``RIGHT[,RIGHT...]:PATTERN`` texts into a dict from pattern to rights, merging repeated patterns.
+def parse_permissions(texts: Iterable[str]) -> dict[str, frozenset[str]]:
+    """Parse ``RIGHT[,RIGHT...]:PATTERN`` texts into a dict from pattern to permissions, merging repeated patterns.
 
     Raises:
         ValueError: a right or a pattern is invalid, or there are too many patterns.
@@ -67,23 +67,25 @@ def parse_rights(texts: Iterable[str]) -> dict[str, frozenset[str]]:
     grants: dict[str, frozenset[str]] = {}
     for text in texts:
         words, _, pattern = text.partition(":")
-        rights = {word.strip() for word in words.split(",")}
-        if unknown := rights - {*RIGHTS, ALL_RIGHTS}:
+        permissions = {word.strip() for word in words.split(",")}
+        if unknown := permissions - {*PERMISSIONS, ALL_PERMISSIONS}:
             word = min(unknown)
-            raise ValueError(f"{text!r}: {word!r} is not one of {', '.join((*RIGHTS, ALL_RIGHTS))}")
+            raise ValueError(
+                f"{text!r}: {word!r} is not one of {', '.join((*PERMISSIONS, ALL_PERMISSIONS))}"
+            )
         _check_pattern(pattern, text)
-        if ALL_RIGHTS in rights:
-            rights = set(RIGHTS)
-        grants[pattern] = grants.get(pattern, frozenset()) | rights
-    if len(grants) > GRANTS_MAX:
-        raise ValueError(f"a token can have no more than {GRANTS_MAX} patterns, not {len(grants)}")
+        if ALL_PERMISSIONS in permissions:
+            permissions = set(PERMISSIONS)
+        grants[pattern] = grants.get(pattern, frozenset()) | permissions
+    if len(grants) > MAX_GRANTS:
+        raise ValueError(f"a token can have no more than {MAX_GRANTS} patterns, not {len(grants)}")
     return grants
 
 
-def entry_text(name: str, digest: str, rights: Sequence[str]) -> str:
+def entry_text(name: str, digest: str, permissions: Sequence[str]) -> str:
     """Return one entry of the tokens file, as TOML. ``digest`` is the hash of the secret."""
-    quoted = ", ".join(f'"{_escaped(text)}"' for text in rights)
-    return f'[[token]]\nname = "{name}"\nsha256 = "{digest}"\nrights = [{quoted}]\n'
+    quoted = ", ".join(f'"{_escaped(text)}"' for text in permissions)
+    return f'[[token]]\nname = "{name}"\nsha256 = "{digest}"\npermissions = [{quoted}]\n'
 
 
 def _check_pattern(pattern: str, text: str) -> None:
@@ -91,8 +93,8 @@ def _check_pattern(pattern: str, text: str) -> None:
         raise ValueError(f"{text!r} is not RIGHT[,RIGHT...]:PATTERN")
     if "*" in pattern[:-1]:
         raise ValueError(f"{text!r}: a pattern is a queue's name, or a prefix followed by one *")
-    if len(pattern.encode()) > PATTERN_BYTES_MAX:
-        raise ValueError(f"a pattern is longer than {PATTERN_BYTES_MAX} bytes")
+    if len(pattern.encode()) > MAX_PATTERN_BYTES:
+        raise ValueError(f"a pattern is longer than {MAX_PATTERN_BYTES} bytes")
 
 
 def _escaped(text: str) -> str:

@@ -14,7 +14,7 @@ from dataclasses import fields
 from operator import attrgetter
 from typing import Any, Final
 
-from raftq.client.async_client import PARTS_MAX, AsyncClient
+from raftq.client.async_client import MAX_PARTS, AsyncClient
 from raftq.errors import OutcomeUnknown, Overloaded, RaftqError
 from raftq.model.tasks import Change, Insert, Modification, Target, Task
 from raftq.transport.api import WAITS_FOR_ROOM
@@ -23,8 +23,8 @@ from raftq.transport.clock import Clock
 from raftq.worker.settlements import Parts
 from raftq.worker.stats import WorkerStats
 
-# The most commits that are merged into one request. If all of them only delete their tasks, the limit is PARTS_MAX.
-MERGED_COMMITS_MAX: Final = 200
+# The most commits that are merged into one request. If all of them only delete their tasks, the limit is MAX_PARTS.
+MAX_MERGED_COMMITS: Final = 200
 RETRY: Final = Backoff(0.1, 5.0)  # the pauses between retries of a commit
 # If a queue is full, a commit is retried for this fraction of the remaining lease. The last pause can double that time,
 # which still ends before the lease does.
@@ -91,9 +91,9 @@ class Committer:
         try:
             await asyncio.sleep(0)  # let the worker prepare its next claim, to share one write
             while self._waiting:
-                batch = self._waiting[:PARTS_MAX]
+                batch = self._waiting[:MAX_PARTS]
                 if any(isinstance(commit.parts, Modification) for commit in batch):
-                    batch = batch[:MERGED_COMMITS_MAX]
+                    batch = batch[:MAX_MERGED_COMMITS]
                 del self._waiting[: len(batch)]
                 await self._send(batch)
         finally:

@@ -7,7 +7,7 @@ from typing import Final
 from raftq.worker.exceptions import Reject, RetryError
 
 # The size at which an error text is truncated. A node accepts 64 KiB, but both ends of a traceback are enough.
-ERR_BYTES_MAX: Final = 16 * 1024
+MAX_ERR_BYTES: Final = 16 * 1024
 
 
 def format_error(error: BaseException) -> str:
@@ -43,7 +43,7 @@ def own_message(error: BaseException) -> str:
 def truncate(text: str) -> str:
     """Keep the beginning and the end of a long text."""
     data = text.encode(errors="replace")
-    if len(data) <= ERR_BYTES_MAX:
+    if len(data) <= MAX_ERR_BYTES:
         return data.decode()
-    half = ERR_BYTES_MAX // 2 - 8  # leave room for the marker in the middle
+    half = MAX_ERR_BYTES // 2 - 8  # leave room for the marker in the middle
     return f"{data[:half].decode(errors='ignore')}\n[…]\n{data[-half:].decode(errors='ignore')}"

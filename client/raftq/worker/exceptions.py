@@ -16,7 +16,7 @@ class RetryError(Exception):
     """Raise this to run the task again later. It counts as a failure, and the message is stored in the task.
 
     ``delay`` is the time until the retry (default: by the worker's ``backoff``). ``then_stop`` also stops the worker.
-    A task that has used up the worker's ``attempts`` moves to the error queue instead.
+    A task that has used up the worker's ``attempts`` moves to the dead-letter queue instead.
     """
 
     def __init__(

@@ -52,7 +52,7 @@ from raftq.worker.stats import WorkerStats
 from raftq.worker.threads import DaemonThreads
 
 # The most settlements that a run tries to commit: that of the handler, that of on_dependency, and one for the error.
-COMMITS_MAX: Final = 3
+MAX_COMMITS: Final = 3
 # How long to wait for a handler to end after its lease is lost or the drain is over.
 CANCEL_S: Final = 1.0
 # How long a handler may keep running after a timeout or a cancellation before it is logged as stuck.
@@ -385,10 +385,10 @@ class TaskRun:
     # --- commit -------------------------------------------------------------------------------
 
     def _commit(self, settlement: Settlement) -> None:
-        """Send the commit as soon as no renewal is in progress. Give up after ``COMMITS_MAX`` attempts."""
+        """Send the commit as soon as no renewal is in progress. Give up after ``MAX_COMMITS`` attempts."""
         self.phase = "committing"
         self._commit_attempts += 1
-        if self._commit_attempts > COMMITS_MAX:
+        if self._commit_attempts > MAX_COMMITS:
             text = "task %s cannot be committed; its lease will expire"
             self._log(logging.ERROR, text, self.lease.task.id)
             self._services.counts.abandoned += 1
@@ -459,7 +459,7 @@ class TaskRun:
     def _on_own_task_conflict(self, settlement: Settlement, error: DependencyError) -> None:
         """Give the task up as lost, unless its queue has a ``replacement`` rule: then read it and commit again.
 
-        These repeats do not count towards ``COMMITS_MAX``, because each needs another change by another client.
+        These repeats do not count towards ``MAX_COMMITS``, because each needs another change by another client.
         """
         if self._rules.replacement is None or self.lease.ending == "lost":
             text = "task %s was lost before its commit: %s"

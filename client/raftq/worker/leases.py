@@ -50,7 +50,7 @@ T = TypeVar("T")
 
 RENEW_EARLIEST: Final = 1 / 3  # a task joins a renewal once this fraction of its lease has passed
 RENEW_LATEST: Final = 1 / 2  # a renewal starts once this fraction of any lease has passed
-BATCH_MAX: Final = 1_000  # the most tasks that a node accepts in one renewal
+MAX_BATCH: Final = 1_000  # the most tasks that a node accepts in one renewal
 # The pauses between failed renewals: short, so that several retries fit into the second half of a lease.
 RETRY: Final = Backoff(0.05, 1.0)
 
@@ -65,7 +65,7 @@ _LOSS_REASONS: Final = {
     "forbidden": "denied to the worker's token",
 }
 
-BATCH_BYTES_MAX: Final = 2**20  # the total size of the values that one request writes
+MAX_BATCH_BYTES: Final = 2**20  # the total size of the values that one request writes
 WRITE_S: Final = 1.0  # the interval between writes of a task's value, unless a handler waits
 WRITE_BYTES_PER_S: Final = 100_000  # a large value is written less often
 
@@ -294,7 +294,7 @@ class LeaseRenewer:
             if now < renew_at:
                 await self._renewal_alarm.sleep_until(renew_at)
                 continue
-            batch = [lease for lease in idle if lease.due_at(RENEW_EARLIEST) <= now][:BATCH_MAX]
+            batch = [lease for lease in idle if lease.due_at(RENEW_EARLIEST) <= now][:MAX_BATCH]
             self._begin_request(batch)
             # In the background, so that a renewal that waits for an unavailable shard holds up no other lease.
             renewing = self._spawn(self._renew(batch))
@@ -326,7 +326,7 @@ class LeaseRenewer:
             if now < next_write_at:
                 await self._write_alarm.sleep_until(next_write_at)
             else:
-                await self._write([lease for lease in idle if write_at(lease) <= now][:BATCH_MAX])
+                await self._write([lease for lease in idle if write_at(lease) <= now][:MAX_BATCH])
 
     async def _write(self, due: list[Lease]) -> None:
         """Write the new values of these tasks, or as many as fit into one request."""
@@ -504,7 +504,7 @@ def first_batch(leases: list[Lease]) -> list[Lease]:
     """Return the first leases whose values fit into one request; at least one, if there is any."""
     totals = accumulate([_value_bytes(lease) for lease in leases])
     fitting = [
-        lease for lease, total in zip(leases, totals, strict=True) if total <= BATCH_BYTES_MAX
+        lease for lease, total in zip(leases, totals, strict=True) if total <= MAX_BATCH_BYTES
     ]
     return fitting or leases[:1]
 

@@ -20,7 +20,7 @@ from raftq.worker.settlements import Settlement
 
 # The most "done" lines per second. More would cost as much time as the tasks themselves.
 LINES_PER_S: Final = 100
-LOGGED_QUEUES_MAX: Final = 20  # how many queue names the log line at startup shows
+MAX_LOGGED_QUEUES: Final = 20  # how many queue names the log line at startup shows
 
 _log = logging.getLogger("raftq.worker")
 
@@ -190,7 +190,7 @@ def logging_to_stderr(level: int = logging.INFO, *, with_process: bool = False) 
 
 
 def abbreviate_queues(queues: tuple[str, ...]) -> str:
-    """Return the first ``LOGGED_QUEUES_MAX`` names for a log line, and how many others there are."""
-    names = ", ".join(queues[:LOGGED_QUEUES_MAX])
-    omitted = len(queues) - LOGGED_QUEUES_MAX
+    """Return the first ``MAX_LOGGED_QUEUES`` names for a log line, and how many others there are."""
+    names = ", ".join(queues[:MAX_LOGGED_QUEUES])
+    omitted = len(queues) - MAX_LOGGED_QUEUES
     return f"{names} and {omitted} others" if omitted > 0 else names

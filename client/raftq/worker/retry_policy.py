@@ -1,7 +1,7 @@
 """Decide what becomes of a task after its handler has returned or failed: delete it, retry it, or move it.
 
 For example, with ``attempts=3`` a task whose handler always raises is retried twice, each time after a random pause
-(``Backoff``). The third failure moves it to its error queue. A task that crashes its workers cannot report a failure, so
+(``Backoff``). The third failure moves it to its dead-letter queue. A task that crashes its workers cannot report a failure, so
 ``before_work`` counts its expired leases instead.
 
 Each decision is a ``Settlement``, which the caller commits. ``docs/worker.md`` has the rules for users.
@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from raftq.errors import InvalidRequest
 from raftq.model.tasks import Modification, Task
-from raftq.model.tasks import error_queue as default_error_queue
+from raftq.model.tasks import dead_letter_queue as default_dead_letter_queue
 from raftq.transport.backoff import Backoff
 from raftq.worker.error_text import format_error, truncate
 from raftq.worker.exceptions import Reject, RetryError
@@ -37,11 +37,11 @@ class RetryPolicy:
     """How often and how soon a task is retried, and where it goes then."""
 
     attempts: int  # how often a task can fail; 0 means no limit
-    claims_max: int  # how many of its leases can expire in a row; 0 means no limit
+    max_expired_leases: int  # how many of its leases can expire in a row; 0 means no limit
     backoff: Backoff
-    error_queue: Callable[[str], str]  # maps a queue to its error queue
+    dead_letter_queue: Callable[[str], str]  # maps a queue to its dead-letter queue
     retry_on: tuple[type[BaseException], ...] = (BaseException,)
-    """The exceptions after which a task is retried. Any other one moves it to the error queue at once."""
+    """The exceptions after which a task is retried. Any other one moves it to the dead-letter queue at once."""
     failed_value: Callable[[Task], object] = _keep_value
     """Returns the value to store at a retry or a move; UNSET keeps it. Jobs update their header with this."""
     expired_leases: Callable[[Task], int] = _expired_leases
@@ -52,9 +52,9 @@ class RetryPolicy:
 
     def __post_init__(self) -> None:
         """Check the types now, because a string, say from the environment, would crash the worker at a failure."""
-        numbers = (self.attempts, self.claims_max)
+        numbers = (self.attempts, self.max_expired_leases)
         if not all(isinstance(number, int | float) for number in numbers):
-            raise TypeError("attempts and claims_max are numbers")
+            raise TypeError("attempts and max_expired_leases are numbers")
 
     def after_result(self, task: Task, result: object) -> Settlement:
         """Return what to commit after the handler has returned ``result``."""
@@ -78,8 +78,8 @@ class RetryPolicy:
         return self.give_up(task, error)
 
     def give_up(self, task: Task, error: BaseException) -> Settlement:
-        """Move a task to its error queue at once, because a retry would repeat the work and fail in the same way."""
-        queue, err = self._error_queue_for(task), format_error(error)
+        """Move a task to its dead-letter queue at once, because a retry would repeat the work and fail in the same way."""
+        queue, err = self._dead_letter_queue_for(task), format_error(error)
         return self.move(task, queue, err, attempt=task.attempt + 1, error=error)
 
     def retry_or_move(self, task: Task, error: BaseException) -> Settlement:
@@ -87,7 +87,7 @@ class RetryPolicy:
         err = format_error(error)
         attempt = task.attempt + 1
         if isinstance(error, Reject):
-            queue = error.queue or self._error_queue_for(task)
+            queue = error.queue or self._dead_letter_queue_for(task)
             return self.move(
                 task, queue, err, then_stop=error.then_stop, attempt=attempt, error=error
             )
@@ -95,7 +95,7 @@ class RetryPolicy:
         then_stop = isinstance(error, RetryError) and error.then_stop
         is_last_attempt = 0 < self.attempts <= attempt
         if is_last_attempt:
-            queue = self._error_queue_for(task)
+            queue = self._dead_letter_queue_for(task)
             return self.move(task, queue, err, then_stop=then_stop, attempt=attempt, error=error)
         pause_s = self.backoff.pause_s(task.attempt) if delay_ms is None else delay_ms / 1_000
         change = task.change(delay=pause_s, attempt=attempt, err=err, value=self.failed_value(task))
@@ -105,9 +105,9 @@ class RetryPolicy:
         )
 
     def before_work(self, task: Task) -> Settlement | None:
-        """Return a move to the error queue if the task seems to crash its workers, or None if it may run."""
+        """Return a move to the dead-letter queue if the task seems to crash its workers, or None if it may run."""
         expired_leases = self.expired_leases(task)
-        if not self.claims_max or expired_leases < self.claims_max:
+        if not self.max_expired_leases or expired_leases < self.max_expired_leases:
             return None
         err = (
             f"{expired_leases} leases in a row ran out before a worker was done with this task:"
@@ -115,7 +115,7 @@ class RetryPolicy:
         )
         if task.err:
             err = f"{err}; last error: {task.err}"
-        return self.move(task, self._error_queue_for(task), truncate(err))
+        return self.move(task, self._dead_letter_queue_for(task), truncate(err))
 
     def move(
         self,
@@ -133,28 +133,30 @@ class RetryPolicy:
         modification = Modification(changes=[change])
         return Settlement(kind="moved", modification=modification, then_stop=then_stop, error=error)
 
-    def _error_queue_for(self, task: Task) -> str:
-        """Return the task's error queue. If the user's function raises, fall back to the default error queue."""
+    def _dead_letter_queue_for(self, task: Task) -> str:
+        """Return the task's dead-letter queue. If the user's function raises, fall back to the default dead-letter queue."""
         try:
-            return self.error_queue(task.queue) or default_error_queue(task.queue)
+            return self.dead_letter_queue(task.queue) or default_dead_letter_queue(task.queue)
         except Exception:  # noqa: BLE001 - the user's function may raise anything
             _log.exception(
-                "error_queue failed for %s: its tasks go to %s",
+                "dead_letter_queue failed for %s: its tasks go to %s",
                 task.queue,
-                default_error_queue(task.queue),
+                default_dead_letter_queue(task.queue),
             )
-            return default_error_queue(task.queue)
+            return default_dead_letter_queue(task.queue)
 
 
-def error_queue_of(option: Mapping[str, str] | Callable[[str], str] | None) -> Callable[[str], str]:
-    """Turn the argument ``error_queue`` of ``Worker`` into that of ``RetryPolicy``. The default is ``QUEUE/err``."""
+def dead_letter_queue_of(
+    option: Mapping[str, str] | Callable[[str], str] | None,
+) -> Callable[[str], str]:
+    """Turn the argument ``dead_letter_queue`` of ``Worker`` into that of ``RetryPolicy``. The default is ``QUEUE/err``."""
     if option is None:
-        return default_error_queue
+        return default_dead_letter_queue
     if isinstance(option, Mapping):
         mapping = option
-        return lambda queue: mapping.get(queue) or default_error_queue(queue)
+        return lambda queue: mapping.get(queue) or default_dead_letter_queue(queue)
     if not callable(option):
         raise TypeError(
-            f"error_queue= must be a dict from queues to error queues, or a function, not {option!r}"
+            f"dead_letter_queue= must be a dict from queues to dead-letter queues, or a function, not {option!r}"
         )
     return option

@@ -79,7 +79,7 @@ class Settlement:
         if replacement.is_cancelled:
             return Settlement(kind="lost", modification=Modification(changes=own_changes))
         # Keep the rest of the handler's result, but let the replacement decide what happens to the task itself. So a
-        # failed task does not move to an error queue: it runs again, with its new arguments.
+        # failed task does not move to a dead-letter queue: it runs again, with its new arguments.
         modification = self.modification
         return replace(
             self,

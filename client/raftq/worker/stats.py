@@ -15,7 +15,7 @@ class WorkerStats:
 
     done: int = 0  # deleted, or changed as the handler said
     retried: int = 0
-    moved: int = 0  # moved to another queue, including the error queue
+    moved: int = 0  # moved to another queue, including the dead-letter queue
     released: int = 0  # released without counting a failure
     lost: int = 0  # the lease expired or another client changed the task before the commit
     abandoned: int = 0  # left to expire, after a fatal error or when no commit succeeded

@@ -34,7 +34,7 @@ from raftq.worker.handlers import DependencyHandler, Handler, wrap_handler
 from raftq.worker.leases import LeaseRenewer
 from raftq.worker.logs import DoneLog, abbreviate_queues, logging_to_stderr
 from raftq.worker.queue_rules import QueueRules
-from raftq.worker.retry_policy import RetryPolicy, error_queue_of
+from raftq.worker.retry_policy import RetryPolicy, dead_letter_queue_of
 from raftq.worker.settlements import Replacement
 from raftq.worker.signals import call_on_stop_signals, restoring_signal_handlers
 from raftq.worker.slots import Slots
@@ -50,8 +50,8 @@ GRACE_S: Final = 5.0  # how long the worker waits after the drain for its tasks 
 MAX_ATTEMPTS: Final = 20  # with the default backoff, a task is retried for about six hours
 MAX_EXPIRED_LEASES: Final = 10  # in a row; so many suggest that the task crashes its workers
 RETRY_S: Final = 1
-RETRY_S_MAX: Final = 3_600
-CONCURRENCY_MAX: Final = 1_000  # the most tasks that one claim or one renewal can have
+MAX_RETRY_S: Final = 3_600
+MAX_CONCURRENCY: Final = 1_000  # the most tasks that one claim or one renewal can have
 RECONNECT: Final = Backoff(0.1, 5.0)  # the pauses between failed claims
 
 
@@ -89,11 +89,11 @@ class Worker:
         queues: the queues to claim tasks from; at least one.
         concurrency: tasks that run at the same time, 1 to 1,000.
         lease: how long other workers wait for the tasks of a worker that has died.
-        attempts: how often a task can fail before it moves to the error queue; 0 means no limit.
-        claims_max: how many leases of a task can expire in a row before it moves to the error queue; 0 means no limit.
+        attempts: how often a task can fail before it moves to the dead-letter queue; 0 means no limit.
+        max_expired_leases: how many leases of a task can expire in a row before it moves to the dead-letter queue; 0 means no limit.
         backoff: the longest pause after the first failure. It doubles with each failure, up to an
             hour.
-        error_queue: the error queue of a queue, as a dict or a function. Default: ``QUEUE/err``.
+        dead_letter_queue: the dead-letter queue of a queue, as a dict or a function. Default: ``QUEUE/err``.
         timeout: how long a handler can run; then it is stopped, and its task counts as failed. None: no limit.
         drain: how long running handlers have to finish after :meth:`stop`.
         max_tasks: stop after this number of tasks; 0: no limit.
@@ -117,9 +117,9 @@ class Worker:
         concurrency: int = 1,
         lease: Duration = LEASE_S,
         attempts: int = MAX_ATTEMPTS,
-        claims_max: int = MAX_EXPIRED_LEASES,
+        max_expired_leases: int = MAX_EXPIRED_LEASES,
         backoff: Duration = RETRY_S,
-        error_queue: Mapping[str, str] | Callable[[str], str] | None = None,
+        dead_letter_queue: Mapping[str, str] | Callable[[str], str] | None = None,
         timeout: Duration | None = None,
         drain: Duration = DRAIN_S,
         max_tasks: int = 0,
@@ -141,9 +141,9 @@ class Worker:
         self._max_tasks = max_tasks
         self._policy = RetryPolicy(
             attempts=attempts,
-            claims_max=claims_max,
-            backoff=Backoff(duration_s(backoff), RETRY_S_MAX),
-            error_queue=error_queue_of(error_queue),
+            max_expired_leases=max_expired_leases,
+            backoff=Backoff(duration_s(backoff), MAX_RETRY_S),
+            dead_letter_queue=dead_letter_queue_of(dead_letter_queue),
         )
         self._rules: dict[str, QueueRules] = {}  # by queue: from ``handle``, or the defaults above
         # Stopping. Other threads set these events through the loop.
@@ -178,7 +178,7 @@ class Worker:
         """Give one of the worker's queues its own handler and retry rules. Call this before the worker runs.
 
         ``attempts`` and ``backoff`` default to the worker's, but ``timeout`` defaults to no limit. An exception that is
-        not in ``retry_on`` moves the task to the error queue at once.
+        not in ``retry_on`` moves the task to the dead-letter queue at once.
 
         The last three arguments are hooks for jobs, which keep their state in the task's value. ``failed_value`` returns
         the value to store in a failed task. ``expired_leases`` returns how many of its leases have expired in a row.
@@ -193,7 +193,7 @@ class Worker:
             )
         overrides = {
             "attempts": attempts,
-            "backoff": None if backoff is None else Backoff(duration_s(backoff), RETRY_S_MAX),
+            "backoff": None if backoff is None else Backoff(duration_s(backoff), MAX_RETRY_S),
             "failed_value": failed_value,
             "expired_leases": expired_leases,
         }
@@ -477,8 +477,8 @@ class Worker:
 def _check_arguments(queues: tuple[str, ...], concurrency: int) -> None:
     if not queues:
         raise InvalidRequest("a worker needs at least one queue")
-    if not 1 <= concurrency <= CONCURRENCY_MAX:
-        raise InvalidRequest(f"concurrency must be from 1 to {CONCURRENCY_MAX}")
+    if not 1 <= concurrency <= MAX_CONCURRENCY:
+        raise InvalidRequest(f"concurrency must be from 1 to {MAX_CONCURRENCY}")
 
 
 def _open_client(source: str | Client | None, claimant: str = "") -> AsyncClient:

@@ -17,8 +17,8 @@ from raftq_cluster.config import StartError
 from raftq_cluster.config.files import WatchedFiles, read_secret
 
 FILE_NAME: Final = "cluster-secret"
-BYTES_MIN: Final = 16  # shorter secrets can be guessed
-_BYTES_MAX: Final = 4_096
+MIN_BYTES: Final = 16  # shorter secrets can be guessed
+_MAX_BYTES: Final = 4_096
 _GENERATED_BYTES: Final = 32
 _FLAG: Final = "--cluster-secret-file"
 
@@ -66,15 +66,15 @@ class ClusterSecret(WatchedFiles):
     def _read(self) -> None:
         path = self.path
         try:
-            data, is_exposed = read_secret(path, _BYTES_MAX)
+            data, is_exposed = read_secret(path, _MAX_BYTES)
         except OSError as error:
             raise StartError(f"{_FLAG}: {path} cannot be read: {error.strerror}") from error
         data = data.strip()
         if is_exposed:
             raise StartError(f"{_FLAG}: other users can read or change {path}: chmod 600 {path}")
-        if len(data) < BYTES_MIN:
+        if len(data) < MIN_BYTES:
             raise StartError(
-                f"{_FLAG}: {path} has {len(data)} characters, and a secret has {BYTES_MIN} to {_BYTES_MAX}:"
+                f"{_FLAG}: {path} has {len(data)} characters, and a secret has {MIN_BYTES} to {_MAX_BYTES}:"
                 f" openssl rand -hex 32 > {path}"
             )
         self._value = data

@@ -1,4 +1,4 @@
-"""An OpenID Connect provider (an *issuer*) in the tokens file: its metadata, its keys, and the rights it grants.
+"""An OpenID Connect provider (an *issuer*) in the tokens file: its metadata, its keys, and the permissions it grants.
 
 :class:`Issuer` keeps the keys and decides when they are due; ``signed_tokens`` makes it fetch them. All requests to a
 provider go through a :class:`Fetch`, which is :func:`fetch_from_provider` except in tests.
@@ -24,16 +24,16 @@ from urllib.request import HTTPRedirectHandler, HTTPSHandler, Request, build_ope
 import msgspec
 import structlog
 
-from raftq.wire.tokens import NAME_CHARS_MAX
+from raftq.wire.tokens import MAX_NAME_CHARS
 from raftq_cluster.auth.tokens import Principal, parse_grants
-from raftq_cluster.core.rights import Grants
+from raftq_cluster.core.permissions import Grants
 
 KEYS_MAX_AGE_S: Final = 300.0  # the keys are fetched again when they are this old
 # Minimum time between two attempts to fetch a provider's keys. For so long after a fetch, an unknown key id is refused.
 FETCH_PAUSE_S: Final = 5.0
 TIMEOUT_S: Final = 10.0
-RESPONSE_BYTES_MAX: Final = 2**20
-EXCHANGES_MAX: Final = 2  # limit of concurrent token requests to one provider
+MAX_RESPONSE_BYTES: Final = 2**20
+MAX_EXCHANGES: Final = 2  # limit of concurrent token requests to one provider
 _WELL_KNOWN: Final = "/.well-known/openid-configuration"
 _LOCAL_HOSTS: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
@@ -51,11 +51,11 @@ class NoAnswerError(Exception):
 
 
 class GrantEntry(msgspec.Struct, forbid_unknown_fields=True):
-    """Grants ``rights`` to every token whose ``claim`` equals ``has``, or is a list that contains ``has``."""
+    """Grants ``permissions`` to every token whose ``claim`` equals ``has``, or is a list that contains ``has``."""
 
     claim: str
     has: str
-    rights: list[str]
+    permissions: list[str]
 
 
 class IssuerEntry(msgspec.Struct, forbid_unknown_fields=True):
@@ -133,18 +133,20 @@ class Issuer:
         self.attempted_at = float("-inf")  # when the last attempt to fetch the keys began
         self._fetch = fetch
         self._monotonic = monotonic
-        self._exchange_slots = asyncio.Semaphore(EXCHANGES_MAX)
-        self._grants = [(rule.claim, rule.has, parse_grants(rule.rights)) for rule in entry.grant]
+        self._exchange_slots = asyncio.Semaphore(MAX_EXCHANGES)
+        self._grants = [
+            (rule.claim, rule.has, parse_grants(rule.permissions)) for rule in entry.grant
+        ]
 
     def principal(self, claims: Claims) -> Principal:
-        """Return the name of a token's owner, and the rights that the token's claims grant."""
-        rights: dict[str, int] = {}
+        """Return the name of a token's owner, and the permissions that the token's claims grant."""
+        permissions: dict[str, int] = {}
         for claim, required_value, granted in self._grants:
             value = _get_claim(claims, claim)
             if value == required_value or (isinstance(value, list) and required_value in value):
-                for pattern, pattern_rights in granted:
-                    rights[pattern] = rights.get(pattern, 0) | pattern_rights
-        grants: Grants = tuple(sorted(rights.items()))
+                for pattern, pattern_permissions in granted:
+                    permissions[pattern] = permissions.get(pattern, 0) | pattern_permissions
+        grants: Grants = tuple(sorted(permissions.items()))
         name = _owner_name(str(_get_claim(claims, self.entry.name) or claims["sub"]), self.host)
         return Principal(name, grants, claims)
 
@@ -185,7 +187,7 @@ class Issuer:
     async def exchange(self, form: Mapping[str, str]) -> bytes:
         """Post a form to the token endpoint and return the response body.
 
-        Concurrency is limited to ``EXCHANGES_MAX``, because unauthenticated clients can trigger this request.
+        Concurrency is limited to ``MAX_EXCHANGES``, because unauthenticated clients can trigger this request.
 
         Raises:
             NoAnswerError: the provider does not answer.
@@ -259,11 +261,11 @@ def _owner_name(claim: str, host: str) -> str:
     """
     full_name = claim if "@" in claim else f"{claim}@{host}"
     name = re.sub(r"[^A-Za-z0-9._@-]", ".", full_name).lstrip("._@-")
-    if name == full_name and len(name) <= NAME_CHARS_MAX:
+    if name == full_name and len(name) <= MAX_NAME_CHARS:
         return name
     digest = blake2b(full_name.encode(), digest_size=4).hexdigest()
     suffix = f"-{digest}"
-    return name[: NAME_CHARS_MAX - len(suffix)] + suffix
+    return name[: MAX_NAME_CHARS - len(suffix)] + suffix
 
 
 # --- HTTP requests to a provider --------------------------------------------------------------
@@ -309,8 +311,8 @@ def fetch_from_provider(entry: IssuerEntry, url: str, form: bytes | None = None)
         request.add_unredirected_header("Authorization", f"Basic {_client_credentials(entry)}")
     try:
         with opener.open(request, timeout=TIMEOUT_S) as response:
-            return bytes(response.read(RESPONSE_BYTES_MAX))
+            return bytes(response.read(MAX_RESPONSE_BYTES))
     except HTTPError as error:
         if form is None or error.code >= 500:
             raise
-        return bytes(error.read(RESPONSE_BYTES_MAX))  # the body has the reason (RFC 6749, 5.2)
+        return bytes(error.read(MAX_RESPONSE_BYTES))  # the body has the reason (RFC 6749, 5.2)

@@ -21,14 +21,14 @@ import msgspec
 import structlog
 
 from raftq_cluster.auth.tokens import Principal
-from raftq_cluster.core.rights import NAMES
+from raftq_cluster.core.permissions import NAMES
 
 PREFIX: Final = "opa:"  # precedes the agent's URL in ``--authorize``
 PATH: Final = "/v1/data/entroq/authz"
 TIMEOUT_S: Final = 2.0  # timeout of a query, including the wait for a free connection
 CACHE_TTL_S: Final = 1.0
-CONNECTIONS_MAX: Final = 100
-CACHE_ENTRIES_MAX: Final = 10_000  # size limit of the cache of decisions
+MAX_CONNECTIONS: Final = 100
+MAX_CACHE_ENTRIES: Final = 10_000  # size limit of the cache of decisions
 _NO_POLICY: Final = f"it has no policy at {PATH}"
 
 _log = structlog.get_logger(__name__)
@@ -78,7 +78,7 @@ class PolicyAgent:
         if decision is None or expires_s <= now_s:
             expires_s, decision = now_s + CACHE_TTL_S, asyncio.create_task(self._send_query(query))
         self._cache[digest] = expires_s, decision
-        if len(self._cache) > CACHE_ENTRIES_MAX:
+        if len(self._cache) > MAX_CACHE_ENTRIES:
             del self._cache[next(iter(self._cache))]
         return await asyncio.shield(decision)  # other requests may be awaiting the same task
 
@@ -100,7 +100,7 @@ class PolicyAgent:
         """
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(limit=CONNECTIONS_MAX),
+                connector=aiohttp.TCPConnector(limit=MAX_CONNECTIONS),
                 timeout=aiohttp.ClientTimeout(total=TIMEOUT_S),
                 headers={"Content-Type": "application/json"},
                 raise_for_status=True,

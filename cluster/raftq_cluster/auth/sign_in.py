@@ -24,7 +24,7 @@ import msgspec
 from raftq.wire.documents import Document, Reply
 from raftq_cluster.auth.issuer import Issuer, NoAnswerError, decode_response
 from raftq_cluster.auth.signed_tokens import (
-    CHARS_MAX,
+    MAX_CHARS,
     SignedTokens,
     TokenRefusedError,
     VerifiedToken,
@@ -140,7 +140,7 @@ async def _verify_token(signed: SignedTokens, issuer: Issuer, token: str) -> Ver
         verified = signed.check(token)
     if verified is None or verified.url != issuer.entry.url:
         raise TokenRefusedError(
-            f"the token of {issuer.host} is longer than {CHARS_MAX} characters, or of another provider"
+            f"the token of {issuer.host} is longer than {MAX_CHARS} characters, or of another provider"
         )
     return verified
 

@@ -1,4 +1,4 @@
-"""Verify tokens (JWTs) signed by a single sign-on provider (OpenID Connect), and map their claims to rights.
+"""Verify tokens (JWTs) signed by a single sign-on provider (OpenID Connect), and map their claims to permissions.
 
 To check a token, a node needs only the provider's public keys. It fetches them in the background, and keeps the old
 ones while the provider does not answer. So no request waits for the provider, and valid tokens are accepted even while
@@ -30,8 +30,8 @@ from raftq_cluster.auth.issuer import (
 )
 from raftq_cluster.auth.tokens import Principal
 
-CHARS_MAX: Final = 8_000  # length limit of a signed token; a longer one fits in no HTTP header
-TOKENS_MAX: Final = 10_000  # size limit of the cache of verified tokens
+MAX_CHARS: Final = 8_000  # length limit of a signed token; a longer one fits in no HTTP header
+MAX_TOKENS: Final = 10_000  # size limit of the cache of verified tokens
 # Only asymmetric algorithms, because anyone who can verify a token with a symmetric key could also forge one.
 ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
@@ -107,7 +107,7 @@ class SignedTokens:
         verified = self.check(secret)
         if verified is not None:
             self._cache[digest] = verified
-            if len(self._cache) > TOKENS_MAX:
+            if len(self._cache) > MAX_TOKENS:
                 del self._cache[next(iter(self._cache))]
         return self.find(digest)
 
@@ -118,7 +118,7 @@ class SignedTokens:
             NoAnswerError: the node does not have the key yet.
             TokenRefusedError: the token is not valid.
         """
-        if not self.issuers or len(secret) > CHARS_MAX or secret.count(".") != 2:
+        if not self.issuers or len(secret) > MAX_CHARS or secret.count(".") != 2:
             return None
         import jwt  # noqa: PLC0415 - optional dependency
 
@@ -157,7 +157,7 @@ class SignedTokens:
         return VerifiedToken(entry.url, claims, expires_at + LEEWAY_S, key)
 
     def find(self, digest: str) -> Principal | None:
-        """Return the owner of a cached, valid token, with the rights that the current tokens file grants."""
+        """Return the owner of a cached, valid token, with the permissions that the current tokens file grants."""
         token = self._cache.get(digest)
         if token is None or not self._is_valid(token, self._clock()):
             return None

@@ -15,15 +15,15 @@ from typing import Final
 import msgspec
 import structlog
 
-from raftq.wire.tokens import SECRET_CHARS_MAX, check_name, digest_of
+from raftq.wire.tokens import MAX_SECRET_CHARS, check_name, digest_of
 from raftq_cluster.auth.issuer import IssuerEntry
 from raftq_cluster.auth.signed_tokens import SignedTokens
 from raftq_cluster.auth.tokens import Principal, parse_grants
 from raftq_cluster.config import StartError
 from raftq_cluster.config.files import WatchedFiles, read_secret
 
-FILE_BYTES_MAX: Final = 4 * 2**20
-TOKENS_MAX: Final = 10_000
+MAX_FILE_BYTES: Final = 4 * 2**20
+MAX_TOKENS: Final = 10_000
 _DIGEST_CHARS: Final = 64
 
 _log = structlog.get_logger(__name__)
@@ -39,7 +39,7 @@ class TokensError(StartError):
 class _Entry(msgspec.Struct, forbid_unknown_fields=True):
     name: str
     sha256: str
-    rights: list[str]
+    permissions: list[str]
 
 
 class _Document(msgspec.Struct, forbid_unknown_fields=True):
@@ -80,7 +80,7 @@ class TokenStore(WatchedFiles):
         Raises:
             NoAnswerError, TokenRefusedError: as :meth:`SignedTokens.check` does.
         """
-        if len(secret) > SECRET_CHARS_MAX:
+        if len(secret) > MAX_SECRET_CHARS:
             return None
         digest = digest_of(secret)
         principal = self.find(digest) or self.signed.identify(secret, digest)
@@ -103,7 +103,7 @@ class TokenStore(WatchedFiles):
 
     def _read(self) -> None:
         try:
-            data, is_exposed = read_secret(self._path, FILE_BYTES_MAX)
+            data, is_exposed = read_secret(self._path, MAX_FILE_BYTES)
         except OSError as error:
             raise TokensError(f"{self._path} cannot be read: {error.strerror}") from error
         document = _parse_file(self._path, data)
@@ -126,15 +126,15 @@ def _parse_file(path: Path, data: bytes) -> _Document:
 
 
 def _principals(path: Path, document: _Document) -> dict[str, Principal]:
-    if len(document.token) > TOKENS_MAX:
-        raise TokensError(f"{path} has more than {TOKENS_MAX} tokens")
+    if len(document.token) > MAX_TOKENS:
+        raise TokensError(f"{path} has more than {MAX_TOKENS} tokens")
     principals: dict[str, Principal] = {}
     for number, entry in enumerate(document.token, 1):
         digest = entry.sha256.lower()
         try:
             check_name(entry.name)
             _check_digest(digest, taken=principals)
-            principals[digest] = Principal(entry.name, parse_grants(entry.rights))
+            principals[digest] = Principal(entry.name, parse_grants(entry.permissions))
         except ValueError as error:
             raise TokensError(f"{path}, token {number}: {error}") from None
     return principals

@@ -1,17 +1,17 @@
-"""The name and the rights of a token, and the text form of rights."""
+"""The name and the permissions of a token, and the text form of permissions."""
 
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from raftq.wire.tokens import parse_rights
-from raftq_cluster.core.rights import NAMES, Grant, Grants
+from raftq.wire.tokens import parse_permissions
+from raftq_cluster.core.permissions import NAMES, Grant, Grants
 
 _BY_NAME: Final = {name: right for right, name in NAMES.items()}  # each right is one bit
 
 
 class Principal(NamedTuple):
-    """A token's name and rights. ``claims`` holds the JWT claims of a token from an identity provider."""
+    """A token's name and permissions. ``claims`` holds the JWT claims of a token from an identity provider."""
 
     name: str
     grants: Grants
@@ -19,15 +19,15 @@ class Principal(NamedTuple):
 
 
 def parse_grants(texts: Iterable[str]) -> tuple[Grant, ...]:
-    """Parse strings of the form ``RIGHT[,RIGHT...]:PATTERN``. Rights for the same pattern are combined.
+    """Parse strings of the form ``RIGHT[,RIGHT...]:PATTERN``. Permissions for the same pattern are combined.
 
     Raises:
         ValueError: a string is not valid.
     """
     return tuple(
         sorted(
-            (pattern, sum(_BY_NAME[right] for right in rights))
-            for pattern, rights in parse_rights(texts).items()
+            (pattern, sum(_BY_NAME[right] for right in permissions))
+            for pattern, permissions in parse_permissions(texts).items()
         )
     )
 
@@ -35,6 +35,6 @@ def parse_grants(texts: Iterable[str]) -> tuple[Grant, ...]:
 def grant_texts(grants: Grants) -> list[str]:
     """Format grants as the strings that :func:`parse_grants` accepts."""
     return [
-        f"{','.join(name for right, name in NAMES.items() if right & rights)}:{pattern}"
-        for pattern, rights in grants
+        f"{','.join(name for right, name in NAMES.items() if right & permissions)}:{pattern}"
+        for pattern, permissions in grants
     ]

@@ -11,7 +11,7 @@ from typing import Final
 
 CHECK_INTERVAL_S: Final = 1.0
 # Trim when the stored values have shrunk by this many bytes from their peak. Trimming that much takes about 10 ms.
-FREED_BYTES_MIN: Final = 64 << 20
+MIN_FREED_BYTES: Final = 64 << 20
 
 
 def trim_memory() -> None:
@@ -22,7 +22,7 @@ def trim_memory() -> None:
 
 
 class MemoryTrimmer:
-    """Trims memory whenever the total size of the stored values has dropped by ``FREED_BYTES_MIN``.
+    """Trims memory whenever the total size of the stored values has dropped by ``MIN_FREED_BYTES``.
 
     Args:
         value_bytes: returns the total size of the stored values.
@@ -49,7 +49,7 @@ class MemoryTrimmer:
         """Trim memory if enough values have been deleted since the last trim."""
         stored_bytes = self._value_bytes()
         self._peak_bytes = max(self._peak_bytes, stored_bytes)
-        if self._peak_bytes - stored_bytes >= FREED_BYTES_MIN:
+        if self._peak_bytes - stored_bytes >= MIN_FREED_BYTES:
             self._peak_bytes = stored_bytes
             asyncio.get_running_loop().run_in_executor(None, self._trim)
 

@@ -24,7 +24,7 @@ from raftq_cluster.core.snapshots.export import ExportDigest
 
 # Limit of parts that are submitted but not applied yet. They can all end up in one log entry, which takes about 20 ms
 # to apply if each task has its own queue.
-IN_FLIGHT_MAX: Final = 4
+MAX_IN_FLIGHT: Final = 4
 RETRY_TIMEOUT_S: Final = 30.0  # how long a step is retried; enough for several elections
 _RETRY_DELAY_S: Final = 0.05
 SLICE_RECORDS: Final = 200  # records hashed per event loop iteration: 1 to 2 ms of work
@@ -55,7 +55,7 @@ async def import_state(
             operation = Import(IMPORT, state_import.PART, id_, number, tuple(records))
             in_flight.append((operation, submitted(submit, [operation])))
         number += 1
-        if len(in_flight) >= IN_FLIGHT_MAX:
+        if len(in_flight) >= MAX_IN_FLIGHT:
             await _run_step(submit, *in_flight.popleft())
         await asyncio.sleep(0)
     while in_flight:

@@ -22,7 +22,7 @@ from raftq_cluster.core.tables.queue import Task
 from raftq_cluster.core.tables.task_lists import DELETED
 
 TASKS_PER_STEP: Final = 20_000  # tasks examined per event loop iteration: a few ms of work
-CACHED_LISTINGS_MAX: Final = 8  # how many listings are cached at a time
+MAX_CACHED_LISTINGS: Final = 8  # how many listings are cached at a time
 CACHE_LIFETIME_S: Final = 60.0  # lifetime of a cached listing, which keeps deleted tasks in memory
 _seq: Final = attrgetter("seq")
 
@@ -96,7 +96,7 @@ class TaskPages:
 
     def _add_to_cache(self, listing: _Listing, cached: _CachedListing) -> None:
         self._evict(listing)
-        if len(self._cache) == CACHED_LISTINGS_MAX:
+        if len(self._cache) == MAX_CACHED_LISTINGS:
             self._evict(next(iter(self._cache)))
         self._cache[listing] = cached
         loop = asyncio.get_running_loop()

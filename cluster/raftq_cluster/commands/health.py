@@ -14,7 +14,7 @@ from raftq_cluster.config.settings import Address, Settings
 TIMEOUT_S: Final = 3.0
 READY: Final = "/readyz"
 LIVE: Final = "/livez"
-_RESPONSE_BYTES_MAX: Final = 64 * 1024
+_MAX_RESPONSE_BYTES: Final = 64 * 1024
 _LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - only compared, never bound
 
 
@@ -32,7 +32,7 @@ def probe(settings: Settings, path: str) -> str:
     try:
         connection.request("GET", path)
         response = connection.getresponse()
-        body = response.read(_RESPONSE_BYTES_MAX)
+        body = response.read(_MAX_RESPONSE_BYTES)
     except (OSError, HTTPException) as error:
         return f"nothing answers at {address}: {error}"
     finally:

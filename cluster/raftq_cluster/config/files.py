@@ -73,16 +73,16 @@ def signature_of(path: Path) -> object:
     return status.st_mtime_ns, status.st_size, status.st_ino, permissions
 
 
-def read_secret(path: Path, bytes_max: int) -> tuple[bytes, bool]:
+def read_secret(path: Path, max_bytes: int) -> tuple[bytes, bool]:
     """Return a file's content, and whether other users have access to the file.
 
-    Raises ``OSError`` if the file cannot be read or is larger than ``bytes_max``.
+    Raises ``OSError`` if the file cannot be read or is larger than ``max_bytes``.
     """
     with path.open("rb") as file:
         status = os.fstat(file.fileno())
-        data = file.read(bytes_max + 1)
-    if len(data) > bytes_max:
-        raise OSError(EFBIG, f"it is larger than {bytes_max} bytes")
+        data = file.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise OSError(EFBIG, f"it is larger than {max_bytes} bytes")
     # Tolerate group access if another user owns the file. A node can read a file that root owns, such as a Kubernetes
     # secret, only through its group.
     is_owner = status.st_uid == os.geteuid()

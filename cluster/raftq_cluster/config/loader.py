@@ -31,7 +31,7 @@ from raftq_cluster.config.settings import (
 DEFAULT_FILE: Final = "raftq.toml"
 CONFIG_FLAG: Final = "--config"
 CONFIG_VARIABLE: Final = "RAFTQ_CONFIG"
-FILE_BYTES_MAX: Final = 1 * MIB  # a settings file is some kilobytes; anything larger is a mistake
+MAX_FILE_BYTES: Final = 1 * MIB  # a settings file is some kilobytes; anything larger is a mistake
 _SUFFIXES: Final = {"KiB": KIB, "MiB": MIB, "GiB": GIB}
 _SIMILARITY: Final = 0.8  # how similar a known name must be to be suggested for a typo
 _EXPECTED_FORMATS: Final = {
@@ -133,10 +133,10 @@ def _from_file(path: Path, origin: str) -> Iterator[_RawValue]:
     """Yield the values of a settings file. ``origin`` is the flag or variable to name if it cannot be read."""
     try:
         with path.open("rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
-        if len(data) > FILE_BYTES_MAX:
+            data = file.read(MAX_FILE_BYTES + 1)
+        if len(data) > MAX_FILE_BYTES:
             raise _usage_error(
-                f"{path} is larger than {FILE_BYTES_MAX} bytes, so it is not a settings file"
+                f"{path} is larger than {MAX_FILE_BYTES} bytes, so it is not a settings file"
             )
         document = msgspec.toml.decode(data.decode("utf-8-sig"))
     except OSError as error:

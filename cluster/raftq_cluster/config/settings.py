@@ -196,7 +196,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     tokens: Annotated[
         _File,
         Meta(
-            description="tokens and their rights, from raftq token new; without this file, every client can do everything"
+            description="tokens and their permissions, from raftq token new; without this file, every client can do everything"
         ),
     ] = ""
     authorize: Annotated[
@@ -266,7 +266,7 @@ class Settings(Struct, frozen=True, kw_only=True):
             extra={"metavar": "DURATION"},
         ),
     ] = 10_000
-    clock_skew_ms_max: Annotated[
+    max_clock_skew_ms: Annotated[
         int,
         Meta(
             ge=10,
@@ -281,21 +281,21 @@ class Settings(Struct, frozen=True, kw_only=True):
             description="write a snapshot after at least this much log; a restart reads about as much"
         ),
     ] = 32 * MIB
-    body_bytes_max: Annotated[Bytes, Meta(description="largest request")] = 4 * MIB
-    value_bytes_max: Annotated[Bytes, Meta(description="largest value of a task")] = MIB
-    bytes_held_max: Annotated[
+    max_body_bytes: Annotated[Bytes, Meta(description="largest request")] = 4 * MIB
+    max_value_bytes: Annotated[Bytes, Meta(description="largest value of a task")] = MIB
+    max_bytes_held: Annotated[
         Bytes,
         Meta(description="memory for tasks and their values; above it, inserts are refused"),
     ] = 4 * GIB
-    disk_free_bytes_min: Annotated[
+    min_disk_free_bytes: Annotated[
         Bytes, Meta(description="free disk space below which inserts are refused")
     ] = 64 * MIB
-    operations_max: Annotated[Count, Meta(description="most changes in one modify request")] = 1_000
-    connections_max: Annotated[Count, Meta(description="most connections to each port")] = 4_096
-    waiters_max: Annotated[
+    max_operations: Annotated[Count, Meta(description="most changes in one modify request")] = 1_000
+    max_connections: Annotated[Count, Meta(description="most connections to each port")] = 4_096
+    max_waiters: Annotated[
         Count, Meta(description="most claims that wait for a task at this node")
     ] = 10_000
-    text_rate_max: Annotated[
+    max_text_rate: Annotated[
         int,
         Meta(
             ge=0,

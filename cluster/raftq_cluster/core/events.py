@@ -24,7 +24,7 @@ CONFIGURED: Final = 13
 PAUSED: Final = 14
 RESUMED: Final = 15
 
-ERROR_CHARS_MAX: Final = 200  # an event keeps at most this much of an error's first line
+MAX_ERROR_CHARS: Final = 200  # an event keeps at most this much of an error's first line
 
 Raw: TypeAlias = tuple[Any, ...]  # an ``Event`` as a plain tuple, which may end after ``by``
 
@@ -49,5 +49,5 @@ class Event(NamedTuple):
 
 
 def first_line(err: str) -> str:
-    """Return the first line of an error, truncated to ``ERROR_CHARS_MAX`` characters."""
-    return err[:ERROR_CHARS_MAX].partition("\n")[0]
+    """Return the first line of an error, truncated to ``MAX_ERROR_CHARS`` characters."""
+    return err[:MAX_ERROR_CHARS].partition("\n")[0]

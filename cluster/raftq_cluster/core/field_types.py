@@ -16,14 +16,14 @@ class Bounds(NamedTuple):
 
 
 # Much larger than any real time, version or count, but small enough that sums of such numbers fit into 64 bits.
-NUMBER_MAX: Final = 2**53
+MAX_NUMBER: Final = 2**53
 RATE_MARKER: Final = "100/s"  # the annotated string must be a rate in this format
 
-Number: TypeAlias = Annotated[int, Bounds(-NUMBER_MAX, NUMBER_MAX)]
-Count: TypeAlias = Annotated[int, Bounds(0, NUMBER_MAX)]
-Positive: TypeAlias = Annotated[int, Bounds(1, NUMBER_MAX)]
+Number: TypeAlias = Annotated[int, Bounds(-MAX_NUMBER, MAX_NUMBER)]
+Count: TypeAlias = Annotated[int, Bounds(0, MAX_NUMBER)]
+Positive: TypeAlias = Annotated[int, Bounds(1, MAX_NUMBER)]
 # A time in ms since 1970. Its range is doubled because it can be the sum of the current time and a duration.
-Moment: TypeAlias = Annotated[int, Bounds(-2 * NUMBER_MAX, 2 * NUMBER_MAX)]
+Moment: TypeAlias = Annotated[int, Bounds(-2 * MAX_NUMBER, 2 * MAX_NUMBER)]
 ValueKind: TypeAlias = Annotated[int, Bounds(0, 1)]  # ``operations.JSON`` or ``BYTES``
 Order: TypeAlias = Annotated[str, ("random", "fifo", "priority")]
 Rate: TypeAlias = Annotated[str, RATE_MARKER]

@@ -23,13 +23,13 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.events import Raw
 from raftq_cluster.core.handlers import (
     database_operations,
+    dead_lettering,
     doc_claims,
     expiry,
     group_rates,
     leases,
     modification,
     numbered_tasks,
-    quarantine,
     queue_gc,
     queue_settings,
     reads,
@@ -125,10 +125,10 @@ class Machine(State):
 
     # A *link* makes a task wait for another (``handlers/unblocking``). If the other has ended, the link is removed. One
     # entry removes at most this many (about 8 ms of work).
-    ended_links_max: ClassVar = 2_000
+    max_ended_links: ClassVar = 2_000
     # A group must be checked when its rate limit allows the next claim, and when the limit has changed
     # (``handlers/group_rates``). One entry checks at most this many groups for each of the two reasons.
-    groups_max: ClassVar = 500
+    max_groups: ClassVar = 500
     handlers: ClassVar[dict[int, Handler]] = _HANDLERS
 
     # --- entries ---------------------------------------------------------------------------------
@@ -177,11 +177,11 @@ class Machine(State):
         if self.outdated:  # new settings have not reached all their queues
             queue_settings.update_outdated(self)
         if self.rate_limits.rate_changed and not is_importing:  # groups have a new rate
-            self._announce(group_rates.apply_changed_rates(self, self.groups_max))
+            self._announce(group_rates.apply_changed_rates(self, self.max_groups))
         if self.links.lost_follower:  # a task no longer waits for another; never deferred
             unblocking.delete_abandoned_questions(self)
         if self.links.ended and not is_importing:  # tasks are blocked by others that have ended
-            unblocking.remove_ended_links(self, self.ended_links_max)
+            unblocking.remove_ended_links(self, self.max_ended_links)
 
         ready, self.claims_to_wake = self.claims_to_wake, {}
         if self.has_limits():
@@ -200,9 +200,9 @@ class Machine(State):
         if self.import_progress is not None:
             return
         if self.rate_limits.resting:  # groups that wait for their next rate token
-            self._announce(group_rates.wake_due(self, self.groups_max))
-        if self.settings.has_claims_max:
-            quarantine.quarantine_expired(self)
+            self._announce(group_rates.wake_due(self, self.max_groups))
+        if self.settings.has_max_expired_leases:
+            dead_lettering.dead_letter_expired(self)
         if self.expiring.is_due(self.now_ms):
             expiry.expire_tasks(self, segments)
 

@@ -11,7 +11,7 @@ value is encoded: ``JSON`` or ``BYTES``.
 
 Most operations continue with ``key`` and ``mark``. This ``key`` is the caller's idempotency key, or "". ``mark`` is a
 fingerprint of the request: a key that is reused with another fingerprint is refused. For a caller with a token, ``key`` has
-the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all rights, its name is
+the form "KEY TOKEN", where TOKEN is the name of the caller's access token. If the token has all permissions, its name is
 prefixed with ``UNLIMITED``, which exempts it from the per-token quotas (*shares*) of idempotency keys and locks.
 
 A ``key`` that follows a ``namespace`` is something else: the docs of a namespace that have the same key form a *set*,
@@ -177,13 +177,13 @@ class Configure(NamedTuple):
     order: Order | None
     paused: bool | None
     lease_ms: Positive | None
-    lease_ms_min: Positive | None = None
-    lease_ms_max: Positive | None = None
-    running_max: Positive | None = None
+    min_lease_ms: Positive | None = None
+    max_lease_ms: Positive | None = None
+    max_running: Positive | None = None
     rate: Rate | None = None
-    running_max_per_group: Positive | None = None
-    tasks_max: Positive | None = None
-    claims_max: Positive | None = None
+    max_running_per_group: Positive | None = None
+    max_tasks: Positive | None = None
+    max_expired_leases: Positive | None = None
     rate_per_group: Rate | None = None
     claimant: str = ""  # the client that makes the change; it appears in the event
 
@@ -389,10 +389,10 @@ class SkipSerials(NamedTuple):
 
 
 class Restricted(NamedTuple):
-    """A wrapper that runs an operation with the rights of a token that does not have all rights everywhere.
+    """A wrapper that runs an operation with the permissions of a token that does not have all permissions everywhere.
 
-    ``key`` and ``mark`` replace those of ``operation``, which are ignored. ``grants`` are ``(pattern, rights)``, see
-    :mod:`raftq_cluster.core.rights`.
+    ``key`` and ``mark`` replace those of ``operation``, which are ignored. ``grants`` are ``(pattern, permissions)``, see
+    :mod:`raftq_cluster.core.permissions`.
     """
 
     kind: Annotated[int, RESTRICTED]

@@ -266,7 +266,7 @@ class QueueStats(NamedTuple):
     """Counts of one queue. ``tasks`` = ``ready`` + ``claimed`` + ``delayed``.
 
     ``next_claim_at`` is the time from which the queue's rate allows the next claim. It can be in the past.
-    ``max_claims`` is the highest claim count among the tasks, while ``claims_max`` is the setting of that name.
+    ``max_claims`` is the highest claim count among the tasks, while ``max_expired_leases`` is the setting of that name.
     """
 
     name: str
@@ -278,12 +278,12 @@ class QueueStats(NamedTuple):
     oldest_ready_at: int | None
     order: str
     paused: bool
-    running_max: int | None = None
+    max_running: int | None = None
     rate: str | None = None
-    running_max_per_group: int | None = None
+    max_running_per_group: int | None = None
     next_claim_at: int | None = None
-    tasks_max: int | None = None
-    claims_max: int | None = None
+    max_tasks: int | None = None
+    max_expired_leases: int | None = None
     rate_per_group: str | None = None
 
 
@@ -291,7 +291,7 @@ class QueueTotals(NamedTuple):
     """Task counts, summed over many queues. Each task is counted once.
 
     ``ready`` and ``oldest_ready_at`` cover the queues that are not paused; ``paused`` counts the ready tasks of paused
-    queues. ``failed`` counts the tasks in error queues, and ``finished`` the tasks that keep the results of jobs.
+    queues. ``failed`` counts the tasks in dead-letter queues, and ``finished`` the tasks that keep the results of jobs.
     """
 
     queues: int = 0

@@ -1,20 +1,22 @@
 """Queue name patterns, and the parts of queue names that have a special meaning.
 
-A pattern is a queue's name, or a prefix followed by ``*``. Settings and rights use patterns.
+A pattern is a queue's name, or a prefix followed by ``*``. Settings and permissions use patterns.
 """
 
 from typing import Final
 
-ERRORS: Final = "/err"  # suffix of error queues, whose tasks have failed and wait for a person
+ERRORS: Final = (
+    "/err"  # suffix of dead-letter queues, whose tasks have failed and wait for a person
+)
 # Suffix of queues that keep finished jobs for a while; the same as in ``raftq.jobs.job_state``.
 FINISHED: Final = "/done/gc=0"
 QUESTION: Final = "/ask="  # marks a queue of questions: tasks that wait for an answer
-_QUEUE_BYTES_MAX: Final = 256  # the maximum length of a queue's name in UTF-8
+_MAX_QUEUE_BYTES: Final = 256  # the maximum length of a queue's name in UTF-8
 
 
 def companion_queue(queue: str, suffix: str) -> str:
     """Return the name of a companion queue such as ``QUEUE/err``, truncating ``queue`` if it is too long."""
-    return queue.encode()[: _QUEUE_BYTES_MAX - len(suffix)].decode(errors="ignore") + suffix
+    return queue.encode()[: _MAX_QUEUE_BYTES - len(suffix)].decode(errors="ignore") + suffix
 
 
 def matches(pattern: str, name: str) -> bool:

@@ -3,14 +3,14 @@
 from typing import NamedTuple, TypeAlias
 
 from raftq_cluster.core.operations import Modify, Transact
-from raftq_cluster.core.rights import Grants
+from raftq_cluster.core.permissions import Grants
 
 
 class Queues(NamedTuple):
     """Statistics of the queues that match any prefix or name, sorted by name. Without prefixes and names, all match.
 
     Answer: ``list[QueueStats]``. Only queues with tasks are listed. Rows are made in batches of 1,000
-    (``reads.ROWS_MAX``), and later batches may show a newer state.
+    (``reads.MAX_ROWS``), and later batches may show a newer state.
     """
 
     prefixes: tuple[str, ...]
@@ -32,13 +32,13 @@ class LargestQueues(NamedTuple):
 class StuckQueues(NamedTuple):
     """Queues with a task that has been ready since before ``since_ms``, and paused queues with ready tasks.
 
-    Answer: ``list[QueueStats]``, up to ``limit`` rows: the queue with the oldest task first, paused queues last. Error
+    Answer: ``list[QueueStats]``, up to ``limit`` rows: the queue with the oldest task first, paused queues last. Dead-letter
     queues are left out, because their tasks wait for a person.
     """
 
     since_ms: int
     limit: int
-    grants: Grants | None = None  # the caller's rights; None if it may read everything
+    grants: Grants | None = None  # the caller's permissions; None if it may read everything
 
 
 class Tasks(NamedTuple):
@@ -60,7 +60,7 @@ class GroupUse(NamedTuple):
     """How much of its limits one group of a queue is using.
 
     Answer: ``(claimed, next_claim_at)``. ``claimed`` is the number of the group's claimed tasks, or 0 if the queue
-    has no ``running_max_per_group``. ``next_claim_at`` is the time from which the group's rate allows the next claim,
+    has no ``max_running_per_group``. ``next_claim_at`` is the time from which the group's rate allows the next claim,
     or 0 if the rate imposes no wait.
     """
 
@@ -106,7 +106,7 @@ class Time(NamedTuple):
 class DryRun(NamedTuple):
     """The outcome that a modification would have now. Answer: ``Outcome``.
 
-    ``grants`` are the caller's rights, None for all rights.
+    ``grants`` are the caller's permissions, None for all permissions.
     """
 
     modify: Modify | Transact
@@ -123,7 +123,7 @@ class Failures(NamedTuple):
 
     prefixes: tuple[str, ...]
     limit: int
-    grants: Grants | None = None  # the caller's rights; None if it may read everything
+    grants: Grants | None = None  # the caller's permissions; None if it may read everything
     retried: bool = False
 
 

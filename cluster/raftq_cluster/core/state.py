@@ -42,10 +42,10 @@ from raftq_cluster.core.tables.task_fields import NO_WORK, PLAIN, Work, traits_w
 from raftq_cluster.core.tables.task_lists import DELETED, WAITING
 from raftq_cluster.core.tables.timers import Timers
 
-ARRIVALS_MAX: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
-# Replaces ARRIVALS_MAX if a queue has ``claims_max``, because moving a task to its error queue is slower.
-MOVED_MAX: Final = 600
-SORTED_MAX: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
+MAX_ARRIVALS: Final = 5_000  # tasks that one entry makes ready at most (about 8 ms of work)
+# Replaces MAX_ARRIVALS if a queue has ``max_expired_leases``, because moving a task to its dead-letter queue is slower.
+MAX_MOVED: Final = 600
+MAX_SORTED: Final = 2_000  # tasks that one entry sorts at most after a queue's order has changed
 
 
 class MachineError(Exception):
@@ -104,7 +104,7 @@ class State:
 
         # The current entry; in no snapshot. ``begin`` sets the first two fields.
         self.prng = Prng()
-        self.sorts_left = 0  # what is left of ``SORTED_MAX``
+        self.sorts_left = 0  # what is left of ``MAX_SORTED``
         self.needs_rows = True  # if False, nobody here reads the outcome, so it may omit the tasks
 
         # The effects of the current entry; in no snapshot. At its end, ``Machine`` takes and resets these three.
@@ -123,7 +123,7 @@ class State:
             raise MachineError(f"entry {index} came after entry {self.index}")
         self.index = index
         self.prng.state = seed
-        self.sorts_left = SORTED_MAX
+        self.sorts_left = MAX_SORTED
         last_ms, self.now_ms = self.now_ms, max(self.now_ms, now_ms)
         if self.grace.is_interrupted:
             self.grace.resume(last_ms, self.now_ms)
@@ -138,7 +138,7 @@ class State:
             self._delete_expired()
 
     def _make_due_tasks_ready(self) -> None:
-        limit = MOVED_MAX if self.settings.has_claims_max else ARRIVALS_MAX
+        limit = MAX_MOVED if self.settings.has_max_expired_leases else MAX_ARRIVALS
         # Each of these tasks is a delayed one that arrives, or a held one whose lease ends.
         for task in self.timers.arrivals(self.now_ms, limit):
             if self.copies is not None:

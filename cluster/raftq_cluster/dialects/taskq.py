@@ -28,7 +28,7 @@ from raftq_cluster.service.protocol.responses import checked
 from raftq_cluster.service.refusals import Refusal
 
 PREFIX: Final = "/apps/taskq"
-SERIAL_MAX: Final = 2**64 - 1  # TaskQ's id of a task is an integer, which raftq calls its *serial*
+MAX_SERIAL: Final = 2**64 - 1  # TaskQ's id of a task is an integer, which raftq calls its *serial*
 _TEXT: Final = "text/plain; charset=utf-8"
 
 TaskqHandler: TypeAlias = Callable[[Context, web.BaseRequest], Awaitable[web.StreamResponse]]
@@ -62,7 +62,7 @@ async def acknowledge(context: Context, request: web.BaseRequest) -> web.StreamR
     service = authenticate(context, request)
     queue, _, digits = _segments_after_prefix(request)
     serial = int(digits)
-    if serial > SERIAL_MAX:
+    if serial > MAX_SERIAL:
         return _error_response(context, 400, f"invalid task id: {digits}: value out of range")
     index, outcome = await _run(service, numbered_tasks.settle(ACK, queue, serial))
     try:

@@ -19,7 +19,7 @@ from raftq_cluster.net.pending_connections import Newcomers
 
 HANDSHAKE_S: Final = 5.0  # timeout from accepting a connection to the end of its handshake
 SHUTDOWN_S: Final = 30.0  # timeout for flushing buffered data and shutting TLS down
-PENDING_HANDSHAKES_MAX: Final = 256  # handshakes in progress at the same time
+MAX_PENDING_HANDSHAKES: Final = 256  # handshakes in progress at the same time
 # TCP_USER_TIMEOUT: the kernel closes a connection whose peer accepts no data for this long.
 USER_TIMEOUT_MS: Final = 75_000
 ACCEPT_AGAIN_S: Final = 1.0  # pause in accepting after running out of descriptors or memory
@@ -95,7 +95,7 @@ class TlsListener:
         task = self._loop.create_task(self._handshake(sock, client))
         self._pending_handshakes.add(task, client)
         task.add_done_callback(lambda task: self._pending_handshakes.remove(task, client))
-        if len(self._pending_handshakes) > PENDING_HANDSHAKES_MAX:
+        if len(self._pending_handshakes) > MAX_PENDING_HANDSHAKES:
             self._pending_handshakes.pop().cancel()
 
     async def _handshake(self, sock: socket.socket, client: str) -> None:

@@ -22,7 +22,7 @@ import structlog
 
 from raftq_cluster.config.files import signature_of
 
-SOON_S_MAX: Final = 30 * 86_400
+MAX_SOON_S: Final = 30 * 86_400
 SOON_DIVISOR: Final = 5  # warn when less than 1/SOON_DIVISOR of a certificate's lifetime is left
 _DAY_S: Final = 86_400
 _PEM: Final = re.compile("-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", re.DOTALL)
@@ -43,7 +43,7 @@ class _Validity(NamedTuple):
 
     def expires_soon(self, now_s: float) -> bool:
         """Return whether the certificate expires soon, or has expired."""
-        return self.end_s - now_s < min(SOON_S_MAX, (self.end_s - self.begin_s) / SOON_DIVISOR)
+        return self.end_s - now_s < min(MAX_SOON_S, (self.end_s - self.begin_s) / SOON_DIVISOR)
 
 
 class _Certificate(NamedTuple):

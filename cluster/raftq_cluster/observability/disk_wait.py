@@ -12,7 +12,7 @@ from typing import Final
 _log: Final = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 1.0
-BLOCKED_CHECKS_MIN: Final = 3  # consecutive checks before logging, because short waits are normal
+MIN_BLOCKED_CHECKS: Final = 3  # consecutive checks before logging, because short waits are normal
 
 
 class DiskWait:
@@ -38,12 +38,12 @@ class DiskWait:
             self.check()
 
     def check(self) -> None:
-        """Check the thread's state, and log once if it has been blocked for ``BLOCKED_CHECKS_MIN`` checks in a row."""
+        """Check the thread's state, and log once if it has been blocked for ``MIN_BLOCKED_CHECKS`` checks in a row."""
         try:
             # The state follows the thread's name, which is in parentheses.
             is_waiting = self._stat.read_bytes().rpartition(b") ")[2].startswith(b"D")
         except OSError:  # not Linux, or out of file descriptors
             return
         self._blocked_checks = self._blocked_checks + 1 if is_waiting else 0
-        if self._blocked_checks == BLOCKED_CHECKS_MIN:
+        if self._blocked_checks == MIN_BLOCKED_CHECKS:
             _log.error("this node is not responding because it is blocked on a disk: see dmesg")

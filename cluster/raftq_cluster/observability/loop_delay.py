@@ -14,7 +14,7 @@ _log: Final = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.05
 # A delay of at least this length is logged. It is a fifth of the shortest election timeout.
-LOGGED_DELAY_S_MIN: Final = 0.1
+MIN_LOGGED_DELAY_S: Final = 0.1
 # Minimum time between two such log lines.
 LOG_INTERVAL_S: Final = 1.0
 # Nothing is logged for this long after construction, while the node imports modules and reads its log.
@@ -48,7 +48,7 @@ class LoopDelay:
         now_s = self._loop.time()
         delay_s = max(0.0, now_s - self._due_s)
         self._observe(delay_s)
-        if delay_s >= LOGGED_DELAY_S_MIN and now_s >= self._quiet_until_s:
+        if delay_s >= MIN_LOGGED_DELAY_S and now_s >= self._quiet_until_s:
             self._quiet_until_s = now_s + LOG_INTERVAL_S
             self._log_delay(delay_s)
         self.start()

@@ -1,6 +1,6 @@
 """The metrics of a node for Prometheus: counters of requests, and the state at the moment of a scrape.
 
-The number of series is limited: only the ``QUEUES_SHOWN_MAX`` largest queues get their own label, and the others are
+The number of series is limited: only the ``MAX_QUEUES_SHOWN`` largest queues get their own label, and the others are
 added up under ``OTHER_QUEUES``. ``raftq_needs`` is limited by the service, which reports only a few needs of each kind.
 Source: OpenMetrics 1.0 (base units, ``_total``, ``_seconds``).
 """
@@ -32,7 +32,7 @@ from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.patterns import ERRORS
 from raftq_cluster.observability.time_histogram import exposition
 
-QUEUES_SHOWN_MAX: Final = 100  # queues with their own series; bounds the size of a scrape
+MAX_QUEUES_SHOWN: Final = 100  # queues with their own series; bounds the size of a scrape
 OTHER_QUEUES: Final = "other queues"  # no queue can have this name, because of the space
 # Buckets for request durations. A claim answered from memory takes 0.1 ms, a commit 1 ms, a long poll up to minutes.
 _REQUEST_BUCKETS_S: Final = (
@@ -197,7 +197,7 @@ class _QueueCounters:
         with the sum of the durations. The queues with the largest first counter get their own label.
         """
         # The row ``OTHERS`` of the input is already a sum of queues, so it always goes into ``OTHER_QUEUES``.
-        names = nlargest(QUEUES_SHOWN_MAX, queues.keys() - {OTHERS}, lambda name: queues[name][0])
+        names = nlargest(MAX_QUEUES_SHOWN, queues.keys() - {OTHERS}, lambda name: queues[name][0])
         largest = {name: queues[name] for name in names}
         sums_now = _column_sums(queues, excluded=largest)
         sums_before = _column_sums(self._before, excluded=largest)
@@ -344,10 +344,10 @@ def _queue_metrics(reading: Reading) -> Iterator[GaugeMetricFamily]:
         labels=("queue",),
     )
     rows_by_label = defaultdict[str, list[QueueStats]](list)
-    # The largest queues get their own label. The others share two labels: one for error queues, one for the rest.
+    # The largest queues get their own label. The others share two labels: one for dead-letter queues, one for the rest.
     for rank, queue in enumerate(sorted(reading.queues, key=lambda stats: -stats.tasks)):
         others = OTHER_QUEUES + ERRORS if queue.name.endswith(ERRORS) else OTHER_QUEUES
-        rows_by_label[queue.name if rank < QUEUES_SHOWN_MAX else others].append(queue)
+        rows_by_label[queue.name if rank < MAX_QUEUES_SHOWN else others].append(queue)
     for name, rows in rows_by_label.items():
         for state in ("ready", "claimed", "delayed"):
             tasks.add_metric([name, state], sum(getattr(row, state) for row in rows))

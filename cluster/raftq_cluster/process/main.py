@@ -66,18 +66,18 @@ def run_node(loaded: Loaded, report_error: Callable[[str, int], int]) -> int:
 def fit_to_machine(loaded: Loaded) -> Settings:
     """Return the settings, with limits lowered to fit this machine's memory and its limit on open files."""
     settings = loaded.settings
-    connections = connections_that_fit(settings.connections_max)
-    if connections < settings.connections_max:
+    connections = connections_that_fit(settings.max_connections)
+    if connections < settings.max_connections:
         _log.warning(
             "the limit on open files (ulimit -Hn) is low: fewer connections are served",
-            connections_max=connections,
+            max_connections=connections,
         )
-        settings = msgspec.structs.replace(settings, connections_max=connections)
-    bytes_max = memory_bytes() // MEMORY_FACTOR
-    is_default = loaded.origins["bytes_held_max"] == "default"
-    if is_default and bytes_max < settings.bytes_held_max:
-        _log.info("tasks may take a quarter of the memory", bytes_held_max=bytes_max)
-        settings = msgspec.structs.replace(settings, bytes_held_max=bytes_max)
+        settings = msgspec.structs.replace(settings, max_connections=connections)
+    max_bytes = memory_bytes() // MEMORY_FACTOR
+    is_default = loaded.origins["max_bytes_held"] == "default"
+    if is_default and max_bytes < settings.max_bytes_held:
+        _log.info("tasks may take a quarter of the memory", max_bytes_held=max_bytes)
+        settings = msgspec.structs.replace(settings, max_bytes_held=max_bytes)
     return settings
 
 

@@ -17,9 +17,9 @@ from raftq_cluster.net.pending_connections import Newcomers
 from raftq_cluster.service.quotas import NO_TOKEN, SharedLimit
 from raftq_cluster.service.service import STOPPING
 
-UNAUTHENTICATED_MAX: Final = 256
+MAX_UNAUTHENTICATED: Final = 256
 # How many refused connections can stay open to receive an error. Further ones are closed without an error.
-REFUSED_MAX: Final = 64
+MAX_REFUSED: Final = 64
 
 # With these TCP keep-alive settings, the kernel detects a dead peer after about two minutes.
 KEEPALIVE_IDLE_S: Final = 60
@@ -63,18 +63,18 @@ class ConnectionLimits(Generic[T]):
     """All connections of one server.
 
     Args:
-        connections_max: how many connections are served at the same time.
+        max_connections: how many connections are served at the same time.
         timeouts: the server's timeouts, which the connections read from this object.
         requires_token: whether clients need a token.
     """
 
-    def __init__(self, connections_max: int, timeouts: T, *, requires_token: bool = False) -> None:
+    def __init__(self, max_connections: int, timeouts: T, *, requires_token: bool = False) -> None:
         self.timeouts = timeouts
         self.is_draining = False
         self.all_closed = asyncio.Event()  # set while no connection is open
         self.all_closed.set()
         self._requires_token = requires_token
-        self._slots = SharedLimit("connections_max", connections_max, "too many connections")
+        self._slots = SharedLimit("max_connections", max_connections, "too many connections")
         self._unauthenticated: Newcomers[LimitedConnection] = Newcomers()
         self._served: set[LimitedConnection] = set()
         self._refused: set[LimitedConnection] = set()
@@ -87,7 +87,7 @@ class ConnectionLimits(Generic[T]):
     @property
     def can_send_refusal(self) -> bool:
         """Whether the connection that :meth:`admit` has just refused may stay open to receive its error."""
-        return len(self._refused) <= REFUSED_MAX
+        return len(self._refused) <= MAX_REFUSED
 
     def admit(
         self, connection: LimitedConnection, transport: asyncio.BaseTransport
@@ -171,7 +171,7 @@ class ConnectionLimits(Generic[T]):
 
     def _add_unauthenticated(self, connection: LimitedConnection) -> None:
         self._unauthenticated.add(connection, connection.address)
-        if len(self._unauthenticated) > UNAUTHENTICATED_MAX:
+        if len(self._unauthenticated) > MAX_UNAUTHENTICATED:
             self._unauthenticated.pop().abort()
 
     def _release_slot(self, connection: LimitedConnection) -> None:

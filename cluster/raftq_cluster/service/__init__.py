@@ -1,4 +1,4 @@
-"""The layer that all servers call: limits, ids, rights, waiting claims, and converting documents to operations.
+"""The layer that all servers call: limits, ids, permissions, waiting claims, and converting documents to operations.
 
 Knows nothing of sockets or of the syntax of a protocol. ``DESIGN.md`` in this directory describes the parts.
 """

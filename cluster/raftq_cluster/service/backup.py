@@ -38,9 +38,9 @@ _EXPORT_ID: Final = re.compile(r"[0-9a-f]{32}")
 _SPACE_OR_CONTROL: Final = re.compile(r"[\x00-\x20\x7f-\x9f]")
 # The largest counter (version, number of claims, insertion number) that a file may contain. It is half of what a
 # snapshot allows, so that an imported counter never grows until other nodes would refuse the snapshot.
-COUNT_MAX: Final = 2**52
+MAX_COUNT: Final = 2**52
 # Records in one part of a file, limited because a part is applied in one step. Exports write parts of 256.
-RECORDS_MAX: Final = 4_096
+MAX_RECORDS: Final = 4_096
 
 
 async def export_file(backend: Backend, *, stale: bool = False) -> AsyncIterator[bytes]:
@@ -131,7 +131,7 @@ class IncomingFile:
             )
         if not _EXPORT_ID.fullmatch(frame.id):
             raise _bad_request("the file has an invalid export id")
-        if not 0 <= frame.seq <= COUNT_MAX:
+        if not 0 <= frame.seq <= MAX_COUNT:
             raise _bad_request(f"the file's last insertion number {frame.seq} is out of range")
         self.id, self.seq = frame.id, frame.seq
         return frame
@@ -191,46 +191,46 @@ def _decode_part(part: Part) -> list[Record]:
 
 
 def _check_length(records: Sequence[Any]) -> None:
-    if len(records) > RECORDS_MAX:
+    if len(records) > MAX_RECORDS:
         raise Refusal("invalid", f"{len(records)} records are too many for one part")
 
 
 def _check_names_and_counters(record: Sequence[Any]) -> None:
-    """Refuse a record with a name that no store can have, or with a counter above ``COUNT_MAX``."""
+    """Refuse a record with a name that no store can have, or with a counter above ``MAX_COUNT``."""
     kind = record[0]
     if kind in (snapshot.READY, snapshot.WAITING):
         _, insertion_number, fields = record
         task = TaskRow(*fields)
-        _check_name(task.id, "an id", names.ID_BYTES_MAX)
-        _check_name(task.claimant, "a claimant", names.CLAIMANT_BYTES_MAX, is_optional=True)
-        _check_name(task.group, "a group's name", names.GROUP_BYTES_MAX, is_optional=True)
+        _check_name(task.id, "an id", names.MAX_ID_BYTES)
+        _check_name(task.claimant, "a claimant", names.MAX_CLAIMANT_BYTES, is_optional=True)
+        _check_name(task.group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
         _check_counters(insertion_number, task.version, task.claims)
     elif kind == snapshot.QUEUE:
         _, queue, next_serial, *_ = record
-        _check_name(queue, "a queue's name", names.QUEUE_BYTES_MAX)
+        _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)
         _check_counters(next_serial)
     elif kind == snapshot.SPENT:
         _, name, *_ = record
         queue, _, group = name.partition(" ")  # "QUEUE" or "QUEUE GROUP"; see ``rate_tokens``
-        _check_name(queue, "a queue's name", names.QUEUE_BYTES_MAX)
-        _check_name(group, "a group's name", names.GROUP_BYTES_MAX, is_optional=True)
+        _check_name(queue, "a queue's name", names.MAX_QUEUE_BYTES)
+        _check_name(group, "a group's name", names.MAX_GROUP_BYTES, is_optional=True)
     elif kind == snapshot.DOC_SET:
         _, namespace, key, version, claimant, *_ = record
-        _check_name(namespace, "a namespace", names.NAMESPACE_BYTES_MAX)
+        _check_name(namespace, "a namespace", names.MAX_NAMESPACE_BYTES)
         names.check_doc_key(key)
-        _check_name(claimant, "a claimant", names.CLAIMANT_BYTES_MAX, is_optional=True)
+        _check_name(claimant, "a claimant", names.MAX_CLAIMANT_BYTES, is_optional=True)
         _check_counters(version)
     elif kind == snapshot.DOC:
         _, id_, secondary_key, *_ = record
-        _check_name(id_, "an id", names.ID_BYTES_MAX)
+        _check_name(id_, "an id", names.MAX_ID_BYTES)
         names.check_doc_key(secondary_key, "secondary_key")
     elif kind == snapshot.KEY:
         _, name, *_ = record
         key, _, _token_name = name.partition(" ")  # "KEY" or "KEY TOKEN"; see ``idempotency``
-        _check_name(key, "an idempotency key", names.KEY_BYTES_MAX, is_optional=True)
+        _check_name(key, "an idempotency key", names.MAX_KEY_BYTES, is_optional=True)
 
 
-def _check_name(name: str, what: str, bytes_max: int, *, is_optional: bool = False) -> None:
+def _check_name(name: str, what: str, max_bytes: int, *, is_optional: bool = False) -> None:
     """Check a name like ``names`` does, but do not demand that it is printable.
 
     A store can have other names than this node accepts in requests. The SQL function ``raftq.insert_bytes`` accepts a
@@ -240,12 +240,12 @@ def _check_name(name: str, what: str, bytes_max: int, *, is_optional: bool = Fal
         raise Refusal("invalid", f"{what} cannot be empty")
     if _SPACE_OR_CONTROL.search(name):
         raise Refusal("invalid", f"{what} has a space or a control character")
-    if (size := len(name.encode())) > bytes_max:
-        raise Refusal("invalid", f"{what} has {size} bytes, and the limit is {bytes_max}")
+    if (size := len(name.encode())) > max_bytes:
+        raise Refusal("invalid", f"{what} has {size} bytes, and the limit is {max_bytes}")
 
 
 def _check_counters(*counters: int) -> None:
-    if max(counters) > COUNT_MAX:
+    if max(counters) > MAX_COUNT:
         raise Refusal("invalid", "a counter is too large")
 
 

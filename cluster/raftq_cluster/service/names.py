@@ -10,13 +10,13 @@ from typing import Final
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 _CACHED: Final = 4_096  # size of the caches of valid names; clients mostly repeat a few names
-ID_BYTES_MAX: Final = 64
-CLAIMANT_BYTES_MAX: Final = 64
-QUEUE_BYTES_MAX: Final = 256
-GROUP_BYTES_MAX: Final = 64
-KEY_BYTES_MAX: Final = 128
-NAMESPACE_BYTES_MAX: Final = 1_024  # the same limit as in EntroQ
-DOC_KEY_BYTES_MAX: Final = 256
+MAX_ID_BYTES: Final = 64
+MAX_CLAIMANT_BYTES: Final = 64
+MAX_QUEUE_BYTES: Final = 256
+MAX_GROUP_BYTES: Final = 64
+MAX_KEY_BYTES: Final = 128
+MAX_NAMESPACE_BYTES: Final = 1_024  # the same limit as in EntroQ
+MAX_DOC_KEY_BYTES: Final = 256
 
 
 @lru_cache(_CACHED)
@@ -26,18 +26,18 @@ def check_queue(name: str, field: str = "queue") -> None:
     Raises:
         Refusal: ``invalid``, naming the field; ``too_large``, naming the limit.
     """
-    _check(name, "a queue's name", field, QUEUE_BYTES_MAX, "queue_name_bytes_max")
+    _check(name, "a queue's name", field, MAX_QUEUE_BYTES, "max_queue_name_bytes")
 
 
 @lru_cache(_CACHED)
 def check_claimant(name: str, field: str = "claimant") -> None:
     """Validate a claimant. Raises as :func:`check_queue`."""
-    _check(name, "a claimant", field, CLAIMANT_BYTES_MAX, "claimant_bytes_max")
+    _check(name, "a claimant", field, MAX_CLAIMANT_BYTES, "max_claimant_bytes")
 
 
 def check_id(id_: str, field: str = "id") -> None:
     """Validate a task id. Raises as :func:`check_queue`."""
-    _check(id_, "an id", field, ID_BYTES_MAX, "id_bytes_max")
+    _check(id_, "an id", field, MAX_ID_BYTES, "max_id_bytes")
 
 
 def check_ids(ids: list[str], path: str) -> None:
@@ -52,19 +52,19 @@ def check_ids(ids: list[str], path: str) -> None:
 def check_group(name: str, field: str = "group") -> None:
     """Validate a group name; "" means no group. Raises as :func:`check_queue`."""
     if name:
-        _check(name, "a group's name", field, GROUP_BYTES_MAX, "group_bytes_max")
+        _check(name, "a group's name", field, MAX_GROUP_BYTES, "max_group_bytes")
 
 
 def check_key(key: str, field: str = "idempotency_key") -> None:
     """Validate an idempotency key; "" means no key. Raises as :func:`check_queue`."""
     if key:
-        _check(key, "an idempotency key", field, KEY_BYTES_MAX, "key_bytes_max")
+        _check(key, "an idempotency key", field, MAX_KEY_BYTES, "max_key_bytes")
 
 
 @lru_cache(_CACHED)
 def check_namespace(name: str, field: str = "namespace") -> None:
     """Validate a namespace of docs. Raises as :func:`check_queue`."""
-    _check(name, "a namespace", field, NAMESPACE_BYTES_MAX, "namespace_bytes_max")
+    _check(name, "a namespace", field, MAX_NAMESPACE_BYTES, "max_namespace_bytes")
 
 
 def check_doc_key(key: str, field: str = "key") -> None:
@@ -72,16 +72,16 @@ def check_doc_key(key: str, field: str = "key") -> None:
     if "\0" in key:
         raise Refusal("invalid", "a doc's key has a NUL", field=field)
     size = len(key) if key.isascii() else len(key.encode())
-    if size > DOC_KEY_BYTES_MAX:
+    if size > MAX_DOC_KEY_BYTES:
         what = f"a doc's key has {size} bytes"
-        raise over_limit("too_large", what, "doc_key_bytes_max", DOC_KEY_BYTES_MAX, field)
+        raise over_limit("too_large", what, "max_doc_key_bytes", MAX_DOC_KEY_BYTES, field)
 
 
-def _check(name: str, what: str, field: str, bytes_max: int, limit_name: str) -> None:
+def _check(name: str, what: str, field: str, max_bytes: int, limit_name: str) -> None:
     if not name:
         raise Refusal("invalid", f"{what} cannot be empty", field=field)
     if not name.isprintable() or " " in name:  # a printable string can always be encoded as UTF-8
         raise Refusal("invalid", f"{what} has a space or a control character", field=field)
     size = len(name) if name.isascii() else len(name.encode())
-    if size > bytes_max:
-        raise over_limit("too_large", f"{what} has {size} bytes", limit_name, bytes_max, field)
+    if size > max_bytes:
+        raise over_limit("too_large", f"{what} has {size} bytes", limit_name, max_bytes, field)

@@ -16,7 +16,7 @@ from raftq_cluster.service.slow_requests import Turns
 NO_TOKEN: Final = ""  # the owner of everything on a node without tokens
 MOST: Final = (7, 8)  # 7/8: an owner's share of what normal clients may use heavily
 HALF: Final = (1, 2)  # 1/2: an owner's share of what normal clients rarely hold much of
-UNAUTHENTICATED_BYTES_MAX: Final = 16 * 2**20  # total size of requests from clients without a token
+MAX_UNAUTHENTICATED_BYTES: Final = 16 * 2**20  # total size of requests from clients without a token
 # Slow queries that one owner can run at the same time. Each can block the event loop for some milliseconds.
 LONG_READS_AT_ONCE: Final = 4
 
@@ -147,32 +147,32 @@ class Shares:
 
     def __init__(self, limits: Limits) -> None:
         self.waiters = SharedLimit(
-            "waiters_max", limits.waiters_max, "too many claims wait at this node"
+            "max_waiters", limits.max_waiters, "too many claims wait at this node"
         )
         # Requests that wait for one task to change. They are counted apart from the claims, with the same limit.
         self.watches = SharedLimit(
-            "waiters_max", limits.waiters_max, "too many requests wait at this node"
+            "max_waiters", limits.max_waiters, "too many requests wait at this node"
         )
         self.readers = SharedLimit(
-            "readers_max", limits.readers_max, "too many clients read events at this node"
+            "max_readers", limits.max_readers, "too many clients read events at this node"
         )
         self.received = SharedLimit(
-            "receiving_bytes_max",
-            limits.receiving_bytes_max,
+            "max_receiving_bytes",
+            limits.max_receiving_bytes,
             "the node is receiving too many requests",
         )
         self.received_unauthenticated = SharedLimit(
-            "receiving_bytes_max",
-            min(UNAUTHENTICATED_BYTES_MAX, limits.receiving_bytes_max),
+            "max_receiving_bytes",
+            min(MAX_UNAUTHENTICATED_BYTES, limits.max_receiving_bytes),
             "the node is receiving too many requests without a token",
         )
         self.unread = SharedLimit(
-            "sending_bytes_max",
-            limits.sending_bytes_max,
+            "max_sending_bytes",
+            limits.max_sending_bytes,
             "too many answers have not been read yet",
             HALF,
         )
-        self.exports = SharedLimit("exports_max", limits.exports_max, "other exports are running")
+        self.exports = SharedLimit("max_exports", limits.max_exports, "other exports are running")
         self.long_reads: dict[str, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(LONG_READS_AT_ONCE)
         )

@@ -4,7 +4,7 @@ Its sections submit operations, let claims wait, answer queries, report the node
 the backend, and keep a full node from growing. ``submit`` takes many operations at once and creates no future,
 coroutine or timer for them. ``run``, ``wait_claim`` and ``read`` are for callers that can await.
 
-Rights are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as the
+Permissions are checked before a request gets here, by ``AuthorizedService``. That class passes the name of its token as the
 argument ``owner`` (see ``quotas``). It has its own ``wait_claim`` and ``wait_for_turn``, which lack that argument.
 """
 
@@ -47,12 +47,12 @@ from raftq_cluster.service.refusals import Refusal, refusal_of
 from raftq_cluster.service.waiters import Waiters
 
 FULL_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines that new tasks are refused
-QUICK_READ_IDS_MAX: Final = 16  # a query for more tasks counts as slow
+MAX_QUICK_READ_IDS: Final = 16  # a query for more tasks counts as slow
 STOPPING: Final = NotDone("unavailable", "the node is stopping")
 
 # Timeout of the test write in ``can_commit``. A slow disk needs a tenth of this, and `raftq check` waits for 2 s.
 TEST_WRITE_TIMEOUT_S: Final = 1.5
-WARNING_CHARS_MAX: Final = 1_000  # warnings are sent to all other nodes every second
+MAX_WARNING_CHARS: Final = 1_000  # warnings are sent to all other nodes every second
 TEST_WRITE_CACHE_S: Final = 1.0  # how long a successful test write is cached
 _log: Final = logging.getLogger(__name__)
 _Answer = TypeVar("_Answer")
@@ -299,7 +299,7 @@ class Service:
                 warnings.insert(0, f"new tasks are refused: {full.detail}")
         # A warning can quote a path or another server, but neither MessagePack nor PostgreSQL takes every string.
         return tuple(
-            warning[:WARNING_CHARS_MAX].encode(errors="replace").decode().replace("\0", "?")
+            warning[:MAX_WARNING_CHARS].encode(errors="replace").decode().replace("\0", "?")
             for warning in warnings
         )
 
@@ -430,10 +430,10 @@ class Service:
     def _refusal_if_full(self) -> Refused | None:
         """Return the refusal for new tasks if a storage limit is reached; None if there is room."""
         load, limits = self._backend.load(), self.limits
-        if load.value_bytes + load.tasks * TASK_BYTES >= limits.bytes_held_max:
-            return store_full("bytes_held_max", limits.bytes_held_max)
-        if load.disk_free_bytes < limits.disk_free_bytes_min:
-            full = store_full("disk_free_bytes_min", limits.disk_free_bytes_min)
+        if load.value_bytes + load.tasks * TASK_BYTES >= limits.max_bytes_held:
+            return store_full("max_bytes_held", limits.max_bytes_held)
+        if load.disk_free_bytes < limits.min_disk_free_bytes:
+            full = store_full("min_disk_free_bytes", limits.min_disk_free_bytes)
             return full._replace(detail=f"the disk is nearly full: {full.detail}")
         return None
 
@@ -462,7 +462,7 @@ class Service:
 def _takes_long(query: Question) -> bool:
     """Return whether a query can hold the event loop for more than a fraction of a millisecond."""
     if isinstance(query, Tasks):
-        return not 0 < len(query.ids) <= QUICK_READ_IDS_MAX
+        return not 0 < len(query.ids) <= MAX_QUICK_READ_IDS
     return not isinstance(query, Time | AllSettings)
 
 

@@ -3,7 +3,7 @@
 A request is *slow* if it blocks the loop for milliseconds, as a long list or a modification with many parts does.
 
 The *owner* of a request is the name of its client's token, and owners are served round-robin. An owner with
-``IN_PROGRESS_MAX`` requests in progress waits until one of them ends, because its entries in the log delay the later
+``MAX_IN_PROGRESS`` requests in progress waits until one of them ends, because its entries in the log delay the later
 requests of all other clients. On a node without tokens, the only owner is "", which has no such limit.
 """
 
@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
-IN_PROGRESS_MAX: Final = 4  # requests of one owner between ``began`` and ``ended``
+MAX_IN_PROGRESS: Final = 4  # requests of one owner between ``began`` and ``ended``
 
 
 class Turns:
@@ -65,7 +65,7 @@ class Turns:
             self.ended(owner)
 
     def _is_at_limit(self, owner: str) -> bool:
-        return owner != "" and self._in_progress[owner] >= IN_PROGRESS_MAX
+        return owner != "" and self._in_progress[owner] >= MAX_IN_PROGRESS
 
     def _close_turn(self) -> None:
         """Let no further request start in this iteration of the event loop, and schedule the next turn."""

@@ -137,7 +137,7 @@ async def _tasks(service: ServiceApi, document: wire.TasksRequest, fmt: Format) 
     index, rows, cursor = await _read_listing(service, document)
 
     def shows_value(row: TaskRow) -> bool:
-        return not document.omit_values and len(row.value) <= document.value_bytes_max
+        return not document.omit_values and len(row.value) <= document.max_value_bytes
 
     check_listing([row for row in rows if shows_value(row)], service.limits)
     events = service.events()
@@ -184,9 +184,9 @@ def check_listing(rows: Iterable[TaskRow | DocRow], limits: Limits) -> int:
         Refusal: ``too_large``, naming the limit.
     """
     size_bytes = sum(len(row.value) for row in rows)
-    if size_bytes > limits.listing_bytes_max:
+    if size_bytes > limits.max_listing_bytes:
         what = f"the listed values have {size_bytes} bytes; ask for fewer, or omit_values"
-        raise over_limit("too_large", what, "listing_bytes_max", limits.listing_bytes_max)
+        raise over_limit("too_large", what, "max_listing_bytes", limits.max_listing_bytes)
     return size_bytes
 
 

@@ -22,13 +22,13 @@ from typing import Final
 from raftq_cluster.backends.api import WorkerStatus
 from raftq_cluster.core.operations import ANONYMOUS
 
-WORKERS_MAX: Final = 1_000  # with more workers, the least recently active one is forgotten
+MAX_WORKERS: Final = 1_000  # with more workers, the least recently active one is forgotten
 QUIET_MS: Final = 3_600_000  # a worker that has made no claim for an hour is not listed
 ENDED_MS: Final = 86_400_000  # a worker that has ended is listed for a day
 EXCHANGE_INTERVAL_MS: Final = 1_000  # how often nodes exchange their lists of workers
-CLAIMS_MAX: Final = 8  # claims remembered for each worker; a Celery worker has several at once
+MAX_CLAIMS: Final = 8  # claims remembered for each worker; a Celery worker has several at once
 # Total number of queue names in the list of workers, limited because it is sent to the other nodes every second.
-NAMES_MAX: Final = 5_000
+MAX_NAMES: Final = 5_000
 _parse_name: Final = re.compile(
     r".*@(?P<host_of_user>.+)"  # USER@HOST
     r"|(?P<host>.+)\.(?P<process>\d+)\.[0-9a-f]{8}(?:\+(?P<release>.+))?"  # HOST.PID.RANDOM+RELEASE
@@ -80,9 +80,9 @@ class Workers:
             worker = _Worker(self._first_seen_ms(name, worker))
         wait = Wait(queues, is_busy=is_busy)
         others = [old for old in worker.waits if old.queues != queues or old.is_busy != is_busy]
-        worker.waits = [wait, *others[: CLAIMS_MAX - 1]]
+        worker.waits = [wait, *others[: MAX_CLAIMS - 1]]
         self._known[name] = worker
-        if len(self._known) > WORKERS_MAX:
+        if len(self._known) > MAX_WORKERS:
             del self._known[next(iter(self._known))]
         return wait
 
@@ -118,7 +118,7 @@ class Workers:
         without_duplicates = dict.fromkeys([*self._local_statuses(), *ended])
         for status in without_duplicates:
             queue_names += len(status.queues)
-            if queue_names > NAMES_MAX:
+            if queue_names > MAX_NAMES:
                 break
             listed.append(status)
         return listed

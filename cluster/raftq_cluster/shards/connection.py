@@ -14,14 +14,14 @@ import msgspec
 import structlog
 from msgpack import UnpackException, unpackb
 
-from raftq_cluster.backends.raft.transport.api import FRAME_BYTES_MAX, PeerError
+from raftq_cluster.backends.raft.transport.api import MAX_FRAME_BYTES, PeerError
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.codec.errors import CodecError
 
 CHECK_S: Final = 1.0  # between two checks whether anything has been received
 # The connection is closed after this many checks without input. A healthy one carries a status request every second.
-SILENT_CHECKS_MAX: Final = 5
-BUFFERED_BYTES_MAX: Final = 64 * 2**20  # with a write buffer this full, ``has_room`` is false
+MAX_SILENT_CHECKS: Final = 5
+MAX_BUFFERED_BYTES: Final = 64 * 2**20  # with a write buffer this full, ``has_room`` is false
 _MALFORMED: Final = (CodecError, PeerError, LookupError, ValueError, TypeError, UnpackException)
 
 # The hook converts read-only mappings, such as the fields of a signed token.
@@ -47,7 +47,7 @@ class ShardConnection(asyncio.Protocol):
         self._on_frame = on_frame
         self._on_lost = on_lost
         self._is_server = is_server
-        self._reader = FrameReader(FRAME_BYTES_MAX)
+        self._reader = FrameReader(MAX_FRAME_BYTES)
         self._transport: asyncio.Transport | None = None
         self._outbox: list[bytes] = []  # frames of this turn of the event loop
         self._loop = asyncio.get_running_loop()
@@ -93,12 +93,12 @@ class ShardConnection(asyncio.Protocol):
         """Whether the connection is open and its write buffer is below the limit."""
         if self._transport is None or self._transport.is_closing():
             return False
-        return self._transport.get_write_buffer_size() < BUFFERED_BYTES_MAX
+        return self._transport.get_write_buffer_size() < MAX_BUFFERED_BYTES
 
     def send(self, number: int, kind: str, body: Any) -> bool:
         """Queue a frame, to be written in the next turn of the event loop. Return False if it is too large."""
         frame = _pack((number, kind, body))
-        if len(frame) > FRAME_BYTES_MAX:
+        if len(frame) > MAX_FRAME_BYTES:
             return False
         if not self._outbox:
             self._loop.call_soon(self._flush)
@@ -117,7 +117,7 @@ class ShardConnection(asyncio.Protocol):
 
     def _check_silence(self) -> None:
         self._silent_checks += 1
-        if self._silent_checks > SILENT_CHECKS_MAX:
+        if self._silent_checks > MAX_SILENT_CHECKS:
             self.abort()
         elif self.is_open:
             self._loop.call_later(CHECK_S, self._check_silence)

@@ -16,7 +16,7 @@ from raftq.wire.formats import Format, decode, encode
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.backends.api import Answer, Sink
 from raftq_cluster.backends.raft.proposals.proposals import pack_proposals
-from raftq_cluster.backends.raft.transport.api import FRAME_BYTES_MAX, PeerRequestError
+from raftq_cluster.backends.raft.transport.api import MAX_FRAME_BYTES, PeerRequestError
 from raftq_cluster.backends.sinks import discard_outcomes
 from raftq_cluster.codec.entries import encode_segment
 from raftq_cluster.core.operations import Claim, Operation
@@ -167,7 +167,7 @@ class Link:
         elif connection.send(number, kind, body):
             self._pending[number] = _Request(connection, sink, size, waits, [])
         else:
-            why = f"a request for another shard can have at most {FRAME_BYTES_MAX} bytes"
+            why = f"a request for another shard can have at most {MAX_FRAME_BYTES} bytes"
             raise Refusal("too_large", why)
         return number
 
@@ -225,7 +225,7 @@ class Link:
     async def ask(
         self, principal: Principal | None, verb: Verb, document: Any, fmt: Format
     ) -> Result:
-        """Run a verb that is not an operation, with the rights of a token. Raises as ``verbs.call``."""
+        """Run a verb that is not an operation, with the permissions of a token. Raises as ``verbs.call``."""
         body = (verb.name, encode(document, fmt), fmt, principal)
         index, reply = await self._request(wire.ASK, body, waits=verb.wait_ms(document) > 0)
         return index, decode(reply, verb.reply, fmt)

@@ -27,7 +27,7 @@ from raftq_cluster.shards.shard_file import ShardFile
 
 UPKEEP_S: Final = 60.0  # between two rounds of ``Upkeep``
 RETRY_S: Final = 1.0  # the pause after a round that has failed
-NAMES_MAX: Final = 10_000  # the most queues, and the most namespaces, that one check reads
+MAX_NAMES: Final = 10_000  # the most queues, and the most namespaces, that one check reads
 _MISSING_TASK: Final = op.Target(" ", 0)  # no task has this id, because ids have no spaces
 
 
@@ -92,7 +92,7 @@ async def find_stray(service: Service, file: ShardFile) -> str:
     """Return a queue or namespace in this shard that no request can reach any more, or "" if none is found."""
     names: list[str] = []
     for query in (queries.Queues, queries.Namespaces):
-        answer = await service.read(query((), (), NAMES_MAX), stale=True)
+        answer = await service.read(query((), (), MAX_NAMES), stale=True)
         names += [row.name for row in answer.value]
     return next((name for name in names if file.own not in file.owners(name)), "")
 

@@ -94,7 +94,7 @@ def pattern_of(operation: Any) -> str:
 
 
 def with_field(operation: Any, **field: Any) -> Any:
-    """Return a copy of an operation with a field replaced, inside the wrapper with the client's rights, if any.
+    """Return a copy of an operation with a field replaced, inside the wrapper with the client's permissions, if any.
 
     This is only for the operations of this node's own clients, which are never plain tuples.
     """

@@ -2,12 +2,12 @@
 
 A forwarded request is never forwarded again, so that it cannot loop.
 
-The forwarding node has authenticated the client. Who applies the client's rights depends on the kind of request:
+The forwarding node has authenticated the client. Who applies the client's permissions depends on the kind of request:
 
-- ``SUBMIT`` (operations): the forwarding node has checked them. If the rights depend on where a task is, it has wrapped
+- ``SUBMIT`` (operations): the forwarding node has checked them. If the permissions depend on where a task is, it has wrapped
   the operation in ``Restricted``, which the state machine checks.
 - ``READ`` (a query): the forwarding node has checked the query, and filters the rows.
-- ``ASK`` (a verb): the rights come with the request, and this node applies them.
+- ``ASK`` (a verb): the permissions come with the request, and this node applies them.
 
 A claim that waits in several shards takes no task at first (see ``waiting_claims``). The other node submits it here with the
 flag ``only_watches``, and this node answers ``WOKEN`` when a task is ready. Only one waiter is woken for each task. So
@@ -42,7 +42,7 @@ _log = structlog.get_logger(__name__)
 
 
 class ShardServer:
-    """Gives the requests of other shards to ``service``. ``restricted`` wraps that in the rights of a token."""
+    """Gives the requests of other shards to ``service``. ``restricted`` wraps that in the permissions of a token."""
 
     def __init__(
         self,
@@ -189,7 +189,7 @@ class ShardServer:
         return index, encode(reply, fmt)
 
     def service_for(self, token: Sequence[Any] | None) -> ServiceApi:
-        """Return this shard's service with the rights of a token (the fields of a ``Principal``), or all for None."""
+        """Return this shard's service with the permissions of a token (the fields of a ``Principal``), or all for None."""
         if token is None:
             return self._service
         principal = Principal(*token)  # the token itself is not sent, so there is no digest

@@ -20,13 +20,13 @@ import msgspec
 from raftq_cluster.config import StartError
 from raftq_cluster.config.files import WatchedFiles, read_secret
 
-FILE_BYTES_MAX: Final = 2**20
-SHARDS_MAX: Final = 32
-SECRET_BYTES_MIN: Final = 16  # shorter ones can be guessed
-NAMES_MAX: Final = 100_000  # the size of the cache that maps names to shards
+MAX_FILE_BYTES: Final = 2**20
+MAX_SHARDS: Final = 32
+MIN_SECRET_BYTES: Final = 16  # shorter ones can be guessed
+MAX_NAMES: Final = 100_000  # the size of the cache that maps names to shards
 _WORD: Final = re.compile(r"[^/*\s]+")
 _ADDRESS: Final = re.compile(r"\S+:(?P<port>[1-9][0-9]{0,4})")
-_PORT_MAX: Final = 65_535
+_MAX_PORT: Final = 65_535
 
 
 class Shard(msgspec.Struct, forbid_unknown_fields=True, frozen=True):
@@ -90,7 +90,7 @@ class ShardFile(WatchedFiles):
     def _read(self) -> None:
         (path,) = self._paths
         try:
-            data, is_exposed = read_secret(path, FILE_BYTES_MAX)
+            data, is_exposed = read_secret(path, MAX_FILE_BYTES)
         except OSError as error:
             raise StartError(f"--shards: {path} cannot be read: {error.strerror}") from error
         if is_exposed:
@@ -109,19 +109,19 @@ class ShardFile(WatchedFiles):
             for name, shard in shards.items()
             for word in shard.words
         }
-        self.home = lru_cache(NAMES_MAX)(self._home)  # a new cache, because owners may have changed
+        self.home = lru_cache(MAX_NAMES)(self._home)  # a new cache, because owners may have changed
         self.default_shard = next(name for name, shard in shards.items() if not shard.words)
         self.on_change()
 
 
 def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[str]:
     """Yield a message for each error in the file."""
-    if len(secret) < SECRET_BYTES_MIN:
-        yield f'it needs a secret of at least {SECRET_BYTES_MIN} characters: secret = "..." from openssl rand -hex 32'
+    if len(secret) < MIN_SECRET_BYTES:
+        yield f'it needs a secret of at least {MIN_SECRET_BYTES} characters: secret = "..." from openssl rand -hex 32'
     if own not in shards:
         yield f"there is no shard {own!r}, which --shard names"
-    if len(shards) > SHARDS_MAX:
-        yield f"{len(shards)} shards; there can be {SHARDS_MAX}"
+    if len(shards) > MAX_SHARDS:
+        yield f"{len(shards)} shards; there can be {MAX_SHARDS}"
     if sum(not shard.words for shard in shards.values()) != 1:
         yield "exactly one shard must have no words: it owns all others"
     yield from (f"the shard {name} has no nodes" for name in shards if not shards[name].nodes)
@@ -139,7 +139,7 @@ def _errors(own: str, secret: bytes, shards: Mapping[str, Shard]) -> Iterator[st
 
 def _is_address(text: str) -> bool:
     match = _ADDRESS.fullmatch(text)
-    return match is not None and int(match["port"]) <= _PORT_MAX
+    return match is not None and int(match["port"]) <= _MAX_PORT
 
 
 def _first_word(name: str) -> str:

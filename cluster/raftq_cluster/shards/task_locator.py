@@ -27,7 +27,7 @@ from raftq_cluster.shards.link import Link
 from raftq_cluster.shards.scatter_gather import answers_of
 from raftq_cluster.shards.shard_file import ShardFile
 
-SEEN_MAX: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
+MAX_SEEN: Final = 100_000  # tasks in the cache; when it is full, the older half is dropped
 # Outcomes with tasks in the first field.
 _WITH_TASKS: Final = frozenset({out.Claimed, out.ClaimReplayed, out.Modified, out.Transacted})
 
@@ -73,8 +73,8 @@ class Locator:
                 del self.seen[id_]
         else:
             self.seen.update(dict.fromkeys(ids, home))
-            if len(self.seen) > SEEN_MAX:
-                self.seen = dict(islice(self.seen.items(), SEEN_MAX // 2, None))
+            if len(self.seen) > MAX_SEEN:
+                self.seen = dict(islice(self.seen.items(), MAX_SEEN // 2, None))
 
     async def locate(self, to_change: Collection[str], awaited: Collection[str] = ()) -> Located:
         """Find the tasks that an operation changes, and those that it makes other tasks wait for (``after``).

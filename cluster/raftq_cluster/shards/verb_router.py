@@ -1,7 +1,7 @@
 """Run a verb that only reads, such as "tasks" or a dry run of "modify", in the shards that can know the answer.
 
 Each of these shards, the request's *homes*, runs the whole verb itself, because only it knows its events and workers.
-It applies the rights of the client's token. A queue that is *moving* has two homes: ``ShardFile.owners`` gives its new
+It applies the permissions of the client's token. A queue that is *moving* has two homes: ``ShardFile.owners`` gives its new
 shard and then its old one (see ``prefix_moves``).
 
 To make a new verb work across shards, list it in ``wire.FORWARDED_VERBS``. Add a case to ``VerbRouter._homes`` unless
@@ -47,8 +47,8 @@ class VerbRouter:
             homes = self._homes(verb.name, document)
         else:  # it is about this node's shard, for example about its members
             return await verb.run(client, document, fmt)
-        rights = client.principal if isinstance(client, AuthorizedService) else None
-        requests = {home: self._ask_shard(home, rights, verb, document, fmt) for home in homes}
+        permissions = client.principal if isinstance(client, AuthorizedService) else None
+        requests = {home: self._ask_shard(home, permissions, verb, document, fmt) for home in homes}
         if len(requests) == 1:
             return await requests.popitem()[1]
         if verb.name in _SINGLE_ITEM_VERBS:
@@ -88,11 +88,11 @@ class VerbRouter:
         return [home] if home else self._router.file.shards
 
     async def _ask_shard(
-        self, home: str, rights: Principal | None, verb: Verb, document: Any, fmt: Format
+        self, home: str, permissions: Principal | None, verb: Verb, document: Any, fmt: Format
     ) -> Result:
         if home != self._router.file.own:
-            return await self._router.links[home].ask(rights, verb, document, fmt)
-        return await call(self._server.service_for(rights), verb, document, fmt)
+            return await self._router.links[home].ask(permissions, verb, document, fmt)
+        return await call(self._server.service_for(permissions), verb, document, fmt)
 
     async def _merged(
         self, verb: str, document: Any, requests: Mapping[str, Awaitable[Result]]

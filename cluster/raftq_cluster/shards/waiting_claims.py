@@ -1,7 +1,7 @@
 """Wait for a task in several shards, and claim in only one of them at a time.
 
 If the claim itself waited in each shard, tasks that arrive together would all be claimed. All but one would have to be
-released, and each such claim counts against the task's ``claims_max``. So the claim only watches its queues in each
+released, and each such claim counts against the task's ``max_expired_leases``. So the claim only watches its queues in each
 shard (see ``service/waiters``), and is submitted to one woken shard after the other until it gets a task.
 
 A shard is watched before it is asked, because a task could otherwise arrive unnoticed in between.

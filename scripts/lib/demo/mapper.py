@@ -15,7 +15,7 @@ from demo.counting import Partial, identifiers
 from demo.queues import FILES, LEASE_MS, PARTIALS
 from raftq import Client, Insert, Modification, Task, Worker
 
-TRIES_MAX: Final = 3
+MAX_TRIES: Final = 3
 RETRY_MS: Final = 100
 
 
@@ -36,7 +36,7 @@ def main(name: str, url: str) -> None:
         FILES,
         handler=count,
         lease=LEASE_MS / 1_000,
-        attempts=TRIES_MAX,
+        attempts=MAX_TRIES,
         backoff=RETRY_MS / 1_000,
     ).run()
 

@@ -4,7 +4,7 @@ import asyncio
 from random import Random
 from typing import Final
 
-from tests.chaos.disks import FREE_BYTES_MIN
+from tests.chaos.disks import MIN_FREE_BYTES
 from tests.chaos.faults.context import FaultContext, hold_s
 
 # More than a segment of the log (16 MiB), in values of nearly the largest size: the log must go on in a new segment.
@@ -29,7 +29,7 @@ async def disk_full(context: FaultContext, chance: Random) -> None:
         node.is_full = True
         ids: list[str] = []
         try:
-            left = chance.choice((0, 0, 4 << 20, FREE_BYTES_MIN // 2))
+            left = chance.choice((0, 0, 4 << 20, MIN_FREE_BYTES // 2))
             await asyncio.to_thread(node.disk.fill, left)
             context.note(f"{left} bytes are free")
             if chance.random() < 0.5:

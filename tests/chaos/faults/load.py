@@ -8,7 +8,7 @@ from typing import Final
 from tests.chaos.faults.context import FaultContext, hold_s
 
 _TOGETHER: Final = 20_000
-_PARTS_MAX: Final = 1_000
+_MAX_PARTS: Final = 1_000
 _BURST: Final = "/burst/gc=0"  # the cluster deletes by itself what has arrived there
 
 
@@ -17,8 +17,8 @@ async def due_together(context: FaultContext, chance: Random) -> None:
     delay_ms = chance.randrange(1_000, 3_000)
     part = {"queue": _BURST, "delay_ms": delay_ms}
     inserted = 0
-    for _ in range(_TOGETHER // _PARTS_MAX):
-        told = await context.cluster.order("POST", "/v1/modify", {"inserts": [part] * _PARTS_MAX})
+    for _ in range(_TOGETHER // _MAX_PARTS):
+        told = await context.cluster.order("POST", "/v1/modify", {"inserts": [part] * _MAX_PARTS})
         inserted += 0 if told is None else len(told["inserted"])
         if context.is_over.is_set():
             break

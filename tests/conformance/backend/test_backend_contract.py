@@ -214,7 +214,7 @@ async def test_full_store_accepts_operations_without_growth(subject: Subject) ->
     for size, code in ((51, "store_full"), (50, "")):
         inserts = [op.Insert("/sums", "sum", value=b"x" * size)]
         inner = modify(inserts=inserts, deletes=[op.Target("page", 0)])
-        limit = ("bytes_held_max", 1)
+        limit = ("max_bytes_held", 1)
         outcome = await subject.do(op.WhenFull(op.WHEN_FULL, "k", b"m", limit, inner))
         assert getattr(outcome, "code", "") == code
     assert (await ids_in(subject), await ids_in(subject, "/sums")) == ([], ["sum"])
@@ -231,8 +231,8 @@ async def test_claim_takes_delayed_task_at_arrival_time(subject: Subject) -> Non
 async def test_simultaneously_due_tasks_all_arrive_after_one_entry(
     subject: Subject, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "ARRIVALS_MAX", 5)
-    monkeypatch.setattr(timers, "UNSORTED_MAX", 4)
+    monkeypatch.setattr(state, "MAX_ARRIVALS", 5)
+    monkeypatch.setattr(timers, "MAX_UNSORTED", 4)
     due = [op.Insert("/a", f"t{number}", op.DELAY, 1_000) for number in range(40)]
     await subject.do(modify(inserts=due))
     subject.pass_ms(1_000)

@@ -405,7 +405,7 @@ def forget(planted: pytest.MonkeyPatch, kind: int) -> None:
 async def test_import_keeps_usage_of_limits(source: str, target: str) -> None:
     async with KINDS[source].open() as one, KINDS[target].open() as other:
         limit = op.Configure(op.CONFIGURE, "", b"", "/rate", None, None, None, rate="1/h")
-        groups = limit._replace(pattern="/groups", rate=None, running_max_per_group=1)
+        groups = limit._replace(pattern="/groups", rate=None, max_running_per_group=1)
         inserts = [op.Insert("/rate", "r1"), op.Insert("/rate", "r2")]
         inserts += [op.Insert("/groups", f"{n}", group="xxy"[n]) for n in range(3)]
         for operation in (limit, groups, modify(inserts=inserts), claim("/rate"), claim("/groups")):

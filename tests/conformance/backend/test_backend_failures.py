@@ -6,8 +6,8 @@ from tests.support.state_machine.task_table import claim, modify, target
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Failure
+from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.queries import Failures
-from raftq_cluster.core.rights import READ
 
 pytestmark = pytest.mark.asyncio
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.asyncio
 @pytest.fixture(autouse=True)
 def few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let long lists be made in parts, as those of very many queues are."""
-    monkeypatch.setattr(reads, "SCANNED_MAX", 2)
+    monkeypatch.setattr(reads, "MAX_SCANNED", 2)
 
 
 def insert(id_: str, queue: str = "/a", *, delay_ms: int = 0) -> op.Modify:

@@ -52,7 +52,7 @@ async def test_wait_takes_new_tasks_up_to_its_limit(subject):
 
 async def test_wait_respects_queue_settings(subject):
     handed = Handed(subject)
-    await subject.run(change_settings("/a", running_max=1), insert("held"), claim("/a"))
+    await subject.run(change_settings("/a", max_running=1), insert("held"), claim("/a"))
     subject.backend.wait(1, claim("/a", claimant="w1"))
     await subject.run(insert("x"))
     assert handed.ids == {1: []}  # it found nothing, and is to wait again

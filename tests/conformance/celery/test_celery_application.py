@@ -131,7 +131,7 @@ def test_celery_worker_keeps_task_beyond_lease(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
     # With this rate, a worker that stands still for longer than the lease does not get the task a second time.
-    client.configure("/celery/celery", lease_max="1s", rate="1/h")
+    client.configure("/celery/celery", max_lease="1s", rate="1/h")
     result = shop.stay.delay("long")
     assert wait_for_runs(client) == {"long"}
     (task,) = client.tasks("/celery/celery")
@@ -246,7 +246,7 @@ def test_celery_warm_shutdown_finishes_task_and_starts_no_other(
 def test_celery_worker_survives_malformed_messages(
     shop: ModuleType, worker: CeleryWorker, client: raftq.Client
 ) -> None:
-    """Each field of a real message gets values of wrong types. What Celery cannot run is in the error queue then."""
+    """Each field of a real message gets values of wrong types. What Celery cannot run is in the dead-letter queue then."""
     shop.add.apply_async((1, 2), queue="model")
     (model,) = client.claim("/celery/model")
     client.delete(model)

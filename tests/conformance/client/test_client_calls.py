@@ -230,7 +230,7 @@ async def test_expired_leases_counts_until_holder_changes_task(client, cluster):
 
 @pytest.mark.asyncio
 async def test_dead_letter_records_origin_queue(client):
-    task = await client.quarantine(await client.put("q", 1), "boom")
+    task = await client.dead_letter(await client.put("q", 1), "boom")
     assert (task.queue, task.origin, task.err) == ("q/err", "q", "boom")
     assert (await client.move(task, "q")).origin == ""
 
@@ -261,7 +261,7 @@ async def test_requeue_returns_all_failed_tasks_to_origin_as_new(client, cluster
 
 @pytest.mark.asyncio
 async def test_requeue_by_id_moves_single_task(client):
-    failed = [await client.quarantine(await client.put("q", n), "boom") for n in range(3)]
+    failed = [await client.dead_letter(await client.put("q", n), "boom") for n in range(3)]
     assert await client.requeue(id=[failed[0].id]) == 1
     assert await client.requeue(id=failed[1].id, to="slow") == 1
     assert [task.value for task in await client.tasks("slow")] == [1]
@@ -275,7 +275,7 @@ async def test_requeue_by_id_moves_single_task(client):
 @pytest.mark.asyncio
 async def test_dead_letter_queue_name_fits_for_very_long_queue(client):
     name = "/" + "ä" * 127
-    task = await client.quarantine(await client.put(name, 1))
+    task = await client.dead_letter(await client.put(name, 1))
     assert task.queue.endswith("ä/err")
     assert await client.requeue(task.queue) == 1
     assert (await client.task(task.id)).queue == name
@@ -434,7 +434,7 @@ async def test_modify_rejects_too_many_parts(client):
 
 @pytest.mark.parametrize(
     ("queue", "limit_name"),
-    [("", ""), ("a b", ""), ("a\x00", ""), ("x" * 257, "queue_name_bytes_max")],
+    [("", ""), ("a b", ""), ("a\x00", ""), ("x" * 257, "max_queue_name_bytes")],
 )
 @pytest.mark.asyncio
 async def test_put_rejects_invalid_queue_name(client, queue, limit_name):

@@ -66,8 +66,8 @@ async def test_claim_docs_holds_renews_and_releases_sets(
 async def test_claim_docs_obeys_lease_bounds_of_namespaces(
     client: AsyncClient, namespaces: list[str], granted_ms: int
 ) -> None:
-    await client.configure("/ns*", lease_max="5s")
-    await client.configure("/low", lease_min="1m")
+    await client.configure("/ns*", max_lease="5s")
+    await client.configure("/low", min_lease="1m")
     before = await client.time()
     held = await client.claim_docs(*[(name, "k") for name in namespaces], lease=9)
     after = await client.time()

@@ -7,7 +7,7 @@ from raftq import Insert, InvalidRequest
 
 @pytest.mark.asyncio
 async def test_claim_serves_groups_round_robin_within_limit(client):
-    await client.configure("q", order="fifo", running_max_per_group=2)
+    await client.configure("q", order="fifo", max_running_per_group=2)
     await client.put_many([Insert("q", number, group="aaab"[number]) for number in range(4)])
     put = await client.put("q", 4)
     assert (put.group, (await client.task(put.id)).group) == ("", "")

@@ -7,7 +7,7 @@ import raftq
 
 @pytest.mark.asyncio
 async def test_max_expired_leases_dead_letters_task_after_repeated_lease_expiry(client, cluster):
-    await client.configure("q", claims_max=2)
+    await client.configure("q", max_expired_leases=2)
     await client.put("q", 1)
     for _ in range(3):
         (task,) = await client.claim("q", lease=0.1)

@@ -236,11 +236,11 @@ async def test_retry_delays_task_and_keeps_error(client, cluster):
 async def test_dead_letter_moves_task_to_err_queue(client):
     await client.put("q")
     (task,) = await client.claim("q")
-    moved = await client.quarantine(task, "poison")
+    moved = await client.dead_letter(task, "poison")
     assert (moved.queue, moved.err, moved.claimant) == ("q/err", "poison", "")
     assert [task.err for task in await client.peek("q/err")] == ["poison"]
     (task,) = await client.claim("q/err")  # ready at once
-    assert (await client.quarantine(task, queue="attic")).queue == "attic"
+    assert (await client.dead_letter(task, queue="attic")).queue == "attic"
 
 
 @pytest.mark.asyncio

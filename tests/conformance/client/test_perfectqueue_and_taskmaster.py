@@ -121,7 +121,7 @@ async def test_changed_value_reaches_next_worker_and_bytes_stay_intact(
 
 
 async def test_groups_are_served_round_robin_within_limit(client: AsyncClient) -> None:
-    await client.configure(count.queue, order="fifo", running_max_per_group=2)
+    await client.configure(count.queue, order="fifo", max_running_per_group=2)
     await enqueue("a1", "a2", "a3", group="u1")
     await enqueue("b1", group="u2")
     assert [await claimed(client) for _ in range(4)] == [["a1"], ["b1"], ["a2"], []]

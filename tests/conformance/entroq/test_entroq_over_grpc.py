@@ -23,7 +23,7 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process.http_node import Node, serving
 from tests.support.protocols.grpc_peer import call, connected, grpc_entroq, message
 
-from raftq.wire.formats import NESTING_MAX
+from raftq.wire.formats import MAX_NESTING
 from raftq_cluster.dialects.entroq import protobuf
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
@@ -180,7 +180,7 @@ async def test_grpc_long_listing_is_complete_under_flow_control() -> None:
 
 @pytest.mark.asyncio
 async def test_grpc_reports_unsupported_requests() -> None:
-    async with serving(limits=Limits(body_bytes_max=1_000)) as node, connected(node) as channel:
+    async with serving(limits=Limits(max_body_bytes=1_000)) as node, connected(node) as channel:
         time = message("TimeRequest")
         ask = channel.unary_unary("/api.EntroQ/Nothing", lambda _: b"")
         assert await code_of(ask(time)) == "UNIMPLEMENTED"
@@ -293,7 +293,7 @@ def test_read_accepts_the_documented_nesting_and_refuses_deeper_values(
 
     (change,) = protobuf.read("ModifyRequest", request(depth))["changes"]
     assert json.loads(bytes(change["newData"]["value"])) == nested(depth, in_lists=in_lists)
-    deepest = request(NESTING_MAX)  # other clients can store this, so ``write`` must encode it
+    deepest = request(MAX_NESTING)  # other clients can store this, so ``write`` must encode it
     with pytest.raises(Refusal, match="nested too deeply"):
         protobuf.read("ModifyRequest", deepest)
 

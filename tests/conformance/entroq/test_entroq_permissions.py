@@ -1,4 +1,4 @@
-"""Tokens over EntroQ's dialect: what is told to whom. ``rights/test_permissions_matrix.py`` has the rights of each method."""
+"""Tokens over EntroQ's dialect: what is told to whom. ``permissions/test_permissions_matrix.py`` has the permissions of each method."""
 
 import json
 import struct
@@ -47,8 +47,8 @@ async def fill(peer: Peer) -> None:
     assert (await over_rest(peer, "Modify", message, bearer("owner"))).status == 200
 
 
-async def asked(folder: Path, message: dict[str, Any], rights: Sequence[str]) -> Answer:
-    tokens = Tokens(folder, owner=["all:*"], caller=rights)
+async def asked(folder: Path, message: dict[str, Any], permissions: Sequence[str]) -> Answer:
+    tokens = Tokens(folder, owner=["all:*"], caller=permissions)
     async with serving(tokens=tokens.store) as node, node.peer() as peer:
         await fill(peer)
         return await over_rest(peer, "Modify", message, bearer("caller"))
@@ -64,8 +64,8 @@ async def test_modify_reports_unreadable_task_as_missing_in_every_case(
     ):  # fmt: skip
         target = {"id": id_, "version": version, "queue": queue}
         parts: Any = {"oldId": target, "newData": {"queue": queue}} if part == "changes" else target
-        rights = ["insert,claim,change,delete:/b"]
-        answer = await asked(tmp_path, {part: [parts]}, rights)
+        permissions = ["insert,claim,change,delete:/b"]
+        answer = await asked(tmp_path, {part: [parts]}, permissions)
         assert answer.status == 409, answer
         document = json.dumps(answer.document()).replace(f'"{id_}"', '"ID"')
         details.append(document.replace(f": {version},", ": V,").replace(f'"{queue}"', '"Q"'))
@@ -115,7 +115,7 @@ async def test_claim_docs_reports_held_set_to_claim_only_token(
 
 
 @pytest.mark.parametrize(
-    ("rights", "value"),
+    ("permissions", "value"),
     [
         ("change:/a", None),
         ("read,change:/a", "v"),
@@ -124,9 +124,9 @@ async def test_claim_docs_reports_held_set_to_claim_only_token(
     ],
 )
 async def test_modify_response_shows_value_only_with_permission(
-    tmp_path: Path, rights: str, value: str | None
+    tmp_path: Path, permissions: str, value: str | None
 ) -> None:
-    tokens = Tokens(tmp_path, owner=["all:*"], caller=[rights])
+    tokens = Tokens(tmp_path, owner=["all:*"], caller=[permissions])
     async with serving(tokens=tokens.store) as node, node.peer() as peer:
         inserts = {"inserts": [{"queue": "/a", "id": "in-a", "value": "v"}]}
         await over_rest(peer, "Modify", inserts, bearer("owner"))

@@ -286,7 +286,7 @@ async def test_claim_lease_has_minimum_maximum_and_default(protocol: int) -> Non
 
 async def test_claim_lease_obeys_configured_bounds(protocol: int) -> None:
     async with serving() as node, entroq(node, protocol) as eq:
-        bounds = {"pattern": "/q", "lease_ms_min": 200, "lease_ms_max": 60_000}
+        bounds = {"pattern": "/q", "min_lease_ms": 200, "max_lease_ms": 60_000}
         assert (await eq.peer.ask("PUT", "/v1/settings", document=bounds)).status == 200
         for asked, granted in ((0, 30_000), (5, 200), (10**12, 60_000)):
             await put(eq)

@@ -226,7 +226,7 @@ async def test_oversized_list_is_rejected_before_parsing(
         body = (item % ",".join([items] * 20_000)).encode()
         answer = await peer.ask("POST", f"/api.EntroQ/{method}", JSON, body=body)
         assert answer.status == 400
-        assert "20000 items: the limit items_max is " in answer.document()["message"]
+        assert "20000 items: the limit max_items is " in answer.document()["message"]
 
 
 async def test_long_listing_is_complete_in_every_form() -> None:

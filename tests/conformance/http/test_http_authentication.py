@@ -1,6 +1,6 @@
 """Tokens: what clients without one get, and what happens when the tokens change.
 
-``rights/test_permissions_matrix.py`` tests what each right allows.
+``permissions/test_permissions_matrix.py`` tests what each right allows.
 """
 
 from pathlib import Path
@@ -10,7 +10,7 @@ from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ELSEWHERE
 
-from raftq.wire.tokens import RIGHTS
+from raftq.wire.tokens import PERMISSIONS
 from raftq_cluster.servers import connection_limits
 
 pytestmark = pytest.mark.asyncio
@@ -153,7 +153,7 @@ async def test_expect_continue_requires_authentication(tmp_path: Path) -> None:
 async def test_unauthenticated_limit_evicts_oldest_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_limits, "UNAUTHENTICATED_MAX", 1)
+    monkeypatch.setattr(connection_limits, "MAX_UNAUTHENTICATED", 1)
     tokens = Tokens(tmp_path, caller=["all:*"])
     async with http_node.serving(tokens=tokens.store) as node, node.peer() as known:
         assert (await known.ask("GET", "/v1/time", BEARER)).status == 200
@@ -166,6 +166,6 @@ async def test_unauthenticated_limit_evicts_oldest_connection(
 
 
 async def test_permission_names_match_wire() -> None:
-    from raftq_cluster.core.rights import NAMES
+    from raftq_cluster.core.permissions import NAMES
 
-    assert tuple(NAMES.values()) == RIGHTS
+    assert tuple(NAMES.values()) == PERMISSIONS

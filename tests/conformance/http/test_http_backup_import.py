@@ -17,7 +17,7 @@ from raftq_cluster.codec.snapshots import encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.snapshots.snapshot import DOC, DOC_SET, QUEUE, READY, VERSION
 from raftq_cluster.servers.http.limits import Timeouts
-from raftq_cluster.service.backup import COUNT_MAX, RECORDS_MAX
+from raftq_cluster.service.backup import MAX_COUNT, MAX_RECORDS
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.waiters import NO_TASKS
@@ -118,12 +118,12 @@ async def test_backup_head_has_no_body() -> None:
         (file_of(id_=""), 400, "an invalid export id"),
         (file_of(id_="F" * 32), 400, "an invalid export id"),
         (file_of(seq=-1), 400, "insertion number -1"),
-        (file_of(seq=COUNT_MAX + 1), 400, "insertion number"),
-        (file_of([(QUEUE, "/a", COUNT_MAX + 1, False)]), 400, "part 0 of the file: a counter is too large"),
-        (file_of([(QUEUE, "/a", 1, False), (READY, 1, ("x", COUNT_MAX + 1, *ROW[2:]))]), 400, "a counter is too large"),
-        (file_of([(QUEUE, "/a", 1, False), (READY, 1, (*ROW[:7], COUNT_MAX + 1, *ROW[8:]))]), 400, "a counter is too large"),
-        (file_of([(DOC_SET, "/ns", "k", COUNT_MAX + 1, "", 0, 0)]), 400, "a counter is too large"),
-        (file_of([(QUEUE, "/a", 1, False)] * (RECORDS_MAX + 1)), 400, "part 0 of the file: 4097 records are too many"),
+        (file_of(seq=MAX_COUNT + 1), 400, "insertion number"),
+        (file_of([(QUEUE, "/a", MAX_COUNT + 1, False)]), 400, "part 0 of the file: a counter is too large"),
+        (file_of([(QUEUE, "/a", 1, False), (READY, 1, ("x", MAX_COUNT + 1, *ROW[2:]))]), 400, "a counter is too large"),
+        (file_of([(QUEUE, "/a", 1, False), (READY, 1, (*ROW[:7], MAX_COUNT + 1, *ROW[8:]))]), 400, "a counter is too large"),
+        (file_of([(DOC_SET, "/ns", "k", MAX_COUNT + 1, "", 0, 0)]), 400, "a counter is too large"),
+        (file_of([(QUEUE, "/a", 1, False)] * (MAX_RECORDS + 1)), 400, "part 0 of the file: 4097 records are too many"),
         (file_of([(99,)]), 400, "part 0 of the file: malformed records"),
         (file_of([(QUEUE, "a b", 1, False)]), 400, "part 0 of the file: a queue's name has a space"),
         (file_of([(QUEUE, "", 1, False)]), 400, "a queue's name cannot be empty"),
@@ -186,12 +186,12 @@ async def test_backup_and_import_require_global_admin(
 async def test_backup_over_export_limit_is_rejected() -> None:
     async with serving() as node, node.peer() as peer:
         await fill(node)
-        running: list[Any] = [node.service.export() for _ in range(Limits().exports_max)]
+        running: list[Any] = [node.service.export() for _ in range(Limits().max_exports)]
         for pieces in running:
             await anext(pieces)
         answer = await peer.ask("GET", "/v1/backup")
         assert (answer.status, answer.code) == (429, "too_busy")
-        assert answer.document()["limit_name"] == "exports_max"
+        assert answer.document()["limit_name"] == "max_exports"
         await running[0].aclose()
         assert frames(await backup(node))
         await running[1].aclose()
@@ -224,7 +224,7 @@ async def test_import_times_out_on_stalled_sender() -> None:
 
 
 async def test_import_accepts_body_over_request_limit() -> None:
-    async with serving(limits=Limits(body_bytes_max=10)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_body_bytes=10)) as node, node.peer() as peer:
         data = file_of()
         head = f"POST /v1/import HTTP/1.1\r\nHost: n\r\nExpect: 100-continue\r\nContent-Length: {len(data)}\r\n\r\n"
         await peer.send(head.encode())
@@ -243,12 +243,12 @@ async def test_import_stops_at_full_store_and_resumes_with_space() -> None:
     async with serving() as source:
         await fill(source)
         data = await backup(source)
-    async with serving(limits=Limits(bytes_held_max=1)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_bytes_held=1)) as node, node.peer() as peer:
         answer = await put_in(node, data)
         if node.service.status().backend == "postgres":  # all parts are sent before one is applied
             assert answer.status == 200
             return
-        assert (answer.status, answer.document()["limit_name"]) == (429, "bytes_held_max")
+        assert (answer.status, answer.document()["limit_name"]) == (429, "max_bytes_held")
         assert (await peer.ask("GET", "/v1/queues")).status == 503
         node.service.limits = Limits()
         assert (await put_in(node, data)).status == 200
@@ -294,7 +294,7 @@ async def test_backup_ends_on_disconnect() -> None:
         async with leaving:
             await leaving.send(request("GET", "/v1/backup"))
             await leaving.answer()
-        for _ in range(2 * Limits().exports_max):
+        for _ in range(2 * Limits().max_exports):
             assert frames(await backup(node))
         assert (await peer.ask("GET", "/livez")).status == 200
 

@@ -65,10 +65,10 @@ async def test_cross_site_plain_request_leaks_nothing_without_tokens(site: str) 
 
 
 async def test_token_endpoint_returns_name_and_permissions(tmp_path: Path) -> None:
-    rights = ["read:*", "insert,delete:/mail"]
-    tokens = Tokens(tmp_path, ada=rights)
+    permissions = ["read:*", "insert,delete:/mail"]
+    tokens = Tokens(tmp_path, ada=permissions)
     async with serving(tokens=tokens.store) as node, node.peer() as peer:
         told = await peer.ask("GET", "/v1/token", ("Authorization", "Bearer rq_ada"))
         refused = await peer.ask("GET", "/v1/token")
-    assert told.document() == {"name": "ada", "rights": rights}
+    assert told.document() == {"name": "ada", "permissions": permissions}
     assert refused.code == "unauthenticated"

@@ -53,8 +53,8 @@ DOC_PARTS = ("doc_inserts", "doc_changes", "doc_deletes", "doc_depends")
 SET_PARTS = ("doc_leases", "doc_depends")
 EXAMPLES = bounded(3, 30)  # of each operation, besides the edges of every field
 ANSWER_S = 20.0
-WAIT_MS_MAX = 300_000
-AFTER_MAX = 1_000
+MAX_WAIT_MS = 300_000
+MAX_AFTER = 1_000
 
 
 @schemathesis.serializer("application/msgpack")
@@ -151,7 +151,7 @@ def keep_one_format(operations: dict[str, Any], number: int) -> None:
 
 def heed_bounds(body: dict[str, Any]) -> None:
     """Put numbers that bound each other into their order."""
-    names = [name for name in ("lease_ms_min", "lease_ms", "lease_ms_max") if name in body]
+    names = [name for name in ("min_lease_ms", "lease_ms", "max_lease_ms") if name in body]
     numbers = [body[name] for name in names]
     if all(type(number) is int for number in numbers):
         body.update(zip(names, sorted(numbers), strict=True))
@@ -196,7 +196,7 @@ def heed_what_no_schema_says(case: schemathesis.Case) -> None:
 
 def wait_shortly(asked: dict[str, Any], wait_ms: int) -> None:
     """Let nobody wait for minutes."""
-    if 0 < wait_ms <= WAIT_MS_MAX:
+    if 0 < wait_ms <= MAX_WAIT_MS:
         asked["wait_ms"] = 1
 
 
@@ -244,7 +244,7 @@ def drop_later_tasks(parts: Any) -> None:
     """Wait for few tasks: each counts as one part of the request, and a request can have 1,000."""
     for part in parts if isinstance(parts, list) else []:
         after = part.get("after") if isinstance(part, dict) else None
-        if isinstance(after, list) and len(after) <= AFTER_MAX:
+        if isinstance(after, list) and len(after) <= MAX_AFTER:
             del after[10:]
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.support.in_process.http_node import Header, serving
 
-from raftq.wire.formats import NESTING_MAX
+from raftq.wire.formats import MAX_NESTING
 from raftq_cluster.servers.http import limits as http_limits
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
@@ -46,7 +46,7 @@ def test_http_guide_states_actual_timeouts_and_limits() -> None:
     text = " ".join(GUIDE.split())
     assert f"within {timeouts.head_s:g} seconds and its body within {timeouts.body_s:g}" in text
     assert f"closed after {timeouts.idle_s:g}" in text
-    assert f"at most {NESTING_MAX} levels" in text
+    assert f"at most {MAX_NESTING} levels" in text
 
 
 @pytest.mark.asyncio

@@ -9,7 +9,7 @@ from raftq_cluster.service.limits import Limits
 @pytest.mark.asyncio
 async def test_full_store_rejects_inserts_and_can_be_drained() -> None:
     insert = {"inserts": [{"queue": "/a", "id": "t", "value": "x" * 100}]}
-    async with serving(limits=Limits(bytes_held_max=100)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_bytes_held=100)) as node, node.peer() as peer:
         await peer.ask("POST", "/v1/modify", document=insert)
         refused = await peer.ask("POST", "/v1/modify", document={"inserts": [{"queue": "/a"}]})
         claimed = await peer.ask("POST", "/v1/claim", document={"queues": ["/a"]})
@@ -19,7 +19,7 @@ async def test_full_store_rejects_inserts_and_can_be_drained() -> None:
     assert (refused.status, refused.code) == (429, "store_full")
     assert refused.headers["retry-after"] == "1"
     assert (refused.document()["limit_name"], refused.document()["limit"]) == (
-        "bytes_held_max",
+        "max_bytes_held",
         100,
     )
     assert (claimed.status, deleted.status, after.status) == (200, 200, 200)
@@ -28,14 +28,14 @@ async def test_full_store_rejects_inserts_and_can_be_drained() -> None:
 @pytest.mark.asyncio
 async def test_claim_over_waiter_limit_is_rejected() -> None:
     claim = {"queues": ["/a"], "wait_ms": 60_000}
-    limits = Limits(waiters_max=1)
+    limits = Limits(max_waiters=1)
     async with serving(limits=limits) as node, node.peer() as waiting, node.peer() as peer:
         await waiting.send(request("POST", "/v1/claim", document=claim))
         await node.until_waiting()
         refused = await peer.ask("POST", "/v1/claim", document=claim)
         at_once = await peer.ask("POST", "/v1/claim", document={"queues": ["/a"]})
     assert (refused.status, refused.code) == (429, "too_busy")
-    assert (refused.document()["limit_name"], refused.document()["limit"]) == ("waiters_max", 1)
+    assert (refused.document()["limit_name"], refused.document()["limit"]) == ("max_waiters", 1)
     assert at_once.status == 200
 
 
@@ -43,7 +43,7 @@ async def test_claim_over_waiter_limit_is_rejected() -> None:
 async def test_body_limit_is_inclusive() -> None:
     body = b'{"queues":["/a"]}'
     json = ("Content-Type", "application/json")
-    async with serving(limits=Limits(body_bytes_max=len(body))) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_body_bytes=len(body))) as node, node.peer() as peer:
         allowed = await peer.ask("POST", "/v1/claim", json, body=body)
         refused = await peer.ask("POST", "/v1/claim", json, body=body + b" ")
     assert allowed.status == 200
@@ -52,7 +52,7 @@ async def test_body_limit_is_inclusive() -> None:
 
 @pytest.mark.asyncio
 async def test_operation_limit_is_inclusive() -> None:
-    async with serving(limits=Limits(operations_max=3)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_operations=3)) as node, node.peer() as peer:
         inserts = [{"queue": "/a"}] * 4
         allowed = await peer.ask("POST", "/v1/modify", document={"inserts": inserts[:3]})
         refused = await peer.ask("POST", "/v1/modify", document={"inserts": inserts})
@@ -62,7 +62,7 @@ async def test_operation_limit_is_inclusive() -> None:
 
 @pytest.mark.asyncio
 async def test_value_limit_is_inclusive() -> None:
-    async with serving(limits=Limits(value_bytes_max=10)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_value_bytes=10)) as node, node.peer() as peer:
         answers = [
             await peer.ask("POST", "/v1/modify", document={"inserts": [{"queue": "/a", **value}]})
             for value in (

@@ -69,7 +69,7 @@ async def test_metrics_count_requests_by_route_and_status() -> None:
 async def test_metrics_show_large_queue_among_many_small(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(operator_endpoints, "QUEUES_READ_MAX", 2)
+    monkeypatch.setattr(operator_endpoints, "MAX_QUEUES_READ", 2)
     async with serving() as node, node.peer() as peer:
         inserts = [{"queue": name} for name in ("/a/1", "/a/2", "/a/3", "/mail", "/mail")]
         await peer.ask("POST", "/v1/modify", document={"inserts": inserts})

@@ -212,7 +212,7 @@ async def test_insert_function_rejects_lone_surrogate(person, database, value, i
 
 async def test_insert_rejects_invalid_input_before_sending(person, database):
     with pytest.raises(TooLarge):
-        insert(person, "/a", b"123", value_bytes_max=2, schema=database.schema)
+        insert(person, "/a", b"123", max_value_bytes=2, schema=database.schema)
     with pytest.raises(InvalidRequest):
         insert(person, "/a", float("nan"), schema=database.schema)
     with pytest.raises(InvalidRequest):

@@ -7,7 +7,7 @@ from raftq_cluster.backends.postgres.batches import Batch
 from raftq_cluster.backends.postgres.connections import Database
 from raftq_cluster.backends.postgres.log_connection import (
     AFTER_GAP,
-    ROWS_MAX,
+    MAX_ROWS,
     START,
     LogConnection,
     Position,
@@ -38,5 +38,5 @@ async def test_lagging_node_does_not_mistake_old_marker_for_its_own(
 ) -> None:
     assert await append_over_new_connection(database) == [AFTER_GAP]
     async with person_at(database) as person:
-        await person.execute(COPY_FIRST_ENTRY.format(database.schema), ROWS_MAX + 1)
-    assert (await append_over_new_connection(database))[ROWS_MAX + 1 :] == [AFTER_GAP]
+        await person.execute(COPY_FIRST_ENTRY.format(database.schema), MAX_ROWS + 1)
+    assert (await append_over_new_connection(database))[MAX_ROWS + 1 :] == [AFTER_GAP]

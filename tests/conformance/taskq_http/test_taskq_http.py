@@ -253,8 +253,8 @@ async def test_enqueue_rejects_oversized_body() -> None:
         body = await enqueue(peer, b"x" * (2**22 + 1))
         after = await dequeue(peer)
     assert (value.status, body.status) == (413, 413)
-    assert b"value_bytes_max" in value.body
-    assert b"body_bytes_max" in body.body
+    assert b"max_value_bytes" in value.body
+    assert b"max_body_bytes" in body.body
     assert after.status == 500
 
 

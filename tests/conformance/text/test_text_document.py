@@ -44,9 +44,9 @@ def test_documentation_describes_every_verb() -> None:
 @pytest.mark.parametrize(
     "shown",
     [
-        f"{parser.LINE_BYTES_MAX // 1024} KiB",
-        f"{parser.SKIPPED_BYTES_MAX // 2**20} MiB",
-        f"{limits.IN_FLIGHT_MAX:,}, or {limits.IN_FLIGHT_BYTES_MAX // 2**20} MiB of them",
+        f"{parser.MAX_LINE_BYTES // 1024} KiB",
+        f"{parser.MAX_SKIPPED_BYTES // 2**20} MiB",
+        f"{limits.MAX_IN_FLIGHT:,}, or {limits.MAX_IN_FLIGHT_BYTES // 2**20} MiB of them",
         f"{limits.QUERIES_AT_ONCE} at a time",
         f"{limits.WRITE_HIGH_BYTES // 1024} KiB",
         f"{limits.Timeouts().unsent_s:.0f} s",

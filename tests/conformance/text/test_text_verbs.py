@@ -197,7 +197,7 @@ async def test_request_with_non_utf8_name_is_rejected() -> None:
         (b"1 deq a b\n", b"invalid: a queue's name has a space or a control character"),
         (b"1 deq a\x01\n", b"invalid: a queue's name has a space or a control character"),
         (b"1 stats \x01\n", b"invalid: a queue's name has a space or a control character"),
-        (b"1 enq %b 1 x\n" % (b"q" * 257), b"the limit queue_name_bytes_max is 256"),
+        (b"1 enq %b 1 x\n" % (b"q" * 257), b"the limit max_queue_name_bytes is 256"),
         (b"1 ack q\n", b"invalid: id is a number"),
         (b"1 ack q x\n", b"invalid: id is a number"),
         (b"1 ack q -1\n", b"invalid: id is a number"),
@@ -222,21 +222,21 @@ async def test_invalid_line_gets_one_line_error(line: bytes, what: bytes) -> Non
 
 @pytest.mark.asyncio
 async def test_limit_errors_name_limit_and_keep_connection() -> None:
-    limits = Limits(body_bytes_max=2_000, value_bytes_max=100)
+    limits = Limits(max_body_bytes=2_000, max_value_bytes=100)
     async with serving(limits=limits) as node, node.peer() as peer:
         caller = Caller(peer)
         await peer.send(b"1 enq q 101 %b\n" % (b"x" * 101))
-        assert b"1 error too_large: the value has 101 bytes: the limit value_bytes_max is 100" in (
+        assert b"1 error too_large: the value has 101 bytes: the limit max_value_bytes is 100" in (
             await peer.line()
         )
         await peer.send(b"1 enq q 2001 %b\n" % (b"x" * 2_001))
-        assert b"1 error too_large: a body of 2001 bytes: the limit body_bytes_max" in (
+        assert b"1 error too_large: a body of 2001 bytes: the limit max_body_bytes" in (
             await peer.line()
         )
         await peer.send(request_with_body(1, "call", "claim", b" " * 2_001))
         refusal = problem(await caller.reply())
         assert (refusal.code, refusal.limit_name, refusal.limit) == (
-            "too_large", "body_bytes_max", 2_000,
+            "too_large", "max_body_bytes", 2_000,
         )  # fmt: skip
         assert await peer.ask(b"1 ping\n", 7) == b"1 pong\n"
 
@@ -329,7 +329,7 @@ async def test_call_claim_with_wait_times_out_empty() -> None:
 
 @pytest.mark.asyncio
 async def test_long_poll_over_waiter_limit_is_rejected() -> None:
-    async with serving(limits=Limits(waiters_max=1)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_waiters=1)) as node, node.peer() as peer:
         caller = Caller(peer)
         await caller.send(1, "claim", {"queues": ["q"], "wait_ms": 60_000})
         await caller.send(2, "claim", {"queues": ["q"], "wait_ms": 60_000})
@@ -352,8 +352,8 @@ async def test_call_with_idempotency_key_replays_response() -> None:
 
 @pytest.mark.asyncio
 async def test_full_store_rejects_enq_and_can_be_drained() -> None:
-    async with serving(limits=Limits(bytes_held_max=3)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_bytes_held=3)) as node, node.peer() as peer:
         assert await say(peer, b"1 enq q 3 abc\n") == b"1 enqed q 1\n"
         await peer.send(b"2 enq q 3 abc\n3 deq q\n4 ack q 1\n")
-        assert (await peer.line()).startswith(b"2 error store_full: the limit bytes_held_max is 3")
+        assert (await peer.line()).startswith(b"2 error store_full: the limit max_bytes_held is 3")
         assert await peer.lines(2) == [b"3 deqed q 1 3 abc\n", b"4 acked q 1\n"]

@@ -98,7 +98,7 @@ def _replies(pieces: list[bytes]) -> list[Reply]:
 
 
 def _read(pieces: list[bytes]) -> tuple[list[Reply], bool]:
-    parser = ReplyParser(body_bytes_max=5_000)
+    parser = ReplyParser(max_body_bytes=5_000)
     replies: list[Reply] = []
     try:
         for piece in pieces:

@@ -33,7 +33,7 @@ FORMATS: Final[tuple[Format, ...]] = ("json", "msgpack")
 class Builder:
     """A service as building knows it; new ids count from one."""
 
-    limits = Limits(value_bytes_max=10_000, err_bytes_max=200, operations_max=6)
+    limits = Limits(max_value_bytes=10_000, max_err_bytes=200, max_operations=6)
 
     def __init__(self) -> None:
         self._made = 0

@@ -23,7 +23,7 @@ from tests.fuzz.targets.documents import _means_another
 from tests.fuzz.trees import Odds, document, in_json, in_msgpack
 
 LIMITS: Final = Limits(
-    body_bytes_max=20_000, value_bytes_max=10_000, err_bytes_max=100, operations_max=5
+    max_body_bytes=20_000, max_value_bytes=10_000, max_err_bytes=100, max_operations=5
 )
 POSTED: Final = tuple(route for route in V1 if isinstance(route, VerbRoute) and route.takes_body)
 ENTROQ: Final = tuple(route for route in ROUTES if route.http_method == "POST")

@@ -24,7 +24,7 @@ from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.journal_node import DIRECTORY, SEGMENT_BYTES, JournalNode
 
 IDENTITY: Final = b"c1/n1"
-STEPS_MAX: Final = 24
+MAX_STEPS: Final = 24
 SIZES: Final = (0, 1, 7, 400, 480, 512, 1_100, 3_900, 5_000)
 NUMBERS: Final = (0, 1, 2, 3, 5, 44, 2**31, 2**63 - 1, 2**63, 2**64 - 1)
 REFUSED: Final = (CorruptError, UnsupportedFormatError)
@@ -44,7 +44,7 @@ class History:
         """Do what the source says."""
         steps = (self._append, self._append, self._append, self._sync, self._sync, self._truncate,
                  self._drop, self._mark, self._reset)  # fmt: skip
-        for _ in range(source.below(STEPS_MAX)):
+        for _ in range(source.below(MAX_STEPS)):
             source.pick(steps)(source)
         self._sync(source)
 

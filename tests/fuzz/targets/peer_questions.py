@@ -56,7 +56,7 @@ def seeds() -> Iterator[bytes]:
     ):
         yield b"\1" + join_messages.encode(answer)
     said = Hello(
-        protocol_min=2, protocol_max=2, purpose="peer", cluster_id="c1", node_id="n2", data_dir_id="b2", end=(1, 2)
+        min_protocol=2, max_protocol=2, purpose="peer", cluster_id="c1", node_id="n2", data_dir_id="b2", end=(1, 2)
     )  # fmt: skip
     yield b"\2" + handshake.pack(said)
     yield b"\3" + handshake.pack(

@@ -8,10 +8,10 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from raftq_cluster.backends.raft.messages import AppliedHashRequest, StatusUpdate, encode
-from raftq_cluster.backends.raft.transport.api import FRAME_BYTES_MAX, PeerError, PeerIdentity
+from raftq_cluster.backends.raft.transport.api import MAX_FRAME_BYTES, PeerError, PeerIdentity
 from raftq_cluster.backends.raft.transport.framing import (
-    HELLO_BYTES_MAX,
     LENGTH_BYTES,
+    MAX_HELLO_BYTES,
     FrameReader,
     frame_header,
 )
@@ -31,7 +31,7 @@ from tests.support.virtual.peer_nodes import TrustAll
 
 SECRET: Final = b"a secret"
 ME: Final = PeerIdentity("c1", "n1", "birth-n1", (3, 4))
-LIMITS: Final = (1, 20, HELLO_BYTES_MAX, FRAME_BYTES_MAX)
+LIMITS: Final = (1, 20, MAX_HELLO_BYTES, MAX_FRAME_BYTES)
 
 
 class Host:
@@ -133,7 +133,7 @@ async def _accepted(source: Source) -> None:
         if transport.is_closing():
             break
         connection.data_received(piece)
-        limit = FRAME_BYTES_MAX if host.identified_as else 1 << 20
+        limit = MAX_FRAME_BYTES if host.identified_as else 1 << 20
         assert len(connection._reader._buffer) <= limit + LENGTH_BYTES + len(piece)
     for _ in range(3):
         await asyncio.sleep(0)
@@ -147,8 +147,8 @@ def _stream(source: Source) -> list[bytes]:
     said = b""
     if source.below(4):
         hello = Hello(
-            protocol_min=source.pick((2, 2, 1, 0, 3, -(2**63))),
-            protocol_max=source.pick((2, 2, 1, 0, 2**64 - 1)),
+            min_protocol=source.pick((2, 2, 1, 0, 3, -(2**63))),
+            max_protocol=source.pick((2, 2, 1, 0, 2**64 - 1)),
             purpose=source.pick(("peer", "peer", "ask", "", "x")),
             cluster_id=source.pick(("c1", "c1", "", "c2")),
             node_id=source.pick(("n2", "n2", "", "n" * 100)),
@@ -168,8 +168,8 @@ def _stream(source: Source) -> list[bytes]:
 async def _dialled(source: Source) -> None:
     told: list[HelloAccepted] = []
     hello = Hello(
-        protocol_min=2,
-        protocol_max=2,
+        min_protocol=2,
+        max_protocol=2,
         purpose="ask",
         cluster_id="c1",
         node_id="n1",

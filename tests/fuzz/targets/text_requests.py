@@ -3,20 +3,20 @@
 from collections.abc import Iterator
 from typing import Final
 
-from raftq_cluster.servers.text.parser import BROKEN, LINE_BYTES_MAX, Request, RequestParser
+from raftq_cluster.servers.text.parser import BROKEN, MAX_LINE_BYTES, Request, RequestParser
 from tests.fuzz.source import Source
 from tests.support.protocols.text_model import Reading
 
-BODIES_MAX: Final = (120, 16, 1, 5_000)
+MAX_BODIES: Final = (120, 16, 1, 5_000)
 
 
-def read(pieces: list[bytes], body_bytes_max: int) -> tuple[list[Request], bool]:
+def read(pieces: list[bytes], max_body_bytes: int) -> tuple[list[Request], bool]:
     """Feed pieces to a new parser; give the requests, the broken one without its message."""
-    parser = RequestParser(body_bytes_max)
+    parser = RequestParser(max_body_bytes)
     requests: list[Request] = []
     for piece in pieces:
         requests += parser.feed(piece)
-        assert parser.held_bytes <= 2 * body_bytes_max + LINE_BYTES_MAX
+        assert parser.held_bytes <= 2 * max_body_bytes + MAX_LINE_BYTES
     shown = [(*request[:3], b"") if request[0] == BROKEN else request for request in requests]
     return shown, parser.sends_nul_after_ack
 
@@ -24,12 +24,12 @@ def read(pieces: list[bytes], body_bytes_max: int) -> tuple[list[Request], bool]
 def fuzz(data: bytes) -> None:
     """Parse it whole, in pieces, byte by byte, and as the model does."""
     source = Source(data)
-    body_bytes_max = source.pick(BODIES_MAX)
+    max_body_bytes = source.pick(MAX_BODIES)
     pieces = source.pieces(stream := source.rest())
-    whole = read([stream], body_bytes_max)
-    assert read(pieces, body_bytes_max) == whole
-    assert read([bytes([byte]) for byte in stream], body_bytes_max) == whole
-    model = Reading(stream, body_bytes_max)
+    whole = read([stream], max_body_bytes)
+    assert read(pieces, max_body_bytes) == whole
+    assert read([bytes([byte]) for byte in stream], max_body_bytes) == whole
+    model = Reading(stream, max_body_bytes)
     assert whole == (model.requests, model.sends_nul_after_ack)
     for _, rid, _, _ in whole[0]:
         assert rid == b"-" or (rid.isdigit() and rid == b"%d" % int(rid) and int(rid) < 2**64)

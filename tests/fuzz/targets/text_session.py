@@ -15,7 +15,7 @@ from tests.fuzz.source import Source
 from tests.fuzz.targets import text_requests
 
 LIMITS: Final = Limits(
-    body_bytes_max=4_096, value_bytes_max=1_000, err_bytes_max=100, operations_max=5
+    max_body_bytes=4_096, max_value_bytes=1_000, max_err_bytes=100, max_operations=5
 )
 
 
@@ -53,7 +53,7 @@ def replies_of(said: bytes) -> list[Reply]:
 
 def _match(stream: bytes, replies: list[Reply]) -> None:
     """Each request has one reply at most, and none has another rid."""
-    requests = RequestParser(LIMITS.body_bytes_max).feed(stream)
+    requests = RequestParser(LIMITS.max_body_bytes).feed(stream)
     asked = sorted(CONNECTION_RID if rid == b"-" else int(rid) for _, rid, _, _ in requests)
     answered = sorted(reply.rid for reply in replies)
     broken = [request for request in requests if request[0] == BROKEN]

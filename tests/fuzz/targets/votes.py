@@ -73,7 +73,7 @@ def _crafted(source: Source, disk: VirtualDisk) -> None:
     except CorruptError:
         return
     assert 0 <= found.term < 2**64
-    assert len((found.voted_for or "").encode()) <= hard_state.NAME_BYTES_MAX
+    assert len((found.voted_for or "").encode()) <= hard_state.MAX_NAME_BYTES
 
 
 def _witness(source: Source, disk: VirtualDisk) -> None:

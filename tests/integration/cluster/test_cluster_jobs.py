@@ -48,7 +48,7 @@ class Shop:
         self.most = 0
         self.done: list[int] = []
 
-        @app.job(keep="1h", running_max=RUNNING)
+        @app.job(keep="1h", max_running=RUNNING)
         async def square(number: int) -> int:
             self.running.add(number)
             self.most = max(self.most, len(self.running))

@@ -19,7 +19,7 @@ TASKS = 30_000
 BATCH = 1_000
 VALUE = "x" * 64
 CYCLES = 100
-WORK_MS_MAX = 400  # a piece of work has some 100; without pieces a state of this size takes seconds
+MAX_WORK_MS = 400  # a piece of work has some 100; without pieces a state of this size takes seconds
 LATE = re.compile(r"the event loop was \d+ ms late: it worked for (\d+) ms")
 
 
@@ -54,4 +54,4 @@ def test_snapshot_transfer_of_large_state_blocks_no_event_loop(tmp_path: Path) -
             assert tasks_at(cluster, name) == TASKS
         others = [name for name in ("n1", "n2", "n3") if name != follower]
         worked_ms = [int(ms) for name in others for ms in LATE.findall(cluster[name].logs())]
-    assert max(worked_ms, default=0) <= WORK_MS_MAX
+    assert max(worked_ms, default=0) <= MAX_WORK_MS

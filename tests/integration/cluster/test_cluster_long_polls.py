@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 WAITERS = 1_000
 WAIT_MS = 120_000
-CLAIMS_MAX = 12  # a node tries once for an arrival, or twice; there are three nodes
+MAX_CLAIMS = 12  # a node tries once for an arrival, or twice; there are three nodes
 
 
 async def herd(cluster: ClusterProcess, waiters: int, delay_s: float) -> list[str]:
@@ -67,7 +67,7 @@ def _claims_are_sent_once(monkeypatch: pytest.MonkeyPatch) -> None:
     A client does that if its node misses a ping, as on a busy machine, and whenever a request's share of the wait ends.
     """
     monkeypatch.setattr(text, "TextChannel", partial(text.TextChannel, quiet_s=WAIT_MS / 1_000))
-    monkeypatch.setattr(calls, "REQUEST_WAIT_MS_MAX", WAIT_MS)
+    monkeypatch.setattr(calls, "MAX_REQUEST_WAIT_MS", WAIT_MS)
 
 
 # The leader hands a ready task to one waiter. A delayed task wakes waiters at every node.
@@ -84,4 +84,4 @@ async def test_long_polls_of_1000_workers_cause_no_thundering_herd(
     kinds = [operation[0] for operation in logged_operations(tmp_path / leader)]
     # Not those before: a claim is logged of which no majority has said within a second that there is nothing.
     woken = kinds[kinds.index(op.MODIFY) :]
-    assert 1 <= woken.count(op.CLAIM) <= CLAIMS_MAX
+    assert 1 <= woken.count(op.CLAIM) <= MAX_CLAIMS

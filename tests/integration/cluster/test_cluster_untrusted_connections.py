@@ -24,7 +24,7 @@ ANSWER_S = 30.0
 IDLE = 500
 GREEDY = 80  # connections to a node that may open only a few more files
 SPARE = 24
-GROWTH_BYTES_MAX = 64 << 20
+MAX_GROWTH_BYTES = 64 << 20
 PORTS = ("peer", "text", "http")
 
 
@@ -47,7 +47,7 @@ def unharmed(cluster: ClusterProcess) -> Iterator[None]:
         with raftq.Client(cluster.text_url(name), timeout=ANSWER_S) as client:
             task = client.put("/strangers", name)
             client.delete(task)
-        assert resident_bytes(cluster, name) - before[name] < GROWTH_BYTES_MAX
+        assert resident_bytes(cluster, name) - before[name] < MAX_GROWTH_BYTES
         assert "Traceback" not in cluster[name].logs()
     until(
         lambda: sorted(cluster.roles().values()) == ["follower", "follower", "leader"],
@@ -96,7 +96,7 @@ def cluster_id(cluster: ClusterProcess) -> str:
 
 def hello(of_cluster: str, **changed: Any) -> bytes:
     known = {
-        "protocol_min": 2, "protocol_max": 2, "purpose": PEER, "node_id": "n2", "data_dir_id": "f" * 16,
+        "min_protocol": 2, "max_protocol": 2, "purpose": PEER, "node_id": "n2", "data_dir_id": "f" * 16,
         "cluster_id": of_cluster, "to": "n1",
     }  # fmt: skip
     return pack(Hello(**{**known, **changed}))
@@ -159,7 +159,7 @@ def test_peer_port_reveals_nothing_without_secret(
         {"node_id": "n9"},
         {"node_id": "n1"},
         {"to": "n3"},
-        {"protocol_min": 9, "protocol_max": 9},
+        {"min_protocol": 9, "max_protocol": 9},
     ],
     ids="-".join,
 )

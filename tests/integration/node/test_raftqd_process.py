@@ -55,7 +55,7 @@ def test_raftqd_ready_line_has_real_addresses(node):
 
 
 def test_raftqd_applies_text_port_flags(tmp_path):
-    flags = ("--text-rate-max", "1", "--acked-ends", "space")
+    flags = ("--max-text-rate", "1", "--acked-ends", "space")
     with NodeProcess(tmp_path / "data", *MEMORY, *flags) as node:
         lines = b"1 enq q 1 x\n2 deq q\n3 ack q 1\n"
         with socket.create_connection(node.text, timeout=30) as connection:
@@ -67,13 +67,13 @@ def test_raftqd_applies_text_port_flags(tmp_path):
 
 
 def test_raftqd_accepts_values_up_to_configured_limit(tmp_path):
-    flags = ("--value-bytes-max", "8MiB", "--body-bytes-max", "16MiB")
+    flags = ("--max-value-bytes", "8MiB", "--max-body-bytes", "16MiB")
     (tmp_path / "large").write_bytes(bytes(5_000_000))
     with NodeProcess(tmp_path / "data", *MEMORY, *flags) as node:
         put = ("put", "q", "--bytes", "--file", "large", "--url", node.text_url)
         ran = run_raftq(*put, cwd=tmp_path)
         assert ran.returncode == 0, ran.stderr
-        with raftq.Client(node.text_url, value_bytes_max=8 << 20) as client:
+        with raftq.Client(node.text_url, max_value_bytes=8 << 20) as client:
             client.put("q", bytes(5_000_000))
             assert client.queues(exact="q")[0].tasks == 2
 

@@ -18,7 +18,7 @@ SPARE = 8
 PEERS = 40
 HTTP = b"GET /livez HTTP/1.1\r\nHost: n\r\n\r\n"
 TEXT = b"1 ping\n"
-TRACES_MAX = 20  # asyncio logs one a second while it cannot accept
+MAX_TRACES = 20  # asyncio logs one a second while it cannot accept
 
 
 class Child(NamedTuple):
@@ -84,5 +84,5 @@ def test_server_out_of_descriptors_keeps_serving_and_recovers(
         late = opened.enter_context(connect(child.ports[which]))
         anew = ask(late, words)
     assert before != b""
-    assert child.log.read_text().count("Traceback") < TRACES_MAX
+    assert child.log.read_text().count("Traceback") < MAX_TRACES
     assert [answer[:12] for answer in (during, after, anew)] == [before[:12]] * 3

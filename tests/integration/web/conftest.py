@@ -26,7 +26,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         schedule = {"queue": "/shop/report", "schedule": "0 3 * * *", "timezone": "Europe/Berlin"}
         client.put("/shop/schedules", schedule, delay="1h")
         client.put_many(Insert("/shop/mail", {"to": HOSTILE}) for _ in range(3))
-        client.configure("/shop/mail", running_max=1)
+        client.configure("/shop/mail", max_running=1)
         client.claim("/shop/mail", lease="10m")
         shop = Shop(node, client, browser)
         shop.failed_task("/shop/charge")

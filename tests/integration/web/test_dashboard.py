@@ -136,7 +136,7 @@ def test_task_page_shows_celery_task_as_call(shop: Shop) -> None:
 def test_task_page_shows_wait_reason_first(shop: Shop) -> None:
     first = shop.client.put("/shop/pick", 1)
     (blocked,) = shop.client.put_many([Insert("/shop/pack", 1, after=[first.id])])
-    shop.client.configure("/shop/print", running_max=1)
+    shop.client.configure("/shop/print", max_running=1)
     shop.client.configure("/shop/post", rate="1/h")
     waiting = {blocked.id: f"blocked because it waits for the end of {first.id}."}
     for queue, why in (
@@ -471,7 +471,7 @@ def test_dashboard_truncates_long_lists_and_search_finds_all(shop: Shop) -> None
     expect(page.locator(".notices")).to_contain_text("those with the most tasks")
     expect(page.locator("nav .failed .count")).to_have_text("50,000")
     expect(page.locator("tbody tr")).to_have_count(50)
-    charge = page.locator("tbody tr").first  # its error queue is not listed
+    charge = page.locator("tbody tr").first  # its dead-letter queue is not listed
     expect(charge.locator("td").last).not_to_have_text("0")
     page.get_by_role("searchbox").fill("/shop/mail")
     expect(page.locator("tbody tr")).to_contain_text("/shop/mail")

@@ -70,7 +70,7 @@ def test_dashboard_tabs_share_one_stream_that_closes_when_hidden(
         client.put("/shop/mail", 1)
         for tab in tabs:
             expect(tab.locator("main")).to_contain_text("/shop/mail", timeout=WAIT_MS)
-        assert (address.streams, address.streams_max) == (1, 1)
+        assert (address.streams, address.max_streams) == (1, 1)
         for tab in tabs:
             tab.evaluate(HIDE)
         until(lambda: address.streams == 0, "the stream is closed")

@@ -27,7 +27,7 @@ name = "email"
 [[issuer.grant]]
 claim = "groups"
 has = "mailers"
-rights = ["read,change:*"]
+permissions = ["read,change:*"]
 """
 END = "sessionStorage.setItem('raftq-token', 'ended')"
 

@@ -127,12 +127,12 @@ def test_queue_page_accepts_settings_in_cli_syntax(shop: Shop) -> None:
     form.get_by_role("button", name="Save").click()
     expect(form.get_by_role("alert")).to_have_text("Lease max: write 30s or 1h30m.")
     form.get_by_label("Lease max").fill("1h30m")
-    command = "raftq queues set /ruled --running-max 5 --lease-max 1h30m"
+    command = "raftq queues set /ruled --max-running 5 --max-lease 1h30m"
     expect(form.locator("rq-command")).to_contain_text(command)
     form.get_by_role("button", name="Save").click()
     expect(page.get_by_label("Times and rules")).to_contain_text("Running max5")
     [row] = [row for row in shop.client.settings() if row.pattern == "/ruled"]
-    assert (row.running_max, row.lease_ms_max) == (5, 5_400_000)
+    assert (row.max_running, row.max_lease_ms) == (5, 5_400_000)
     shop.client.configure("/ruled")
     page.context.close()
     assert shop.errors == []

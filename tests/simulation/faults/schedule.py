@@ -91,7 +91,7 @@ _BRINGS: Final = {
 }  # fmt: skip
 BRINGING_SHARE: Final = 0.8
 # What could not be done (a member cannot be spared just now) is tried again.
-AGAIN_MAX: Final = 5
+MAX_AGAIN: Final = 5
 AGAIN_S: Final = 1.5
 
 
@@ -160,7 +160,7 @@ def _begin(context: FaultContext, fault: Planned, attempt: int = 0) -> None:
     chance = context.world.random(f"fault/{fault.number}{'+' * attempt}")
 
     def strike(aim: SimNode | None) -> None:
-        if not _strike(context, fault, fault.name, chance, aim) and attempt < AGAIN_MAX:
+        if not _strike(context, fault, fault.name, chance, aim) and attempt < MAX_AGAIN:
             context.later(AGAIN_S, lambda: _begin(context, fault, attempt + 1))
 
     def bring() -> None:

@@ -17,10 +17,10 @@ def full_store(context: FaultContext, chance: Random) -> None:
 
 def heal(context: FaultContext) -> None:
     """Give all nodes the usual limit."""
-    _limit(context, Limits().bytes_held_max)
+    _limit(context, Limits().max_bytes_held)
 
 
-def _limit(context: FaultContext, bytes_held_max: int) -> None:
-    context.cluster.limits = limits = replace(context.cluster.limits, bytes_held_max=bytes_held_max)
+def _limit(context: FaultContext, max_bytes_held: int) -> None:
+    context.cluster.limits = limits = replace(context.cluster.limits, max_bytes_held=max_bytes_held)
     for node in context.cluster.alive():
         node.service.limits = limits

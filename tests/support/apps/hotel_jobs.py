@@ -205,7 +205,7 @@ def press_button(guest: str, is_allowed: bool) -> None:
 # --- long jobs ------------------------------------------------------------------------------------
 
 
-@app.job(keep="1h", running_max=2)
+@app.job(keep="1h", max_running=2)
 def paint(rooms: int) -> int:
     """Say how far it is, and stop if nobody wants it any more. Two at a time, in all workers."""
     job = raftq.current_job()

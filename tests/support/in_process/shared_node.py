@@ -83,9 +83,9 @@ class SharedNode:
 @asynccontextmanager
 async def shared_node(folder: Path, limits: Limits) -> AsyncIterator[SharedNode]:
     """Start a node and stop it in the end."""
-    # Not "all", because a token with all rights has no limit on its keys.
-    rights = ["read,insert,claim,change,delete:*"]
-    tokens = Tokens(folder, **{GREEDY: rights, HONEST: rights})
+    # Not "all", because a token with all permissions has no limit on its keys.
+    permissions = ["read,insert,claim,change,delete:*"]
+    tokens = Tokens(folder, **{GREEDY: permissions, HONEST: permissions})
     async with (
         running(ManualClock(), limits=limits, tokens=tokens.store) as node,
         listening(http_server(node.authenticator)) as http,

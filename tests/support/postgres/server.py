@@ -267,7 +267,7 @@ def _empty(dsn: str, name: str) -> None:
 
 
 def _who() -> dict[str, Any]:
-    """Whom to be: root gives its rights up."""
+    """Whom to be: root gives its permissions up."""
     if os.getuid() != 0:
         return {}
     for name in USERS:

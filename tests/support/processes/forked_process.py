@@ -38,7 +38,7 @@ MODULES: Final = (
     "raftq_cluster.servers.text.server",
     "uvloop",
 )
-_BYTES_MAX: Final = 1 << 17  # of a command with its environment
+_MAX_BYTES: Final = 1 << 17  # of a command with its environment
 _PID_BYTES: Final = 4
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
@@ -98,7 +98,7 @@ def _parent() -> _Parent:
 def _serve(requests: socket.socket) -> list[Any]:
     """Fork for each request; returns in children alone, with what they are to be."""
     while True:
-        data, standard, _, _ = socket.recv_fds(requests, _BYTES_MAX, 3)
+        data, standard, _, _ = socket.recv_fds(requests, _MAX_BYTES, 3)
         if not data:
             sys.exit()
         read_end, write_end = os.pipe()

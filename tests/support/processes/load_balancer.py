@@ -25,7 +25,7 @@ class SharedAddress:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever)
         self._streams: set[asyncio.StreamReader] = set()
-        self.streams_max = 0  # at the same time
+        self.max_streams = 0  # at the same time
         # Ends a connection when a node writes this, in the middle of what it writes.
         self.cut_at = b""
         self.url = ""
@@ -72,7 +72,7 @@ class SharedAddress:
             while piece := await source.read(_PIECE_BYTES):
                 if _STREAM in piece:
                     self._streams.add(source)
-                    self.streams_max = max(self.streams_max, len(self._streams))
+                    self.max_streams = max(self.max_streams, len(self._streams))
                 if self.cut_at and self.cut_at in piece:
                     target.write(piece.partition(self.cut_at)[0])
                     break

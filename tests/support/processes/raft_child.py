@@ -22,7 +22,7 @@ from tests.support.virtual.raft_operations import drop, put
 IN_FLIGHT: Final = 20
 VALUE: Final = bytes(200)
 # Small, so that snapshots are always being taken and the log is always being cut.
-BOUNDS: Final = CompactionLimits(bytes_between_min=100_000, entries_kept=10)
+BOUNDS: Final = CompactionLimits(min_bytes_between=100_000, entries_kept=10)
 
 
 def say(line: str) -> None:

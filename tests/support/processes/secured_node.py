@@ -45,9 +45,9 @@ class SecuredNode:
         """Make the certificates of the node and of a client, anew."""
         run_raftq("cert", "dev", "--out", str(self.certs), "n1", cwd=self.folder).check_returncode()
 
-    def grant(self, name: str, *rights: str) -> str:
+    def grant(self, name: str, *permissions: str) -> str:
         """Make a token; gives its secret."""
-        grants = [word for right in rights for word in ("--grant", right)]
+        grants = [word for right in permissions for word in ("--grant", right)]
         made = run_raftq("token", "new", name, *grants, "--file", str(self.tokens), cwd=self.folder)
         made.check_returncode()
         self.secrets[name] = made.stdout.strip()

@@ -5,9 +5,9 @@ One position, one request at a time, no pieces. Written from ``docs/text-protoco
 
 from raftq_cluster.servers.text.parser import (
     BROKEN,
-    LINE_BYTES_MAX,
+    MAX_LINE_BYTES,
+    MAX_SKIPPED_BYTES,
     NO_RID,
-    SKIPPED_BYTES_MAX,
     TOO_LARGE,
     Request,
 )
@@ -28,13 +28,13 @@ class _Incomplete(Exception):  # noqa: N818 - how reading ends
 class Reading:
     """What a stream says: ``requests`` (a broken one without its message) and the Go client's NUL."""
 
-    def __init__(self, stream: bytes, body_bytes_max: int) -> None:
+    def __init__(self, stream: bytes, max_body_bytes: int) -> None:
         self.requests: list[Request] = []
         self.sends_nul_after_ack = False
         self._stream = stream
         self._position = 0
-        self._body_bytes_max = body_bytes_max
-        self._line_bytes_max = min(LINE_BYTES_MAX, body_bytes_max)
+        self._max_body_bytes = max_body_bytes
+        self._max_line_bytes = min(MAX_LINE_BYTES, max_body_bytes)
         try:
             while True:
                 self._read_one()
@@ -58,7 +58,7 @@ class Reading:
         if counted is not None:
             self._read_body(rest, *counted)
             return
-        if len(line) > self._line_bytes_max:
+        if len(line) > self._max_line_bytes:
             raise _Broken(self._known_rid(line))
         if not line_end:
             raise _Incomplete
@@ -82,7 +82,7 @@ class Reading:
         if not space or not second_space or not number.isdigit() or not number.strip(b"0"):
             return None
         start = len(digits) + 1 + len(verb) + 1 + len(name) + 1 + len(length) + 1
-        if start > self._line_bytes_max:
+        if start > self._max_line_bytes:
             raise _Broken(self._known_rid(line))
         rid = _canonical(digits)
         if length[:1] == b"-" or len(number.lstrip(b"0")) > 18:
@@ -92,9 +92,9 @@ class Reading:
     def _read_body(
         self, rest: bytes, rid: bytes, verb: bytes, name: bytes, length: int, start: int
     ) -> None:
-        is_too_large = length > self._body_bytes_max
+        is_too_large = length > self._max_body_bytes
         if is_too_large:
-            if length > SKIPPED_BYTES_MAX:
+            if length > MAX_SKIPPED_BYTES:
                 raise _Broken(rid)
             self.requests.append((TOO_LARGE, rid, verb, b"%d" % length))
         end = start + length
@@ -133,7 +133,7 @@ class Reading:
             self.requests.append((verb, rid, name, rest))
 
     def _known_rid(self, line: bytes) -> bytes:
-        digits, space, _ = line[: self._line_bytes_max].partition(b" ")
+        digits, space, _ = line[: self._max_line_bytes].partition(b" ")
         return _canonical(digits) if space and digits.isdigit() else NO_RID
 
 

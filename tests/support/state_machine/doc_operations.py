@@ -20,7 +20,7 @@ IDS: Final = tuple("0123456789")
 TASK_IDS: Final = tuple(f"t{number}" for number in range(10))
 CLAIMANTS: Final = ("w1", "w2")
 STEPS_MS: Final = (0, 0, 1, 5, 40, 100_000, 300_000)
-RIGHTS: Final = 63
+PERMISSIONS: Final = 63
 
 
 class Maker:
@@ -34,7 +34,7 @@ class Maker:
         chance = self.random.random()
         made = self.claim() if chance < 0.3 else self.transact()
         if chance < 0.05 or chance > 0.95:
-            return op.Restricted(op.RESTRICTED, made[1], made[2], [("/*", RIGHTS)], made)
+            return op.Restricted(op.RESTRICTED, made[1], made[2], [("/*", PERMISSIONS)], made)
         return made
 
     def claim(self) -> op.ClaimDocs:

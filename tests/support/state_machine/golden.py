@@ -85,7 +85,7 @@ def entry_vectors() -> list[EntryVector]:
         "claim docs for a task": claim_docs(held("k"), lease_ms=0, task=("id1", 3, "/é")),
         "guarded transaction": op.Restricted(op.RESTRICTED, *KEY, (("/a*", 9),), transact()),
         "modification of a full store": op.WhenFull(
-            op.WHEN_FULL, *KEY, ("bytes_held_max", 2**32), modify(inserts=[op.Insert("/a", "id1")])
+            op.WHEN_FULL, *KEY, ("max_bytes_held", 2**32), modify(inserts=[op.Insert("/a", "id1")])
         ),
         "tick": op.Tick(),
         "forget": op.Forget(op.FORGET, ("k1", "k2")),
@@ -109,7 +109,15 @@ def _later_operations() -> dict[str, Any]:
     return {
         "bounded leases": op.Configure(op.CONFIGURE, *KEY, "/a*", None, None, 5_000, 1_000, 2**53),
         "limits": op.Configure(
-            op.CONFIGURE, *KEY, "/a*", None, None, None, running_max=1, rate="100/s", claims_max=3
+            op.CONFIGURE,
+            *KEY,
+            "/a*",
+            None,
+            None,
+            None,
+            max_running=1,
+            rate="100/s",
+            max_expired_leases=3,
         ),
         "some settings": op.ChangeSettings(
             op.CHANGE_SETTINGS,
@@ -155,10 +163,10 @@ def snapshot_records() -> list[tuple[Any, ...]]:
             None,
             None,
             None,
-            running_max=9,
+            max_running=9,
             rate="1/h",
-            running_max_per_group=2,
-            claims_max=3,
+            max_running_per_group=2,
+            max_expired_leases=3,
             rate_per_group="3/h",
         )
     )

@@ -49,8 +49,11 @@ class Model:
 
     def _expire(self, row: TaskRow) -> None:
         """Set a task aside if its leases have expired too often; else the next claim counts this one."""
-        ends, claims_max = row.expired_leases + 1, self.setting(row.queue, "claims_max")
-        if claims_max is None or ends < claims_max:
+        ends, max_expired_leases = (
+            row.expired_leases + 1,
+            self.setting(row.queue, "max_expired_leases"),
+        )
+        if max_expired_leases is None or ends < max_expired_leases:
             return
         err = (
             f"the lease expired {'once' if ends == 1 else f'{ends} times in a row'} before the work was done:"
@@ -151,7 +154,7 @@ class Model:
             queue, len(rows), len(ready), len(held), len(rows) - len(ready) - len(held),
             max((row.claims for row in rows), default=0), min((row.at for row in ready), default=None),
             self.setting(queue, "order"), self.setting(queue, "paused"),
-            claims_max=self.setting(queue, "claims_max"),
+            max_expired_leases=self.setting(queue, "max_expired_leases"),
         )  # fmt: skip
 
     def value_bytes(self) -> int:

@@ -128,12 +128,14 @@ class Maker:
         order = self.pick((None, "random", "fifo", "priority"))
         paused = self.pick((None, None, False, True))
         pattern = self.pick(PATTERNS)
-        lease_ms, claims_max = self.pick((None, 1, 10_000)), self.pick((None, 1, 2))
+        lease_ms, max_expired_leases = self.pick((None, 1, 10_000)), self.pick((None, 1, 2))
         head = self._head(op.CONFIGURE)
-        settings = op.Configure(*head, pattern, order, paused, lease_ms, claims_max=claims_max)
+        settings = op.Configure(
+            *head, pattern, order, paused, lease_ms, max_expired_leases=max_expired_leases
+        )
         if self.pick((True, False)):
             return settings
-        fields = self._some(("order", "paused", "lease_ms", "claims_max"), 3)
+        fields = self._some(("order", "paused", "lease_ms", "max_expired_leases"), 3)
         return op.ChangeSettings(op.CHANGE_SETTINGS, head[1], head[2], tuple(fields), settings)
 
     def _rest(self) -> op.Tick | op.Forget:

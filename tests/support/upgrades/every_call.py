@@ -45,10 +45,10 @@ def use_docs(client: raftq.Client, name: str) -> None:
 def use_settings(client: raftq.Client, name: str) -> None:
     """Change some settings of a pattern, and keep the others."""
     pattern = f"/{name}/s*"
-    client.configure(pattern, order="fifo", running_max=3, rate="5/s")
+    client.configure(pattern, order="fifo", max_running=3, rate="5/s")
     client.configure(pattern, paused=True)
     (row,) = [row for row in client.settings() if row.pattern == pattern]
-    assert (row.order, row.paused, row.running_max, row.rate) == ("fifo", True, 3, "5/s")
+    assert (row.order, row.paused, row.max_running, row.rate) == ("fifo", True, 3, "5/s")
 
 
 def main() -> None:

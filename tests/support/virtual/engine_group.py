@@ -31,7 +31,7 @@ from tests.support.virtual.held_disk import HeldDisk
 from tests.support.virtual.raft_operations import Told
 
 EPOCH_NS = 1_700_000_000_000_000_000
-STEPS_MAX = 2_000
+MAX_STEPS = 2_000
 
 
 class Link:
@@ -266,7 +266,7 @@ class EngineGroup:
 
     async def settle(self) -> None:
         """Deliver and sync until nothing moves any more."""
-        for _ in range(STEPS_MAX):
+        for _ in range(MAX_STEPS):
             await self.turn()
             if not (self._sync() or await self._deliver_all()):
                 return

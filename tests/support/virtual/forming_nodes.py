@@ -16,7 +16,7 @@ from raftq_cluster.backends.raft.membership.join_messages import FormedNode, dec
 from raftq_cluster.backends.raft.membership.plans import InitialCluster, Plan
 from raftq_cluster.backends.raft.transport.api import PeerIdentity, PeerRequestError
 
-TURNS_MAX = 10_000  # of the loop, before a world counts as stuck
+MAX_TURNS = 10_000  # of the loop, before a world counts as stuck
 
 
 class Crashed(BaseException):  # an event, not an error: nothing may catch it as one
@@ -97,7 +97,7 @@ class FormingWorld:
 
     def step(self, name: str) -> None:
         number = self.steps[name] = self.steps.get(name, 0) + 1
-        assert number < TURNS_MAX, f"{name} does not get on"
+        assert number < MAX_TURNS, f"{name} does not get on"
         if number in self.crash_at.get(name, ()):
             raise Crashed
 

@@ -73,7 +73,7 @@ class RaftCluster:
         self._clock = clock
         self._steady = steady_loop()
         self._bounds = CompactionLimits(
-            bytes_between_min=snapshot_bytes, entries_kept=entries_kept, bytes_lagging=bytes_lagging
+            min_bytes_between=snapshot_bytes, entries_kept=entries_kept, bytes_lagging=bytes_lagging
         )
 
     async def form(self, count: int) -> None:

@@ -27,7 +27,7 @@ from tests.support.virtual.raft_operations import Told
 DIRECTORY = Path("/node")
 EPOCH_MS = 1_700_000_000_000
 NS_PER_MS = 1_000_000
-TURNS_MAX = 10_000
+MAX_TURNS = 10_000
 
 
 async def in_turn(job: Callable[[], Any]) -> Any:
@@ -60,7 +60,7 @@ class RaftNode:
         *,
         seed: int = 1,
         hands: Hands | None = None,
-        snapshot_bytes_min: int = 1 << 20,
+        min_snapshot_bytes: int = 1 << 20,
         segment_bytes: int = 64 << 10,
         node_id: str = "n1",
         schedule: Callable[[Job], None] | None = None,
@@ -70,7 +70,7 @@ class RaftNode:
         self.fatal: list[str] = []
         self.power_is_cut = False
         self._options: dict[str, Any] = {
-            "snapshot_bytes_min": snapshot_bytes_min,
+            "min_snapshot_bytes": min_snapshot_bytes,
             "segment_bytes": segment_bytes,
             "node_id": node_id,
             "seed": seed,
@@ -91,7 +91,7 @@ class RaftNode:
                 clock=self.hands.clock(),
                 random=Random(seed),
                 in_thread=in_turn,
-                compaction_limits=CompactionLimits(bytes_between_min=snapshot_bytes_min),
+                compaction_limits=CompactionLimits(min_bytes_between=min_snapshot_bytes),
                 segment_bytes=segment_bytes,
             ),
         )
@@ -120,7 +120,7 @@ class RaftNode:
         return told
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        for _ in range(TURNS_MAX):
+        for _ in range(MAX_TURNS):
             if condition() or self.power_is_cut:
                 return
             await asyncio.sleep(0)

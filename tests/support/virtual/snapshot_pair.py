@@ -49,7 +49,7 @@ def snapshot_of(index: int, ids: list[str], *, term: int = 3, chunk_records: int
 class Follower:
     """A store with a replica and a receiver; it is its own ``Node``, and installs as an engine does."""
 
-    def __init__(self, disk: VirtualDisk, *, bytes_between_min: int = 1 << 20) -> None:
+    def __init__(self, disk: VirtualDisk, *, min_bytes_between: int = 1 << 20) -> None:
         self.disk = disk
         disk.make_directory(DIRECTORY)
         self.store = Store.open(disk, DIRECTORY, b"n2", segment_bytes=8_192)
@@ -66,7 +66,7 @@ class Follower:
             self.applier,
             self.failures.append,
             last_bytes=recovered.snapshot_bytes,
-            limits=CompactionLimits(bytes_between_min=bytes_between_min, entries_kept=2),
+            limits=CompactionLimits(min_bytes_between=min_bytes_between, entries_kept=2),
             in_thread=in_turn,
         )
         self.receiver = SnapshotReceiver(

@@ -5,7 +5,7 @@ import time
 from typing import Final
 
 _TICK_S: Final = 0.05
-_STEP_NS_MAX: Final = 150_000_000  # well below the shortest election timeout
+_MAX_STEP_NS: Final = 150_000_000  # well below the shortest election timeout
 
 
 class SteadyClock:
@@ -18,7 +18,7 @@ class SteadyClock:
 
     def monotonic_ns(self) -> int:
         before_ns, self._seen_ns = self._seen_ns, time.monotonic_ns()
-        self._now_ns += min(self._seen_ns - before_ns, _STEP_NS_MAX)
+        self._now_ns += min(self._seen_ns - before_ns, _MAX_STEP_NS)
         return self._now_ns
 
     def monotonic(self) -> float:

@@ -113,7 +113,7 @@ def test_chord_counts_duplicate_part_once_and_sends_body_once(backend, monkeypat
 
 def test_chord_parts_outlive_operator_lease_bounds(backend, cluster, clock):
     with cluster.client() as client:
-        client.configure("*", lease_max="1m")
+        client.configure("*", max_lease="1m")
         backend().set_chord_size("g", 2)
         request = SimpleNamespace(id="a", group="g", group_index=0, chord={})
         backend().on_chord_part_return(request, states.SUCCESS, 1)
@@ -202,7 +202,7 @@ def test_chord_grows_with_added_parts(backend, monkeypatch):
 
 @pytest.mark.parametrize(("size", "is_whole"), [(2, True), (3, False)])
 def test_chord_fails_if_results_exceed_read_limit(backend, monkeypatch, size, is_whole):
-    monkeypatch.setattr(chords, "PARTS_MAX", 2)
+    monkeypatch.setattr(chords, "MAX_PARTS", 2)
     sent, failures = [], []
     one = backend()
     monkeypatch.setattr(one.app.amqp, "_retry_publish", lambda _send, given: sent.append(given))

@@ -79,6 +79,6 @@ async def test_deliveries_close_releases_held_tasks(client):
 
 async def test_deliveries_retry_counts_last_attempt(deliveries, client):
     await client.put("q")
-    deliveries.retry(deliveries.hold((await client.claim("q"))[0]), "broken", attempts_max=1)
+    deliveries.retry(deliveries.hold((await client.claim("q"))[0]), "broken", max_attempts=1)
     await deliveries.wait_settled()
     assert [task.attempt for task in await client.tasks("q/err")] == [1]

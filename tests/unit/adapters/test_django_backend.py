@@ -31,8 +31,8 @@ from django_tasks.signals import task_finished, task_started
 
 import raftq
 from raftq.django import RaftqBackend
-from raftq.django.backend import RUNS, WORKER_CHARS_MAX
-from raftq.jobs.current import NOTE_BYTES_MAX
+from raftq.django.backend import MAX_WORKER_CHARS, RUNS
+from raftq.jobs.current import MAX_NOTE_BYTES
 from raftq.jobs.job_state import NOTE, base_value
 from raftq.model.values import encode_value
 from raftq.testing.jobs import AppInMemory
@@ -200,9 +200,9 @@ def test_first_run_note_of_maximum_size_fits_full_store() -> None:
     job = raftq.Task(
         id="x", version=1, queue="q", at=0, expired_leases=9, value_json=msgspec.Raw(b'{"a":1}')
     )
-    run = (10**13 - 1, "w" * WORKER_CHARS_MAX)
+    run = (10**13 - 1, "w" * MAX_WORKER_CHARS)
     value = base_value(job)
-    value["#"] |= {NOTE: "x" * (NOTE_BYTES_MAX - 2), RUNS: [run]}
+    value["#"] |= {NOTE: "x" * (MAX_NOTE_BYTES - 2), RUNS: [run]}
     assert len(msgspec.json.encode(value)) - len(job.value_json) <= CHANGE_BYTES_FREE
 
 
@@ -219,7 +219,7 @@ def put_off() -> None:
 def test_result_keeps_first_start_time_across_many_runs(
     jobs: AppInMemory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftq.django.backend.RUNS_MAX", 2)
+    monkeypatch.setattr("raftq.django.backend.MAX_RUNS", 2)
     first_ms = jobs.queue.clock.time_ms()
     result = put_off.enqueue()
     jobs.advance("3m")

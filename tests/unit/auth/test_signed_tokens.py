@@ -10,9 +10,9 @@ from tests.support.in_process.http_node import serving
 from tests.support.in_process.text_node import serving as serving_text
 
 from raftq_cluster.auth.issuer import FETCH_PAUSE_S, KEYS_MAX_AGE_S, NoAnswerError
-from raftq_cluster.auth.signed_tokens import LEEWAY_S, TOKENS_MAX, SignedTokens, TokenRefusedError
+from raftq_cluster.auth.signed_tokens import LEEWAY_S, MAX_TOKENS, SignedTokens, TokenRefusedError
 from raftq_cluster.auth.store import TokensError, TokenStore
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 
 pytestmark = pytest.mark.asyncio
 
@@ -25,12 +25,12 @@ name = "email"
 [[issuer.grant]]
 claim = "groups"
 has = "mailers"
-rights = ["claim,change,delete:/mail/*", "insert:/mail/sent"]
+permissions = ["claim,change,delete:/mail/*", "insert:/mail/sent"]
 
 [[issuer.grant]]
 claim = "realm_access.roles"
 has = "auditor"
-rights = ["read:*"]
+permissions = ["read:*"]
 """
 
 
@@ -63,7 +63,7 @@ async def test_identify_derives_name_and_grants_from_jwt_claims(
     assert found is not None
     assert found[1].name == "ada@example.org"
     assert dict(found[1].grants) == {
-        "/mail/*": rights.CLAIM | rights.CHANGE | rights.DELETE, "/mail/sent": rights.INSERT, "*": rights.READ,
+        "/mail/*": permissions.CLAIM | permissions.CHANGE | permissions.DELETE, "/mail/sent": permissions.INSERT, "*": permissions.READ,
     }  # fmt: skip
 
 
@@ -240,8 +240,8 @@ async def test_token_store_rejects_invalid_provider_entry(
 async def test_signed_token_cache_is_bounded(
     provider: SignOn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert TOKENS_MAX > 1_000
-    monkeypatch.setattr("raftq_cluster.auth.signed_tokens.TOKENS_MAX", 1)
+    assert MAX_TOKENS > 1_000
+    monkeypatch.setattr("raftq_cluster.auth.signed_tokens.MAX_TOKENS", 1)
     store = await store_of(provider, tmp_path)
     first, second = (store.identify(provider.token(sub=subject)) for subject in "ab")
     assert first is not None

@@ -9,10 +9,10 @@ import pytest
 import structlog
 from structlog.testing import capture_logs
 
-from raftq.wire.tokens import GRANTS_MAX, digest_of, entry_text, new_secret
-from raftq_cluster.auth.store import FILE_BYTES_MAX, TokensError, TokenStore
+from raftq.wire.tokens import MAX_GRANTS, digest_of, entry_text, new_secret
+from raftq_cluster.auth.store import MAX_FILE_BYTES, TokensError, TokenStore
 from raftq_cluster.auth.tokens import parse_grants
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 
 SECRET = "rq_first"
 OTHER = "rq_second"
@@ -40,7 +40,10 @@ def test_identify_returns_name_and_grants_of_secret(tmp_path: Path) -> None:
     found = store.identify(SECRET)
     assert found is not None
     assert found[1].name == "mailer"
-    assert found[1].grants == (("/mail/*", rights.READ | rights.INSERT), ("/mail/out", rights.ALL))
+    assert found[1].grants == (
+        ("/mail/*", permissions.READ | permissions.INSERT),
+        ("/mail/out", permissions.ALL),
+    )
 
 
 @pytest.mark.parametrize("secret", ["", "rq_", SECRET + "x", SECRET.upper(), "é", "x" * 10_000])
@@ -124,13 +127,22 @@ DIGEST = digest_of(SECRET)
     ("text", "why"),
     [
         ("token = 3", "array"),
-        ("[[token]]\nname = 'a'\nsha256 = 'ab'\nrights = ['all:*']", "64 hexadecimal"),
-        (f"[[token]]\nname = 'a b'\nsha256 = '{DIGEST}'\nrights = ['all:*']", "not a name"),
-        (f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\nrights = ['write:*']", "not one of read"),
-        (f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\nrights = ['all']", "RIGHT[,RIGHT...]"),
-        (f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\nrights = ['all:/a*b']", "followed by one *"),
-        (f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\nrights = ['all:*']\nsecret = 'x'", "secret"),
-        ("#" * FILE_BYTES_MAX + "##", "larger"),
+        ("[[token]]\nname = 'a'\nsha256 = 'ab'\npermissions = ['all:*']", "64 hexadecimal"),
+        (f"[[token]]\nname = 'a b'\nsha256 = '{DIGEST}'\npermissions = ['all:*']", "not a name"),
+        (
+            f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['write:*']",
+            "not one of read",
+        ),
+        (f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['all']", "RIGHT[,RIGHT...]"),
+        (
+            f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['all:/a*b']",
+            "followed by one *",
+        ),
+        (
+            f"[[token]]\nname = 'a'\nsha256 = '{DIGEST}'\npermissions = ['all:*']\nsecret = 'x'",
+            "secret",
+        ),
+        ("#" * MAX_FILE_BYTES + "##", "larger"),
     ],
 )
 def test_token_store_rejects_invalid_file_with_reason(tmp_path: Path, text: str, why: str) -> None:
@@ -146,9 +158,9 @@ def test_token_store_rejects_duplicate_secret(tmp_path: Path) -> None:
 
 
 def test_parse_grants_merges_permissions_per_pattern() -> None:
-    assert parse_grants(["read:/a", "claim:/a"]) == (("/a", rights.READ | rights.CLAIM),)
+    assert parse_grants(["read:/a", "claim:/a"]) == (("/a", permissions.READ | permissions.CLAIM),)
 
 
 def test_parse_grants_limits_pattern_count() -> None:
-    with pytest.raises(ValueError, match=str(GRANTS_MAX)):
-        parse_grants([f"read:/q{number}" for number in range(GRANTS_MAX + 1)])
+    with pytest.raises(ValueError, match=str(MAX_GRANTS)):
+        parse_grants([f"read:/q{number}" for number in range(MAX_GRANTS + 1)])

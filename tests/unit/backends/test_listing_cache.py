@@ -4,7 +4,7 @@ import weakref
 
 import pytest
 
-from raftq_cluster.backends.task_pages import CACHED_LISTINGS_MAX, TaskPages
+from raftq_cluster.backends.task_pages import MAX_CACHED_LISTINGS, TaskPages
 
 
 class Listing:
@@ -12,7 +12,7 @@ class Listing:
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize(("queues", "kept"), [(1, 1), (20, CACHED_LISTINGS_MAX)])
+@pytest.mark.parametrize(("queues", "kept"), [(1, 1), (20, MAX_CACHED_LISTINGS)])
 async def test_task_pages_frees_evicted_listing(queues, kept):
     pages, alive = TaskPages(), weakref.WeakSet()
     for number in range(20):

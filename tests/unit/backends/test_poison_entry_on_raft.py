@@ -66,7 +66,7 @@ async def test_node_names_the_entry_and_the_command_at_every_start(monkeypatch):
 
 
 async def test_node_takes_no_snapshot_of_the_half_changed_state(monkeypatch):
-    node, index = await stopped_node(monkeypatch, snapshot_bytes_min=1)
+    node, index = await stopped_node(monkeypatch, min_snapshot_bytes=1)
     compactor = node.backend._node._compactor
     compactor._last_bytes = 0
     compactor.consider()  # as the timer does, which runs until the node is closed

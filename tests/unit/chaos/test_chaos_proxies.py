@@ -99,7 +99,7 @@ async def net() -> AsyncIterator[Net]:
 
 
 def hello(address: str) -> bytes:
-    said = Hello(protocol_min=2, protocol_max=2, purpose=PURPOSE, cluster_id="c", node_id="n",
+    said = Hello(min_protocol=2, max_protocol=2, purpose=PURPOSE, cluster_id="c", node_id="n",
                  data_dir_id="b", address=address)  # fmt: skip
     frame = pack(said)
     return frame_header(frame) + frame

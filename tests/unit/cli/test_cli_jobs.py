@@ -34,7 +34,7 @@ def jobs(client: Client) -> dict[str, Job[None]]:
     made = {"failed": mail.enqueue("ada"), "running": mail.enqueue("bob")}
     for task in client.claim(mail.queue, limit=2):
         if task.id == made["failed"].id:
-            client.quarantine(task, "KeyError: 'x'\n\nTraceback")
+            client.dead_letter(task, "KeyError: 'x'\n\nTraceback")
     made |= {"finished": mail.enqueue("cy"), "cancelled": mail.enqueue("dan")}
     made["finished"].finish()
     made["cancelled"].cancel()
@@ -136,7 +136,7 @@ def test_requeue_counts_and_requeues_failed_jobs(queue, jobs, name):
 def test_requeue_step_reruns_failed_job_from_step(queue, client):
     steps = [{"call": f"pack({number})"} for number in range(3)]
     task = client.put("/shop/mail", {"#": {"steps": steps}})
-    client.quarantine(client.claim("/shop/mail")[0], "step 2 was pack(1) and is now weigh(1)")
+    client.dead_letter(client.claim("/shop/mail")[0], "step 2 was pack(1) and is now weigh(1)")
     assert run(queue, "requeue", "/shop", "--all", "--step", "2").code == 2
     assert run(queue, "requeue", task.id, "--step", "2").err == "1 task requeued\n"
     again = client.task(task.id)
@@ -203,7 +203,7 @@ def test_get_shows_running_step(queue, client):
 def test_send_reports_conflict_for_constantly_changing_job(queue, client, monkeypatch):
     monkeypatch.setattr(signals, "RETRY_PAUSE_S", 0)
     job = client.put("/shop/order")
-    for _ in range(signals.TRIES_MAX):
+    for _ in range(signals.MAX_TRIES):
         queue.fail_next("modify", DependencyError("it has stored a step"))
     ran = run(queue, "send", job.id, "approval")
     assert (ran.code, "has changed during each of" in ran.err) == (3, True)
@@ -253,7 +253,7 @@ def test_requeue_of_app_includes_retrying_jobs(queue, client):
 
 
 def test_requeue_accepts_custom_dead_letter_queue(queue, client):
-    client.quarantine(client.put("/mail", 1), "odd", queue="/trouble")
+    client.dead_letter(client.put("/mail", 1), "odd", queue="/trouble")
     assert run(queue, "requeue", "/trouble", "--all").err == "1 task requeued\n"
     assert [found.name for found in client.queues()] == ["/mail"]
 

@@ -47,7 +47,7 @@ def test_move_does_not_treat_retrying_task_as_failed(queue):
     ],
 )
 def test_bulk_commands_adapt_to_small_operation_limit(start, verb, monkeypatch):
-    monkeypatch.setattr(service, "Limits", lambda: Limits(operations_max=3))
+    monkeypatch.setattr(service, "Limits", lambda: Limits(max_operations=3))
     queue = MemoryQueue(clock=ManualClock())
     with queue.client() as client:
         for number in range(10):
@@ -68,7 +68,7 @@ def test_rm_queue_aborts_if_tasks_arrive_during_confirmation(queue, monkeypatch)
 def test_move_points_to_requeue_for_failed_tasks(queue):
     with queue.client() as client:
         client.put("/old", 1)
-        client.quarantine(*client.claim("/old"), err="no such user")
+        client.dead_letter(*client.claim("/old"), err="no such user")
         ran = move(queue, "/old/err", "/new")
         assert ran.code == 2
         assert "raftq requeue /old/err --all --to /new" in ran.err

@@ -36,7 +36,7 @@ def test_queues_settings_omits_unset_fields():
 
 
 def test_queues_settings_table_pairs_queue_and_group_limits():
-    shop = Settings(pattern="/shop/*", running_max=5, running_max_per_group=2, rate="10/s")
+    shop = Settings(pattern="/shop/*", max_running=5, max_running_per_group=2, rate="10/s")
     client = RecordingClient(settings=[Settings(pattern="a*", rate_per_group="1/s"), shop])
     lines = invoke(client, "queues", "settings", "-o", "table").out.splitlines()
     headers = ["PATTERN", "RUNNING MAX", "RUNNING MAX PER GROUP", "RATE", "RATE PER GROUP"]
@@ -54,11 +54,11 @@ def configured(client):
 @pytest.mark.parametrize(("verb", "paused"), [("pause", True), ("resume", None)])
 def test_queues_pause_keeps_and_shows_other_settings(verb, paused):
     client = RecordingClient(
-        settings=[Settings(pattern="a", order="fifo", lease_ms=5, lease_ms_min=7)]
+        settings=[Settings(pattern="a", order="fifo", lease_ms=5, min_lease_ms=7)]
     )
     ran = invoke(client, "queues", verb, "a")
     assert configured(client) == {"pattern": "a", "paused": paused}
-    shown = {"pattern": "a", "order": "fifo", "lease_ms": 5, "lease_ms_min": 7}
+    shown = {"pattern": "a", "order": "fifo", "lease_ms": 5, "min_lease_ms": 7}
     assert json.loads(ran.out) == shown | ({"paused": True} if paused else {})
     assert ran.err.endswith("set for a\n")
 
@@ -72,13 +72,13 @@ def test_queues_set_changes_only_named_settings():
 
 def test_queues_set_sets_lease_bounds_for_pattern():
     client = RecordingClient()
-    ran = invoke(client, "queues", "set", "*", "--lease-min", "5s", "--lease-max", "1h")
+    ran = invoke(client, "queues", "set", "*", "--min-lease", "5s", "--max-lease", "1h")
     fields = client.asked("configure")[0]
-    assert (fields["lease_min"], fields["lease_max"]) == (5, 3_600)
+    assert (fields["min_lease"], fields["max_lease"]) == (5, 3_600)
     assert json.loads(ran.out) == {
         "pattern": "*",
-        "lease_ms_min": 5_000,
-        "lease_ms_max": 3_600_000,
+        "min_lease_ms": 5_000,
+        "max_lease_ms": 3_600_000,
     }
 
 
@@ -89,10 +89,10 @@ def test_queues_set_clear_removes_all_settings():
 
 
 def test_queues_set_0_removes_one_limit():
-    settings = Settings(pattern="a", order="fifo", running_max=1, rate="2/s", tasks_max=9)
+    settings = Settings(pattern="a", order="fifo", max_running=1, rate="2/s", max_tasks=9)
     client = RecordingClient(settings=[settings])
-    invoke(client, "queues", "set", "a", "--running-max", "0", "--rate", "0")
-    assert configured(client) == {"pattern": "a", "running_max": None, "rate": None}
+    invoke(client, "queues", "set", "a", "--max-running", "0", "--rate", "0")
+    assert configured(client) == {"pattern": "a", "max_running": None, "rate": None}
 
 
 @pytest.mark.parametrize("arguments", [(), ("--clear", "--order", "fifo")])
@@ -325,9 +325,9 @@ def test_jobs_lists_idle_functions_but_not_plain_queues():
 
 def test_queues_shows_queue_at_limit_as_full():
     queues = [
-        queue("/a/full", tasks=3, tasks_max=3),
-        queue("/a/open", tasks=2, tasks_max=3),
-        queue("/a/stopped", tasks=3, tasks_max=3, paused=True),
+        queue("/a/full", tasks=3, max_tasks=3),
+        queue("/a/open", tasks=2, max_tasks=3),
+        queue("/a/stopped", tasks=3, max_tasks=3, paused=True),
     ]
     for verb in ("queues", "jobs"):
         table = invoke(RecordingClient(queues=queues), verb, "-o", "table").out
@@ -478,6 +478,6 @@ def test_tail_continues_after_gap_before_first_match():
 
 
 def test_top_shows_no_rate_for_queue_missing_from_previous_list(monkeypatch):
-    monkeypatch.setattr(top_verb, "_QUEUES_MAX", 1)
+    monkeypatch.setattr(top_verb, "_MAX_QUEUES", 1)
     before, now = Mock(now_ms=0, queues=[queue("a")]), Mock(now_ms=1_000, queues=[queue("b")])
     assert top_verb._rate_column(now, before).show(queue("b"), 0) == ""

@@ -4,11 +4,11 @@ import pytest
 from tests.support.client.raftq_command import invoke
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.client.bulk import BATCH_ITEMS_MAX
+from raftq.client.bulk import MAX_BATCH_ITEMS
 from raftq.errors import OutcomeUnknown, Overloaded, RaftqError
 from raftq.model.tasks import Modified
 
-BATCHES = b"1\n" * (2 * BATCH_ITEMS_MAX)
+BATCHES = b"1\n" * (2 * MAX_BATCH_ITEMS)
 
 
 def failing_after(batches: int, error: RaftqError) -> RecordingClient:

@@ -6,7 +6,7 @@ import pytest
 from tests.support.client.raftq_command import invoke, queue, task
 from tests.support.client.recording_client import RecordingClient
 
-from raftq.client.bulk import BATCH_BYTES_MAX, BATCH_ITEMS_MAX
+from raftq.client.bulk import MAX_BATCH_BYTES, MAX_BATCH_ITEMS
 from raftq.errors import DependencyError, InvalidRequest, Overloaded
 from raftq.model.tasks import Insert, Modified, Renewed, Target
 from raftq.wire.documents import FailedPart, Lost
@@ -40,7 +40,7 @@ def test_cli_error_names_invalid_field():
 
 @pytest.mark.parametrize(
     ("limit_name", "advice"),
-    [("tasks_max", "raftq queues set QUEUE --tasks-max N"), ("bytes_held_max", "free disk space")],
+    [("max_tasks", "raftq queues set QUEUE --max-tasks N"), ("max_bytes_held", "free disk space")],
 )
 def test_cli_limit_error_says_how_to_raise_limit(limit_name, advice):
     def refuse(**_rest):
@@ -132,10 +132,10 @@ def test_put_lines_inserts_each_non_empty_line():
 
 def test_put_lines_batches_by_count_and_bytes():
     client = inserting()
-    invoke(client, "put", "q", "--lines", stdin=b"1\n" * (BATCH_ITEMS_MAX + 1))
-    assert [len(call["inserts"]) for call in client.asked("modify")] == [BATCH_ITEMS_MAX, 1]
+    invoke(client, "put", "q", "--lines", stdin=b"1\n" * (MAX_BATCH_ITEMS + 1))
+    assert [len(call["inserts"]) for call in client.asked("modify")] == [MAX_BATCH_ITEMS, 1]
     client = inserting()
-    half = b"x" * (BATCH_BYTES_MAX // 2 + 1)
+    half = b"x" * (MAX_BATCH_BYTES // 2 + 1)
     invoke(client, "put", "q", "--lines", stdin=half + b"\n" + half)
     assert [len(call["inserts"]) for call in client.asked("modify")] == [1, 1]
 

@@ -11,7 +11,7 @@ from tests.support.client.recording_client import RecordingClient
 
 from raftq.cli.verbs.token import _append
 from raftq_cluster.auth.store import TokenStore
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 
 
 def new(*arguments):
@@ -27,7 +27,7 @@ def test_token_new_prints_only_secret_that_node_accepts(tmp_path):
     assert secret not in file.read_text()
     assert secret not in ran.err
     _, principal = TokenStore(file).identify(secret)
-    assert principal[:2] == ("mailer", (("/mail/*", rights.CLAIM | rights.DELETE),))
+    assert principal[:2] == ("mailer", (("/mail/*", permissions.CLAIM | permissions.DELETE),))
 
 
 def test_token_new_creates_owner_only_file_and_appends(tmp_path):

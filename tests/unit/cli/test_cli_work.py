@@ -16,7 +16,7 @@ from tests.support.client.recording_client import RecordingClient
 from tests.support.processes.process_end import pidfd_open
 
 import raftq
-from raftq.cli.exec_handler import ERR_BYTES_MAX, Executor, stdin_of
+from raftq.cli.exec_handler import MAX_ERR_BYTES, Executor, stdin_of
 from raftq.cli.invocation import open_client
 from raftq.cli.sample_mail_handler import send
 from raftq.cli.user_code import load_apps, load_function
@@ -87,7 +87,7 @@ def test_exec_keeps_only_tail_of_long_stderr(capfdbinary):
     with pytest.raises(Reject) as caught:
         execute("yes x | head -c 100000 >&2; echo the end >&2; exit 1")
     assert str(caught.value).endswith("the end")
-    assert len(str(caught.value)) <= ERR_BYTES_MAX + len("exit code 1: the end\n")
+    assert len(str(caught.value)) <= MAX_ERR_BYTES + len("exit code 1: the end\n")
     assert len(capfdbinary.readouterr().err) == 100_008  # all of it was passed on
 
 

@@ -24,7 +24,7 @@ from tests.support.client.scripted_node import (
 import raftq
 from raftq.client.calls import BATCH_KEYS
 from raftq.transport import blocking_connection, failover, text
-from raftq.transport.blocking_connection import BODY_BYTES_MAX, BlockingConnections
+from raftq.transport.blocking_connection import MAX_BODY_BYTES, BlockingConnections
 from raftq.transport.urls import parse_urls
 from raftq.wire.text import Reply
 
@@ -59,12 +59,12 @@ async def test_blocking_calls_reuse_connection(node):
     assert (node.connections, len(node.calls)) == (2, 4)  # the first one is the event loop's
 
 
-@pytest.mark.parametrize(("calls_max", "connections"), [(2, 3), (1, 2)])
+@pytest.mark.parametrize(("max_calls", "connections"), [(2, 3), (1, 2)])
 @pytest.mark.asyncio
 async def test_blocking_calls_use_connection_per_thread_up_to_limit(
-    node, monkeypatch, calls_max, connections
+    node, monkeypatch, max_calls, connections
 ):
-    monkeypatch.setattr(blocking_connection, "CONNECTIONS_MAX", calls_max)
+    monkeypatch.setattr(blocking_connection, "MAX_CONNECTIONS", max_calls)
     with raftq.Client(node.url, timeout=TIMEOUT_S) as client:
         await asyncio.to_thread(client.time)
         waiting: list[Call] = []
@@ -112,7 +112,7 @@ async def test_blocking_call_retries_with_new_token_when_unauthenticated(node):
 
 @pytest.mark.asyncio
 async def test_blocking_call_leaves_large_request_to_event_loop(node):
-    await with_client(node, lambda client: client.put("q", "x" * BODY_BYTES_MAX))
+    await with_client(node, lambda client: client.put("q", "x" * MAX_BODY_BYTES))
     assert node.connections == 1
 
 

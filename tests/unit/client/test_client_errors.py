@@ -64,13 +64,13 @@ def test_error_of_keeps_problem_fields():
             index=9,
             field="inserts[0].value",
             limit=4,
-            limit_name="value_bytes_max",
+            limit_name="max_value_bytes",
             retry_after_ms=1_500,
         )
     )
     assert (error.index, error.field, error.limit) == (9, "inserts[0].value", 4)
     assert str(error) == "what happened (field inserts[0].value)"
-    assert (error.limit_name, error.retry_after_ms) == ("value_bytes_max", 1_500)
+    assert (error.limit_name, error.retry_after_ms) == ("max_value_bytes", 1_500)
 
 
 def test_dependency_error_lists_every_failed_part():

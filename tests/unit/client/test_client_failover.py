@@ -106,7 +106,7 @@ async def test_failover_raises_non_retryable_error_immediately(error):
 
 @pytest.mark.asyncio
 async def test_failover_waits_on_full_queue_unless_disabled():
-    full = raftq.Overloaded("tasks_max", code="store_full")
+    full = raftq.Overloaded("max_tasks", code="store_full")
     assert not (await modify(FakeChannel(full), FakeChannel(DONE))).is_first_try
     waits = WAITS_FOR_ROOM.set(False)
     with pytest.raises(raftq.Overloaded):
@@ -303,8 +303,8 @@ def test_backoff_grows_to_cap_with_jitter():
 async def test_failover_rejects_oversized_request_before_sending():
     channel = FakeChannel(DONE)
     with pytest.raises(raftq.TooLarge) as refused:
-        await modify(channel, body_bytes_max=10)
-    assert (refused.value.limit, refused.value.limit_name) == (10, "body_bytes_max")
+        await modify(channel, max_body_bytes=10)
+    assert (refused.value.limit, refused.value.limit_name) == (10, "max_body_bytes")
     assert channel.bodies == []
 
 

@@ -9,7 +9,7 @@ import pytest
 from raftq import Insert, InvalidRequest, Target, Task
 from raftq.client.calls import change_document, insert_document
 from raftq.model.tasks import with_value
-from raftq.model.values import VALUE_BYTES_MAX
+from raftq.model.values import MAX_VALUE_BYTES
 from raftq.wire.formats import decode
 
 
@@ -72,14 +72,14 @@ def test_task_delete_and_depend_carry_version():
 
 
 def test_change_document_writes_only_given_fields():
-    document = change_document(task().change(err="", priority=0), VALUE_BYTES_MAX)
+    document = change_document(task().change(err="", priority=0), MAX_VALUE_BYTES)
     assert msgspec.json.decode(msgspec.json.encode(document)) == {
         "id": "t1",
         "version": 3,
         "err": "",
         "priority": 0,
     }
-    document = change_document(task().change(value=None, queue="r", attempt=1), VALUE_BYTES_MAX)
+    document = change_document(task().change(value=None, queue="r", attempt=1), MAX_VALUE_BYTES)
     assert msgspec.json.decode(msgspec.json.encode(document)) == {
         "id": "t1",
         "version": 3,
@@ -94,12 +94,12 @@ def test_change_document_writes_only_given_fields():
 )
 def test_change_document_rejects_two_arrival_times(arrivals):
     with pytest.raises(InvalidRequest, match="at most one"):
-        change_document(task().change(**arrivals), VALUE_BYTES_MAX)
+        change_document(task().change(**arrivals), MAX_VALUE_BYTES)
 
 
 def test_insert_document_rejects_two_arrival_times():
     with pytest.raises(InvalidRequest, match="at most one"):
-        insert_document(Insert("q", at=1, delay=0.001), VALUE_BYTES_MAX)
+        insert_document(Insert("q", at=1, delay=0.001), MAX_VALUE_BYTES)
 
 
 def test_with_value_fills_in_omitted_value():

@@ -130,7 +130,7 @@ def test_encode_value_rejects_oversized_value_and_names_limit(value):
     assert encode_value(value, 5)
     with pytest.raises(TooLarge) as refused:
         encode_value(value, 4)
-    assert (refused.value.limit, refused.value.limit_name) == (4, "value_bytes_max")
+    assert (refused.value.limit, refused.value.limit_name) == (4, "max_value_bytes")
 
 
 def test_decode_json_reads_overflowing_numbers_as_infinity():

@@ -21,7 +21,7 @@ from tests.support.client.scripted_node import (
 import raftq
 import raftq.testing
 from raftq import AsyncClient
-from raftq.client.calls import BATCH_KEYS, KEYS_MAX, REQUEST_WAIT_MS_MAX, AnsweredKeys
+from raftq.client.calls import BATCH_KEYS, MAX_KEYS, MAX_REQUEST_WAIT_MS, AnsweredKeys
 from raftq.transport import failover
 
 
@@ -112,9 +112,9 @@ async def test_outcome_unknown_carries_reusable_key(nodes, monkeypatch):
 async def test_claim_splits_long_wait_into_requests_with_one_key(client, nodes):
     answers = [{"tasks": []}, {"tasks": [task_document(version=1)]}]
     nodes[0].script = lambda call: reply_ok(call, answers.pop(0))
-    (task,) = await client.claim("q", wait=5 * REQUEST_WAIT_MS_MAX / 1_000)
+    (task,) = await client.claim("q", wait=5 * MAX_REQUEST_WAIT_MS / 1_000)
     assert task.id == "t1"
-    assert [call.document["wait_ms"] for call in nodes[0].calls] == [REQUEST_WAIT_MS_MAX] * 2
+    assert [call.document["wait_ms"] for call in nodes[0].calls] == [MAX_REQUEST_WAIT_MS] * 2
     assert len(set(keys(nodes[0]))) == 1
 
 
@@ -123,7 +123,7 @@ async def test_claim_continues_with_new_key_when_its_tasks_are_gone(client, node
     """The answer was lost, the lease ended, others did the task; the retry hears that."""
     answers = [{"tasks": [], "gone": True}, {"tasks": [task_document(version=1)]}]
     nodes[0].script = lambda call: reply_ok(call, answers.pop(0))
-    (task,) = await client.claim("q", wait=REQUEST_WAIT_MS_MAX / 1_000)
+    (task,) = await client.claim("q", wait=MAX_REQUEST_WAIT_MS / 1_000)
     assert task.id == "t1"
     assert len(set(keys(nodes[0]))) == 2
 
@@ -131,7 +131,7 @@ async def test_claim_continues_with_new_key_when_its_tasks_are_gone(client, node
 @pytest.mark.asyncio
 async def test_claim_with_caller_key_ends_when_its_tasks_are_gone(client, nodes):
     nodes[0].script = lambda call: reply_ok(call, {"tasks": [], "gone": True})
-    assert await client.claim("q", wait=REQUEST_WAIT_MS_MAX / 1_000, idempotency_key="mine") == []
+    assert await client.claim("q", wait=MAX_REQUEST_WAIT_MS / 1_000, idempotency_key="mine") == []
     assert keys(nodes[0]) == ["mine"]
 
 
@@ -211,7 +211,7 @@ async def test_client_never_forgets_key_of_wait_with_retried_request(nodes):
 
     nodes[0].script = hang_up_then_nothing
     async with AsyncClient(nodes[0].url, clock=clock) as client:
-        assert await client.claim("q", wait=2 * REQUEST_WAIT_MS_MAX / 1_000)
+        assert await client.claim("q", wait=2 * MAX_REQUEST_WAIT_MS / 1_000)
         for _ in range(BATCH_KEYS):
             await client.put("q")
         async with asyncio.timeout(30):
@@ -258,15 +258,15 @@ async def test_spent_keys_backlog_is_bounded():
         await never.wait()
 
     spent = AnsweredKeys(forget)
-    for number in range(KEYS_MAX + 10_000):
+    for number in range(MAX_KEYS + 10_000):
         add(spent, number)
         if number == BATCH_KEYS:
             await asyncio.sleep(0)
     never.set()
-    while sum(map(len, told)) < KEYS_MAX:
+    while sum(map(len, told)) < MAX_KEYS:
         await asyncio.sleep(0)
     await spent.close()
-    assert sum(map(len, told)) == KEYS_MAX + BATCH_KEYS
+    assert sum(map(len, told)) == MAX_KEYS + BATCH_KEYS
 
 
 # --- misuse --------------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ def test_async_client_rejects_second_event_loop():
 
 @pytest.mark.asyncio
 async def test_put_rejects_oversized_value_before_sending(nodes):
-    async with AsyncClient(nodes[0].url, value_bytes_max=3) as client:
+    async with AsyncClient(nodes[0].url, max_value_bytes=3) as client:
         with pytest.raises(raftq.TooLarge):
             await client.put("q", "long")
     assert nodes[0].calls == []

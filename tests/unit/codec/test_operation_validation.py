@@ -11,7 +11,7 @@ from raftq_cluster.codec.entries import decode_segment, encode_segment, split_en
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import NUMBER_MAX
+from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.core.machine import Machine
 
 NAMES = st.sampled_from(["", "/q", "/r", "é", "/q*", "\x00"])
@@ -88,7 +88,7 @@ GOOD = [
     claim_docs(held("k"), task=("a", 1, "/q")),
     op.Restricted(op.RESTRICTED, "", b"", (("/a", 1),), transact()),
     op.Restricted(op.RESTRICTED, "", b"", (("/a", 1),), claim_docs(held("k"))),
-    op.WhenFull(op.WHEN_FULL, "", b"", ("bytes_held_max", 7), transact()),
+    op.WhenFull(op.WHEN_FULL, "", b"", ("max_bytes_held", 7), transact()),
     op.Verify(),
 ]  # fmt: skip
 
@@ -102,14 +102,14 @@ def test_check_segment_accepts_every_operation_kind(operation):
     "bad",
     [
         7, (), ("1",), (99,), (op.TICK, 1), (op.VERIFY, 1), (op.FORGET, (1,)), (op.CLAIM, "", b"", "", (1,), 1, 1, False),
-        (op.CLAIM, "", b"", "", ("/q",), NUMBER_MAX + 1, 1, False),
+        (op.CLAIM, "", b"", "", ("/q",), MAX_NUMBER + 1, 1, False),
         (op.MODIFY, "", b"", "", (("/q", "a"),), (), (), ()),
         (op.MODIFY, "", b"", "", (("/q", "a", 9, 0, b"", 0, 0, 0, "", False),), (), (), ()),
         (op.MODIFY, "", b"", "", (7,), (), (), ()),
         (op.CONFIGURE, "", b"", "/q", None, None, 0, None, None),
         (op.CONFIGURE, "", b"", "/q", "sideways", None, None, None, None),
         (op.CONFIGURE, "", b"", "/q", None, None, None), (op.COLLECT, "/q"), (op.COLLECT, "/q", -1), (op.COLLECT_DOCS, "/ns", 1, 2),
-        (op.RENEW, "", b"", "", (("a", -NUMBER_MAX - 1),), 1),
+        (op.RENEW, "", b"", "", (("a", -MAX_NUMBER - 1),), 1),
         (op.MODIFY, "", b"", "", (("/q", "a", 0, 0, "aGk=", 0, 0, 0, "", False),), (), (), ()),
         (op.CLAIM, "", "", "", ("/q",), 1, 1, False),
         (op.CLAIM, "", b"", "", "/q", 1, 1, False),

@@ -7,7 +7,7 @@ import pytest
 
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.files import signature_of
-from raftq_cluster.config.loader import FILE_BYTES_MAX, Loaded, load
+from raftq_cluster.config.loader import MAX_FILE_BYTES, Loaded, load
 from raftq_cluster.config.settings import (
     OPTIONS,
     OPTIONS_BY_PUBLIC_NAME,
@@ -72,7 +72,7 @@ def test_load_accepts_every_setting_as_flag_variable_and_key(tmp_path, option):
     samples |= {"acked_ends": "space"}
     samples |= {"log_level": "debug", "log_format": "json", "node_id": "n9", "data_dir": "d"}
     samples |= {"peer": "[::1]:8", "peer_advertise": "h:1", "join": "h:1,h:2"}
-    samples |= {"initial_cluster": "a=h:1,b=h:2", "drain_ms": "30s", "clock_skew_ms_max": "30"}
+    samples |= {"initial_cluster": "a=h:1,b=h:2", "drain_ms": "30s", "max_clock_skew_ms": "30"}
     samples |= {"postgres_dsn": "postgresql://h/d", "postgres_schema": "s", "postgres_poll": "true"}
     together = (("peer_cert", "peer_key", "peer_ca"), ("tls_cert", "tls_key", "tls_ca"))
     samples |= {name: "f" for names in together for name in names} | {
@@ -110,7 +110,7 @@ def test_every_option_has_help(option):
     ("text", "bytes_"), [("2048", 2048), ("8KiB", 8192), ("3MiB", 3 << 20), ("2GiB", 2 << 30)]
 )
 def test_load_accepts_binary_size_suffix(tmp_path, text, bytes_):
-    assert loaded(tmp_path, bytes_held_max=text).settings.bytes_held_max == bytes_
+    assert loaded(tmp_path, max_bytes_held=text).settings.max_bytes_held == bytes_
 
 
 @pytest.mark.parametrize(
@@ -126,11 +126,11 @@ def test_load_accepts_binary_size_suffix(tmp_path, text, bytes_):
         ("log_level", "loud", "debug or info or warning or error"),
         ("node_id", "a b", "a name"),
         ("data_dir", "", "a path"),
-        ("connections_max", "0", "a whole number from 1 to 1000000"),
-        ("connections_max", "many", "a whole number"),
-        ("connections_max", "9" * 5000, "a whole number"),
-        ("body_bytes_max", "5XiB", "a whole number"),
-        ("body_bytes_max", "1023", "a whole number from 1024"),
+        ("max_connections", "0", "a whole number from 1 to 1000000"),
+        ("max_connections", "many", "a whole number"),
+        ("max_connections", "9" * 5000, "a whole number"),
+        ("max_body_bytes", "5XiB", "a whole number"),
+        ("max_body_bytes", "1023", "a whole number from 1024"),
         ("drain", "soon", "a duration from 0s to 600s"),
         ("insecure", "maybe", "true or false"),
     ],
@@ -146,7 +146,7 @@ def test_load_rejects_bad_variable_by_name(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "line", ["connections-max = '9'", "data-dir = 3", "http = 7677", "text = {}"]
+    "line", ["max-connections = '9'", "data-dir = 3", "http = 7677", "text = {}"]
 )
 def test_load_rejects_wrong_type_naming_file_and_key(tmp_path, line):
     (tmp_path / "raftq.toml").write_text(line)
@@ -175,7 +175,7 @@ def test_load_skips_byte_order_mark(tmp_path):
 
 
 def test_load_rejects_oversized_file(tmp_path):
-    (tmp_path / "raftq.toml").write_bytes(b"#" * (FILE_BYTES_MAX + 1))
+    (tmp_path / "raftq.toml").write_bytes(b"#" * (MAX_FILE_BYTES + 1))
     assert "is not a settings file" in refusal(tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""Tasks whose leases expire again and again leave their queue: the setting ``claims_max``."""
+"""Tasks whose leases expire again and again leave their queue: the setting ``max_expired_leases``."""
 
 import pytest
 from tests.support.state_machine.task_table import TaskTable, renew, target
@@ -9,7 +9,7 @@ from raftq_cluster.core.events import EXPIRED, FAILED
 from raftq_cluster.core.outcomes import Renewed
 from raftq_cluster.core.patterns import ERRORS, companion_queue
 
-ONCE = op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, claims_max=1)
+ONCE = op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_expired_leases=1)
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ def test_companion_queue_truncates_long_name_to_fit_suffix() -> None:
 def test_max_expired_leases_dead_letters_bounded_number_of_tasks_per_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(state, "MOVED_MAX", 2)
+    monkeypatch.setattr(state, "MAX_MOVED", 2)
     table = TaskTable()
     table.do(ONCE)
     for _ in range(5):

@@ -34,24 +34,24 @@ PATTERNS = ["*", "/a*", "/a1", "/b*"]
 SETTINGS: dict[str, list[Any]] = {
     "order": ["fifo", "priority", "random"],
     "paused": [True, False],
-    "running_max": [2, 5],
+    "max_running": [2, 5],
     "rate": ["2/s", "20/s"],
-    "running_max_per_group": [1, 2],
-    "tasks_max": [9, 20],
-    "claims_max": [1, 2],
+    "max_running_per_group": [1, 2],
+    "max_tasks": [9, 20],
+    "max_expired_leases": [1, 2],
     "rate_per_group": ["1/s", "20/s"],
 }
 
 
 @pytest.fixture(autouse=True)
 def one_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queue_settings, "UPDATED_MAX", 1)
+    monkeypatch.setattr(queue_settings, "MAX_UPDATED", 1)
     monkeypatch.setattr(idempotency, "BLOCK_RECORDS", 1)
-    monkeypatch.setattr(docs, "DELETED_SETS_MAX", 1)
-    monkeypatch.setattr(rate_tokens, "_STEPS_MAX", 1)
-    for limit in ("ARRIVALS_MAX", "MOVED_MAX", "SORTED_MAX"):
+    monkeypatch.setattr(docs, "MAX_DELETED_SETS", 1)
+    monkeypatch.setattr(rate_tokens, "_MAX_STEPS", 1)
+    for limit in ("MAX_ARRIVALS", "MAX_MOVED", "MAX_SORTED"):
         monkeypatch.setattr(state, limit, 1)
-    for limit in ("ended_links_max", "groups_max"):
+    for limit in ("max_ended_links", "max_groups"):
         monkeypatch.setattr(Machine, limit, 1)
 
 

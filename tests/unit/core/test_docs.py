@@ -325,7 +325,7 @@ def test_empty_set_lock_is_kept_while_held() -> None:
 def test_empty_set_locks_are_evicted_early_above_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_KEPT_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS_KEPT", 2)
     table = DocTable()
     for number in range(4):
         (row,) = table.hold(f"k{number}", lease_ms=10).sets
@@ -338,7 +338,7 @@ def test_empty_set_locks_are_evicted_early_above_limit(
 def test_empty_set_locks_expire_in_bounded_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.DELETED_SETS_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_DELETED_SETS", 2)
     table = DocTable()
     table.hold("a", "b", "c", "d", "e", lease_ms=10)
     table.pass_ms(10 + EMPTY_WINDOW_MS)
@@ -350,7 +350,7 @@ def test_empty_set_locks_expire_in_bounded_batches(
 
 
 def test_empty_set_locks_are_never_evicted_while_held(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_KEPT_MAX", 1)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS_KEPT", 1)
     table = DocTable()
     table.hold("a", "b", "c")
     table.pass_ms(1)
@@ -358,16 +358,16 @@ def test_empty_set_locks_are_never_evicted_while_held(monkeypatch: pytest.Monkey
 
 
 def test_claim_docs_rejects_too_many_empty_sets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS", 2)
     table = DocTable()
     table.put_doc("a", "with docs")
     refused = table.refusal(claim_docs(held("a"), held("b"), held("c")))
-    assert (refused.code, refused.limit_name) == ("store_full", "empty_sets_max")
+    assert (refused.code, refused.limit_name) == ("store_full", "max_empty_sets")
     assert len(table.hold("with docs", "a", "b").sets) == 3
 
 
 def test_doc_deletion_heap_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.STALE_DELETIONS_MAX", 3)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_STALE_DELETIONS", 3)
     table = DocTable()
     (row,) = table.hold("k").sets
     for number in range(20):
@@ -381,11 +381,11 @@ def test_doc_deletion_heap_stays_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_claim_docs_rejects_oversized_response(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.handlers.doc_claims.CLAIM_BYTES_MAX", 1_000)
+    monkeypatch.setattr("raftq_cluster.core.handlers.doc_claims.MAX_CLAIM_BYTES", 1_000)
     table = DocTable()
     table.put_doc("a", value=bytes(700))
     refused = table.refusal(claim_docs(held("k")))
-    assert (refused.code, refused.limit_name) == ("too_large", "claim_bytes_max")
+    assert (refused.code, refused.limit_name) == ("too_large", "max_claim_bytes")
     assert table.do(claim_docs(held("k", omit_docs=True))).sets[0].version == 1
 
 

@@ -78,7 +78,7 @@ def test_namespaces_query_returns_counts() -> None:
 def test_namespaces_query_scans_many_namespaces_incrementally(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reads, "ROWS_MAX", 2)
+    monkeypatch.setattr(reads, "MAX_ROWS", 2)
     table = DocTable()
     rows = [table.put_doc(name, namespace=f"/{name}") for name in "abcdefg"]
 
@@ -96,7 +96,7 @@ def test_namespaces_query_scans_many_namespaces_incrementally(
 def test_namespaces_query_scans_large_namespace_incrementally(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reads, "ROWS_MAX", 2)
+    monkeypatch.setattr(reads, "MAX_ROWS", 2)
     table = filled()
     last = table.docs()[-1]
     steps, found = table.ask_in_steps(
@@ -109,7 +109,7 @@ def test_namespaces_query_scans_large_namespace_incrementally(
 def test_docs_query_is_incremental_and_point_in_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reads, "ROWS_MAX", 2)
+    monkeypatch.setattr(reads, "MAX_ROWS", 2)
     table = filled()
     rows = table.docs()
     query = queries.Docs(NS, (), None, "", "", 9, omit_values=False)

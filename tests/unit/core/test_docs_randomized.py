@@ -33,8 +33,8 @@ def check(machine: Machine) -> None:
 def test_doc_operations_are_deterministic_across_restore(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_KEPT_MAX", 2)
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.STALE_DELETIONS_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS_KEPT", 2)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_STALE_DELETIONS", 2)
     random = Random(seed)
     machine, now_ms = Machine(), START_MS
     twin: Machine | None = None

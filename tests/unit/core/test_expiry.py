@@ -106,7 +106,7 @@ def test_expiry_follows_task_to_new_queue(table: TaskTable) -> None:
 def test_expiry_is_batched_and_deterministic_across_restore(
     table: TaskTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(expiry, "EXPIRED_TASKS_MAX", 2)
+    monkeypatch.setattr(expiry, "MAX_EXPIRED_TASKS", 2)
     for number in range(5):
         table.insert("/a", f"code {number}", rare=KEPT if number % 2 else SOON)
     copy = TaskTable()
@@ -173,7 +173,7 @@ def test_expiry_spares_a_dead_lettered_task(table: TaskTable, move: dict[str, An
 def test_expiry_spares_a_queue_that_a_pause_has_not_reached_yet(
     table: TaskTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_settings, "UPDATED_MAX", 1)
+    monkeypatch.setattr(queue_settings, "MAX_UPDATED", 1)
     for queue in ("/a", "/b"):
         table.insert(queue, queue, rare=SOON)
     table.configure("*", paused=True)

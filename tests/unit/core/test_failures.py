@@ -7,9 +7,9 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers import reads
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Failure
+from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.queries import Failures, OneFailure
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.rights import READ
 from raftq_cluster.core.tables.error_masks import mask_error
 
 ERRORS = "/q/err"
@@ -99,7 +99,7 @@ def test_one_failure_finds_error_by_text_with_more_examples() -> None:
 
 
 def test_failures_query_scans_many_errors_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "SCANNED_MAX", 2)
+    monkeypatch.setattr(reads, "MAX_SCANNED", 2)
     table = TaskTable()
     for id_, err in zip("abcdef", ("gone", "one", "also gone", "two", "two", "three"), strict=True):
         fail(table, id_, err)

@@ -7,10 +7,10 @@ from tests.support.state_machine.doc_table import DocTable, doc, transact
 from tests.support.state_machine.task_table import TaskTable, change, modify, target
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 from raftq_cluster.core.outcomes import Modified, Refused, Transacted
 
-LIMIT = ("bytes_held_max", 7)
+LIMIT = ("max_bytes_held", 7)
 
 
 def when_full(operation: Any, key: str = "") -> op.WhenFull:
@@ -103,7 +103,7 @@ def test_when_full_does_not_leak_size_of_unreadable_task() -> None:
     for size in (1, 1_000):
         insert = op.Insert("/own", "x", value=b"x" * size)
         inner = modify(inserts=[insert], deletes=[target(secret)])
-        grants = (("/own", rights.ALL),)
+        grants = (("/own", permissions.ALL),)
         outcome = table.do(when_full(op.Restricted(op.RESTRICTED, "", b"", grants, inner)))
         assert isinstance(outcome, Refused)
         assert outcome.code == "dependency"
@@ -136,7 +136,10 @@ def test_when_full_passes_through_operation_that_cannot_grow() -> None:
     table = TaskTable()
     row = table.insert("/a")
     renew = op.Renew(op.RENEW, "", b"", "w1", (target(row),), 5)
-    for inner in (modify(), op.Restricted(op.RESTRICTED, "", b"", (("*", rights.ALL),), renew)):
+    for inner in (
+        modify(),
+        op.Restricted(op.RESTRICTED, "", b"", (("*", permissions.ALL),), renew),
+    ):
         assert table.do(when_full(inner)) == table.do(inner)
 
 

@@ -20,7 +20,7 @@ from raftq_cluster.core.outcomes import Collected
 from raftq_cluster.core.queries import Collectable, Collectables
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.snapshot import Record
-from raftq_cluster.core.tables.gc_index import SCANNED_MAX
+from raftq_cluster.core.tables.gc_index import MAX_SCANNED
 
 DUE = "/t/gc=0"
 LATER_MS = START_MS + 60_000
@@ -129,7 +129,7 @@ def test_collect_respects_limit(order: str) -> None:
 
 def test_collectables_is_not_starved_by_group_limited_tasks() -> None:
     table = DocTable()
-    table.do(change_settings("/a/*", running_max_per_group=1))
+    table.do(change_settings("/a/*", max_running_per_group=1))
     for _ in range(3):
         table.insert("/a/gc=0", group="g")
     table.claim_one("/a/gc=0")
@@ -166,7 +166,7 @@ def test_collectables_limit_spans_all_names() -> None:
 @pytest.mark.slow
 def test_collectables_scans_many_names_round_robin() -> None:
     table = DocTable()
-    names = [f"/q/gc=0/{number:06}" for number in range(2 * SCANNED_MAX)]
+    names = [f"/q/gc=0/{number:06}" for number in range(2 * MAX_SCANNED)]
     late = [op.Insert(name, name, op.DELAY, 10**6) for name in names]
     table.entry(
         *[modify(inserts=late[start : start + 1_000]) for start in range(0, len(late), 1_000)]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq_cluster.core.tables.gc_index import SCANNED_MAX, GcIndex, rotating_slice
+from raftq_cluster.core.tables.gc_index import MAX_SCANNED, GcIndex, rotating_slice
 from raftq_cluster.core.tables.gc_names import MALFORMED
 
 HOUR_MS = 3_600_000
@@ -42,14 +42,14 @@ def test_gc_index_remove_leaves_no_buckets() -> None:
     assert gc_index.due(0, 0) == (["n1"], 0)
 
 
-@pytest.mark.parametrize("count", [SCANNED_MAX, 2 * SCANNED_MAX, 2 * SCANNED_MAX + 7])
+@pytest.mark.parametrize("count", [MAX_SCANNED, 2 * MAX_SCANNED, 2 * MAX_SCANNED + 7])
 def test_gc_index_due_is_bounded_and_round_robin(count: int) -> None:
     gc_index = marked_with({str(number): number * 1_000 for number in range(count)})
-    rounds = -(-count // SCANNED_MAX)
+    rounds = -(-count // MAX_SCANNED)
     seen: list[str] = []
     for turn in range(rounds):
         names, before = gc_index.due(count * 1_000, turn)
-        assert len(names) <= SCANNED_MAX
+        assert len(names) <= MAX_SCANNED
         assert before == 0
         seen += names
     assert seen == [str(number) for number in range(count)]
@@ -58,10 +58,10 @@ def test_gc_index_due_is_bounded_and_round_robin(count: int) -> None:
 
 def test_gc_index_rotation_pairs_every_name_window_with_every_item_window() -> None:
     """Both counts are above the limit, and one turn serves both."""
-    names = marked_with({str(number): 0 for number in range(2 * SCANNED_MAX)})
+    names = marked_with({str(number): 0 for number in range(2 * MAX_SCANNED)})
     met = set()
     for turn in range(4):
         found, further = names.due(0, turn)
-        first = next(rotating_slice(range(2 * SCANNED_MAX), 2 * SCANNED_MAX, further))
+        first = next(rotating_slice(range(2 * MAX_SCANNED), 2 * MAX_SCANNED, further))
         met.add((found[0], first))
     assert len(met) == 4

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftq_cluster.core.rights import ADMIN, READ, allows, covers, overlaps
+from raftq_cluster.core.permissions import ADMIN, READ, allows, covers, overlaps
 
 MINE = (("/a/*", READ), ("/b", READ | ADMIN))
 

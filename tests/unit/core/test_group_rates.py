@@ -50,7 +50,7 @@ def test_group_use_reports_usage_of_limits() -> None:
     table.claim_one("/a")
     assert table.ask(GroupUse("/a", "x")) == (0, table.now_ms + 60_000)
     configure = op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None)
-    table.do(configure._replace(running_max_per_group=5))
+    table.do(configure._replace(max_running_per_group=5))
     assert table.ask(GroupUse("/a", "x")) == (1, 0)
     assert table.ask(GroupUse("/b", "x")) == (0, 0)
 
@@ -105,7 +105,7 @@ def test_rate_per_group_throttling_survives_restore() -> None:
 def test_rate_per_group_evicts_oldest_groups_above_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rate_tokens, "KEPT_MAX", 1)
+    monkeypatch.setattr(rate_tokens, "MAX_KEPT", 1)
     table = table_of(*"xxyy", rate="1/m")
     assert taken(table) == ["x0", "y2"]
     table.pass_ms(1)
@@ -115,7 +115,7 @@ def test_rate_per_group_evicts_oldest_groups_above_limit(
 def test_rate_per_group_unthrottles_bounded_number_of_groups_per_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Machine, "groups_max", 2)
+    monkeypatch.setattr(Machine, "max_groups", 2)
     table = table_of(*"vvwwxxyyzz", rate="1/m")
     assert len(taken(table)) == 5
     table.now_ms += 60_000
@@ -129,7 +129,7 @@ def test_rate_per_group_unthrottles_bounded_number_of_groups_per_entry(
 def test_rate_per_group_change_updates_bounded_number_of_groups_per_entry(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Machine, "groups_max", 2)
+    monkeypatch.setattr(Machine, "max_groups", 2)
     table = table_of(*"xxyyzz", rate="1/h")
     assert len(taken(table)) == 3
     set_rate(table, None)
@@ -148,7 +148,7 @@ def test_restore_rejects_rate_token_of_unknown_queue() -> None:
 def test_import_begin_clears_pending_group_unthrottling(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(Machine, "groups_max", 1)
+    monkeypatch.setattr(Machine, "max_groups", 1)
     table = table_of(*"xyz", rate="1/h")
     for row in table.claim("/a", limit=3):
         table.delete(row)

@@ -12,10 +12,10 @@ from raftq_cluster.core.outcomes import LostTask
 from raftq_cluster.core.tables.groups import GroupedReady
 
 
-def table_of(*groups: str, order: str = "fifo", group_max: int | None = None) -> TaskTable:
+def table_of(*groups: str, order: str = "fifo", max_group: int | None = None) -> TaskTable:
     """A queue with a task for each of these names, whose ids are name and number."""
     table = TaskTable()
-    limit = {"running_max_per_group": group_max}
+    limit = {"max_running_per_group": max_group}
     table.do(op.Configure(op.CONFIGURE, "", b"", "/a", order, None, None, **limit))
     for number, group in enumerate(groups):
         table.insert("/a", f"{group}{number}", group=group)
@@ -71,7 +71,7 @@ def test_order_change_keeps_group_rotation() -> None:
 
 
 def test_max_running_per_group_caps_claimed_tasks() -> None:
-    table = table_of(*"xxxyy", "", "", group_max=1)
+    table = table_of(*"xxxyy", "", "", max_group=1)
     assert taken(table) == ["x0", "y3", "5", "6"]
     assert not table.machine.claim_needs_entry(["/a"], table.now_ms)
     table.insert("/a", "x9", group="x")
@@ -82,13 +82,13 @@ def test_max_running_per_group_caps_claimed_tasks() -> None:
 
 
 def test_max_running_per_group_change_applies_immediately() -> None:
-    table = table_of(*"xxxx", group_max=1)
+    table = table_of(*"xxxx", max_group=1)
     assert len(taken(table)) == 1
-    limit = op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, running_max_per_group=3)
+    limit = op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, max_running_per_group=3)
     table.do(limit)
     assert table.ready == {"/a": 2}
     assert len(taken(table)) == 2
-    table.do(limit._replace(running_max_per_group=None))
+    table.do(limit._replace(max_running_per_group=None))
     assert len(taken(table)) == 1
 
 
@@ -99,23 +99,23 @@ def test_max_running_per_group_change_moves_no_group(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(
         GroupedReady, "_enter_line", lambda _, group, turn: moved.append(group.name)
     )
-    for group_max, free in ((1, 30), (2, 80), (None, 130)):
-        limit = {"running_max_per_group": group_max}
+    for max_group, free in ((1, 30), (2, 80), (None, 130)):
+        limit = {"max_running_per_group": max_group}
         table.do(op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, **limit))
         assert table.machine.queues["/a"].claimable_count(table.now_ms) == free
     assert not moved
 
 
 def test_max_running_per_group_increase_keeps_rotation() -> None:
-    table = table_of(*"xxyyz", group_max=1)
+    table = table_of(*"xxyyz", max_group=1)
     assert taken(table, 2) == ["x0", "y2"]
-    table.do(op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, running_max_per_group=2))
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/a", "fifo", None, None, max_running_per_group=2))
     assert taken(table) == ["z4", "x1", "y3"]
 
 
 @pytest.mark.parametrize("arrival", [op.LEASE, dialect.HOLD_UNTIL])
 def test_max_running_per_group_rejects_leasing_change_over_limit(arrival: int) -> None:
-    table = table_of(*"xxy", group_max=1)
+    table = table_of(*"xxy", max_group=1)
     lease = {"arrival": arrival, "ms": table.now_ms + 9}
     both = [change(table.task(id_), **lease) for id_ in ("x0", "x1", "y2")]
     (failed,) = table.refused(modify(changes=both))
@@ -125,7 +125,7 @@ def test_max_running_per_group_rejects_leasing_change_over_limit(arrival: int) -
 
 
 def test_max_running_per_group_rejects_late_renewal_at_limit() -> None:
-    table = table_of(*"xx", group_max=1)
+    table = table_of(*"xx", max_group=1)
     late = table.claim_one("/a", lease_ms=10)
     table.pass_ms(10)
     table.change(table.task("x1"), arrival=op.LEASE, ms=5_000)
@@ -145,7 +145,7 @@ def test_move_keeps_task_group() -> None:
 
 def test_collect_respects_max_running_per_group() -> None:
     table = TaskTable()
-    limit = op.Configure(op.CONFIGURE, "", b"", "*", None, None, None, running_max_per_group=1)
+    limit = op.Configure(op.CONFIGURE, "", b"", "*", None, None, None, max_running_per_group=1)
     table.do(limit)
     for group in "xxy":
         table.insert("/a/gc=0", group=group)

@@ -8,7 +8,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.restore import restore
 
-CHAIN_MAX = 2**64 - 1
+MAX_CHAIN = 2**64 - 1
 
 
 def pair(bug: str = "") -> tuple[TaskTable, TaskTable]:
@@ -29,7 +29,7 @@ def test_applied_hash_changes_with_every_entry_even_empty() -> None:
         table.entry()
         seen.add(table.machine.applied_hash)
     assert len(seen) == 4
-    assert all(0 <= chain <= CHAIN_MAX for chain in seen)
+    assert all(0 <= chain <= MAX_CHAIN for chain in seen)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +65,7 @@ def test_applied_hash_covers_index_and_bytes_of_non_machine_entry() -> None:
 def test_applied_hash_stays_in_range_for_huge_numbers(seed: int, now_ms: int) -> None:
     machine = Machine()
     machine.apply(1, now_ms, seed, [], 2**70)
-    assert 0 <= machine.applied_hash <= CHAIN_MAX
+    assert 0 <= machine.applied_hash <= MAX_CHAIN
 
 
 def test_applied_hash_detects_lost_idempotency_key() -> None:

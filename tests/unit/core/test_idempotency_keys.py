@@ -19,7 +19,7 @@ from tests.unit.core.test_state_import import fresh, moved
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.state_import import discard
 from raftq_cluster.core.outcomes import Claimed, Done, Modified, Refused, Transacted
 from raftq_cluster.core.restore import restore
@@ -205,12 +205,12 @@ def test_forget_out_of_order_keeps_expiry_of_other_keys() -> None:
 def test_full_key_table_rejects_new_keys_and_serves_known_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
     table = TaskTable()
     first = table.do(INSERT)
     other = modify(inserts=[op.Insert("/a", "y")], key="other")
     refused = table.do(other)
-    assert refused == Refused("store_full", "the limit keys_held_max is 1", (), "keys_held_max", 1)
+    assert refused == Refused("store_full", "the limit max_keys_held is 1", (), "max_keys_held", 1)
     assert table.do(INSERT) == first
     assert isinstance(table.do(other._replace(key="")), Modified)
 
@@ -221,7 +221,7 @@ def test_full_key_table_lets_running_work_finish(
     table = TaskTable()
     table.insert("/a", "x")
     table.do(configure("/b", paused=True, key="k1"))
-    monkeypatch.setattr(idempotency, "KEYS_MAX", 2)
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
     (held,) = table.do(claim("/a", key="k2")).tasks
     assert refusal_code(table.do(INSERT)) == "store_full"
     ((renewed,), _) = table.do(renew(target(held), key="k3"))
@@ -232,9 +232,9 @@ def test_full_key_table_lets_running_work_finish(
 def test_full_key_table_rejects_restricted_insert(monkeypatch: pytest.MonkeyPatch) -> None:
     table = TaskTable()
     table.do(configure("/b", paused=True, key="k1"))
-    monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
     inner = INSERT._replace(key="", mark=b"")
-    guarded = op.Restricted(op.RESTRICTED, "k2", b"", (("/a", rights.INSERT),), inner)
+    guarded = op.Restricted(op.RESTRICTED, "k2", b"", (("/a", permissions.INSERT),), inner)
     assert refusal_code(table.do(guarded)) == "store_full"
 
 
@@ -244,7 +244,7 @@ def test_full_key_table_rejects_doc_insert_but_not_doc_delete(
     table = TaskTable()
     table.do(transact(doc_inserts=[doc("d", "k")]))
     table.do(configure("/b", paused=True, key="k1"))
-    monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
     more = transact(key="k2", doc_inserts=[doc("e", "k")])
     assert refusal_code(table.do(more)) == "store_full"
     done = table.do(transact(key="k3", doc_deletes=[op.DocTarget("/ns", "d", 0)]))
@@ -266,7 +266,7 @@ def test_cached_outcome_of_large_batch_is_compact_and_complete() -> None:
 def test_full_key_table_rejection_is_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     table = TaskTable()
     table.do(configure("/a", paused=True, key="first"))
-    monkeypatch.setattr(idempotency, "KEYS_MAX", 1)
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 1)
     assert refusal_code(table.do(INSERT)) == "store_full"
     table.do(op.Forget(op.FORGET, ("first",)))
     assert isinstance(table.do(INSERT), Modified)
@@ -277,9 +277,9 @@ def test_key_table_bounds_bytes_of_cached_outcomes(monkeypatch: pytest.MonkeyPat
     table.do(modify(inserts=[op.Insert("/a", f"task-{n}") for n in range(1_000)], key="k1"))
     key_bytes = table.machine.usage()[3]
     assert key_bytes > 10_000
-    monkeypatch.setattr(idempotency, "KEY_BYTES_MAX", key_bytes)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", key_bytes)
     refused = table.do(INSERT)
-    assert (refused.code, refused.limit_name) == ("store_full", "key_bytes_held_max")
+    assert (refused.code, refused.limit_name) == ("store_full", "max_key_bytes_held")
     assert refused.limit == key_bytes
 
 

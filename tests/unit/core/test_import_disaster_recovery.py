@@ -54,7 +54,7 @@ def test_import_end_paused_retry_does_not_pause_again() -> None:
 def test_import_end_paused_fails_at_pattern_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(state_import, "PATTERNS_MAX", 1)
+    monkeypatch.setattr(state_import, "MAX_PATTERNS", 1)
     source = fresh()
     source.do(op.Configure(op.CONFIGURE, "", b"", "/a", None, True, None))
     target, state = fresh(), cut(source.machine)

@@ -211,7 +211,7 @@ def test_rejected_enq_consumes_no_id() -> None:
 def test_numbered_queues_are_bounded_and_never_reuse_ids(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(numbered_queues, "KEPT_MAX", 3)
+    monkeypatch.setattr(numbered_queues, "MAX_KEPT", 3)
     table = TaskTable()
     given: dict[str, int] = {}
     for turn in range(3):

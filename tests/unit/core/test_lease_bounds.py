@@ -50,7 +50,7 @@ def granted_ms(table: DocTable, queue: str, lease_ms: int) -> int:
 def test_clamp_lease_ms_applies_bounds(
     asked_ms: int, low: int | None, high: int | None, lease_ms: int
 ) -> None:
-    bounds = SettingsRow(lease_ms_min=low, lease_ms_max=high)
+    bounds = SettingsRow(min_lease_ms=low, max_lease_ms=high)
     assert bounds.clamp_lease_ms(asked_ms) == lease_ms
 
 

@@ -7,13 +7,13 @@ from raftq_cluster.codec.checks import check_snapshot
 from raftq_cluster.codec.snapshots import decode_chunk, encode_chunk
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.restore import restore
-from raftq_cluster.core.tables.lease_grace import GRACE_MS_MAX
+from raftq_cluster.core.tables.lease_grace import MAX_GRACE_MS
 
 
 @pytest.fixture
 def table() -> TaskTable:
     table = TaskTable()
-    table.do(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, claims_max=1))
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_expired_leases=1))
     table.insert("/a", "t")
     return table
 
@@ -27,7 +27,7 @@ def test_grace_period_allows_renewal_after_outage_of_any_length(table: TaskTable
     held = table.claim_one("/a", lease_ms=10_000)
     outage(table, 3_600_000)
     table.pass_ms(0)
-    table.pass_ms(GRACE_MS_MAX - 1)
+    table.pass_ms(MAX_GRACE_MS - 1)
     (renewed,) = table.do(renew(target(held))).renewed
     assert renewed.expired_leases == 0
 

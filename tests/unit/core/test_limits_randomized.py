@@ -37,15 +37,15 @@ class Walk:
 
     def configure(self) -> op.Configure:
         random = self.random
-        running_max, rate = random.choice((None, 1, 3)), random.choice(RATES)
+        max_running, rate = random.choice((None, 1, 3)), random.choice(RATES)
         paused, order = random.choice((None, None, True)), random.choice((None, "fifo", "priority"))
         pattern = random.choice((*QUEUES, "/*"))
         limits = {
-            "running_max": running_max,
+            "max_running": max_running,
             "rate": rate,
-            "running_max_per_group": random.choice((None, 1, 2)),
-            "tasks_max": random.choice((None, 30)),
-            "claims_max": random.choice((None, 1, 2)),
+            "max_running_per_group": random.choice((None, 1, 2)),
+            "max_tasks": random.choice((None, 30)),
+            "max_expired_leases": random.choice((None, 1, 2)),
             "rate_per_group": random.choice(RATES),
         }
         return op.Configure(op.CONFIGURE, "", b"", pattern, order, paused, None, **limits)
@@ -89,7 +89,7 @@ def test_queue_limits_are_deterministic_across_restore(seed: int) -> None:
 def test_rate_never_exceeds_one_second_plus_burst() -> None:
     walk = Walk(1)
     walk.entry(
-        op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, running_max=4, rate="5/s")
+        op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, max_running=4, rate="5/s")
     )
     handed_out: deque[int] = deque()
     most: Counter[str] = Counter()

@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
-from raftq_cluster.core.tables.list_view import COPIED_MAX
+from raftq_cluster.core.tables.list_view import MAX_COPIED
 from raftq_cluster.core.tables.prng import Prng
 from raftq_cluster.core.tables.task_lists import FIFO, RANDOM, Item, Owner, ReadyTasks, WaitingTasks
 
-COUNT = COPIED_MAX + 100
+COUNT = MAX_COPIED + 100
 
 
 def member(seq: int) -> Item:

@@ -91,7 +91,7 @@ def test_stats_separate_ready_claimed_and_delayed() -> None:
     assert stats.max_claims == 1
 
 
-def test_stats_max_expired_leases_tracks_claims_moves_and_deletes() -> None:
+def test_stats_max_claims_tracks_claims_moves_and_deletes() -> None:
     table = TaskTable()
     table.insert("/a", "often")
     table.insert("/b", "once")
@@ -170,7 +170,7 @@ def test_stuck_query_finds_paused_and_unclaimed_queues() -> None:
 
 
 def test_stuck_query_scans_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "SCANNED_MAX", 2)
+    monkeypatch.setattr(reads, "MAX_SCANNED", 2)
     table = filled()
     table.configure("*", paused=True)
     ended = table.tasks("/a/one")[0]
@@ -183,7 +183,7 @@ def test_stuck_query_scans_incrementally(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_largest_queues_query_ranks_and_totals_incrementally(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reads, "SCANNED_MAX", 3)
+    monkeypatch.setattr(reads, "MAX_SCANNED", 3)
     table = filled()
     for queue in ("/a/two/err", "/a/two/done/gc=0"):
         table.insert(queue)
@@ -199,7 +199,7 @@ def test_largest_queues_query_ranks_and_totals_incrementally(
 
 
 def test_queues_query_scans_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "ROWS_MAX", 2)
+    monkeypatch.setattr(reads, "MAX_ROWS", 2)
     table = filled()
     last = table.tasks("/b/key=value")
     query = queries.Queues((), (), 9)
@@ -219,7 +219,7 @@ def rest_of(listing: Generator[None, None, Any]) -> Any:
 
 def test_tasks_query_includes_task_that_changes_state_during_scan() -> None:
     table = TaskTable()
-    for number in range(3 * reads.TASK_BATCH_MIN):
+    for number in range(3 * reads.MIN_TASK_BATCH):
         table.insert("/a", f"{number:03d}", arrival=op.DELAY, ms=1_000 if number == 150 else 9_000)
     table.insert("/a", "held")
     table.claim_one("/a", lease_ms=600_000)

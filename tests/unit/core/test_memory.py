@@ -11,13 +11,13 @@ from raftq_cluster.core import operations as op
 
 TASKS = 2_000
 VALUE_BYTES = 64
-BYTES_MAX = 330 if machine.__file__.endswith(".py") else 270  # the compiled build needs less
+MAX_BYTES = 330 if machine.__file__.endswith(".py") else 270  # the compiled build needs less
 
 
 @pytest.mark.parametrize("fields", [{}, {"priority": 7}, {"group": "a customer"}])
 @pytest.mark.slow
 def test_waiting_task_memory_overhead_is_bounded(fields: dict[str, Any]) -> None:
-    assert bytes_a_task(fields) <= BYTES_MAX
+    assert bytes_a_task(fields) <= MAX_BYTES
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ SOME = 5
 @pytest.fixture(autouse=True)
 def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an entry sort five tasks."""
-    monkeypatch.setattr(state, "SORTED_MAX", SOME)
+    monkeypatch.setattr(state, "MAX_SORTED", SOME)
 
 
 def sorted_count(table: TaskTable) -> int:
@@ -81,7 +81,7 @@ def test_order_change_is_deterministic_across_restore(seed: int, groups: list[st
 
 
 def test_sorted_list_keeps_items_sorted_in_bounded_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sorted_list, "PART_MAX", 4)
+    monkeypatch.setattr(sorted_list, "MAX_PART", 4)
     random = Random(1)
     found, members = SortedList[int](lambda number: number), set[int]()
     for size in (100, 0, 60, 0):

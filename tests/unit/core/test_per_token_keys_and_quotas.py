@@ -1,6 +1,6 @@
 """Each token has its own idempotency keys, and a share of what is remembered.
 
-Operations have the name of their token behind the key: "k shop". "*" before the name says that it has all rights.
+Operations have the name of their token behind the key: "k shop". "*" before the name says that it has all permissions.
 """
 
 from typing import Any
@@ -12,7 +12,7 @@ from tests.support.state_machine.task_table import TaskTable, configure, modify,
 from tests.unit.core.test_state_import import moved
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 from raftq_cluster.core.outcomes import DocsClaimed, Done, Modified, Refused
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.tables import idempotency
@@ -63,12 +63,12 @@ def test_forget_drops_only_own_tokens_keys() -> None:
 
 
 def test_key_quota_stops_one_token_filling_key_table(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idempotency, "KEY_BYTES_MAX", 6_000)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", 6_000)
     table = TaskTable()
     outcomes = [table.do(insert(f"x{number}", f"k{number} guest")) for number in range(9)]
     assert [isinstance(outcome, Modified) for outcome in outcomes] == [True] * 5 + [False] * 4
     refused = outcomes[-1]
-    assert refused.detail == "the limit key_bytes_held_max is 6000, and the share of one token 3000"
+    assert refused.detail == "the limit max_key_bytes_held is 6000, and the share of one token 3000"
     done = configure("/a", paused=True, mark=MARK)  # it inserts nothing: there is room for a while
     assert table.do(done._replace(key="c guest")) == Done()
     restored(table)
@@ -79,11 +79,11 @@ def test_key_quota_stops_one_token_filling_key_table(monkeypatch: pytest.MonkeyP
 
 
 def test_key_quota_exempts_token_with_all_permissions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(idempotency, "KEY_BYTES_MAX", 6_000)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", 6_000)
     table = TaskTable()
     outcomes = [table.do(insert(f"x{number}", f"k{number} *ops")) for number in range(11)]
     assert all(isinstance(outcome, Modified) for outcome in outcomes[:10])
-    assert outcomes[-1].detail == "the limit key_bytes_held_max is 6000"
+    assert outcomes[-1].detail == "the limit max_key_bytes_held is 6000"
 
 
 def test_renew_of_only_lost_tasks_is_not_cached() -> None:
@@ -93,17 +93,17 @@ def test_renew_of_only_lost_tasks_is_not_cached() -> None:
 
 
 def guarded(operation: Any, key: str) -> op.Restricted:
-    return op.Restricted(op.RESTRICTED, key, b"", (("/ns", rights.CLAIM),), operation)
+    return op.Restricted(op.RESTRICTED, key, b"", (("/ns", permissions.CLAIM),), operation)
 
 
 def test_empty_set_quota_stops_one_token_taking_all_locks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_MAX", 4)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS", 4)
     table = DocTable()
     table.put_doc("d", "full")
     assert isinstance(table.do(claim_docs(held("a"), held("full"), key=" guest")), DocsClaimed)
     task = ("none", 0, "")
     refused = table.refusal(claim_docs(held("b"), held("c"), key=" guest"))
-    assert refused.detail == "the limit empty_sets_max is 4, and the share of one token 2"
+    assert refused.detail == "the limit max_empty_sets is 4, and the share of one token 2"
     assert table.refusal(guarded(claim_docs(held("b"), task=task), " guest")).code == "dependency"
     assert isinstance(table.do(guarded(claim_docs(held("b")), "k guest")), DocsClaimed)
     restored(table)
@@ -118,7 +118,7 @@ def test_empty_set_quota_stops_one_token_taking_all_locks(monkeypatch: pytest.Mo
 def test_empty_set_quota_counts_set_whenever_it_is_empty(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS", 2)
     table = DocTable()
     row = table.put_doc("d", "a")
     table.do(claim_docs(held("a"), held("b"), key=" guest"))
@@ -132,7 +132,7 @@ def test_empty_set_quota_counts_set_whenever_it_is_empty(
 def test_export_carries_token_locks_and_keys_but_no_quota_usage(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_MAX", 4)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS", 4)
     source = DocTable()
     source.do(claim_docs(held("a"), held("b"), key=" guest"))
     first = source.do(insert("x", "k shop"))

@@ -14,7 +14,7 @@ LEASE = {"arrival": op.LEASE, "ms": 5_000}
 def table() -> TaskTable:
     """A queue of which two tasks can be held, with five in it."""
     table = TaskTable()
-    table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", "fifo", None, None, running_max=2))
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", "fifo", None, None, max_running=2))
     for number in range(5):
         table.insert("/a", f"t{number}")
     return table
@@ -78,22 +78,22 @@ def test_max_running_applies_to_claimed_task_moved_in(table: TaskTable) -> None:
 
 def test_max_running_increase_frees_slots_and_decrease_drains(table: TaskTable) -> None:
     held = table.claim("/a", limit=2)
-    raised = op.Configure(op.CONFIGURE, "", b"", "/a*", "fifo", None, None, running_max=4)
+    raised = op.Configure(op.CONFIGURE, "", b"", "/a*", "fifo", None, None, max_running=4)
     table.do(raised)
     assert table.ready == {"/a": 2}
-    table.do(raised._replace(running_max=1))
+    table.do(raised._replace(max_running=1))
     table.delete(held[0])
     assert table.claim("/a") == ()
-    table.do(raised._replace(running_max=None))
+    table.do(raised._replace(max_running=None))
     assert len(table.do(claim("/a", limit=9)).tasks) == 3
 
 
 def test_max_tasks_accepts_insert_only_if_another_task_leaves(table: TaskTable) -> None:
-    table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", None, None, None, tasks_max=5))
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", None, None, None, max_tasks=5))
     one_more = op.Insert("/a", "x")
     refused = table.do(modify(inserts=[one_more]))
     assert isinstance(refused, Refused)
-    assert refused.detail == "the limit tasks_max is 5 for the queue /a"
+    assert refused.detail == "the limit max_tasks is 5 for the queue /a"
     replaced = modify(inserts=[one_more], deletes=[target(table.task("t0"))])
     assert isinstance(table.do(replaced), Modified)
     unmoved = [change(table.task("t1"), priority=1)]

@@ -110,7 +110,7 @@ def test_rate_is_not_reset_by_emptying_queue() -> None:
 def test_rate_state_is_dropped_for_refilled_queues(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rate_tokens, "KEPT_MAX", 2)
+    monkeypatch.setattr(rate_tokens, "MAX_KEPT", 2)
     table = TaskTable()
     set_rate(table, "1/m", "*")
     for name in "abc":

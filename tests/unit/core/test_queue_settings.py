@@ -68,11 +68,11 @@ def test_change_settings_keeps_other_fields() -> None:
 
 def test_change_settings_rejects_only_changes_that_invert_lease_bounds() -> None:
     table = TaskTable()
-    table.do(change_settings("/a", lease_ms_max=10))
-    refused = table.do(change_settings("/a", lease_ms_min=11))
-    assert refused == Refused("invalid", "lease_ms_min 11 is above lease_ms_max 10")
+    table.do(change_settings("/a", max_lease_ms=10))
+    refused = table.do(change_settings("/a", min_lease_ms=11))
+    assert refused == Refused("invalid", "min_lease_ms 11 is above max_lease_ms 10")
     refused = table.do(change_settings("/a", lease_ms=11))
-    assert refused == Refused("invalid", "lease_ms 11 is not between lease_ms_min and lease_ms_max")
+    assert refused == Refused("invalid", "lease_ms 11 is not between min_lease_ms and max_lease_ms")
     table.do(op.Configure(op.CONFIGURE, "", b"", "/a", None, None, None, 11, 10))
     assert table.do(change_settings("/a", paused=True)) == Done()
 
@@ -154,13 +154,13 @@ def test_settings_apply_to_queue_created_later() -> None:
 def test_configure_at_pattern_limit_still_changes_and_removes_patterns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(settings_table, "PATTERNS_MAX", 2)
+    monkeypatch.setattr(settings_table, "MAX_PATTERNS", 2)
     table = TaskTable()
     table.configure("/a", lease_ms=5)
     table.configure("/b", lease_ms=5)
     refused = table.do(configure("/c", lease_ms=5))
     assert isinstance(refused, Refused)
-    assert (refused.code, refused.limit_name) == ("store_full", "settings_max")
+    assert (refused.code, refused.limit_name) == ("store_full", "max_settings")
     table.configure("/a", lease_ms=6)
     table.configure("/b")
     table.configure("/c", lease_ms=5)
@@ -169,7 +169,7 @@ def test_configure_at_pattern_limit_still_changes_and_removes_patterns(
 
 def test_configure_rejection_can_be_retried_with_same_key(monkeypatch: pytest.MonkeyPatch) -> None:
     """``store_full`` is retryable: its answer must not be kept."""
-    monkeypatch.setattr(settings_table, "PATTERNS_MAX", 1)
+    monkeypatch.setattr(settings_table, "MAX_PATTERNS", 1)
     table = TaskTable()
     table.configure("/a", lease_ms=5)
     assert isinstance(table.do(configure("/b", lease_ms=5, key="k")), Refused)
@@ -190,13 +190,13 @@ def test_claim_of_paused_queue_is_not_cached() -> None:
 def test_settings_table_put_does_not_scan_other_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     table = settings_table.SettingsTable()
     for number in range(9):
-        table.put(SettingsRow(f"/a{number}*", "fifo", None, None, running_max=number))
+        table.put(SettingsRow(f"/a{number}*", "fifo", None, None, max_running=number))
     looked_at = []
     original = settings_table.SettingsRow.has_limits.fget
     assert original is not None
 
     def has_limits(one: settings_table.SettingsRow) -> bool:
-        looked_at.append(one.running_max)
+        looked_at.append(one.max_running)
         return bool(original(one))
 
     monkeypatch.setattr(settings_table.SettingsRow, "has_limits", property(has_limits))

@@ -84,7 +84,7 @@ def test_removing_a_rate_wakes_claims_whose_token_was_just_due() -> None:
 
 def test_import_forgets_the_same_refusals_after_a_restore(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency, "BLOCK_RECORDS", 2)
-    monkeypatch.setattr(idempotency, "EXPIRED_MAX", 4)
+    monkeypatch.setattr(idempotency, "MAX_EXPIRED", 4)
     table = TaskTable()
     for key in "abcde":
         table.refused(modify(deletes=[op.Target("gone", 0)], key=key))
@@ -125,9 +125,9 @@ def test_import_refuses_settings_and_rate_tokens_after_their_queue(late: Any) ->
     assert isinstance(table.do(op.Import(op.IMPORT, "part", "file", 0, part)), Refused)
 
 
-def test_lease_that_expires_during_an_import_counts_toward_claims_max() -> None:
+def test_lease_that_expires_during_an_import_counts_toward_max_expired_leases() -> None:
     source, table = TaskTable(), TaskTable()
-    source.do(change_settings("/q", claims_max=1))
+    source.do(change_settings("/q", max_expired_leases=1))
     source.insert("/q", "a")
     source.claim_one("/q", lease_ms=1_000)
     records = [record for chunk in source.machine.snapshot() for record in chunk][1:-1]

@@ -1,4 +1,4 @@
-"""New tasks that wait for others, inserted by somebody with few rights: the answer does not tell which tasks exist."""
+"""New tasks that wait for others, inserted by somebody with few permissions: the answer does not tell which tasks exist."""
 
 from typing import Any
 
@@ -6,10 +6,10 @@ import pytest
 from tests.support.state_machine.doc_table import DocTable, transact
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import queries, rights
+from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.outcomes import Refused, TaskRow, Transacted
 
-GUEST = (("/blog/comments", rights.INSERT),)
+GUEST = (("/blog/comments", permissions.INSERT),)
 NAMED = "/payroll:raise"
 
 
@@ -26,7 +26,7 @@ def waiting(*after: str, delay_ms: int = 0) -> op.Transact:
     )
 
 
-def answers(operation: op.Transact, grants: rights.Grants = GUEST) -> list[Any]:
+def answers(operation: op.Transact, grants: permissions.Grants = GUEST) -> list[Any]:
     """Give the answers to the operation and its dry run."""
     tasks = table()
     foretold = tasks.ask(queries.DryRun(operation, grants))
@@ -49,7 +49,7 @@ def test_restricted_link_blocks_on_unreadable_task() -> None:
 
 
 def test_restricted_link_response_names_only_readable_tasks() -> None:
-    grants = (*GUEST, ("/seen", rights.READ))
+    grants = (*GUEST, ("/seen", permissions.READ))
     tasks = table()
     tasks.insert("/seen", "seen")
     operation = op.Restricted(op.RESTRICTED, "", b"", grants, waiting("december", "seen"))
@@ -63,6 +63,6 @@ def test_restricted_link_to_queue_prefixed_id_requires_permission(
 ) -> None:
     forbidden = Refused("forbidden", "this needs the right read on queue /payroll")
     assert answers(waiting(id_)) == [forbidden] * 2
-    for right in (rights.READ, rights.INSERT):
+    for right in (permissions.READ, permissions.INSERT):
         _, done = answers(waiting(id_), (*GUEST, ("/payroll", right)))
         assert isinstance(done, Transacted)

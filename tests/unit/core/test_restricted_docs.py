@@ -1,12 +1,12 @@
-"""Transactions and claims of docs by somebody with few rights: what cannot be read does not exist."""
+"""Transactions and claims of docs by somebody with few permissions: what cannot be read does not exist."""
 
 from tests.support.state_machine.doc_table import DocTable, claim_docs, doc, held, transact
 
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import queries, rights
+from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.outcomes import DocsClaimed, Refused, Transacted
 
-GRANTS = (("/mine*", rights.ALL), ("/seen", rights.READ))
+GRANTS = (("/mine*", permissions.ALL), ("/seen", permissions.READ))
 
 
 def guarded(operation: op.Transact | op.ClaimDocs) -> op.Restricted:

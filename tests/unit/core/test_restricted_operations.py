@@ -9,20 +9,20 @@ from raftq_cluster.codec.checks import check_segment
 from raftq_cluster.codec.entries import decode_segment, encode_segment
 from raftq_cluster.codec.errors import CodecError
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import queries, rights
+from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.outcomes import FailedPart, LostTask, Modified, Refused, Renewed
 
-ALL_OF_MINE = (("/mine*", rights.ALL),)
-LOOKING_AT_OTHERS = (*ALL_OF_MINE, ("/others*", rights.READ))
+ALL_OF_MINE = (("/mine*", permissions.ALL),)
+LOOKING_AT_OTHERS = (*ALL_OF_MINE, ("/others*", permissions.READ))
 PARTS = {
-    "changes": (rights.CHANGE, lambda id_: op.Change(id_, 0, err="x")),
-    "deletes": (rights.DELETE, lambda id_: op.Target(id_, 0)),
-    "depends": (rights.READ, lambda id_: op.Target(id_, 0)),
+    "changes": (permissions.CHANGE, lambda id_: op.Change(id_, 0, err="x")),
+    "deletes": (permissions.DELETE, lambda id_: op.Target(id_, 0)),
+    "depends": (permissions.READ, lambda id_: op.Target(id_, 0)),
 }
 
 
 def guarded(
-    grants: rights.Grants, operation: Any, key: str = "", mark: bytes = b""
+    grants: permissions.Grants, operation: Any, key: str = "", mark: bytes = b""
 ) -> op.Restricted:
     return op.Restricted(op.RESTRICTED, key, mark, grants, operation)
 
@@ -88,7 +88,7 @@ def test_restricted_modify_reports_hidden_and_failed_parts_in_request_order() ->
 def test_restricted_move_needs_only_delete_on_source_and_insert_on_target() -> None:
     table = TaskTable()
     table.insert("/a", "t")
-    grants = (("/a", rights.DELETE), ("/b", rights.INSERT))
+    grants = (("/a", permissions.DELETE), ("/b", permissions.INSERT))
     outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/b")])))
     assert isinstance(outcome, Modified)
     assert outcome.changed[0].queue == "/b"
@@ -97,12 +97,18 @@ def test_restricted_move_needs_only_delete_on_source_and_insert_on_target() -> N
 @pytest.mark.parametrize(
     ("grants", "lacking"),
     [
-        ((("/a", rights.READ | rights.CHANGE), ("/b", rights.INSERT)), "delete on queue /a"),
-        ((("/a", rights.ALL), ("/b", rights.ALL - rights.INSERT)), "insert on queue /b"),
+        (
+            (("/a", permissions.READ | permissions.CHANGE), ("/b", permissions.INSERT)),
+            "delete on queue /a",
+        ),
+        (
+            (("/a", permissions.ALL), ("/b", permissions.ALL - permissions.INSERT)),
+            "insert on queue /b",
+        ),
     ],
 )
 def test_restricted_move_is_forbidden_without_either_permission(
-    grants: rights.Grants, lacking: str
+    grants: permissions.Grants, lacking: str
 ) -> None:
     table = TaskTable()
     table.insert("/a", "t")
@@ -113,7 +119,7 @@ def test_restricted_move_is_forbidden_without_either_permission(
 def test_restricted_change_to_same_queue_is_not_a_move() -> None:
     table = TaskTable()
     table.insert("/a", "t")
-    grants = (("/a", rights.CHANGE),)
+    grants = (("/a", permissions.CHANGE),)
     assert isinstance(
         table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/a")]))), Modified
     )
@@ -201,7 +207,7 @@ def test_restricted_with_all_permissions_equals_unrestricted() -> None:
     for table in (guard, plain):
         table.insert("/a", "t")
     operation = modify(changes=[op.Change("t", 0, "/b", err="x")])
-    assert guard.do(guarded((("*", rights.ALL),), operation)) == plain.do(operation)
+    assert guard.do(guarded((("*", permissions.ALL),), operation)) == plain.do(operation)
 
 
 APPROVED = b'{"#": {"steps": [{"call": "wait_for(\\"approval\\")", "result": true}]}}'
@@ -217,7 +223,7 @@ def test_restricted_move_with_workflow_steps_needs_change_permission(
 ) -> None:
     table = TaskTable()
     table.do(modify(inserts=[op.Insert(source, "t", value=APPROVED)]))
-    grants = (*ALL_OF_MINE, ("/order*", rights.INSERT | rights.DELETE))
+    grants = (*ALL_OF_MINE, ("/order*", permissions.INSERT | permissions.DELETE))
     outcome = table.do(guarded(grants, modify(changes=[op.Change("t", 0, "/order", value=value)])))
     refused = Refused("forbidden", "this needs the right change on queue /order")
     assert isinstance(outcome, Modified) if is_done else outcome == refused
@@ -225,11 +231,11 @@ def test_restricted_move_with_workflow_steps_needs_change_permission(
 
 def test_restricted_insert_with_workflow_steps_needs_change_permission() -> None:
     insert = modify(inserts=[op.Insert("/order", "t", value=APPROVED)])
-    outcome = TaskTable().do(guarded((("/order", rights.INSERT),), insert))
+    outcome = TaskTable().do(guarded((("/order", permissions.INSERT),), insert))
     assert outcome == Refused("forbidden", "this needs the right change on queue /order")
 
 
 def test_has_steps_detects_escaped_field_names() -> None:
-    assert rights.has_steps(rb'{"\u0023" : {"st\u0065ps"	: [{"ca\u006C\u006c": "f()"}]}}')
-    assert not rights.has_steps(b'{"#": {"keep_ms": 1}, "steps": [1, 2]}')
-    assert not rights.has_steps(b'{"steps": [{"call": "Ada"}], "#": {"keep_ms": 1}}')
+    assert permissions.has_steps(rb'{"\u0023" : {"st\u0065ps"	: [{"ca\u006C\u006c": "f()"}]}}')
+    assert not permissions.has_steps(b'{"#": {"keep_ms": 1}, "steps": [1, 2]}')
+    assert not permissions.has_steps(b'{"steps": [{"call": "Ada"}], "#": {"keep_ms": 1}}')

@@ -24,23 +24,23 @@ CHOICES: dict[str, list[Any]] = {
     "order": ["fifo", "priority"],
     "paused": [True, False],
     "lease_ms": [5, 500],
-    "running_max": [1, 3],
-    "tasks_max": [2, 9],
+    "max_running": [1, 3],
+    "max_tasks": [2, 9],
 }
 NONE = {"order": None, "paused": None, "lease_ms": None}
 OF_LIMITS: dict[str, list[Any]] = {
     "order": ["fifo", "priority", "random"],
     "rate": ["1/s", "20/s"],
-    "running_max_per_group": [1, 2],
+    "max_running_per_group": [1, 2],
     "rate_per_group": ["1/s", "20/s"],
-    "claims_max": [1, 2],
+    "max_expired_leases": [1, 2],
 }
 
 
 @pytest.fixture(autouse=True)
 def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let an entry change two queues."""
-    monkeypatch.setattr(queue_settings, "UPDATED_MAX", SOME)
+    monkeypatch.setattr(queue_settings, "MAX_UPDATED", SOME)
 
 
 @pytest.fixture
@@ -83,7 +83,7 @@ def test_configure_applies_immediately_to_accessed_queue(table: TaskTable) -> No
 def test_lease_expiry_uses_pending_settings(table: TaskTable) -> None:
     last = QUEUES[-1]
     table.claim(last, lease_ms=500)
-    table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", None, None, None, claims_max=1))
+    table.do(op.Configure(op.CONFIGURE, "", b"", "/a*", None, None, None, max_expired_leases=1))
     assert last in old_queues(table)
     table.pass_ms(500)
     assert table.task(f"in{last}").queue == f"{last}/err"
@@ -121,9 +121,9 @@ def test_incremental_configure_matches_immediate_configure(
         one.configure("*", order="fifo")
     for step in range(80):
         operations = _anything(random, table, step, CHOICES)
-        monkeypatch.setattr(queue_settings, "UPDATED_MAX", SOME)
+        monkeypatch.setattr(queue_settings, "MAX_UPDATED", SOME)
         outcomes = table.entry(*operations)
-        monkeypatch.setattr(queue_settings, "UPDATED_MAX", 99)
+        monkeypatch.setattr(queue_settings, "MAX_UPDATED", 99)
         assert at_once.entry(*operations) == outcomes
         assert table.queues("/") == at_once.queues("/")
 

@@ -20,8 +20,8 @@ TOGETHER = 40
 @pytest.fixture(autouse=True)
 def few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let five tasks arrive with an entry, and sort four at once."""
-    monkeypatch.setattr(state, "ARRIVALS_MAX", 5)
-    monkeypatch.setattr(timers, "UNSORTED_MAX", 4)
+    monkeypatch.setattr(state, "MAX_ARRIVALS", 5)
+    monkeypatch.setattr(timers, "MAX_UNSORTED", 4)
 
 
 @pytest.mark.parametrize("late_ms", [0, 5_000], ids=["at once", "later"])

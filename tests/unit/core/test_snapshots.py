@@ -68,11 +68,11 @@ def test_snapshot_respects_chunk_size(chunk_records: int) -> None:
     assert list(chain.from_iterable(chunks)) == RECORDS
 
 
-@pytest.mark.parametrize("copied_max", [0, 1_000])
+@pytest.mark.parametrize("max_copied", [0, 1_000])
 def test_snapshot_is_isolated_from_concurrent_writes(
-    copied_max: int, monkeypatch: pytest.MonkeyPatch
+    max_copied: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(list_view, "COPIED_MAX", copied_max)
+    monkeypatch.setattr(list_view, "MAX_COPIED", max_copied)
     table = filled()
     then = table.machine.digest()
     snapshot = table.machine.snapshot(1)
@@ -386,6 +386,6 @@ def test_restore_keeps_any_lease_bounds(bounds: tuple[int | None, int | None]) -
     restored = restore(machine.snapshot(10))
     assert restored.settings.rows() == machine.settings.rows()
     assert (
-        restored.settings.rows()[0].lease_ms_min,
-        restored.settings.rows()[0].lease_ms_max,
+        restored.settings.rows()[0].min_lease_ms,
+        restored.settings.rows()[0].max_lease_ms,
     ) == bounds

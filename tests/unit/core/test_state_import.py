@@ -21,8 +21,8 @@ from raftq_cluster.core.outcomes import Claimed, Done, Imported, Refused
 from raftq_cluster.core.restore import restore
 from raftq_cluster.core.snapshots.export import ExportDigest
 from raftq_cluster.core.snapshots.snapshot import KEY, QUEUE, READY, Record
-from raftq_cluster.core.tables.discarded import FREED_MAX
-from raftq_cluster.core.tables.idempotency import EXPIRED_MAX
+from raftq_cluster.core.tables.discarded import MAX_FREED
+from raftq_cluster.core.tables.idempotency import MAX_EXPIRED
 
 UNFINISHED = state_import.UNFINISHED
 EVERY_TASK = queries.Tasks("", "", tuple(f"t{number}" for number in range(10)), 1_000, False)
@@ -40,7 +40,7 @@ def full() -> DocTable:
         table.insert("/fifo/x", f"f{number}")
     table.insert("/later", "later", arrival=op.DELAY, ms=60_000)
     table.insert("/paused", "paused")
-    table.insert("/a/err", "quarantined", err="boom", attempt=3)
+    table.insert("/a/err", "dead-lettered", err="boom", attempt=3)
     table.enq("/taskq")
     table.enq("/taskq")
     table.settle("ack", "/taskq", table.deq("/taskq").serial)
@@ -145,21 +145,21 @@ def test_import_frees_key_that_expired_in_transit() -> None:
 
 def test_imported_keys_expire_in_bounded_batches() -> None:
     source = TaskTable()
-    count = 2 * EXPIRED_MAX + 10
+    count = 2 * MAX_EXPIRED + 10
     source.entry(*[modify(key=f"k{number}") for number in range(count)])
     target = moved(cut(source.machine), START_MS + 400_000)
     left = [len(target.machine.keys)]
     while left[-1]:
         target.pass_ms(0)
         left.append(len(target.machine.keys))
-    assert left == [count, count - EXPIRED_MAX, 10, 0]
+    assert left == [count, count - MAX_EXPIRED, 10, 0]
 
 
 def test_expired_key_is_reusable_before_eviction() -> None:
     source = TaskTable()
-    source.entry(*[modify(key=f"k{number}") for number in range(2 * EXPIRED_MAX)])
+    source.entry(*[modify(key=f"k{number}") for number in range(2 * MAX_EXPIRED)])
     target = moved(cut(source.machine), START_MS + 400_000)
-    last = f"k{2 * EXPIRED_MAX - 1}"
+    last = f"k{2 * MAX_EXPIRED - 1}"
     done = target.do(modify(inserts=[op.Insert("/a", "new")], key=last, mark=b"other"))
     assert done.inserted[0].id == "new"
     assert target.do(modify(inserts=[], key=last, mark=b"other")) == done
@@ -279,7 +279,7 @@ def test_import_abandon_fails_without_unfinished_import() -> None:
 
 
 def test_import_abandon_frees_memory_incrementally() -> None:
-    state = cut(many(2 * FREED_MAX + 10).machine)
+    state = cut(many(2 * MAX_FREED + 10).machine)
     target = fresh()
     for step in state.steps()[:-1]:
         target.do(step)
@@ -289,7 +289,7 @@ def test_import_abandon_frees_memory_incrementally() -> None:
     while target.machine.freeing is not None:
         target.pass_ms(0)
         left.append(len(tasks))
-    assert left[:4] == [2 * FREED_MAX + 10, FREED_MAX + 10, 10, 0]
+    assert left[:4] == [2 * MAX_FREED + 10, MAX_FREED + 10, 10, 0]
 
 
 def test_import_abandon_does_not_alter_open_snapshot() -> None:

@@ -10,7 +10,7 @@ from tests.support.state_machine.task_table import START_MS, claim, modify, sett
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.handlers.renumbering import COST_MAX
+from raftq_cluster.core.handlers.renumbering import MAX_COST
 from raftq_cluster.core.machine import Machine
 from raftq_cluster.core.outcomes import Refused, TaskRow
 from raftq_cluster.core.queries import DryRun
@@ -125,7 +125,7 @@ def test_link_is_rejected_for_task_with_too_many_dependents(table: Table) -> Non
     table.insert("/a", "other")
     parent = table.insert("/a", "parent")
     operation = transact(changes=[op.Change("parent", parent.version)], links=[(0, ("other",))])
-    for number in range(COST_MAX // 2 + 1):
+    for number in range(MAX_COST // 2 + 1):
         table.insert_after(f"child{number}", "parent")
     for number in range(2):
         assert table.refusal(operation).code == "too_large"
@@ -142,7 +142,7 @@ def test_link_on_finishing_task_still_unblocks_its_dependents(table: Table) -> N
     assert table.claim_one("/b").id == "child"
 
 
-@pytest.mark.parametrize("children", [COST_MAX // 2 - 1, COST_MAX // 2 + 1])
+@pytest.mark.parametrize("children", [MAX_COST // 2 - 1, MAX_COST // 2 + 1])
 @pytest.mark.slow
 def test_link_limit_counts_dependents_added_in_same_transaction(
     table: Table, children: int
@@ -154,7 +154,7 @@ def test_link_limit_counts_dependents_added_in_same_transaction(
     changes = [op.Change("parent", parent.version)]
     outcome = table.do(transact(inserts=inserts, changes=changes, links=links))
     assert not restore(table.machine.snapshot()).links.ended  # it would let a child go too early
-    assert isinstance(outcome, Refused) == (children > COST_MAX // 2)
+    assert isinstance(outcome, Refused) == (children > MAX_COST // 2)
 
 
 def test_unblocked_task_attributed_to_inserter_is_not_claimed(table: Table) -> None:
@@ -219,7 +219,7 @@ def test_when_full_counts_links_as_growth(table: Table) -> None:
     old = table.insert("/a", value=b"x" * 10)
     inserts = [op.Insert("/b", "child")]
     swap = transact(inserts=inserts, deletes=[target(old)], links=[(0, (parent.id,))])
-    refused = table.do(op.WhenFull(op.WHEN_FULL, "", b"", ("bytes_held_max", 1), swap))
+    refused = table.do(op.WhenFull(op.WHEN_FULL, "", b"", ("max_bytes_held", 1), swap))
     assert isinstance(refused, Refused)
     assert refused.code == "store_full"
 
@@ -233,7 +233,7 @@ def test_links_with_invalid_or_duplicate_source_are_rejected(table: Table) -> No
 def test_apply_unblocks_bounded_number_of_dependents(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "ended_links_max", 3)
+    monkeypatch.setattr(Machine, "max_ended_links", 3)
     parent = table.insert("/a")
     for number in range(8):
         table.insert_after(f"child{number}", parent.id)
@@ -248,7 +248,7 @@ def test_apply_unblocks_bounded_number_of_dependents(
 def test_requeued_dependency_blocks_remaining_dependents_again(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "ended_links_max", 1)
+    monkeypatch.setattr(Machine, "max_ended_links", 1)
     parent = table.insert("/a")
     table.insert_after("first", parent.id)
     table.insert_after("second", parent.id)
@@ -263,7 +263,7 @@ def test_requeued_dependency_blocks_remaining_dependents_again(
 def test_unblocking_is_deterministic_across_restore(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "ended_links_max", 2)
+    monkeypatch.setattr(Machine, "max_ended_links", 2)
     random = Random(seed)
     table, copy = Table(seed), Table(seed)
     names = count(9)
@@ -322,7 +322,7 @@ def test_reused_id_does_not_inherit_dependents(table: Table) -> None:
 def test_reused_id_unblocks_old_dependents_incrementally(
     table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Machine, "ended_links_max", 3)
+    monkeypatch.setattr(Machine, "max_ended_links", 3)
     old = table.insert("/a", "again")
     for number in range(8):
         table.insert_after(f"child{number}", "again")

@@ -8,7 +8,7 @@ from tests.support.in_process.held_backend import HeldBackend
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Modified
-from raftq_cluster.servers.http.batching import BATCH_OPERATIONS_MAX, GatheredOperations
+from raftq_cluster.servers.http.batching import MAX_BATCH_OPERATIONS, GatheredOperations
 from raftq_cluster.service.service import Service
 
 
@@ -39,10 +39,10 @@ def id_of(outcome: Any) -> str:
 @pytest.mark.asyncio
 async def test_gathered_operations_share_bounded_batches() -> None:
     service, gathered = CountingService(), GatheredOperations()
-    ids = [f"t{number}" for number in range(BATCH_OPERATIONS_MAX + 2)]
+    ids = [f"t{number}" for number in range(MAX_BATCH_OPERATIONS + 2)]
     results = await asyncio.gather(*[gathered.add(service, insert(id_)) for id_ in ids])
     assert [id_of(outcome) for _, outcome in results] == ids
-    assert service.batches == [BATCH_OPERATIONS_MAX, 2]
+    assert service.batches == [MAX_BATCH_OPERATIONS, 2]
 
 
 @pytest.mark.asyncio

@@ -12,7 +12,7 @@ from tests.support.in_process.node import ANSWER_S
 
 from raftq_cluster.core import operations as op
 from raftq_cluster.observability.metrics import Metrics
-from raftq_cluster.servers.connection_limits import REFUSED_MAX
+from raftq_cluster.servers.connection_limits import MAX_REFUSED
 from raftq_cluster.servers.http.connection import Connection
 from raftq_cluster.servers.http.limits import Timeouts
 from raftq_cluster.servers.http.server import HttpServer
@@ -107,7 +107,7 @@ async def test_idle_timeout_closes_peer_that_does_not_read() -> None:
 
 @pytest.mark.asyncio
 async def test_connection_over_limit_gets_error_response() -> None:
-    limits = Limits(connections_max=1)
+    limits = Limits(max_connections=1)
     async with serving(limits=limits) as node, node.peer() as first, node.peer() as second:
         served = await first.ask("GET", "/livez")
         refused = await second.answer()
@@ -118,7 +118,7 @@ async def test_connection_over_limit_gets_error_response() -> None:
             after = await third.ask("GET", "/livez")
     assert served.status == 200
     assert (refused.status, refused.code) == (429, "too_busy")
-    assert refused.document()["limit_name"] == "connections_max"
+    assert refused.document()["limit_name"] == "max_connections"
     assert refused.headers["retry-after"] == "1"
     assert rest == b""
     assert after.status == 200
@@ -126,7 +126,7 @@ async def test_connection_over_limit_gets_error_response() -> None:
 
 @pytest.mark.asyncio
 async def test_rejected_connection_is_aborted_after_linger() -> None:
-    limits = Limits(connections_max=0)
+    limits = Limits(max_connections=0)
     async with serving(limits=limits) as node, node.peer() as peer:
         assert (await peer.answer()).code == "too_busy"
         async with asyncio.timeout(ANSWER_S):
@@ -138,19 +138,19 @@ async def test_rejected_connection_is_aborted_after_linger() -> None:
 @pytest.mark.asyncio
 async def test_rejected_connections_get_response_only_up_to_limit() -> None:
     timeouts = Timeouts(linger_s=3_600)  # nobody leaves, and makes room, meanwhile
-    async with serving(limits=Limits(connections_max=0), timeouts=timeouts) as node:
-        peers = [node.peer() for _ in range(REFUSED_MAX + 3)]
+    async with serving(limits=Limits(max_connections=0), timeouts=timeouts) as node:
+        peers = [node.peer() for _ in range(MAX_REFUSED + 3)]
         for peer in peers:
             await peer.__aenter__()
         said = [await peer.first_byte() for peer in peers]
         for peer in peers:
             peer.close()
-    assert sum(bool(words) for words in said) == REFUSED_MAX
+    assert sum(bool(words) for words in said) == MAX_REFUSED
 
 
 @pytest.mark.asyncio
 async def test_expect_continue_rejects_oversized_body_before_upload() -> None:
-    async with serving(limits=Limits(body_bytes_max=10)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_body_bytes=10)) as node, node.peer() as peer:
         await peer.send(HEAD + b"Content-Length: 11\r\nExpect: 100-continue\r\n\r\n")
         answer = await peer.answer()
     assert (answer.status, answer.code) == (413, "too_large")
@@ -182,7 +182,7 @@ async def test_chunked_body_is_accepted(size: int) -> None:
 @pytest.mark.asyncio
 async def test_chunked_body_over_limit_is_rejected_in_single_read() -> None:
     chunks = b"6\r\n      \r\n" * 2 + b"0\r\n\r\n"
-    async with serving(limits=Limits(body_bytes_max=10)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_body_bytes=10)) as node, node.peer() as peer:
         await peer.send(HEAD + b"Transfer-Encoding: chunked\r\n\r\n" + chunks)
         answer = await peer.answer()
     assert (answer.status, answer.code) == (413, "too_large")

@@ -12,8 +12,8 @@ from raftq.wire.events import OTHERS
 from raftq_cluster.backends.api import Load, MemberStatus, Status
 from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.observability.metrics import (
+    MAX_QUEUES_SHOWN,
     OTHER_QUEUES,
-    QUEUES_SHOWN_MAX,
     Metrics,
     Reading,
     Sweeps,
@@ -48,16 +48,16 @@ def test_metrics_all_have_cluster_label() -> None:
 
 def test_metrics_show_largest_queues_and_aggregate_rest() -> None:
     small = [queue(f"/small/{number}", 2) for number in range(50)]
-    large = [queue(f"/large/{number}", 9) for number in range(QUEUES_SHOWN_MAX)]
+    large = [queue(f"/large/{number}", 9) for number in range(MAX_QUEUES_SHOWN)]
     lines = exposition(*small, *large)
     ready = [line for line in lines if line.startswith("raftq_queue_tasks{") and "ready" in line]
-    assert len(ready) == QUEUES_SHOWN_MAX + 1
+    assert len(ready) == MAX_QUEUES_SHOWN + 1
     assert f'raftq_queue_tasks{{queue="{OTHER_QUEUES}",state="ready"}} 100.0' in ready
     assert not [line for line in ready if "/small/" in line]
 
 
 def test_metrics_keep_failed_tasks_and_oldest_age_among_many_queues() -> None:
-    many = [queue(f"/q/{number}", 9) for number in range(QUEUES_SHOWN_MAX)]
+    many = [queue(f"/q/{number}", 9) for number in range(MAX_QUEUES_SHOWN)]
     lines = exposition(
         *many, queue("/refund/err", 1), queue("/old", 1)._replace(oldest_ready_at=-60_000)
     )
@@ -130,7 +130,7 @@ def test_metrics_do_not_add_past_work_of_new_queue_to_aggregate() -> None:
         (line,) = [each for each in lines if OTHER_QUEUES in each and "inserted" in each]
         return line.rpartition(" ")[2]
 
-    many = {f"q{number}": 1_000 for number in range(QUEUES_SHOWN_MAX - 1)}
+    many = {f"q{number}": 1_000 for number in range(MAX_QUEUES_SHOWN - 1)}
     assert others(**many, old=900, new=800) == "800.0"
     assert others(**many, old=900, new=5_000) == "800.0"
     assert others(**many, old=907, new=5_000) == "807.0"
@@ -138,7 +138,7 @@ def test_metrics_do_not_add_past_work_of_new_queue_to_aggregate() -> None:
 
 def test_metrics_count_work_per_queue_and_aggregate_rest() -> None:
     work = {
-        f"/q{number:03}": (1_000 - number, 0, 0, 0, 0) for number in range(QUEUES_SHOWN_MAX + 2)
+        f"/q{number:03}": (1_000 - number, 0, 0, 0, 0) for number in range(MAX_QUEUES_SHOWN + 2)
     }
     reading = Reading(Load(0, 0, 0, 0), STATUS, [], waiting=0, connections=0, now_ms=0, work=work)
     lines = lines_of(reading)
@@ -146,7 +146,7 @@ def test_metrics_count_work_per_queue_and_aggregate_rest() -> None:
         'raftq_queue_work_total{queue="/q000",event="inserted"} 1000.0' in lines
     )
     inserted = [line for line in lines if "raftq_queue_work_total" in line and "inserted" in line]
-    assert len(inserted) == QUEUES_SHOWN_MAX + 1
+    assert len(inserted) == MAX_QUEUES_SHOWN + 1
 
 
 def spent(ms: int) -> tuple[TimeHistogram, TimeHistogram]:
@@ -195,10 +195,10 @@ def test_metrics_report_wait_and_run_histograms_in_seconds() -> None:
 
 @pytest.mark.slow
 def test_metrics_aggregate_histograms_of_many_queues() -> None:
-    many = {f"/q{number:03}": spent(1_000) for number in range(QUEUES_SHOWN_MAX + 2)}
+    many = {f"/q{number:03}": spent(1_000) for number in range(MAX_QUEUES_SHOWN + 2)}
     samples = measured(many | {OTHERS: spent(1_000)})["raftq_queue_wait_seconds"]
     sums = {
         sample.labels["queue"]: sample.value for sample in samples if sample.name.endswith("_sum")
     }
-    assert len(sums) == QUEUES_SHOWN_MAX + 1
+    assert len(sums) == MAX_QUEUES_SHOWN + 1
     assert sums[OTHER_QUEUES] == 3

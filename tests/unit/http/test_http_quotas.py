@@ -31,7 +31,7 @@ async def until_crowded(node: Node) -> None:
 
 
 async def test_connection_quota_applies_per_token(tokens: Tokens) -> None:
-    limits = Limits(connections_max=4)
+    limits = Limits(max_connections=4)
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
         answers = []
         for _ in range(4):
@@ -44,7 +44,7 @@ async def test_connection_quota_applies_per_token(tokens: Tokens) -> None:
 
 
 async def test_unread_listings_count_against_limit_and_quota(tokens: Tokens) -> None:
-    limits = Limits(sending_bytes_max=16_000_000)
+    limits = Limits(max_sending_bytes=16_000_000)
     insert: dict[str, Any] = {"inserts": [{"queue": "/a", "value": VALUE}]}
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
         honest = await stack.enter_async_context(node.peer())
@@ -59,14 +59,14 @@ async def test_unread_listings_count_against_limit_and_quota(tokens: Tokens) -> 
                     await asyncio.sleep(0)
         other = await stack.enter_async_context(node.peer())
         refused = await other.ask("GET", "/v1/tasks?queue=/a", GREEDY)
-        assert (refused.status, refused.document()["limit_name"]) == (429, "sending_bytes_max")
+        assert (refused.status, refused.document()["limit_name"]) == (429, "max_sending_bytes")
         listed = await honest.ask("GET", "/v1/tasks?queue=/a", HONEST)
         assert len(listed.document()["tasks"]) == 6
 
 
 @pytest.mark.slow
 async def test_claim_response_waits_until_token_reads_pending_responses(tokens: Tokens) -> None:
-    limits = Limits(sending_bytes_max=1_000_000)
+    limits = Limits(max_sending_bytes=1_000_000)
     insert: dict[str, Any] = {"inserts": [{"queue": "/a", "value": VALUE}] * 4}
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
         honest = await stack.enter_async_context(node.peer())

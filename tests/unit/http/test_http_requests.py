@@ -75,7 +75,7 @@ async def begin_body(peer: Peer, length: int) -> None:
 
 @pytest.mark.asyncio
 async def test_receiving_byte_limit_spans_request_bodies() -> None:
-    limits = Limits(receiving_bytes_max=1_000)
+    limits = Limits(max_receiving_bytes=1_000)
     async with serving(limits=limits) as node, node.peer() as first, node.peer() as second:
         await begin_body(first, 600)
         await second.send(HEAD + b"Content-Length: 600\r\n\r\n")
@@ -87,5 +87,5 @@ async def test_receiving_byte_limit_spans_request_bodies() -> None:
             await third.send(b'{"queues":["/a"]}' + b" " * 583)
             after = await third.answer()
     assert (refused.status, refused.code) == (429, "too_busy")
-    assert refused.document()["limit_name"] == "receiving_bytes_max"
+    assert refused.document()["limit_name"] == "max_receiving_bytes"
     assert (taken.status, after.status) == (200, 200)

@@ -3,7 +3,7 @@
 import pytest
 from tests.support.in_process.http_node import serving
 
-from raftq_cluster.servers.http.responses import COPIED_BYTES_MAX
+from raftq_cluster.servers.http.responses import MAX_COPIED_BYTES
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ async def test_head_response_has_content_length_and_no_body() -> None:
 @pytest.mark.parametrize("accept", ["application/json", "application/msgpack"])
 @pytest.mark.asyncio
 async def test_large_listing_response_arrives_complete(accept: str, tasks: int) -> None:
-    value = "x" * 4 * COPIED_BYTES_MAX
+    value = "x" * 4 * MAX_COPIED_BYTES
     listing, wanted = "/v1/tasks?queue=/a&consistency=stale", ("Accept", accept)
     async with serving() as node, node.peer() as peer:
         inserts = [{"queue": "/a", "value": value}] * tasks

@@ -180,7 +180,7 @@ def test_tls_handshake_flood_does_not_block_clients(
     runner: asyncio.Runner, certified: Certified, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def scenario() -> None:
-        monkeypatch.setattr(tls_listener, "PENDING_HANDSHAKES_MAX", 8)
+        monkeypatch.setattr(tls_listener, "MAX_PENDING_HANDSHAKES", 8)
         async with (
             text_node.serving(tls=context_of(certified.files())) as node,
             AsyncExitStack() as stack,
@@ -194,7 +194,7 @@ def test_tls_handshake_flood_does_not_block_clients(
 
 def test_tls_enforces_connection_limit(runner: asyncio.Runner, certified: Certified) -> None:
     async def scenario() -> None:
-        limits, trusting = Limits(connections_max=1), certified.trusting()
+        limits, trusting = Limits(max_connections=1), certified.trusting()
         context = context_of(certified.files())
         async with (
             text_node.serving(tls=context, limits=limits) as text,
@@ -202,7 +202,7 @@ def test_tls_enforces_connection_limit(runner: asyncio.Runner, certified: Certif
         ):
             async with text.peer(trusting) as first, text.peer(trusting) as second:
                 assert await first.ask(PING, len(PONG)) == PONG
-                assert b"connections_max is 1" in await second.end()
+                assert b"max_connections is 1" in await second.end()
             async with http.peer(trusting) as served, http.peer(trusting) as refused:
                 assert (await served.ask("GET", "/livez")).status == 200
                 assert (await refused.answer()).code == "too_busy"

@@ -242,7 +242,7 @@ def test_app_in_memory_enforces_job_timeout():
 
 
 @pytest.mark.parametrize(
-    ("result", "why"), [("x" * 2**20, "value_bytes_max"), ([float("inf")], "JSON")]
+    ("result", "why"), [("x" * 2**20, "max_value_bytes"), ([float("inf")], "JSON")]
 )
 def test_middleware_sees_failure_for_oversized_result(result, why):
     other, heard = App("/large"), []

@@ -36,7 +36,7 @@ def note(text: str) -> None:
 
 @pytest.fixture
 def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[AppInMemory]:
-    monkeypatch.setattr("raftq.jobs.batch.JOBS_MAX", 10)  # of one request
+    monkeypatch.setattr("raftq.jobs.batch.MAX_JOBS", 10)  # of one request
     runs.clear()
     with AppInMemory(app) as running:
         yield running
@@ -152,8 +152,8 @@ def enqueue(count: int) -> None:
 def test_batch_raises_partly_enqueued_and_can_enqueue_rest(
     jobs: AppInMemory,
 ) -> None:
-    app.client.configure(note.queue, tasks_max=11)
-    with pytest.raises(PartialEnqueueError, match=r"^10 of 12 jobs .* tasks_max is 11") as partly:
+    app.client.configure(note.queue, max_tasks=11)
+    with pytest.raises(PartialEnqueueError, match=r"^10 of 12 jobs .* max_tasks is 11") as partly:
         enqueue(12)
     assert len(partly.value.rest) == 2
     with pytest.raises(PartialEnqueueError, match=r"^10 of 12 jobs"):
@@ -166,7 +166,7 @@ def test_batch_raises_partly_enqueued_and_can_enqueue_rest(
 
 @pytest.mark.asyncio
 async def test_aenqueue_rest_completes_partial_batch(jobs: AppInMemory) -> None:
-    app.client.configure(note.queue, tasks_max=10)
+    app.client.configure(note.queue, max_tasks=10)
 
     async def aenqueue() -> None:
         async with app.batch():
@@ -233,8 +233,8 @@ def test_batch_of_one_request_raises_outcome_unknown(jobs: AppInMemory) -> None:
 
 
 def test_batch_over_queue_capacity_raises_too_large(jobs: AppInMemory) -> None:
-    full = Overloaded(f"the limit tasks_max is 5 for the queue {note.queue}", code="store_full")
-    full.limit, full.limit_name = 5, "tasks_max"
+    full = Overloaded(f"the limit max_tasks is 5 for the queue {note.queue}", code="store_full")
+    full.limit, full.limit_name = 5, "max_tasks"
     jobs.queue.fail_next("modify", full)
     with pytest.raises(TooLarge, match=r"can have 5 tasks .* 6 jobs"):
         enqueue(6)

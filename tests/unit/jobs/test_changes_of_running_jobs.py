@@ -43,7 +43,7 @@ async def settle() -> None:
 async def test_cancel_keeps_concurrency_slot_until_function_returns(app, client, clock, keep):
     index = Index()
 
-    @app.job(running_max=1, keep=keep)
+    @app.job(max_running=1, keep=keep)
     def book(order: int) -> None:
         index.run(order)
 

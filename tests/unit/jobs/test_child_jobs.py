@@ -19,7 +19,7 @@ broken: set[int] = set()
 
 @pytest.fixture
 def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[AppInMemory]:
-    monkeypatch.setattr(children, "IDS_PER_REQUEST_MAX", 2)
+    monkeypatch.setattr(children, "MAX_IDS_PER_REQUEST", 2)
     packed.clear()
     broken.clear()
     with AppInMemory(app) as jobs:
@@ -91,7 +91,7 @@ def test_map_retains_finished_children_until_all_end(jobs):
 
 def test_map_retains_children_if_results_cannot_be_stored(jobs, monkeypatch):
     with monkeypatch.context() as patch:
-        patch.setattr(steps, "BYTES_MAX", 200)
+        patch.setattr(steps, "MAX_BYTES", 200)
         job = order.enqueue(5)
         jobs.advance()
     with pytest.raises(JobFailed, match="larger than"):

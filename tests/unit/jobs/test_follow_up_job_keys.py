@@ -88,7 +88,7 @@ def test_follow_up_raw_insert_with_taken_id_fails_job(jobs: AppInMemory) -> None
     app.client.put("/audit", id="only-once")
     audit.enqueue()
     jobs.advance()
-    (failed,) = app.client.tasks(audit.error_queue)
+    (failed,) = app.client.tasks(audit.dead_letter_queue)
     assert "only-once: exists" in failed.err
 
 

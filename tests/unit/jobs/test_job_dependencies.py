@@ -228,7 +228,7 @@ async def test_expires_spares_requeued_and_unblocked_jobs() -> None:
             blocked = await late.options(after=[slow], expires="1s").aenqueue(Path("b.png"))
             await clock.advance(60_000)
             assert await blocked.aresult() == Path("b.small.png")
-            assert await client.requeue(thumbnail.error_queue) == 1
+            assert await client.requeue(thumbnail.dead_letter_queue) == 1
         await clock.advance(0)
         assert (await failed.astatus()).state == "failed"  # again, and not cancelled
 

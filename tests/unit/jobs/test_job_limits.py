@@ -15,14 +15,14 @@ async def test_max_running_caps_concurrent_jobs() -> None:
     other = App("/limited", queue.client())
     running: list[int] = []
 
-    @other.job(running_max=2)
+    @other.job(max_running=2)
     async def sync(number: int) -> None:
         running.append(number)
         await clock.sleep(1)
         running.remove(number)
 
     async with queue.async_client() as client:
-        await client.configure(sync.queue, order="fifo", tasks_max=9)
+        await client.configure(sync.queue, order="fifo", max_tasks=9)
         async with other.batch():
             jobs = [await sync.aenqueue(number) for number in range(5)]
         async with working(other):
@@ -33,21 +33,21 @@ async def test_max_running_caps_concurrent_jobs() -> None:
         with pytest.raises(JobNotFound):
             await jobs[-1].astatus()
         (row,) = [row for row in await client.settings() if row.pattern == sync.queue]
-        assert (row.order, row.running_max, row.tasks_max) == ("fifo", 2, 9)
+        assert (row.order, row.max_running, row.max_tasks) == ("fifo", 2, 9)
         await client.configure(sync.queue)
 
 
 def test_write_limits_without_permission_suggests_command() -> None:
     client = RecordingClient(configure=PermissionDenied("no"))
-    limited = App("/limited").job(running_max=2, rate="20/m")(ship.function)
+    limited = App("/limited").job(max_running=2, rate="20/m")(ship.function)
     with pytest.raises(
-        PermissionDenied, match="queues set /limited/ship --running-max 2 --rate 20/m"
+        PermissionDenied, match="queues set /limited/ship --max-running 2 --rate 20/m"
     ):
         run_on(client, lambda client: write_limits(client, [limited]))
 
 
 def test_write_limits_keeps_queue_only_limit_and_logs_removal_command(caplog) -> None:
-    left = Settings(pattern="/left/ship", order="fifo", running_max=1, rate="2/s")
+    left = Settings(pattern="/left/ship", order="fifo", max_running=1, rate="2/s")
     client = RecordingClient(settings=[left])
     function = App("/left").job(rate="5/s")(ship.function)
     run_on(client, lambda client: write_limits(client, [function]))
@@ -56,7 +56,7 @@ def test_write_limits_keeps_queue_only_limit_and_logs_removal_command(caplog) ->
         ("/left/ship",),
         {"rate": "5/s"},
     )
-    assert "remove it: raftq queues set /left/ship --running-max 0" in caplog.text
+    assert "remove it: raftq queues set /left/ship --max-running 0" in caplog.text
 
 
 def test_write_limits_without_limits_needs_no_read_permission() -> None:
@@ -92,7 +92,7 @@ async def test_job_groups_run_round_robin_within_limit() -> None:
     other = App("/grouped", queue.client())
     running: list[str] = []
 
-    @other.job(running_max_per_group=1, rate_per_group="1/s")
+    @other.job(max_running_per_group=1, rate_per_group="1/s")
     async def export(customer: str) -> None:
         running.append(customer)
         await clock.sleep(1)
@@ -110,7 +110,7 @@ async def test_job_groups_run_round_robin_within_limit() -> None:
             await clock.advance(2_000)
         await client.configure(export.queue)
     with pytest.raises(ValueError, match="integers of 1 or more"):
-        other.job(name="none", running_max_per_group=0)(export.function)
+        other.job(name="none", max_running_per_group=0)(export.function)
     with pytest.raises(ValueError, match="100/s"):
         other.job(name="fast", rate_per_group="2/day")(export.function)
 
@@ -120,7 +120,7 @@ async def test_order_priority_runs_jobs_by_priority() -> None:
     other = App("/ordered", queue.client())
     runs: list[int] = []
 
-    @other.job(order="priority", running_max=1)
+    @other.job(order="priority", max_running=1)
     async def send(number: int) -> None:
         runs.append(number)
 

@@ -29,7 +29,7 @@ class Place:
 async def test_timeout_does_not_overlap_runs_with_max_running_1(app, client, clock):
     place = Place()
 
-    @app.job(running_max=1, timeout="1s", attempts=2, backoff="100ms")
+    @app.job(max_running=1, timeout="1s", attempts=2, backoff="100ms")
     def charge(_order: int) -> None:
         place.wait()
 

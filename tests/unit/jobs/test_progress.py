@@ -11,7 +11,7 @@ from msgspec import Raw
 from tests.support.client.workers import serving, until
 
 from raftq import App, Snooze, Task, current_job
-from raftq.jobs.current import NOTE_BYTES_MAX
+from raftq.jobs.current import MAX_NOTE_BYTES
 from raftq.jobs.job_state import NOTE, base_value
 from raftq.testing import ManualClock, MemoryQueue
 from raftq_cluster.core.handlers.growth import CHANGE_BYTES_FREE
@@ -121,7 +121,7 @@ async def test_progress_note_does_not_prevent_dead_lettering_after_crashes() -> 
 def test_progress_note_of_maximum_size_fits_full_store() -> None:
     task = Task(id="x", version=1, queue="q", at=0, expired_leases=9, value_json=Raw(b'{"a":1}'))
     value = base_value(task)
-    value["#"][NOTE] = "x" * (NOTE_BYTES_MAX - 2)
+    value["#"][NOTE] = "x" * (MAX_NOTE_BYTES - 2)
     assert len(msgspec.json.encode(value)) - len(task.value_json) <= CHANGE_BYTES_FREE
 
 

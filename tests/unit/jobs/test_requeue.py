@@ -32,14 +32,14 @@ def empty() -> Iterator[None]:
 async def test_requeue_runs_job_dead_lettered_by_node(how: str) -> None:
     job = await total.options(expires="10m").aenqueue([1, 2])
     async with queue.async_client() as client:
-        await client.configure(total.queue, claims_max=1)
+        await client.configure(total.queue, max_expired_leases=1)
         await client.claim(total.queue, lease=1)  # by a worker that dies
         clock.jump(600_001)
         assert (await job.astatus()).state == "failed"
         if how == "the client":
-            await client.requeue(total.error_queue)
+            await client.requeue(total.dead_letter_queue)
         else:
-            (task,) = await client.tasks(total.error_queue)
+            (task,) = await client.tasks(total.dead_letter_queue)
             await client.modify(changes=[task.change(queue=task.origin, attempt=0, err="")])
         await client.configure(total.queue)
         async with working(app):
@@ -58,7 +58,7 @@ def test_requeue_ignores_job_that_has_not_run() -> None:
 
 def test_enqueue_over_failed_job_applies_new_priority_and_group() -> None:
     with queue.client() as client:
-        client.quarantine(client.task(send_mail.options(key="k").enqueue("ada").id))
+        client.dead_letter(client.task(send_mail.options(key="k").enqueue("ada").id))
         later = send_mail.options(key="k", priority=3, group="u1").enqueue("bob")
         task = client.task(later.id)
     assert (later.is_new, task.queue, task.priority, task.group) == (True, send_mail.queue, 3, "u1")

@@ -27,7 +27,7 @@ def worker(client: AsyncClient, schedule: str, running: int | None = None) -> ra
     """Make a worker with one version of the code."""
     app = raftq.App("/shop")
 
-    @app.job(schedule=schedule, running_max=running)
+    @app.job(schedule=schedule, max_running=running)
     async def look_for_mail() -> None: ...
 
     return app.worker(client=client)
@@ -45,7 +45,7 @@ async def stored(client: AsyncClient) -> tuple[object, ...]:
         (task.value["schedule"], "unused_since" not in task.value)
         for task in await client.tasks("/shop/schedules")
     ]
-    return (*found, *[row.running_max for row in await client.settings()])
+    return (*found, *[row.max_running for row in await client.settings()])
 
 
 OLD, NEW = ("30d", 5), ("10d", 1)
@@ -129,7 +129,7 @@ async def test_worker_starts_despite_malformed_schedule_task(client):
 @pytest.mark.asyncio
 async def test_operator_limit_holds_until_worker_restart(client):
     async with serving(worker(client, *NEW)):
-        await client.configure("/shop/look_for_mail", running_max=7)
+        await client.configure("/shop/look_for_mail", max_running=7)
         await pass_minutes(15)
         assert await stored(client) == (("10d", True), 7)
 

@@ -370,7 +370,7 @@ async def wrong_twin() -> None:
     ],
 )
 def test_unstorable_step_dead_letters_job(jobs, monkeypatch, how, why):
-    monkeypatch.setattr(steps, "STEPS_MAX", 3)
+    monkeypatch.setattr(steps, "MAX_STEPS", 3)
     job = wrong.enqueue(how)
     jobs.advance("1m")
     assert job.status().state == "failed"

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raftq_cluster.observability.loop_delay import LOGGED_DELAY_S_MIN, LoopDelay
+from raftq_cluster.observability.loop_delay import MIN_LOGGED_DELAY_S, LoopDelay
 
 pytestmark = pytest.mark.asyncio
 
@@ -35,17 +35,17 @@ async def test_loop_delay_measures_blocked_loop_and_logs_after_startup(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftq_cluster.observability.loop_delay.STARTUP_S", 3600.0)
-    assert max(await measured(LOGGED_DELAY_S_MIN * 2)) >= LOGGED_DELAY_S_MIN
+    assert max(await measured(MIN_LOGGED_DELAY_S * 2)) >= MIN_LOGGED_DELAY_S
     assert caplog.text == ""
     monkeypatch.setattr("raftq_cluster.observability.loop_delay.STARTUP_S", 0.0)
-    assert max(await measured(LOGGED_DELAY_S_MIN * 2)) >= LOGGED_DELAY_S_MIN
+    assert max(await measured(MIN_LOGGED_DELAY_S * 2)) >= MIN_LOGGED_DELAY_S
     assert re.search(r"the event loop was \d+ ms late: it worked for \d+ ms", caplog.text)
 
 
 async def test_loop_delay_is_non_negative_and_silent_when_idle(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.observability.loop_delay.LOGGED_DELAY_S_MIN", 3600.0)
+    monkeypatch.setattr("raftq_cluster.observability.loop_delay.MIN_LOGGED_DELAY_S", 3600.0)
     delays = await measured(0.0)
     assert min(delays) >= 0.0
     assert caplog.text == ""

@@ -25,7 +25,7 @@ gc.callbacks.append(look)
 tasks = [[] for _ in range(first * (second + 4))]  # one collection of the second generation is sure
 print(most)
 """
-LOOKED_THROUGH_MAX: Final = 60_000  # 10 to 20 ms
+MAX_LOOKED_THROUGH: Final = 60_000  # 10 to 20 ms
 
 
 @pytest.mark.slow
@@ -38,4 +38,4 @@ def test_gc_scans_bounded_part_of_growing_state() -> None:
         timeout=60,
         check=True,
     )
-    assert 0 < int(done.stdout) <= LOOKED_THROUGH_MAX
+    assert 0 < int(done.stdout) <= MAX_LOOKED_THROUGH

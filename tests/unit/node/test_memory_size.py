@@ -35,16 +35,16 @@ def test_memory_bytes_uses_lowest_limit_of_parent_cgroups(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    ("flags", "held_max"),
+    ("flags", "max_held"),
     [
         ({}, 250_000),
-        ({"bytes_held_max": "1GiB"}, 1 << 30),
+        ({"max_bytes_held": "1GiB"}, 1 << 30),
         ({"backend": "postgres", "postgres_dsn": "postgresql://h/d"}, 250_000),
     ],
 )
 def test_fit_to_machine_defaults_to_quarter_of_memory(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: dict[str, str], held_max: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: dict[str, str], max_held: int
 ) -> None:
     monkeypatch.setattr(main, "memory_bytes", lambda: 1_000_000)
     loaded = load(flags, {}, directory=tmp_path)
-    assert main.fit_to_machine(loaded).bytes_held_max == held_max
+    assert main.fit_to_machine(loaded).max_bytes_held == max_held

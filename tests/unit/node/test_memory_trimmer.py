@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from raftq_cluster.backends.memory_trimmer import FREED_BYTES_MIN as PART
+from raftq_cluster.backends.memory_trimmer import MIN_FREED_BYTES as PART
 from raftq_cluster.backends.memory_trimmer import MemoryTrimmer, trim_memory
 
 pytestmark = pytest.mark.asyncio

@@ -173,7 +173,7 @@ async def test_node_stops_listening_after_stop():
 
 @pytest.mark.asyncio
 async def test_node_applies_limits_from_settings():
-    running = Running(value_bytes_max=1024, body_bytes_max=64 * 1024)
+    running = Running(max_value_bytes=1024, max_body_bytes=64 * 1024)
     facts = await running.facts()
     body = b'{"inserts":[{"queue":"q","value":"' + b"x" * 2000 + b'"}]}'
     line = b"1 call modify %d %s\n" % (len(body), body)

@@ -24,14 +24,14 @@ from raftq_cluster.service.limits import Limits
 pytestmark = pytest.mark.asyncio
 
 LIMITS = Limits(
-    connections_max=40,
-    waiters_max=40,
-    readers_max=40,
-    receiving_bytes_max=2**20,
-    sending_bytes_max=16 * 2**20,
+    max_connections=40,
+    max_waiters=40,
+    max_readers=40,
+    max_receiving_bytes=2**20,
+    max_sending_bytes=16 * 2**20,
 )
-KEY_BYTES_MAX = 100_000
-EMPTY_SETS_MAX = 200
+MAX_KEY_BYTES = 100_000
+MAX_EMPTY_SETS = 200
 
 Greedy = Callable[[SharedNode], Awaitable[None]]
 
@@ -55,18 +55,18 @@ async def open_connections(node: SharedNode) -> None:
 
 
 async def wait_for_tasks(node: SharedNode) -> None:
-    await repeat(node, text_call("claim", queues=["/none"], wait_ms=300_000), b"waiters_max")
+    await repeat(node, text_call("claim", queues=["/none"], wait_ms=300_000), b"max_waiters")
 
 
 async def watch_a_task(node: SharedNode) -> None:
     peer, _ = await node.text_peer(GREEDY)
     await peer.ask_line(text_call("modify", inserts=[{"queue": "/watched", "id": "watched"}]))
     watch = text_call("task", id="watched", newer_than=9, wait_ms=300_000)
-    await repeat(node, watch, b"waiters_max")
+    await repeat(node, watch, b"max_waiters")
 
 
 async def follow_events(node: SharedNode) -> None:
-    await repeat(node, text_call("events", wait_ms=300_000), b"readers_max")
+    await repeat(node, text_call("events", wait_ms=300_000), b"max_readers")
 
 
 async def send_halves(node: SharedNode) -> None:
@@ -105,11 +105,11 @@ async def leave_answers_unread(node: SharedNode) -> None:
 
 async def leave_exports_unread(node: SharedNode) -> None:
     """Begin exports as an administrator does, and take only the first piece."""
-    exports = [node.service.export(owner=GREEDY) for _ in range(LIMITS.exports_max)]
+    exports = [node.service.export(owner=GREEDY) for _ in range(LIMITS.max_exports)]
     for pieces in exports[:-1]:
         node.opened.push_async_callback(pieces.aclose)  # type: ignore[attr-defined] # it is a generator
         await anext(pieces)
-    with pytest.raises(Exception, match="exports_max"):
+    with pytest.raises(Exception, match="max_exports"):
         await anext(exports[-1])
     other = node.service.export(owner=HONEST)
     assert await anext(other)
@@ -149,7 +149,7 @@ async def use_keys(node: SharedNode) -> None:
         said = await peer.ask_line(
             text_call("modify", idempotency_key=f"k{number}", deletes=deletes)
         )
-        if b"key_bytes_held_max" in said:
+        if b"max_key_bytes_held" in said:
             return
     pytest.fail("the keys of one token have no limit")
 
@@ -158,7 +158,7 @@ async def lock_empty_sets(node: SharedNode) -> None:
     peer, _ = await node.text_peer(GREEDY)
     for number in range(60):
         sets = [{"namespace": "/a", "key": f"{number}-{place}"} for place in range(10)]
-        if b"empty_sets_max" in await peer.ask_line(text_call("claim_docs", sets=sets)):
+        if b"max_empty_sets" in await peer.ask_line(text_call("claim_docs", sets=sets)):
             return
     pytest.fail("the locks of one token have no limit")
 
@@ -184,8 +184,8 @@ CLIENTS: Final[dict[str, Greedy]] = {
 async def test_quotas_keep_other_client_working_beside_greedy_one(
     take: Greedy, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(idempotency, "KEY_BYTES_MAX", KEY_BYTES_MAX)
-    monkeypatch.setattr(docs, "EMPTY_SETS_MAX", EMPTY_SETS_MAX)
+    monkeypatch.setattr(idempotency, "MAX_KEY_BYTES", MAX_KEY_BYTES)
+    monkeypatch.setattr(docs, "MAX_EMPTY_SETS", MAX_EMPTY_SETS)
     async with shared_node(tmp_path, LIMITS) as node:
         await take(node)
         answers = await node.work(HONEST)

@@ -6,7 +6,7 @@ from tests.unit.raft.test_pysyncobj_core import Owner
 
 from raftq_cluster.backends.raft.pacing import (
     APPLY_EVERY_S,
-    ENTRIES_AHEAD_MAX,
+    MAX_ENTRIES_AHEAD,
     ApplyDelay,
 )
 
@@ -48,7 +48,7 @@ def test_apply_delay_does_not_wait_with_waiting_clients(follower: Follower) -> N
 
 
 def test_apply_delay_does_not_wait_when_too_far_behind(follower: Follower) -> None:
-    follower.core.commit_index = ENTRIES_AHEAD_MAX
+    follower.core.commit_index = MAX_ENTRIES_AHEAD
     assert not follower.is_waiting()
 
 

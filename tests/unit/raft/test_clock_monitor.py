@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftq_cluster.backends.raft.checks.clock_monitor import LEADERLESS_S, ClockMonitor
-from raftq_cluster.backends.raft.consensus.leader_transfer import TRANSFEREE_LAG_MAX, LeaderTransfer
+from raftq_cluster.backends.raft.consensus.leader_transfer import MAX_TRANSFEREE_LAG, LeaderTransfer
 from raftq_cluster.backends.raft.log_clock import LogClock
 
 EPOCH_NS = 1_700_000_000_000_000_000
@@ -19,14 +19,14 @@ class OneOfThree:
         self.seconds = 100.0
         self.wall_ns = EPOCH_NS
         clock = LogClock(lambda: self.wall_ns, lambda: int(self.seconds * 1e9))
-        self.watch = ClockMonitor("n1", clock, lambda: self.seconds, skew_ms_max=500)
+        self.watch = ClockMonitor("n1", clock, lambda: self.seconds, max_skew_ms=500)
         self.transfers = []
         self.lag = 0  # entries that the only transferee lacks
         self.consensus = SimpleNamespace(
             leader="n2",
             voters=["n1", "n2", "n3"],
             is_leader=False,
-            best_transferee=lambda lag_max: "n3" if self.lag <= lag_max else "",
+            best_transferee=lambda max_lag: "n3" if self.lag <= max_lag else "",
         )
         members = [SimpleNamespace(id=id_) for id_ in self.consensus.voters]
         self.watch.engine = SimpleNamespace(
@@ -39,9 +39,9 @@ class OneOfThree:
     def lead(self):
         self.consensus.is_leader = self.watch.engine.is_established_leader = True
 
-    def hand_over(self, fits, lag_max):
+    def hand_over(self, fits, max_lag):
         transfer = LeaderTransfer(self.consensus, None, None, lambda: None, lambda: 0.0)
-        self.transfers += filter(None, [transfer.hand_over(fits, lag_max)])
+        self.transfers += filter(None, [transfer.hand_over(fits, max_lag)])
 
     def pass_s(self, seconds):
         self.seconds += seconds
@@ -100,10 +100,10 @@ def test_skewed_leader_transfers_to_node_with_correct_clock(node):
 def test_skewed_leader_does_not_transfer_to_lagging_node(node):
     node.lead()
     node.consensus.leader = "n1"
-    node.lag = TRANSFEREE_LAG_MAX + 1
+    node.lag = MAX_TRANSFEREE_LAG + 1
     node.hear(n2=DAY_NS, n3=DAY_NS)
     assert node.transfers == []
-    node.lag = TRANSFEREE_LAG_MAX
+    node.lag = MAX_TRANSFEREE_LAG
     node.watch.tick()
     assert node.transfers == ["n3"]
 

@@ -12,7 +12,7 @@ from tests.support.virtual.raft_node import RaftNode, in_turn
 from tests.support.virtual.raft_operations import drop, put
 
 from raftq_cluster.backends.garbage_collection import LARGE_STATE_TASKS, gc_paused
-from raftq_cluster.backends.raft.gc_scheduler import YOUNG_TASKS_MAX, YoungCollector
+from raftq_cluster.backends.raft.gc_scheduler import MAX_YOUNG_TASKS, YoungCollector
 from raftq_cluster.backends.raft.log_entries import Member, proposals_command
 from raftq_cluster.backends.raft.snapshots.compaction import (
     CONSIDER_EVERY,
@@ -30,7 +30,7 @@ pytestmark = pytest.mark.asyncio
 
 ME = (Member("n1", "", True),)
 DIRECTORY = Path("/node")
-BOUNDS = CompactionLimits(bytes_between_min=10_000, entries_kept=5, bytes_kept=8 << 20)
+BOUNDS = CompactionLimits(min_bytes_between=10_000, entries_kept=5, bytes_kept=8 << 20)
 
 
 class Log:
@@ -154,13 +154,13 @@ async def test_task_churn_does_not_accumulate_gc_tracked_objects():
     log = Log(
         VirtualDisk(),
         segment_bytes=SEGMENT_BYTES,
-        bounds=CompactionLimits(bytes_between_min=1 << 30),
+        bounds=CompactionLimits(min_bytes_between=1 << 30),
     )
-    log.do(*(put(f"old{number}") for number in range(2 * YOUNG_TASKS_MAX)))
+    log.do(*(put(f"old{number}") for number in range(2 * MAX_YOUNG_TASKS)))
     gc.collect()
     most, collector = 0, YoungCollector(log.applier.machine.seq)
     with gc_paused():  # it counts, and would not run: as many objects go as come
-        for start in range(0, 2 * YOUNG_TASKS_MAX, 1_000):
+        for start in range(0, 2 * MAX_YOUNG_TASKS, 1_000):
             come = [put(f"new{number}") for number in range(start, start + 1_000)]
             log.do(*come, *(drop(f"old{number}", 0) for number in range(start, start + 1_000)))
             collector.consider(log.applier.machine.seq)
@@ -168,8 +168,8 @@ async def test_task_churn_does_not_accumulate_gc_tracked_objects():
             most = max(most, sum(type(seen) is Task for seen in young))
             del young
     tasks = log.applier.machine.tasks
-    assert len(tasks) == 2 * YOUNG_TASKS_MAX
-    assert most <= YOUNG_TASKS_MAX
+    assert len(tasks) == 2 * MAX_YOUNG_TASKS
+    assert most <= MAX_YOUNG_TASKS
     assert gc.is_tracked(next(iter(tasks.values()))) == (most > 0)  # the compiled build tracks none
 
 
@@ -260,7 +260,7 @@ async def test_compaction_does_not_scan_each_entry(monkeypatch):
 
 
 EARLY = BOUNDS._replace(
-    bytes_between_min=1 << 20, early_bytes_min=5_000, disk_free_bytes_min=10_000
+    min_bytes_between=1 << 20, min_early_bytes=5_000, min_disk_free_bytes=10_000
 )
 
 
@@ -280,7 +280,7 @@ async def test_snapshot_starts_early_on_nearly_full_disk():
 
 
 async def test_early_snapshot_requires_space_for_itself():
-    log = Log(VirtualDisk(), bounds=EARLY._replace(disk_free_bytes_min=0))
+    log = Log(VirtualDisk(), bounds=EARLY._replace(min_disk_free_bytes=0))
     assert await early(log, 6, 5_000)  # six values of a thousand bytes need more
 
 
@@ -300,7 +300,7 @@ async def test_early_snapshot_is_skipped_if_it_frees_no_space():
 
 
 async def test_compaction_removes_segments_once_durable():
-    log = Log(VirtualDisk(), bounds=BOUNDS._replace(bytes_between_min=30_000))
+    log = Log(VirtualDisk(), bounds=BOUNDS._replace(min_bytes_between=30_000))
     await log.snapshot()
     before = log.segments()
     log.sync()
@@ -337,7 +337,7 @@ async def test_recover_from_snapshot_and_log_tail_gives_same_state():
 @pytest.mark.slow
 async def test_snapshot_of_large_values_uses_small_chunks():
     disk = VirtualDisk()
-    log = Log(disk, segment_bytes=SEGMENT_BYTES, bounds=BOUNDS._replace(bytes_between_min=4 << 20))
+    log = Log(disk, segment_bytes=SEGMENT_BYTES, bounds=BOUNDS._replace(min_bytes_between=4 << 20))
     for size in (*(10 for _ in range(300)), 1 << 20, 2 << 20, 3 << 20):
         log.add(size)
     before = log.applier.machine.digest()

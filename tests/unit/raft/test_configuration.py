@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from raftq_cluster.backends.raft.consensus import configuration
 from raftq_cluster.backends.raft.consensus.configuration import (
+    MAX_VOTERS,
     NO_CONFIGURATION,
-    VOTERS_MAX,
     Add,
     Ban,
     Change,
@@ -22,7 +22,7 @@ from raftq_cluster.backends.raft.consensus.configuration import (
     Unban,
     UpdateAddress,
 )
-from raftq_cluster.backends.raft.log_entries import BANNED, MEMBERS_MAX, Member
+from raftq_cluster.backends.raft.log_entries import BANNED, MAX_MEMBERS, Member
 from raftq_cluster.backends.raft.membership.admission import (
     check_peer,
     known_peers,
@@ -185,9 +185,9 @@ def test_check_change_rejects_promoting_lagging_learner() -> None:
 
 
 def test_check_change_limits_voters_and_members() -> None:
-    names = [f"n{number}" for number in range(1, MEMBERS_MAX + 1)]
+    names = [f"n{number}" for number in range(1, MAX_MEMBERS + 1)]
     seen = view(*names)
-    seven = tuple(voter(name) for name in names[:VOTERS_MAX])
+    seven = tuple(voter(name) for name in names[:MAX_VOTERS])
     assert "at most 7 voters" in guard((*seven, learner("n8")), Promote("n8"), seen)
     full = (voter("n1"), *(learner(name) for name in names[1:]))
     assert "at most 64 members" in guard(full, Add(learner("x")), seen)

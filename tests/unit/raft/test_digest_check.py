@@ -129,14 +129,14 @@ async def test_verify_stops_follower_when_two_nodes_differ():
 
 
 async def test_verify_bounds_running_and_remembered_comparisons(three, monkeypatch):
-    monkeypatch.setattr(digest_check, "RUNNING_MAX", 0)
+    monkeypatch.setattr(digest_check, "MAX_RUNNING", 0)
     found = await verified(three, "n1")
     assert set(states(found).values()) == {NONE}
-    monkeypatch.setattr(digest_check, "RUNNING_MAX", 2)
-    for _ in range(digest_check.REMEMBERED_MAX + 1):
+    monkeypatch.setattr(digest_check, "MAX_RUNNING", 2)
+    for _ in range(digest_check.MAX_REMEMBERED + 1):
         last = await verified(three, "n1")
     assert set(states(last).values()) == {SAME}
-    assert len(three.running("n1").digests._comparisons) == digest_check.REMEMBERED_MAX
+    assert len(three.running("n1").digests._comparisons) == digest_check.MAX_REMEMBERED
 
 
 async def test_verify_has_no_digest_if_state_is_replaced_meanwhile(three, monkeypatch):
@@ -191,7 +191,7 @@ async def test_digest_check_tolerates_unsolicited_reports(three):
     for number in range(50):
         digests._on_digest("n2", StateDigest(1_000 + number, "ab"))
         digests._on_request("n2", StateDigestRequest(number))
-    assert len(digests._comparisons) == digest_check.REMEMBERED_MAX
+    assert len(digests._comparisons) == digest_check.MAX_REMEMBERED
     assert told == []
     assert not any(three.fatal.values())
 

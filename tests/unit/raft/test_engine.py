@@ -15,8 +15,8 @@ from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.log_entries import Member
 from raftq_cluster.backends.raft.proposals.applier import Applier
 from raftq_cluster.backends.raft.proposals.proposals import (
-    ENTRY_OPERATIONS_MAX,
-    PENDING_BYTES_MAX,
+    MAX_ENTRY_OPERATIONS,
+    MAX_PENDING_BYTES,
     WAIT_S,
     Proposal,
     pack_proposals,
@@ -107,14 +107,14 @@ async def test_engine_responds_only_after_sync(node):
 async def test_sync_does_not_cover_writes_made_during_it(node):
     first = node.submit(put("a"))
     await node.turn()
-    later = [node.submit(*[put(f"{i}.{j}") for j in range(ENTRY_OPERATIONS_MAX)]) for i in range(2)]
+    later = [node.submit(*[put(f"{i}.{j}") for j in range(MAX_ENTRY_OPERATIONS)]) for i in range(2)]
     await node.turn()
     assert len(node.disk.commands()) == 4  # the no-op, the first, and two full entries
     await node.sync()
     assert len(first.calls) == 1
     assert [told.calls for told in later] == [[], []]
     await node.sync()
-    assert [len(told.outcomes) for told in later] == [ENTRY_OPERATIONS_MAX] * 2
+    assert [len(told.outcomes) for told in later] == [MAX_ENTRY_OPERATIONS] * 2
 
 
 @pytest.mark.asyncio
@@ -236,7 +236,7 @@ async def test_submit_rejects_above_pending_byte_limit(node):
     node.submit(put("a"))
     await node.turn()
     told = Told()
-    node.engine.submit(Proposal([put("b")], bytes(PENDING_BYTES_MAX), Told()))
+    node.engine.submit(Proposal([put("b")], bytes(MAX_PENDING_BYTES), Told()))
     node.engine.submit(Proposal([put("c")], b"c", told))
     assert told.outcomes[0].code == "unavailable"
 

@@ -406,10 +406,10 @@ async def test_best_transferee_excludes_lagging_node(three):
     consensus = three["n1"].engine.consensus
     assert consensus.is_recently_active("n3")
     assert consensus.best_transferee() == "n3"
-    assert [consensus.best_transferee(lag_max) for lag_max in (4, 3)] == ["n3", "n2"]
+    assert [consensus.best_transferee(max_lag) for max_lag in (4, 3)] == ["n3", "n2"]
     await three.kill("n2")
     await three.pass_s(0.1)
-    assert [consensus.best_transferee(lag_max) for lag_max in (4, 3)] == ["n3", ""]
+    assert [consensus.best_transferee(max_lag) for max_lag in (4, 3)] == ["n3", ""]
 
 
 async def test_leadership_transfer_to_unreachable_node_is_aborted(three):

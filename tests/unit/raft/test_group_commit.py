@@ -5,9 +5,9 @@ import asyncio
 import pytest
 from tests.support.virtual.raft_operations import put
 
-from raftq_cluster.backends.raft.pacing import BACKOFF_ENTRIES_MAX, GroupCommit
+from raftq_cluster.backends.raft.pacing import MAX_BACKOFF_ENTRIES, GroupCommit
 from raftq_cluster.backends.raft.proposals.proposals import (
-    ENTRY_OPERATIONS_MAX,
+    MAX_ENTRY_OPERATIONS,
     ProposalQueue,
     pack_proposals,
 )
@@ -86,7 +86,7 @@ async def test_group_commit_does_not_wait_with_full_entry():
     leader = Leader()
     leader.ask(8)
     leader.commit()
-    leader.ask(1, ENTRY_OPERATIONS_MAX)
+    leader.ask(1, MAX_ENTRY_OPERATIONS)
     assert not leader.group.keep_waiting()
 
 
@@ -99,7 +99,7 @@ async def test_group_commit_backs_off_when_clients_do_not_return():
     for _ in range(9):
         leader.wait_in_vain()
         count = leader.entries_that_do_not_wait()
-    assert count == BACKOFF_ENTRIES_MAX
+    assert count == MAX_BACKOFF_ENTRIES
 
 
 async def test_group_commit_backs_off_for_long_polling_worker():

@@ -116,7 +116,7 @@ def test_decode_validates_every_field(kind: int, fields: list[object]) -> None:
     except PeerError:
         return
     counted = [field for field in message if type(field) is int]
-    assert all(0 <= number <= messages.NUMBER_MAX for number in counted)
+    assert all(0 <= number <= messages.MAX_NUMBER for number in counted)
     assert not isinstance(message, StatusUpdate) or all(
         isinstance(name, str) for name in message.fields
     )

@@ -3,9 +3,9 @@
 import pytest
 
 from raftq_cluster.backends.raft.proposals.proposals import (
-    ENTRY_BYTES_MAX,
-    ENTRY_OPERATIONS_MAX,
-    OPERATION_BYTES_MAX,
+    MAX_ENTRY_BYTES,
+    MAX_ENTRY_OPERATIONS,
+    MAX_OPERATION_BYTES,
     Proposal,
     ProposalQueue,
     pack_proposals,
@@ -45,10 +45,10 @@ def test_pack_proposals_packs_small_submission_as_one_segment(told):
 
 
 def test_pack_proposals_splits_by_count_and_joins_outcomes(told):
-    operations = [forget(str(i)) for i in range(3 * ENTRY_OPERATIONS_MAX)]
+    operations = [forget(str(i)) for i in range(3 * MAX_ENTRY_OPERATIONS)]
     segments = pack_proposals(operations, 7, told)
     assert [op for segment in segments for op in segment.operations] == operations
-    assert all(len(segment.operations) <= ENTRY_OPERATIONS_MAX for segment in segments)
+    assert all(len(segment.operations) <= MAX_ENTRY_OPERATIONS for segment in segments)
     for index, segment in enumerate(reversed(segments)):
         assert told.calls == []
         segment.sink(index, list(segment.operations))
@@ -56,14 +56,14 @@ def test_pack_proposals_splits_by_count_and_joins_outcomes(told):
 
 
 def test_pack_proposals_splits_by_bytes(told):
-    operations = [insert(ENTRY_BYTES_MAX), insert(10), insert(ENTRY_BYTES_MAX)]
+    operations = [insert(MAX_ENTRY_BYTES), insert(10), insert(MAX_ENTRY_BYTES)]
     segments = pack_proposals(operations, 7, told)
     assert [list(segment.operations) for segment in segments] == [[op] for op in operations]
 
 
 @pytest.mark.slow
 def test_pack_proposals_rejects_only_oversized_operation(told):
-    large, small = insert(OPERATION_BYTES_MAX), insert(10)
+    large, small = insert(MAX_OPERATION_BYTES), insert(10)
     (segment,) = pack_proposals([small, large], 7, told)
     segment.sink(9, [Done()])
     ((index, outcomes),) = told.calls
@@ -80,10 +80,10 @@ def test_pack_proposals_rejects_unserializable_operation(told, value):
 def test_take_entry_takes_all_waiting_up_to_limits():
     waiting = ProposalQueue()
     for name in "abc":
-        waiting.add(Proposal([forget(name)] * (ENTRY_OPERATIONS_MAX // 2), b"x", Told()))
+        waiting.add(Proposal([forget(name)] * (MAX_ENTRY_OPERATIONS // 2), b"x", Told()))
     assert waiting.is_entry_full()
     assert [len(segment.operations) for segment in waiting.take_entry()] == [
-        ENTRY_OPERATIONS_MAX // 2
+        MAX_ENTRY_OPERATIONS // 2
     ] * 2
     assert not waiting.is_entry_full()
     assert len(waiting.take_entry()) == 1
@@ -92,9 +92,9 @@ def test_take_entry_takes_all_waiting_up_to_limits():
 
 def test_take_entry_limits_bytes_and_takes_large_segment_alone():
     waiting = ProposalQueue()
-    for size in (10, ENTRY_BYTES_MAX, ENTRY_BYTES_MAX + 1, 10):
+    for size in (10, MAX_ENTRY_BYTES, MAX_ENTRY_BYTES + 1, 10):
         waiting.add(Proposal([forget("a")], bytes(size), Told()))
     sizes = []
     while waiting:
         sizes.append([len(segment.data) for segment in waiting.take_entry()])
-    assert sizes == [[10], [ENTRY_BYTES_MAX], [ENTRY_BYTES_MAX + 1], [10]]
+    assert sizes == [[10], [MAX_ENTRY_BYTES], [MAX_ENTRY_BYTES + 1], [10]]

@@ -330,8 +330,8 @@ def snapshots(node):
 
 
 async def test_recovery_from_snapshot_equals_recovery_from_whole_log():
-    small = await RaftNode(VirtualDisk(), snapshot_bytes_min=50_000).start()
-    large = await RaftNode(VirtualDisk(), snapshot_bytes_min=1 << 30).start()
+    small = await RaftNode(VirtualDisk(), min_snapshot_bytes=50_000).start()
+    large = await RaftNode(VirtualDisk(), min_snapshot_bytes=1 << 30).start()
     digests = []
     for node in (small, large):
         for number in range(300):
@@ -347,7 +347,7 @@ async def test_recovery_from_snapshot_equals_recovery_from_whole_log():
 
 
 async def test_submit_is_served_during_snapshot():
-    node = await RaftNode(VirtualDisk(), snapshot_bytes_min=400_000).start()
+    node = await RaftNode(VirtualDisk(), min_snapshot_bytes=400_000).start()
     await node.do(*[put(f"t{number}", value=bytes(10)) for number in range(5_000)])
     answered = 0
     while not any(path.suffix == ".new" for path in node.disk.paths()):
@@ -365,7 +365,7 @@ async def test_submit_is_served_during_snapshot():
 
 
 async def test_stop_aborts_running_snapshot():
-    node = await RaftNode(VirtualDisk(), snapshot_bytes_min=400_000).start()
+    node = await RaftNode(VirtualDisk(), min_snapshot_bytes=400_000).start()
     await node.do(*[put(f"t{number}", value=bytes(10)) for number in range(5_000)])
     while not any(path.suffix == ".new" for path in node.disk.paths()):
         await node.do(put(f"x{node.backend.load().tasks}", value=bytes(1_000)))
@@ -486,7 +486,7 @@ async def test_submit_is_rejected_on_full_disk_and_resumes_with_space():
 
 
 async def test_snapshot_on_full_disk_loses_nothing(caplog):
-    node = await RaftNode(VirtualDisk(), snapshot_bytes_min=10_000, segment_bytes=1 << 20).start()
+    node = await RaftNode(VirtualDisk(), min_snapshot_bytes=10_000, segment_bytes=1 << 20).start()
     fill(node.disk)
     for number in range(100):
         assert isinstance(

@@ -491,7 +491,7 @@ async def test_leader_stays_if_all_disks_are_full(three):
 
 
 async def test_leader_with_full_disk_does_not_transfer_to_lagging_node(three, monkeypatch):
-    monkeypatch.setattr(disk_watch, "TRANSFEREE_LAG_MAX", -1)  # all others lack more than this
+    monkeypatch.setattr(disk_watch, "MAX_TRANSFEREE_LAG", -1)  # all others lack more than this
     leader = three.leader()
     three.disks[leader].room_bytes = 1_000
     await three.until(lambda: three.running(leader).statuses.is_full)

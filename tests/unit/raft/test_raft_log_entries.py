@@ -4,7 +4,7 @@ import msgpack
 import pytest
 
 from raftq_cluster.backends.raft.log_entries import (
-    MEMBERS_MAX,
+    MAX_MEMBERS,
     PROPOSALS,
     Member,
     decode_format,
@@ -44,7 +44,7 @@ def test_encode_members_matches_golden_bytes():
         msgpack.packb([1, [["n1"]]]),
         msgpack.packb([2, [ONE]]),
         msgpack.packb([1, []]),
-        msgpack.packb([1, [ONE] * (MEMBERS_MAX + 1)]),
+        msgpack.packb([1, [ONE] * (MAX_MEMBERS + 1)]),
         msgpack.packb([1, [["n1", "h:1", 1, "", False]]]),
         msgpack.packb([1, [[["n1"], "h:1", True]]]),
         msgpack.packb([1, ["h:1"]]),

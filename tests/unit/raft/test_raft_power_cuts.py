@@ -60,7 +60,7 @@ def is_modified(told):
 async def one_life(cut, loss, seed):
     """A life that ends with a cut before its disk call number ``cut``; tells how many calls it had."""
     disk = VirtualDisk(seed=seed)
-    node = await RaftNode(disk, snapshot_bytes_min=BOUND_BYTES, segment_bytes=4_096).start()
+    node = await RaftNode(disk, min_snapshot_bytes=BOUND_BYTES, segment_bytes=4_096).start()
     calls_before = disk.calls
     if cut:
         disk.cut_at = calls_before + cut
@@ -80,7 +80,7 @@ async def one_life(cut, loss, seed):
 
 async def test_power_cut_scenario_reaches_every_kind_of_disk_call():
     disk = VirtualDisk()
-    node = await RaftNode(disk, snapshot_bytes_min=BOUND_BYTES, segment_bytes=4_096).start()
+    node = await RaftNode(disk, min_snapshot_bytes=BOUND_BYTES, segment_bytes=4_096).start()
     disk.seen.clear()
     client = Client(node)
     await client.work()
@@ -106,7 +106,7 @@ async def test_acknowledged_operations_survive_power_cut_at_every_call(loss):
 @pytest.mark.parametrize("loss", list(Loss))
 async def test_acknowledged_operations_survive_power_cut_during_restart(loss):
     disk = VirtualDisk(seed=5)
-    node = await RaftNode(disk, snapshot_bytes_min=BOUND_BYTES, segment_bytes=4_096).start()
+    node = await RaftNode(disk, min_snapshot_bytes=BOUND_BYTES, segment_bytes=4_096).start()
     client = Client(node)
     await client.work()
     node.submit(put("unanswered"))

@@ -5,7 +5,7 @@ from tests.support.virtual.disk import VirtualDisk
 from tests.support.virtual.raft_node import RaftNode
 from tests.support.virtual.raft_operations import put, take
 
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 from raftq_cluster.core.operations import RENEW, RESTRICTED, Renew, Restricted, Target
 
 pytestmark = pytest.mark.asyncio
@@ -22,7 +22,7 @@ async def test_renew_by_non_holder_gets_immediate_response_without_entry() -> No
         return Renew(RENEW, key, b"", claimant, [Target(id_, version)], 30_000)
 
     foreign = renew("a", 1, "other", "k")
-    grants = (("/other", rights.CLAIM),)
+    grants = (("/other", permissions.CLAIM),)
     guarded = Restricted(RESTRICTED, "k2", b"", grants, renew("a", 1, "other"))
     told = node.submit(renew("none", 1), foreign, guarded)
     assert [outcome.lost[0].reason for outcome in told.outcomes] == [

@@ -354,7 +354,7 @@ async def test_receiver_stops_node_on_failed_install(disk, caplog):
 
 
 async def test_install_aborts_own_snapshot(disk):
-    follower = Follower(disk, bytes_between_min=5_000)
+    follower = Follower(disk, min_bytes_between=5_000)
     for number in range(30):
         follower.add(f"{number}")
     follower.upkeep.consider()
@@ -366,7 +366,7 @@ async def test_install_aborts_own_snapshot(disk):
 
 
 async def test_install_resets_next_snapshot_threshold(disk):
-    follower = Follower(disk, bytes_between_min=5_000)
+    follower = Follower(disk, min_bytes_between=5_000)
     await follower.take_all(RAW)
     due = max(5_000, SIZE) // 1_050
     for number in range(due - 1):

@@ -14,7 +14,7 @@ from raftq_cluster.backends.raft.storage.errors import (
     StorageFailedError,
     StorageFullError,
 )
-from raftq_cluster.backends.raft.storage.files import FREE_FILES_MIN, DiskFiles
+from raftq_cluster.backends.raft.storage.files import MIN_FREE_FILES, DiskFiles
 
 
 def failing(error: int) -> Callable[..., NoReturn]:
@@ -157,8 +157,8 @@ def test_directory_error_names_directory(tmp_path: Path, monkeypatch: pytest.Mon
     ("files", "free_files", "free_bytes"),
     # CephFS tells how many files it has, and that -1 are free.
     [
-        (1_000, FREE_FILES_MIN - 1, 0),
-        (1_000, FREE_FILES_MIN, 4_096),
+        (1_000, MIN_FREE_FILES - 1, 0),
+        (1_000, MIN_FREE_FILES, 4_096),
         (0, 0, 4_096),
         (1_000, -1, 4_096),
     ],

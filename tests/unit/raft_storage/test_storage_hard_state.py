@@ -17,7 +17,7 @@ from raftq_cluster.backends.raft.storage.errors import (
 )
 from raftq_cluster.backends.raft.storage.hard_state import (
     HARD_STATE_NAME,
-    NAME_BYTES_MAX,
+    MAX_NAME_BYTES,
     HardStateFile,
 )
 
@@ -58,7 +58,7 @@ def test_hard_state_starts_at_term_0_without_vote() -> None:
     assert state(reopened(disk)) == (0, None)
 
 
-@pytest.mark.parametrize("voted_for", [None, "", "n1", "n" * NAME_BYTES_MAX, "knöten"])
+@pytest.mark.parametrize("voted_for", [None, "", "n1", "n" * MAX_NAME_BYTES, "knöten"])
 def test_hard_state_survives_power_cut_after_sync(voted_for: str | None) -> None:
     disk, hard_state = created()
     hard_state.set(3, voted_for)
@@ -106,7 +106,7 @@ def test_begin_sync_skips_unchanged_vote() -> None:
     assert hard_state.begin_sync() is not None
 
 
-@pytest.mark.parametrize(("term", "name"), [(2, "n1"), (3, "n" * (NAME_BYTES_MAX + 1))])
+@pytest.mark.parametrize(("term", "name"), [(2, "n1"), (3, "n" * (MAX_NAME_BYTES + 1))])
 def test_set_rejects_lower_term_and_overlong_name(term: int, name: str) -> None:
     _, hard_state = created()
     hard_state.set(3, "n2")

@@ -6,7 +6,7 @@ import pytest
 from tests.support.virtual.disk import Loss
 from tests.support.virtual.journal_node import SEGMENT_BYTES, JournalNode, record_bytes
 
-from raftq_cluster.backends.raft.storage.records import ENTRY_BYTES_MAX
+from raftq_cluster.backends.raft.storage.records import MAX_ENTRY_BYTES
 
 # --- what it holds ---------------------------------------------------------------------------------
 
@@ -120,7 +120,7 @@ def test_reset_to_continues_after_snapshot() -> None:
 def test_append_rejects_oversized_entry() -> None:
     node = JournalNode()
     with pytest.raises(ValueError, match="exceeds"):
-        node.append(bytes(ENTRY_BYTES_MAX + 1))
+        node.append(bytes(MAX_ENTRY_BYTES + 1))
     assert node.journal.memory.last_index == 0
 
 

@@ -14,8 +14,8 @@ from raftq_cluster.backends.raft.storage.errors import (
     UnsupportedFormatError,
 )
 from raftq_cluster.backends.raft.storage.snapshots import (
-    CHUNK_BYTES_MAX,
-    CONFIG_BYTES_MAX,
+    MAX_CHUNK_BYTES,
+    MAX_CONFIG_BYTES,
     ROOM_FOR_LOG_BYTES,
     ReceivedSnapshot,
     SnapshotInfo,
@@ -146,7 +146,7 @@ def test_writer_size_tracks_written_bytes() -> None:
     assert 1000 < writer.size - before < 1020
 
 
-@pytest.mark.parametrize("size", [0, CHUNK_BYTES_MAX + 1])
+@pytest.mark.parametrize("size", [0, MAX_CHUNK_BYTES + 1])
 def test_write_rejects_chunk_size_out_of_range(size: int) -> None:
     with pytest.raises(ValueError, match="not within"):
         begun(new_disk()).write(bytes(size))
@@ -154,7 +154,7 @@ def test_write_rejects_chunk_size_out_of_range(size: int) -> None:
 
 def test_begin_rejects_oversized_config() -> None:
     with pytest.raises(ValueError, match="exceeds"):
-        SnapshotStore(new_disk(), SNAPSHOTS).begin(1, 1, bytes(CONFIG_BYTES_MAX + 1))
+        SnapshotStore(new_disk(), SNAPSHOTS).begin(1, 1, bytes(MAX_CONFIG_BYTES + 1))
 
 
 # --- damage ------------------------------------------------------------------------------------------

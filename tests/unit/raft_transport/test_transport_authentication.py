@@ -26,7 +26,7 @@ OTHER_SECRET = b"the secret of other nodes"
 
 
 def hello(purpose=PEER, **more):
-    frame = pack(Hello(protocol_min=2, protocol_max=2, purpose=purpose, cluster_id="c1", node_id="n2",
+    frame = pack(Hello(min_protocol=2, max_protocol=2, purpose=purpose, cluster_id="c1", node_id="n2",
                        data_dir_id="data_dir_id-n2", to="n1", **more))  # fmt: skip
     return frame_header(frame) + frame
 
@@ -163,8 +163,8 @@ async def test_peer_network_refuses_a_member_without_a_secret_in_both_directions
 @pytest.mark.asyncio
 async def test_peer_network_refuses_a_development_build(nodes, monkeypatch):
     one, old = await nodes("n1"), await nodes("n2")
-    monkeypatch.setattr(outbound, "PROTOCOL_MIN", 1)
-    monkeypatch.setattr(outbound, "PROTOCOL_MAX", 1)
+    monkeypatch.setattr(outbound, "MIN_PROTOCOL", 1)
+    monkeypatch.setattr(outbound, "MAX_PROTOCOL", 1)
     assert "n2 runs a development build from before raftq 0.1" in await is_refused(old, one)
 
 

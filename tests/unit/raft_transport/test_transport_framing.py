@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftq_cluster.backends.raft.transport.api import PeerError
 from raftq_cluster.backends.raft.transport.framing import (
-    HELLO_BYTES_MAX,
+    MAX_HELLO_BYTES,
     FrameReader,
     frame_header,
 )
@@ -22,7 +22,7 @@ def test_frame_reader_round_trips_at_any_chunking(frames, piece):
     assert found == frames
 
 
-@pytest.mark.parametrize("size", [0, HELLO_BYTES_MAX + 1, 2**31, 2**32 - 1])
+@pytest.mark.parametrize("size", [0, MAX_HELLO_BYTES + 1, 2**31, 2**32 - 1])
 def test_frame_reader_rejects_invalid_length_before_payload(size):
     with pytest.raises(PeerError, match="a frame of"):
         list(FrameReader().feed(size.to_bytes(4, "big")))
@@ -38,6 +38,6 @@ def test_frame_reader_raises_only_peer_error_on_arbitrary_bytes(data):
     reader = FrameReader()
     try:
         for frame in reader.feed(data):
-            assert 0 < len(frame) <= HELLO_BYTES_MAX
+            assert 0 < len(frame) <= MAX_HELLO_BYTES
     except PeerError:
         pass

@@ -19,7 +19,7 @@ from raftq_cluster.backends.raft.transport.authentication import Seals
 from raftq_cluster.backends.raft.transport.framing import frame_header
 from raftq_cluster.backends.raft.transport.handshake import PEER, Hello, pack
 from raftq_cluster.backends.raft.transport.inbound import InboundConnection
-from raftq_cluster.backends.raft.transport.network import PENDING_HANDSHAKES_MAX, PeerNetwork
+from raftq_cluster.backends.raft.transport.network import MAX_PENDING_HANDSHAKES, PeerNetwork
 from raftq_cluster.config import StartError
 
 pytestmark = pytest.mark.asyncio
@@ -155,7 +155,7 @@ async def test_inbound_connection_is_freed_without_gc(
 
 async def test_newer_connection_of_member_replaces_older(nodes):
     one = await nodes("n1")
-    hello = pack(Hello(protocol_min=2, protocol_max=2, purpose=PEER, cluster_id="c1", node_id="n2",
+    hello = pack(Hello(min_protocol=2, max_protocol=2, purpose=PEER, cluster_id="c1", node_id="n2",
                        data_dir_id="b", to="n1", nonce=b"1"))  # fmt: skip
 
     async def connect():
@@ -209,7 +209,7 @@ async def test_idle_handshakes_time_out_and_block_no_peer(nodes, monkeypatch):
     other.know(one), one.know(other)
     await until(lambda: other.network.is_up("n1"))
     await until(lambda: all(reader.at_eof() or reader.exception() for reader, _ in idle))
-    assert len(one.network._pending_handshakes) <= PENDING_HANDSHAKES_MAX
+    assert len(one.network._pending_handshakes) <= MAX_PENDING_HANDSHAKES
     for _, writer in idle:
         writer.close()
 
@@ -244,7 +244,7 @@ async def test_network_dials_member_back_at_configured_address(nodes):
     one, other = await pair(nodes)
     connection = one.network._accepted["n2"]
     for address in ("127.0.0.1:1", other.network.address):  # no connection closes in between
-        hello = Hello(protocol_min=2, protocol_max=2, purpose=PEER, cluster_id="c1", node_id="n2",
+        hello = Hello(min_protocol=2, max_protocol=2, purpose=PEER, cluster_id="c1", node_id="n2",
                       data_dir_id="b", address=address)  # fmt: skip
         one.network.on_identified(connection, hello)
         assert one.network._routes["n2"].address == address

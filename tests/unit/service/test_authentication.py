@@ -27,8 +27,8 @@ def claim(*queues: str) -> op.Claim:
 class Room:
     """Doors with tokens, and what was told to who waits."""
 
-    def __init__(self, folder: Path, **rights: list[str]) -> None:
-        self.tokens = Tokens(folder, **rights)
+    def __init__(self, folder: Path, **permissions: list[str]) -> None:
+        self.tokens = Tokens(folder, **permissions)
         self.service = Service(MemoryBackend(seed=1))
         self.authenticator = Authenticator(self.service, self.tokens.store)
         self.told: list[Any] = []

@@ -64,8 +64,8 @@ async def test_claim_docs_for_task_requires_read_permission() -> None:
         }
         refused = await refusal(house.restricted("claim:/b"), "claim_docs", **document)
         assert refused.failed[0].reason == "missing"
-        for rights in (("claim:/b", "read:/a/1"), ("claim:/b", "read:*")):
-            claimed = await ask(house.restricted(*rights, name="w"), "claim_docs", **document)
+        for permissions in (("claim:/b", "read:/a/1"), ("claim:/b", "read:*")):
+            claimed = await ask(house.restricted(*permissions, name="w"), "claim_docs", **document)
             assert claimed["sets"][0]["at"] == task["at"]
 
 

@@ -39,8 +39,8 @@ class House:
     async def __aexit__(self, *_: object) -> None:
         await self.service.stop()
 
-    def restricted(self, *rights: str, name: str = "me") -> AuthorizedService:
-        return AuthorizedService(self.service, Principal(name, parse_grants(rights)))
+    def restricted(self, *permissions: str, name: str = "me") -> AuthorizedService:
+        return AuthorizedService(self.service, Principal(name, parse_grants(permissions)))
 
 
 async def ask(service: Any, verb: str, **document: Any) -> Any:
@@ -64,23 +64,23 @@ REQUESTS: dict[str, tuple[str, dict[str, Any]]] = {
     "read": ("tasks", {"queue": "/b"}),
     "admin": ("configure", {"pattern": "/b", "paused": True}),
 }
-ALL_RIGHTS = tuple(REQUESTS)
+ALL_PERMISSIONS = tuple(REQUESTS)
 
 
-@pytest.mark.parametrize("right", ALL_RIGHTS)
+@pytest.mark.parametrize("right", ALL_PERMISSIONS)
 async def test_request_succeeds_with_its_permission(right: str) -> None:
     async with House() as house:
         verb, document = REQUESTS[right]
         await ask(house.restricted(f"{right}:/b"), verb, **document)
 
 
-@pytest.mark.parametrize("right", ALL_RIGHTS)
+@pytest.mark.parametrize("right", ALL_PERMISSIONS)
 async def test_request_is_forbidden_with_all_other_permissions(
     right: str,
 ) -> None:
     async with House() as house:
         verb, document = REQUESTS[right]
-        others = ",".join(name for name in ALL_RIGHTS if name != right)
+        others = ",".join(name for name in ALL_PERMISSIONS if name != right)
         refused = await refusal(house.restricted(f"{others}:/b", "all:/a*"), verb, **document)
         assert refused.code == "forbidden"
         assert f"{right} on queue /b" in refused.detail
@@ -182,7 +182,7 @@ async def test_settle_requires_permission_matching_action(action: str, right: st
         assert isinstance(inserted, Modified)
         await house.service.run([numbered_tasks.deq("/s")])
         settle = numbered_tasks.settle(action, "/s", inserted.inserted[0].serial)
-        others = ",".join(name for name in ALL_RIGHTS if name != right)
+        others = ",".join(name for name in ALL_PERMISSIONS if name != right)
         _, (refused,) = await house.restricted(f"{others}:/s").run([settle])
         assert isinstance(refused, Refused)
         _, (settled,) = await house.restricted(f"{right}:/s").run([settle])
@@ -231,14 +231,14 @@ async def test_renew_reports_unreadable_task_as_missing() -> None:
 async def test_claim_docs_enforces_empty_set_quota_with_or_without_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("raftq_cluster.core.tables.docs.EMPTY_SETS_MAX", 4)
+    monkeypatch.setattr("raftq_cluster.core.tables.docs.MAX_EMPTY_SETS", 4)
     async with House() as house:
         guest, shop = house.restricted("claim:/a"), house.restricted("claim:/b", name="shop")
         for key in ("", "k"):
             sets = [{"namespace": "/a", "key": f"set {key}"}]
             await ask(guest, "claim_docs", sets=sets, idempotency_key=key)
         refused = await refusal(guest, "claim_docs", sets=[{"namespace": "/a", "key": "more"}])
-        assert refused.limit_name == "empty_sets_max"
+        assert refused.limit_name == "max_empty_sets"
         await ask(shop, "claim_docs", sets=[{"namespace": "/b", "key": "ada"}])
 
 
@@ -270,7 +270,7 @@ async def test_run_rejects_internal_operation_from_token() -> None:
 
 
 async def test_full_store_rejects_insert_from_restricted_token() -> None:
-    async with House(Limits(bytes_held_max=1_200)) as house:
+    async with House(Limits(max_bytes_held=1_200)) as house:
         service = house.restricted("all:/b")
         parts = {
             "inserts": [{"queue": "/b"}, {"queue": "/b"}],

@@ -20,7 +20,7 @@ D = {"namespace": "/ns", "id": "d", "version": 3}
 
 class Builder:
     def __init__(self, prefix: str = "id") -> None:
-        self.limits = Limits(value_bytes_max=100, operations_max=4)
+        self.limits = Limits(max_value_bytes=100, max_operations=4)
         numbers = count(1)
         self.new_id = lambda: f"{prefix}{next(numbers)}"
 

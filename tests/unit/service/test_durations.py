@@ -7,7 +7,7 @@ from raftq_cluster.core import events as ev
 from raftq_cluster.service.events import tally
 from raftq_cluster.service.events.durations import LONGEST_MS, QUARTER_MS, bucket_of, middle_of
 from raftq_cluster.service.events.rates import WorkRates
-from raftq_cluster.service.events.tally import QUEUES_MAX
+from raftq_cluster.service.events.tally import MAX_QUEUES
 
 NOW_MS = 1_700_000_000_000
 END = (1, 0)
@@ -80,14 +80,14 @@ def test_durations_cover_only_last_hour() -> None:
 def test_durations_bound_tracked_queues_and_claims(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tally, "CLAIMED_MAX", 2)
+    monkeypatch.setattr(tally, "MAX_CLAIMED", 2)
     measured = WorkRates()
-    for number in range(QUEUES_MAX + 5):
+    for number in range(MAX_QUEUES + 5):
         run(measured, "t", NOW_MS, 1_000, queue=f"/{number}")
     measured.add(NOW_MS + 2_000, [(ev.CLAIMED, "/many", str(n), 1, "w", 0) for n in range(5)], END)
     measured.add(NOW_MS + 3_000, [(ev.DONE, "/many", str(n), 1, "w") for n in range(5)], END)
     found = everything(measured, NOW_MS)
-    assert len(found) == QUEUES_MAX
+    assert len(found) == MAX_QUEUES
     assert "/5" not in found
     many = found["/many"]
     assert many is not None
@@ -96,10 +96,10 @@ def test_durations_bound_tracked_queues_and_claims(
 
 def test_duration_histograms_keep_counting_evicted_queues() -> None:
     measured = WorkRates()
-    for number in range(QUEUES_MAX + 5):
+    for number in range(MAX_QUEUES + 5):
         run(measured, "t", NOW_MS, 1_000, queue=f"/{number}")
     waits, runs = measured.durations(END).histograms()
-    assert len(waits) == len(runs) == QUEUES_MAX + 1
+    assert len(waits) == len(runs) == MAX_QUEUES + 1
     for queue, tasks in (("/5", 1), (OTHERS, 5)):
         assert (waits[queue][0], sum(waits[queue][1:])) == (10 * tasks, tasks)
         assert (runs[queue][0], sum(runs[queue][1:])) == (1_000 * tasks, tasks)

@@ -9,7 +9,7 @@ import pytest
 
 from raftq.wire.events import EventsRequest
 from raftq_cluster.core import events as ev
-from raftq_cluster.core.rights import READ
+from raftq_cluster.core.permissions import READ
 from raftq_cluster.service.events import rates, reader_scheduler, view, window
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.view import EventView
@@ -48,7 +48,7 @@ async def test_event_read_delivers_each_event_once_at_any_page_size(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(view, "SCAN_BYTES", 300)
-    monkeypatch.setattr(window, "PIECE_MIN", 7)
+    monkeypatch.setattr(window, "MIN_PIECE", 7)
     random, node = Random(1), Node()
     heard, counted, cursor = list[str](), 0, "0"
     for number in range(400):
@@ -132,7 +132,7 @@ async def test_event_feed_defers_rollup_of_previous_second() -> None:
 async def test_event_statistics_are_bounded_with_exact_total(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rates, "QUEUES_MAX", 3)
+    monkeypatch.setattr(rates, "MAX_QUEUES", 3)
     monkeypatch.setattr(rates, "BUSIEST", 2)
     node = Node()
     for number in range(8):

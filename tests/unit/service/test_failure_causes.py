@@ -13,7 +13,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.service.diagnostics import failure_causes
 from raftq_cluster.service.diagnostics.failure_causes import (
     JUST_BEFORE_MS,
-    VALUE_BYTES_MAX,
+    MAX_VALUE_BYTES,
     explain,
 )
 from raftq_cluster.service.service import Service
@@ -41,7 +41,7 @@ async def shared_by(*values: bytes, **fields: Any) -> set[tuple[str, str, str, i
     await fail(service, *values, **fields)
     told = await explained(service)
     await service.stop()
-    assert len(told.shared) <= failure_causes.TRAITS_MAX
+    assert len(told.shared) <= failure_causes.MAX_TRAITS
     return {
         (trait.kind, trait.name, trait.value, trait.tasks, trait.of)
         for trait in told.shared
@@ -81,7 +81,7 @@ async def test_failure_explains_error_of_retrying_tasks() -> None:
 async def test_failure_skips_tasks_with_large_values() -> None:
     service = Service(HeldBackend())
     await service.start()
-    await fail(service, b"1", b'"%s"' % (b"x" * VALUE_BYTES_MAX))
+    await fail(service, b"1", b'"%s"' % (b"x" * MAX_VALUE_BYTES))
     told = await explained(service)
     assert (told.looked_at, told.failure.tasks, len(told.failure.examples)) == (1, 2, 2)
     await service.stop()

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.asyncio
 QUEUES = ("/a", "/b")
 CYCLES = 60
 STEPS = 12
-WAITING_MAX = 3  # in a larger crowd somebody else is always there to be woken
+MAX_WAITING = 3  # in a larger crowd somebody else is always there to be woken
 
 
 class Crowd:
@@ -39,7 +39,7 @@ class Crowd:
         )
 
     def come(self) -> None:
-        if self.node.service.waiting() >= WAITING_MAX:
+        if self.node.service.waiting() >= MAX_WAITING:
             return
         queues = self.random.choice((QUEUES, QUEUES[:1], QUEUES[:1], QUEUES[1:]))
         limit = self.random.choice((1, 1, 3))

@@ -126,11 +126,11 @@ async def test_drain_rejects_new_long_polls(node):
 
 
 async def test_long_poll_is_rejected_above_max_waiters():
-    node = WaitingNode(Limits(waiters_max=2))
+    node = WaitingNode(Limits(max_waiters=2))
     waiters = [node.wait("/a") for _ in range(3)]
     (refused,) = waiters[2].told
     assert isinstance(refused, Refused)
-    assert (refused.code, refused.limit_name, refused.limit) == ("too_busy", "waiters_max", 2)
+    assert (refused.code, refused.limit_name, refused.limit) == ("too_busy", "max_waiters", 2)
     waiters[0].give_up()
     assert node.wait("/a").told == []
     await node.service.stop()

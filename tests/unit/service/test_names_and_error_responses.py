@@ -80,16 +80,16 @@ def test_id_source_uses_given_prefix() -> None:
 
 
 def test_refusal_renders_problem_document() -> None:
-    refusal = over_limit("too_large", "the value has 9 bytes", "value_bytes_max", 5)
+    refusal = over_limit("too_large", "the value has 9 bytes", "max_value_bytes", 5)
     assert msgspec.to_builtins(refusal.problem()) == {
         "type": "urn:raftq:problem:too_large",
         "title": "A size limit is exceeded",
         "status": 413,
-        "detail": "the value has 9 bytes: the limit value_bytes_max is 5",
+        "detail": "the value has 9 bytes: the limit max_value_bytes is 5",
         "code": "too_large",
         "retryable": False,
         "limit": 5,
-        "limit_name": "value_bytes_max",
+        "limit_name": "max_value_bytes",
     }
     assert refusal.status == 413
 
@@ -124,9 +124,9 @@ def test_refusal_of_lists_details_of_every_failed_part() -> None:
 
 def test_refusal_of_includes_limit_only_when_there_is_one() -> None:
     full = msgspec.to_builtins(
-        refusal_of(Refused("store_full", "full", (), "bytes_held_max", 5), 1).problem()
+        refusal_of(Refused("store_full", "full", (), "max_bytes_held", 5), 1).problem()
     )
-    assert (full["limit_name"], full["limit"]) == ("bytes_held_max", 5)
+    assert (full["limit_name"], full["limit"]) == ("max_bytes_held", 5)
     unknown = msgspec.to_builtins(refusal_of(NotDone("outcome_unknown", "lost"), 3).problem())
     assert (unknown["code"], unknown["index"]) == ("outcome_unknown", 3)
     assert not {"limit", "limit_name", "failed", "field"} & unknown.keys()
@@ -150,8 +150,8 @@ def test_numbered_tasks_builds_taskq_operations(builder: Builder) -> None:
 
 
 def test_numbered_tasks_validates_names_and_bodies(builder: Builder) -> None:
-    too_large = b"x" * (builder.limits.value_bytes_max + 1)
-    with pytest.raises(Refusal, match="value_bytes_max"):
+    too_large = b"x" * (builder.limits.max_value_bytes + 1)
+    with pytest.raises(Refusal, match="max_value_bytes"):
         numbered_tasks.enq(builder, "q", too_large)
     for bad in ("", "a b"):
         with pytest.raises(Refusal):

@@ -9,13 +9,13 @@ from tests.support.state_machine.task_table import change, claim, configure, mod
 
 from raftq_cluster.backends.api import MemberStatus
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.events import ERROR_CHARS_MAX
+from raftq_cluster.core.events import MAX_ERROR_CHARS
 from raftq_cluster.core.queries import Tasks
 from raftq_cluster.service.diagnostics.node_problems import node_needs
 from raftq_cluster.service.diagnostics.problems import LATE_MS, UNSERVED_MS, needs_of
 from raftq_cluster.service.diagnostics.task_problems import NEW_MS
 from raftq_cluster.service.events.rates import STEP_MS
-from raftq_cluster.service.events.trends import FAILED_IN_A_ROW_MIN, FAILED_MIN, RECENT_STEPS
+from raftq_cluster.service.events.trends import MIN_FAILED, MIN_FAILED_IN_A_ROW, RECENT_STEPS
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 
@@ -96,7 +96,7 @@ async def test_problems_report_always_failing_queue_until_task_succeeds() -> Non
     backend.clock_ms += 500
     service.claim(claim("a", claimant="w4"), 60_000, lambda _index, _outcomes: None)
     await service.run([modify(inserts=[op.Insert("a", name) for name in "tuvwxyz"])])
-    for _ in range(FAILED_IN_A_ROW_MIN):
+    for _ in range(MIN_FAILED_IN_A_ROW):
         assert (await needs_of(service))[1] == []
         await attempt(attempt=1, err="boom\nTraceback", ms=60_000)
     (need,) = (await needs_of(service))[1]
@@ -114,9 +114,9 @@ async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
     service = Service(backend)
     await service.start()
     service.claim(claim("a", claimant=worker), 60_000, lambda _index, _outcomes: None)
-    inserts = [op.Insert("a", f"t{number}") for number in range(3 * FAILED_MIN + 1)]
+    inserts = [op.Insert("a", f"t{number}") for number in range(3 * MIN_FAILED + 1)]
     await service.run([modify(inserts=inserts)])
-    for number in range(3 * FAILED_MIN - 2):
+    for number in range(3 * MIN_FAILED - 2):
         assert (await needs_of(service))[1] == []
         _, (claimed,) = await service.run([claim("a", claimant=worker)])
         fields = {"queue": "kept"} if number % 3 else {"attempt": 1, "err": "KeyError: 'gross'"}
@@ -125,7 +125,7 @@ async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
         backend.clock_ms += 1_000
     (need,) = (await needs_of(service))[1]
     assert need.what == "38 % of the tasks of a fail"
-    assert (need.kind, need.error, need.tasks) == ("retried", "KeyError: 'gross'", FAILED_MIN)
+    assert (need.kind, need.error, need.tasks) == ("retried", "KeyError: 'gross'", MIN_FAILED)
     assert (
         need.before
         == "Since release 2.4.1: it began right after the first worker of this release had started."
@@ -138,7 +138,7 @@ async def test_problems_name_release_failing_a_third_within_a_minute() -> None:
         await service.run([modify(changes=[to_errors])])
     backend.clock_ms += 1_000  # only whole seconds are counted
     need = (await needs_of(service))[1][-1]
-    assert (need.what, need.tasks) == ("38 % of the tasks of a fail", FAILED_MIN - len(gone))
+    assert (need.what, need.tasks) == ("38 % of the tasks of a fail", MIN_FAILED - len(gone))
     backend.clock_ms += RECENT_STEPS * STEP_MS
     assert (await needs_of(service))[1][0].kind == "unserved"
     await service.stop()
@@ -180,7 +180,7 @@ async def test_problems_report_old_error_while_many_tasks_fail_with_it() -> None
 
     await fail("past", 0)
     assert await fail("boom", NEW_MS) == []
-    for _ in range(FAILED_MIN - 1):
+    for _ in range(MIN_FAILED - 1):
         assert await fail("boom", STEP_MS) == []
     assert await fail("boom", STEP_MS) == ["boom"]
     backend.clock_ms += RECENT_STEPS * STEP_MS
@@ -294,7 +294,7 @@ async def test_problems_merge_error_of_failed_and_retrying_tasks() -> None:
     service = Service(backend)
     await service.start()
     await service.run([modify(inserts=[op.Insert("a", name) for name in "tuvw"])])
-    for fields in [{"attempt": 1}] * FAILED_IN_A_ROW_MIN + [{"queue": "a/err"}]:
+    for fields in [{"attempt": 1}] * MIN_FAILED_IN_A_ROW + [{"queue": "a/err"}]:
         _, (claimed,) = await service.run([claim("a")])
         ended = change(claimed.tasks[0], arrival=op.DELAY, ms=60_000, err="boom", **fields)
         await service.run([modify(changes=[ended])])
@@ -308,13 +308,13 @@ async def test_problems_truncate_long_error() -> None:
     service = Service(backend)
     await service.start()
     await service.run([modify(inserts=[op.Insert("a", name) for name in "tuv"])])
-    for _ in range(FAILED_IN_A_ROW_MIN):
+    for _ in range(MIN_FAILED_IN_A_ROW):
         _, (claimed,) = await service.run([claim("a")])
         retried = change(claimed.tasks[0], arrival=op.DELAY, ms=60_000, attempt=1, err="x" * 5_000)
         await service.run([modify(changes=[retried])])
         backend.clock_ms += 1_000
     (need,) = (await needs_of(service))[1]
-    assert need.why.partition(".")[0] == "x" * ERROR_CHARS_MAX
+    assert need.why.partition(".")[0] == "x" * MAX_ERROR_CHARS
     await service.stop()
 
 
@@ -450,14 +450,14 @@ async def test_problems_suggest_higher_limit_for_throttled_late_queue() -> None:
     backend = HeldBackend()
     service = Service(backend)
     await service.start()
-    limit = configure("a")._replace(running_max=1)
+    limit = configure("a")._replace(max_running=1)
     await service.run([limit, modify(inserts=[op.Insert("a", "t"), op.Insert("a", "u")])])
     await service.run([claim("a", lease_ms=LATE_MS * 2)])
     backend.clock_ms += LATE_MS + 2_000
     _, (late,) = await needs_of(service)
     assert "1 task of a runs, which is its limit" in late.why
     assert "workers" not in late.do
-    await service.run([limit._replace(running_max=None, rate="1/h")])
+    await service.run([limit._replace(max_running=None, rate="1/h")])
     await service.run([claim("a", lease_ms=1)])
     await service.run([modify(inserts=[op.Insert("a", "v")])])
     backend.clock_ms += LATE_MS + 2_000

@@ -13,11 +13,11 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol.long_replies import PIECE_BYTES, encoded
 from raftq_cluster.service.quotas import HALF, LONG_READS_AT_ONCE, NO_TOKEN, Holding, SharedLimit
 from raftq_cluster.service.refusals import Refusal
-from raftq_cluster.service.slow_requests import IN_PROGRESS_MAX, Turns
+from raftq_cluster.service.slow_requests import MAX_IN_PROGRESS, Turns
 
 
 def limit(total: int = 80, share: tuple[int, int] = (7, 8)) -> SharedLimit:
-    return SharedLimit("places_max", total, "too many places", share)
+    return SharedLimit("max_places", total, "too many places", share)
 
 
 def take_all(places: SharedLimit, owner: str) -> int:
@@ -66,14 +66,14 @@ def test_quota_error_names_limit_quota_and_remedy() -> None:
     refused = places.take("reader")
     assert refused == Refused(
         "too_busy",
-        "too many places: the limit places_max is 80, and the token reader can take 70 of it: "
+        "too many places: the limit max_places is 80, and the token reader can take 70 of it: "
         "let some end first, or give your programs tokens with different names",
-        limit_name="places_max",
+        limit_name="max_places",
         limit=70,
     )
     full = limit(total=0).take("reader")
     assert full is not None
-    assert (full.detail, full.limit) == ("too many places: the limit places_max is 0", 0)
+    assert (full.detail, full.limit) == ("too many places: the limit max_places is 0", 0)
 
 
 def test_holding_tracks_resize_and_release() -> None:
@@ -90,7 +90,7 @@ def test_holding_tracks_resize_and_release() -> None:
 
 @pytest.mark.asyncio
 async def test_waiter_quota_leaves_slots_for_other_tokens() -> None:
-    node = WaitingNode(Limits(waiters_max=8))
+    node = WaitingNode(Limits(max_waiters=8))
     await node.service.start()
     told: list[Outcome] = []
 
@@ -110,11 +110,11 @@ async def test_waiter_quota_leaves_slots_for_other_tokens() -> None:
 
 @pytest.mark.asyncio
 async def test_watch_and_reader_quotas_leave_slots_for_other_tokens() -> None:
-    node = WaitingNode(Limits(waiters_max=2, readers_max=2))
+    node = WaitingNode(Limits(max_waiters=2, max_readers=2))
     await node.service.start()
     service, shares = node.service, node.service.shares
     changes = [service.next_change("x", "greedy")]
-    with pytest.raises(Refusal, match="waiters_max"):
+    with pytest.raises(Refusal, match="max_waiters"):
         service.next_change("x", "greedy")
     changes.append(service.next_change("x", "honest"))
     for change in changes:
@@ -163,13 +163,13 @@ async def test_turns_schedules_owners_round_robin() -> None:
 @pytest.mark.asyncio
 async def test_encoded_reserves_response_bytes_up_front() -> None:
     """If each of several took it piece by piece, all would begin, and none could end."""
-    unread = SharedLimit("sending_bytes_max", 3 * PIECE_BYTES, "too much", HALF)
+    unread = SharedLimit("max_sending_bytes", 3 * PIECE_BYTES, "too much", HALF)
     reply = events.HistoryReply(
         events=[events.Event(cursor="1-1", at=1, kind="done", id="x" * PIECE_BYTES)] * 4, since=0
     )
     unread.take("greedy", 10)
     before = unread.taken
-    with pytest.raises(Refusal, match="sending_bytes_max"):
+    with pytest.raises(Refusal, match="max_sending_bytes"):
         await encoded(reply, "json", Holding(unread, "greedy"))
     assert unread.taken == before
 
@@ -177,7 +177,7 @@ async def test_encoded_reserves_response_bytes_up_front() -> None:
 @pytest.mark.asyncio
 async def test_turns_limits_in_flight_changes_per_owner() -> None:
     turns = Turns()
-    for _ in range(IN_PROGRESS_MAX):
+    for _ in range(MAX_IN_PROGRESS):
         turns.began("greedy")
     waiting = asyncio.create_task(turns.wait_for_turn("greedy"))
     async with turns.hold_turn("honest"):
@@ -189,7 +189,7 @@ async def test_turns_limits_in_flight_changes_per_owner() -> None:
 @pytest.mark.asyncio
 async def test_turns_does_not_limit_in_flight_changes_without_tokens() -> None:
     turns = Turns()
-    for _ in range(2 * IN_PROGRESS_MAX):
+    for _ in range(2 * MAX_IN_PROGRESS):
         await asyncio.wait_for(turns.wait_for_turn(NO_TOKEN), 30)
         turns.began(NO_TOKEN)
 
@@ -203,7 +203,7 @@ async def test_turns_admits_one_change_per_completion() -> None:
             begun.append(number)
             await may_end.wait()
 
-    for _ in range(IN_PROGRESS_MAX):
+    for _ in range(MAX_IN_PROGRESS):
         turns.began("greedy")
     async with asyncio.TaskGroup() as group:
         for number in range(2):

@@ -7,7 +7,7 @@ from tests.support.state_machine.task_table import change, claim, modify, target
 from raftq_cluster.core import operations as op
 from raftq_cluster.service.diagnostics.problems import needs_of
 from raftq_cluster.service.events.rates import QueueHistory
-from raftq_cluster.service.events.releases import PAUSE_MAX_MS, PERIODS_MAX
+from raftq_cluster.service.events.releases import MAX_PERIODS, PAUSE_MAX_MS
 from raftq_cluster.service.service import Service
 
 pytestmark = pytest.mark.asyncio
@@ -49,6 +49,6 @@ async def test_problems_blame_release_if_errors_began_at_its_rollout(runs, blame
 async def test_queue_history_keeps_steady_release_among_many_short_ones() -> None:
     steady = "vm-1.1.0123abcd+steady"
     history = QueueHistory(0)
-    for number in range(PERIODS_MAX + 2):
+    for number in range(MAX_PERIODS + 2):
         history.add(number * 1_000, [0, 2, 0, 0, 0], [steady, f"vm-2.1.0123abcd+{number}"])
     assert [period.is_change for period in history.periods if period.worker == steady] == [False]

@@ -14,7 +14,7 @@ from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.protocol import requests
 from raftq_cluster.service.refusals import Refusal
 
-LIMITS = Limits(value_bytes_max=100, err_bytes_max=10, operations_max=4)
+LIMITS = Limits(max_value_bytes=100, max_err_bytes=10, max_operations=4)
 FORMATS: tuple[Format, ...] = ("json", "msgpack")
 
 
@@ -170,7 +170,7 @@ def test_configure_of_builds_only_given_settings() -> None:
 
 
 def test_configure_of_builds_lease_bounds() -> None:
-    document = ConfigureRequest(pattern="*", lease_ms=7, lease_ms_min=5, lease_ms_max=9)
+    document = ConfigureRequest(pattern="*", lease_ms=7, min_lease_ms=5, max_lease_ms=9)
     built = requests.configure_of(Builder(), document, "json")
     assert built == op.Configure(op.CONFIGURE, "", b"", "*", None, None, 7, 5, 9)
 
@@ -191,9 +191,9 @@ def test_configure_of_rejects_invalid_rate_with_example(rate: str) -> None:
 @pytest.mark.parametrize(
     ("fields", "field"),
     [
-        ({"lease_ms_min": 6, "lease_ms_max": 5}, "lease_ms_min"),
-        ({"lease_ms": 4, "lease_ms_min": 5}, "lease_ms"),
-        ({"lease_ms": 6, "lease_ms_max": 5}, "lease_ms"),
+        ({"min_lease_ms": 6, "max_lease_ms": 5}, "min_lease_ms"),
+        ({"lease_ms": 4, "min_lease_ms": 5}, "lease_ms"),
+        ({"lease_ms": 6, "max_lease_ms": 5}, "lease_ms"),
     ],
 )
 def test_configure_of_rejects_contradictory_bounds(fields: dict[str, int], field: str) -> None:
@@ -245,18 +245,18 @@ def test_modify_of_rejects_msgpack_value_without_json_form() -> None:
 @pytest.mark.parametrize(
     ("document", "limit_name", "limit"),
     [
-        ({"deletes": [{"id": f"x{n}", "version": 0} for n in range(5)]}, "operations_max", 4),
-        ({"inserts": [{"queue": "/a", "value": "v" * 99}]}, "value_bytes_max", 100),
-        ({"inserts": [{"queue": "/a", "value_b64": b"v" * 101}]}, "value_bytes_max", 100),
-        ({"changes": [{"id": "x", "version": 0, "value": "v" * 99}]}, "value_bytes_max", 100),
-        ({"inserts": [{"queue": "/a", "err": "ééééé!"}]}, "err_bytes_max", 10),
-        ({"changes": [{"id": "x", "version": 0, "err": "e" * 11}]}, "err_bytes_max", 10),
-        ({"inserts": [{"queue": "é" * 129}]}, "queue_name_bytes_max", 256),
-        ({"inserts": [{"queue": "/a", "id": "é" * 33}]}, "id_bytes_max", 64),
-        ({"claimant": "é" * 33, "deletes": [{"id": "x", "version": 0}]}, "claimant_bytes_max", 64),
+        ({"deletes": [{"id": f"x{n}", "version": 0} for n in range(5)]}, "max_operations", 4),
+        ({"inserts": [{"queue": "/a", "value": "v" * 99}]}, "max_value_bytes", 100),
+        ({"inserts": [{"queue": "/a", "value_b64": b"v" * 101}]}, "max_value_bytes", 100),
+        ({"changes": [{"id": "x", "version": 0, "value": "v" * 99}]}, "max_value_bytes", 100),
+        ({"inserts": [{"queue": "/a", "err": "ééééé!"}]}, "max_err_bytes", 10),
+        ({"changes": [{"id": "x", "version": 0, "err": "e" * 11}]}, "max_err_bytes", 10),
+        ({"inserts": [{"queue": "é" * 129}]}, "max_queue_name_bytes", 256),
+        ({"inserts": [{"queue": "/a", "id": "é" * 33}]}, "max_id_bytes", 64),
+        ({"claimant": "é" * 33, "deletes": [{"id": "x", "version": 0}]}, "max_claimant_bytes", 64),
         (
             {"idempotency_key": "é" * 65, "deletes": [{"id": "x", "version": 0}]},
-            "key_bytes_max",
+            "max_key_bytes",
             128,
         ),
     ],

@@ -30,7 +30,7 @@ def delete(id_: str, version: int = 0) -> op.Modify:
 
 async def full() -> Service:
     """Hold as many bytes as allowed: two tasks with values of five bytes."""
-    service = Service(HeldBackend(), Limits(bytes_held_max=2 * (TASK_BYTES + 5)))
+    service = Service(HeldBackend(), Limits(max_bytes_held=2 * (TASK_BYTES + 5)))
     await service.start()
     await service.run([insert("x1"), insert("x2")])
     return service
@@ -42,7 +42,7 @@ async def test_full_store_rejects_insert_and_names_limit():
     assert isinstance(outcome, Refused)
     assert (outcome.code, outcome.limit_name, outcome.limit) == (
         "store_full",
-        "bytes_held_max",
+        "max_bytes_held",
         810,
     )
     assert service.load().tasks == 2
@@ -54,7 +54,7 @@ async def test_full_store_logs_rejection_once(caplog):
     assert caplog.messages == []
     for _ in range(3):
         await service.run([insert("x3")])
-    assert caplog.messages == ["new tasks are refused: the limit bytes_held_max is 810"]
+    assert caplog.messages == ["new tasks are refused: the limit max_bytes_held is 810"]
 
 
 async def test_full_store_allows_claim_and_delete_then_accepts_inserts():
@@ -74,12 +74,12 @@ class NearlyFullDisk(HeldBackend):
 
 
 async def test_low_disk_rejects_inserts_and_allows_claims():
-    service = Service(NearlyFullDisk(), Limits(disk_free_bytes_min=100))
+    service = Service(NearlyFullDisk(), Limits(min_disk_free_bytes=100))
     _, (inserted, claimed) = await service.run([insert("x"), claim("/a")])
     assert isinstance(inserted, Refused)
-    assert (inserted.code, inserted.limit_name) == ("store_full", "disk_free_bytes_min")
+    assert (inserted.code, inserted.limit_name) == ("store_full", "min_disk_free_bytes")
     assert claimed == Claimed(())
-    roomy = Service(NearlyFullDisk(), Limits(disk_free_bytes_min=99))
+    roomy = Service(NearlyFullDisk(), Limits(min_disk_free_bytes=99))
     _, (inserted,) = await roomy.run([insert("x")])
     assert isinstance(inserted, Modified)
 
@@ -95,7 +95,7 @@ async def test_run_keeps_outcome_order_with_rejections():
 
 async def test_full_store_rejects_insert_only_batch_without_backend_call():
     backend = HeldBackend()
-    service = Service(backend, Limits(bytes_held_max=0))
+    service = Service(backend, Limits(max_bytes_held=0))
     index, (outcome,) = await service.run([insert("x")])
     assert isinstance(outcome, Refused)
     assert (index, backend.submitted) == (0, [])
@@ -107,7 +107,7 @@ async def test_full_store_accepts_modify_without_net_growth():
     larger = modify(inserts=[op.Insert("/a", "x3", value=b"123456")], deletes=ends)
     _, (outcome,) = await service.run([larger])
     assert isinstance(outcome, Refused)
-    assert (outcome.code, outcome.limit_name) == ("store_full", "bytes_held_max")
+    assert (outcome.code, outcome.limit_name) == ("store_full", "max_bytes_held")
     as_large = modify(inserts=[op.Insert("/a", "x3", value=b"12345")], deletes=ends)
     _, (outcome,) = await service.run([as_large])
     assert isinstance(outcome, Modified)

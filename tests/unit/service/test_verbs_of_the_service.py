@@ -185,11 +185,11 @@ async def test_settings_round_trip_through_configure(caller):
         {"pattern": "*", "order": "priority", "lease_ms": 5},
         {"pattern": "/a*", "paused": False},
     ]
-    await caller("configure", pattern="*", lease_ms_min=5, lease_ms_max=9)
+    await caller("configure", pattern="*", min_lease_ms=5, max_lease_ms=9)
     assert (await caller("settings"))["settings"][0] == {
         "pattern": "*",
-        "lease_ms_min": 5,
-        "lease_ms_max": 9,
+        "min_lease_ms": 5,
+        "max_lease_ms": 9,
     }
     await caller("configure", pattern="*")
     assert len((await caller("settings"))["settings"]) == 1
@@ -281,20 +281,20 @@ async def test_verbs_other_than_claim_do_not_wait(verb):
 
 
 async def test_tasks_rejects_listing_over_byte_limit():
-    service = Service(HeldBackend(), Limits(listing_bytes_max=9))
+    service = Service(HeldBackend(), Limits(max_listing_bytes=9))
     await service.start()
     for _ in range(2):
         document = wire.ModifyRequest(inserts=[wire.Insert(queue="/a", value_b64=b"12345")])
         await call(service, VERBS["modify"], document, "json")
     with pytest.raises(Refusal) as caught:
         await call(service, VERBS["tasks"], wire.TasksRequest(queue="/a"), "json")
-    assert (caught.value.code, caught.value.limit_name) == ("too_large", "listing_bytes_max")
+    assert (caught.value.code, caught.value.limit_name) == ("too_large", "max_listing_bytes")
     listed = wire.TasksRequest(queue="/a", omit_values=True)
     _, reply = await call(service, VERBS["tasks"], listed, "json")
     assert len(reply.tasks) == 2
     small = wire.ModifyRequest(inserts=[wire.Insert(queue="/a", value_b64=b"123")])
     await call(service, VERBS["modify"], small, "json")
-    short = wire.TasksRequest(queue="/a", value_bytes_max=4)
+    short = wire.TasksRequest(queue="/a", max_value_bytes=4)
     _, reply = await call(service, VERBS["tasks"], short, "json")
     assert sorted(task.value_b64 or b"" for task in reply.tasks) == [b"", b"", b"123"]
 

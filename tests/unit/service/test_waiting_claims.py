@@ -10,7 +10,7 @@ from tests.support.state_machine.task_table import claim, configure, modify
 from raftq_cluster.backends.api import MemberStatus, WorkerStatus
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.service.workers import ENDED_MS, NAMES_MAX, QUIET_MS
+from raftq_cluster.service.workers import ENDED_MS, MAX_NAMES, QUIET_MS
 
 pytestmark = pytest.mark.asyncio
 
@@ -119,9 +119,9 @@ async def test_workers_merges_queues_of_several_claims(node):
 
 
 async def test_workers_bounds_reported_queue_names(node):
-    for number in range(NAMES_MAX // 64 + 1):
+    for number in range(MAX_NAMES // 64 + 1):
         node.wait(*[f"/{name}" for name in range(64)], claimant=f"worker-{number}")
-    assert len(node.service.workers()) == NAMES_MAX // 64
+    assert len(node.service.workers()) == MAX_NAMES // 64
 
 
 # --- waking -----------------------------------------------------------------------------------------

@@ -53,8 +53,8 @@ async def test_reason_names_limiting_setting_with_values() -> None:
         (waiting, _) = {"t", "u", "v", "w"} - held
         for settings, code, text in (
             ({"paused": True}, "paused", "the queue a is paused"),
-            ({"running_max": 2}, "running_max", "2 tasks of a run, which is its limit"),
-            ({"running_max_per_group": 2}, "running_max_per_group", "2 tasks of the group ada run, which is its limit"),
+            ({"max_running": 2}, "max_running", "2 tasks of a run, which is its limit"),
+            ({"max_running_per_group": 2}, "max_running_per_group", "2 tasks of the group ada run, which is its limit"),
         ):  # fmt: skip
             await shop.service.run([configure("a")._replace(**settings)])
             reason = await shop.reason(waiting)

@@ -6,11 +6,11 @@ from raftq.wire.events import OTHERS
 from raftq_cluster.core.events import CLAIMED, CONFIGURED, DONE, INSERTED, RETRIED
 from raftq_cluster.service.events import rates
 from raftq_cluster.service.events.rates import STEP_MS, WorkRates
-from raftq_cluster.service.events.tally import NEW_QUEUES_MAX, QUEUES_MAX
+from raftq_cluster.service.events.tally import MAX_NEW_QUEUES, MAX_QUEUES
 from raftq_cluster.service.events.trends import (
     GROWING_STEPS,
+    MIN_RECOVERED,
     RECENT_STEPS,
-    RECOVERED_MIN,
     Pace,
     failing_queues,
     growing_queues,
@@ -34,22 +34,22 @@ def test_work_rates_does_not_scan_history_for_short_lived_queues(
     work.add(NOW_MS, [(INSERTED, f"/reply/{n}", "a", 0, "") for n in range(10_000)], (1, 0))
     work.end_second(NOW_MS + 1_000, (2, 0))
     assert steps <= rates.STEPS  # of the total alone
-    assert len(work.histories) == QUEUES_MAX
+    assert len(work.histories) == MAX_QUEUES
     assert sum(work.series(NOW_MS, "", None)[0]) == 10_000
 
 
 def test_work_rates_admits_few_queues_per_second_and_keeps_busiest() -> None:
     work = WorkRates()
     for second in range(3):
-        names = [f"/customer/{second}/{number}" for number in range(2 * QUEUES_MAX)]
+        names = [f"/customer/{second}/{number}" for number in range(2 * MAX_QUEUES)]
         raw = [(CLAIMED, name, "a", 1, "w", 5) for name in ["/busy", *names, "/busy"]]
         work.add(NOW_MS + second * 1_000, raw, (second, 0))
         work.end_second(NOW_MS + (second + 1) * 1_000, (second, 0))
     totals = work.totals((3, 0))
     assert totals["/busy"] == [0, 6, 0, 0, 0]
-    assert sum(name.startswith("/customer/2/") for name in totals) == NEW_QUEUES_MAX
+    assert sum(name.startswith("/customer/2/") for name in totals) == MAX_NEW_QUEUES
     waits, _ = work.durations((3, 0)).histograms()
-    claims = 3 * (2 * QUEUES_MAX + 2)
+    claims = 3 * (2 * MAX_QUEUES + 2)
     assert sum(counts[1] for counts in totals.values()) == claims
     assert sum(sum(histogram[1:]) for histogram in waits.values()) == claims
 
@@ -95,7 +95,7 @@ def test_growing_queues_ignores_single_burst() -> None:
 def test_failing_queues_clears_after_rollback() -> None:
     work = WorkRates()
     count(work, 0, done=100, retried=100)
-    count(work, 1, done=RECOVERED_MIN - 1)
+    count(work, 1, done=MIN_RECOVERED - 1)
     assert len(failing_queues(work, NOW_MS + STEP_MS)) == 1
     count(work, 2, done=1)
     assert failing_queues(work, NOW_MS + 2 * STEP_MS) == []
@@ -128,7 +128,7 @@ def test_work_rates_totals_count_since_node_start() -> None:
 def test_work_rates_totals_keep_busiest_queues_separate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(rates, "TOTALS_MAX", 1)
+    monkeypatch.setattr(rates, "MAX_TOTALS", 1)
     work = WorkRates()
     for second in range(3):
         names = ["/mail", "/mail", f"/reply/{second}", f"/reply/{second}/b"]

@@ -72,7 +72,7 @@ async def test_queues_query_lists_migrating_queue_once():
 
 async def test_query_too_large_to_forward_is_not_retryable(monkeypatch):
     async with joined_shards(mail="mail") as shards:
-        monkeypatch.setattr("raftq_cluster.shards.connection.FRAME_BYTES_MAX", 1_000)
+        monkeypatch.setattr("raftq_cluster.shards.connection.MAX_FRAME_BYTES", 1_000)
         with pytest.raises(Refusal) as refused:
             await shards["main"].read(by_id(*[f"task-{number}" for number in range(200)]))
         assert refused.value.code == "too_large"

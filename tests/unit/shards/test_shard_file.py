@@ -4,7 +4,7 @@ import pytest
 from tests.support.in_process.shard_pair import SECRET, file_text, shard_file
 
 from raftq_cluster.config import StartError
-from raftq_cluster.shards.shard_file import FILE_BYTES_MAX
+from raftq_cluster.shards.shard_file import MAX_FILE_BYTES
 
 TEXT = file_text({"main": "", "mail": "mail, sms"})
 
@@ -47,7 +47,7 @@ def test_owners_returns_both_shards_for_moved_prefix(tmp_path):
     ("text", "why"),
     [
         (TEXT.replace(SECRET, "short"), "secret of at least 16 characters"),
-        (TEXT + "#" * FILE_BYTES_MAX, "it is larger than 1048576 bytes"),
+        (TEXT + "#" * MAX_FILE_BYTES, "it is larger than 1048576 bytes"),
         (TEXT.replace("[main]", "[other]"), "there is no shard 'main'"),
         (TEXT.replace("'sms'", "'a/b'"), "'a/b' is not the first word of a name"),
         (TEXT + '[more]\nnodes = ["h:1"]\n', "exactly one shard must have no words"),

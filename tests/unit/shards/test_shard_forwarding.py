@@ -27,8 +27,8 @@ from raftq.wire.queues import QueuesRequest
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.outcomes import Claimed, LostTask, Modified, NotDone
+from raftq_cluster.core.permissions import READ
 from raftq_cluster.core.queries import AllSettings
-from raftq_cluster.core.rights import READ
 from raftq_cluster.service.access.authorization import AuthorizedService
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import STOPPING
@@ -294,7 +294,7 @@ async def test_delete_in_own_shard_is_idempotent_during_other_shard_outage():
 
 
 async def test_task_location_cache_keeps_only_newest_entries(monkeypatch):
-    monkeypatch.setattr("raftq_cluster.shards.task_locator.SEEN_MAX", 2)
+    monkeypatch.setattr("raftq_cluster.shards.task_locator.MAX_SEEN", 2)
     async with joined_shards(mail="mail") as shards:
         await put(shards["main"], *[("/mail", id_) for id_ in "abc"])
         await put(shards["main"], ("/shop", "d"))

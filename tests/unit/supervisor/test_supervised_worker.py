@@ -15,7 +15,7 @@ from tests.support.processes.process_end import pidfd_open
 
 from raftq import Worker
 from raftq.supervisor import orphan_guard
-from raftq.supervisor.child import STUCK_CHECKS_MAX, SupervisedWorker
+from raftq.supervisor.child import MAX_STUCK_CHECKS, SupervisedWorker
 from raftq.supervisor.log_files import reopen_log_files
 from raftq.supervisor.processes import WorkerProcess
 from raftq.supervisor.source_changes import Sources
@@ -75,8 +75,8 @@ async def test_worker_drains_and_exits_over_memory_limit(client, pipe):
     worker = Worker(client, "q", handler=handler)
     async with serving(worker) as running:
         await until(lambda: handler.started)
-        SupervisedWorker(pipe[1], memory_bytes_max=10**15).check(worker)
-        SupervisedWorker(pipe[1], memory_bytes_max=1).check(worker)
+        SupervisedWorker(pipe[1], max_memory_bytes=10**15).check(worker)
+        SupervisedWorker(pipe[1], max_memory_bytes=1).check(worker)
         await until(lambda: worker.state == "draining")
         handler.go_on.set()
         await running
@@ -99,7 +99,7 @@ async def test_worker_exits_when_thread_outlives_timeout(client, clock, pipe, mo
     async with serving(worker) as running:
         await until(started.is_set)
         await clock.advance(5_000 + round(STUCK_S * 1_000))
-        for _ in range(STUCK_CHECKS_MAX):
+        for _ in range(MAX_STUCK_CHECKS):
             assert worker.state == "running"
             supervised.check(worker)
         await running

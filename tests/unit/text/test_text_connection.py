@@ -17,14 +17,14 @@ from raftq.wire.text import ReplyParser
 from raftq_cluster.backends.api import Sink
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Done, NotDone, Outcome
-from raftq_cluster.servers.connection_limits import REFUSED_MAX, ConnectionLimits
+from raftq_cluster.servers.connection_limits import MAX_REFUSED, ConnectionLimits
 from raftq_cluster.servers.text import batch_pacer
 from raftq_cluster.servers.text.connection import Connection
 from raftq_cluster.servers.text.limits import (
-    BATCH_REQUESTS_MAX,
     COUNTED_BYTES,
-    IN_FLIGHT_BYTES_MAX,
-    IN_FLIGHT_MAX,
+    MAX_BATCH_REQUESTS,
+    MAX_IN_FLIGHT,
+    MAX_IN_FLIGHT_BYTES,
     QUERIES_AT_ONCE,
     WRITE_HIGH_BYTES,
     Timeouts,
@@ -72,11 +72,11 @@ class Room(NamedTuple):
 
 
 @asynccontextmanager
-async def room(connections_max: int = 100, limits: Limits | None = None) -> AsyncIterator[Room]:
+async def room(max_connections: int = 100, limits: Limits | None = None) -> AsyncIterator[Room]:
     backend = Recorder()
     service = Service(backend, limits)
     await service.start()
-    yield Room(backend, service, ConnectionLimits(connections_max, PATIENCE))
+    yield Room(backend, service, ConnectionLimits(max_connections, PATIENCE))
     await service.stop()
 
 
@@ -110,13 +110,13 @@ async def test_connection_splits_large_chunk_into_yielding_batches() -> None:
     async with room() as here:
         connection, transport = here.connect()
         other, its_transport = here.connect()
-        connection.data_received(enqs(3 * BATCH_REQUESTS_MAX))
+        connection.data_received(enqs(3 * MAX_BATCH_REQUESTS))
         assert transport.is_reading_paused
         await asyncio.sleep(0)
         other.data_received(b"1 ping\n")
         assert its_transport.said == b"1 pong\n"
-        await until(lambda: len(transport.said.splitlines()) == 3 * BATCH_REQUESTS_MAX)
-        assert here.backend.sizes == [BATCH_REQUESTS_MAX] * 3
+        await until(lambda: len(transport.said.splitlines()) == 3 * MAX_BATCH_REQUESTS)
+        assert here.backend.sizes == [MAX_BATCH_REQUESTS] * 3
         assert not transport.is_reading_paused
 
 
@@ -125,14 +125,14 @@ async def test_connection_limits_in_flight_requests() -> None:
     async with room() as here:
         connection, transport = here.connect()
         here.backend.is_holding = True
-        connection.data_received(enqs(2 * IN_FLIGHT_MAX))
-        await until(lambda: sum(here.backend.sizes) >= IN_FLIGHT_MAX)
+        connection.data_received(enqs(2 * MAX_IN_FLIGHT))
+        await until(lambda: sum(here.backend.sizes) >= MAX_IN_FLIGHT)
         for _ in range(10):
             await asyncio.sleep(0)
-        assert sum(here.backend.sizes) == IN_FLIGHT_MAX
+        assert sum(here.backend.sizes) == MAX_IN_FLIGHT
         assert transport.is_reading_paused
         here.backend.release()
-        await until(lambda: len(transport.said.splitlines()) == 2 * IN_FLIGHT_MAX)
+        await until(lambda: len(transport.said.splitlines()) == 2 * MAX_IN_FLIGHT)
         ids = [int(line.split()[3]) for line in transport.said.splitlines()]
         assert ids == sorted(ids)
         assert not transport.is_reading_paused
@@ -144,7 +144,7 @@ async def test_connection_pauses_reading_at_in_flight_byte_limit() -> None:
         connection, transport = here.connect()
         here.backend.is_holding = True
         megabyte = b"x" * 2**20
-        for number in range(IN_FLIGHT_BYTES_MAX // 2**20 - 1):
+        for number in range(MAX_IN_FLIGHT_BYTES // 2**20 - 1):
             connection.data_received(enqs(1, megabyte, first=number))
             assert not transport.is_reading_paused
         connection.data_received(enqs(1, megabyte))
@@ -162,12 +162,12 @@ async def test_connection_starts_no_requests_while_peer_is_not_reading() -> None
         connection.data_received(b"2 deq q\n3 nack q 1\n" * 3)
         assert transport.is_reading_paused
         begun = len(here.backend.sizes)
-        connection.data_received(enqs(BATCH_REQUESTS_MAX + 1))
+        connection.data_received(enqs(MAX_BATCH_REQUESTS + 1))
         await asyncio.sleep(0)
         assert transport.get_write_buffer_size() < 2 * WRITE_HIGH_BYTES
         assert len(here.backend.sizes) == begun
         transport.read_all_but(0)
-        await until(lambda: transport.said.count(b" enqed ") == BATCH_REQUESTS_MAX + 2)
+        await until(lambda: transport.said.count(b" enqed ") == MAX_BATCH_REQUESTS + 2)
         assert not transport.is_reading_paused
 
 
@@ -330,7 +330,7 @@ async def test_connection_lost_cancels_waits_and_drops_in_flight_replies() -> No
 async def test_connection_lost_discards_pending_requests() -> None:
     async with room() as here:
         connection, transport = here.connect()
-        connection.data_received(enqs(BATCH_REQUESTS_MAX + 1))
+        connection.data_received(enqs(MAX_BATCH_REQUESTS + 1))
         transport.lose()
         await asyncio.sleep(0)
         assert here.backend.sizes == []
@@ -433,11 +433,11 @@ async def test_drain_tolerates_already_disconnected_peer() -> None:
 
 @pytest.mark.asyncio
 async def test_connection_over_limit_gets_error() -> None:
-    async with room(connections_max=1) as here:
+    async with room(max_connections=1) as here:
         _, first = here.connect()
         connection, transport = here.connect()
         assert transport.said == (
-            b"- error too_busy: too many connections: the limit connections_max is 1\n"
+            b"- error too_busy: too many connections: the limit max_connections is 1\n"
         )
         assert transport.has_ended
         connection.data_received(b"1 ping\n")
@@ -450,8 +450,8 @@ async def test_connection_over_limit_gets_error() -> None:
 
 @pytest.mark.asyncio
 async def test_connection_flood_over_limit_is_aborted_silently() -> None:
-    async with room(connections_max=0) as here:
-        told = [here.connect()[1] for _ in range(REFUSED_MAX)]
+    async with room(max_connections=0) as here:
+        told = [here.connect()[1] for _ in range(MAX_REFUSED)]
         assert all(b"too_busy" in transport.said for transport in told)
         _, transport = here.connect()
         assert transport.was_aborted
@@ -460,7 +460,7 @@ async def test_connection_flood_over_limit_is_aborted_silently() -> None:
 
 @pytest.mark.asyncio
 async def test_receiving_byte_limit_spans_connections() -> None:
-    async with room(limits=Limits(receiving_bytes_max=3 * COUNTED_BYTES)) as here:
+    async with room(limits=Limits(max_receiving_bytes=3 * COUNTED_BYTES)) as here:
         connection, transport = here.connect()
         other, its_transport = here.connect()
         half = b"1 enq q %d " % (3 * COUNTED_BYTES) + b"x" * (2 * COUNTED_BYTES)

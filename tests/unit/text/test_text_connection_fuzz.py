@@ -17,7 +17,7 @@ from raftq_cluster.service.access.authentication import Authenticator
 from raftq_cluster.service.limits import Limits
 from raftq_cluster.service.service import Service
 
-LIMITS = Limits(body_bytes_max=2_000, value_bytes_max=1_000, operations_max=2)
+LIMITS = Limits(max_body_bytes=2_000, max_value_bytes=1_000, max_operations=2)
 documents = st.sampled_from(
     [
         b"{}", b"", b"[", b"null", b"\x80", b"\x81\xa1a\xc1", b'{"queues":["q"]}',

@@ -61,7 +61,7 @@ async def test_auth_timeout_does_not_apply_without_tokens() -> None:
 async def test_unauthenticated_limit_evicts_oldest_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_limits, "UNAUTHENTICATED_MAX", 2)
+    monkeypatch.setattr(connection_limits, "MAX_UNAUTHENTICATED", 2)
     tokens = Tokens(tmp_path, caller=["all:*"])
     async with serving(tokens=tokens.store) as node, AsyncExitStack() as stack:
         known = await stack.enter_async_context(node.peer())
@@ -78,7 +78,7 @@ async def test_unauthenticated_limit_evicts_oldest_connection(
 async def test_receiving_bytes_are_limited_separately_when_unauthenticated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quotas, "UNAUTHENTICATED_BYTES_MAX", COUNTED_BYTES)
+    monkeypatch.setattr(quotas, "MAX_UNAUTHENTICATED_BYTES", COUNTED_BYTES)
     tokens = Tokens(tmp_path, caller=["all:*"])
     body = b"x" * (3 * COUNTED_BYTES)
     async with serving(tokens=tokens.store) as node, node.peer() as known, node.peer() as stranger:
@@ -108,7 +108,7 @@ async def test_connection_quota_rejects_greedy_token_and_admits_others(
     tmp_path: Path,
 ) -> None:
     tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
-    limits = Limits(connections_max=4)
+    limits = Limits(max_connections=4)
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
         said = []
         for _ in range(4):
@@ -129,7 +129,7 @@ async def test_unread_replies_block_only_connections_of_their_token(
     tmp_path: Path,
 ) -> None:
     tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
-    limits = Limits(sending_bytes_max=2**20)
+    limits = Limits(max_sending_bytes=2**20)
     value = b"x" * 2**20
     async with serving(tokens=tokens.store, limits=limits) as node, AsyncExitStack() as stack:
         unread = node.service.shares.unread
@@ -154,7 +154,7 @@ async def test_slow_batches_of_one_token_start_sequentially(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batch_pacer, "LONG_BATCH_S", 0.0)
-    monkeypatch.setattr(slow_requests, "IN_PROGRESS_MAX", 1)
+    monkeypatch.setattr(slow_requests, "MAX_IN_PROGRESS", 1)
     tokens = Tokens(tmp_path, greedy=["all:*"], honest=["all:*"])
     large = b"2 enq q %d %b\n" % (COUNTED_BYTES, b"x" * COUNTED_BYTES)
     async with serving(tokens=tokens.store) as node, AsyncExitStack() as stack:

@@ -6,18 +6,18 @@ import pytest
 
 from raftq_cluster.servers.text.parser import (
     BROKEN,
-    LINE_BYTES_MAX,
-    SKIPPED_BYTES_MAX,
+    MAX_LINE_BYTES,
+    MAX_SKIPPED_BYTES,
     TOO_LARGE,
     Request,
     RequestParser,
 )
 
-BODY_BYTES_MAX = 4 * 2**20
+MAX_BODY_BYTES = 4 * 2**20
 
 
-def read(*pieces: bytes, body_bytes_max: int = BODY_BYTES_MAX) -> list[Request]:
-    parser = RequestParser(body_bytes_max)
+def read(*pieces: bytes, max_body_bytes: int = MAX_BODY_BYTES) -> list[Request]:
+    parser = RequestParser(max_body_bytes)
     return [request for piece in pieces for request in parser.feed(piece)]
 
 
@@ -122,7 +122,7 @@ def test_parser_joins_body_across_chunks() -> None:
         (b"1 enq q 5 hello\rx\n", b"1", b"LEN does not fit"),
         (b"1 enq q 5 hellox", b"1", b"LEN does not fit"),
         (b"1 enq q 99999999999999999999 ", b"1", b"too_large"),
-        (b"1 enq q %d " % (SKIPPED_BYTES_MAX + 1), b"1", b"too_large"),
+        (b"1 enq q %d " % (MAX_SKIPPED_BYTES + 1), b"1", b"too_large"),
     ],
 )
 def test_parser_reports_broken_stream_when_framing_is_lost(
@@ -142,20 +142,20 @@ def test_parser_reads_nothing_after_broken_request() -> None:
 @pytest.mark.parametrize(
     ("line", "rid"),
     [
-        (b"7 deq " + b"q" * LINE_BYTES_MAX, b"7"),
-        (b"7 enq q 0 " + b"x" * LINE_BYTES_MAX, b"7"),
-        (b"7 enq " + b"q" * LINE_BYTES_MAX + b" 1 x", b"7"),
-        (b"0" * LINE_BYTES_MAX + b"7 deq q", b"-"),
+        (b"7 deq " + b"q" * MAX_LINE_BYTES, b"7"),
+        (b"7 enq q 0 " + b"x" * MAX_LINE_BYTES, b"7"),
+        (b"7 enq " + b"q" * MAX_LINE_BYTES + b" 1 x", b"7"),
+        (b"0" * MAX_LINE_BYTES + b"7 deq q", b"-"),
     ],
 )
 def test_parser_rejects_line_over_limit(line: bytes, rid: bytes, end: bytes) -> None:
     (broken,) = read(line + end)
     assert broken[:2] == (BROKEN, rid)
-    assert b"%d" % LINE_BYTES_MAX in broken[3]
+    assert b"%d" % MAX_LINE_BYTES in broken[3]
 
 
 def test_parser_accepts_line_at_limit() -> None:
-    name = b"q" * (LINE_BYTES_MAX - len(b"1 deq "))
+    name = b"q" * (MAX_LINE_BYTES - len(b"1 deq "))
     assert read(b"1 deq %b\n" % name) == [(b"deq", b"1", name, b"")]
 
 
@@ -163,7 +163,7 @@ def test_parser_accepts_line_at_limit() -> None:
 @pytest.mark.parametrize("cut", [14, 20, 40, 115, 116, 117, 118])
 def test_parser_skips_oversized_body_and_continues(cut: int, end: bytes) -> None:
     stream = b"1 enq qq 101 " + b"\n" * 101 + end + b"2 ping\n"
-    assert read(stream[:cut], stream[cut:], body_bytes_max=100) == [
+    assert read(stream[:cut], stream[cut:], max_body_bytes=100) == [
         (TOO_LARGE, b"1", b"enq", b"101"),
         (b"ping", b"2", b"", b""),
     ]
@@ -179,25 +179,25 @@ def test_parser_does_not_buffer_skipped_body() -> None:
 
 @pytest.mark.parametrize("pieces", [(b"x" * 101 + b"y\n",), (b"x" * 101, b"\r", b"x")])
 def test_parser_checks_terminator_of_skipped_body(pieces: tuple[bytes, ...]) -> None:
-    requests = read(b"1 enq q 101 ", *pieces, body_bytes_max=100)
+    requests = read(b"1 enq q 101 ", *pieces, max_body_bytes=100)
     assert [verb for verb, *_ in requests] == [TOO_LARGE, BROKEN]
 
 
 def test_parser_rejects_declared_length_before_body_arrives() -> None:
-    assert read(b"1 enq q %d " % (BODY_BYTES_MAX + 1)) == [
-        (TOO_LARGE, b"1", b"enq", b"%d" % (BODY_BYTES_MAX + 1))
+    assert read(b"1 enq q %d " % (MAX_BODY_BYTES + 1)) == [
+        (TOO_LARGE, b"1", b"enq", b"%d" % (MAX_BODY_BYTES + 1))
     ]
 
 
 def test_parser_skips_and_records_nul_after_ack() -> None:
-    parser = RequestParser(BODY_BYTES_MAX)
+    parser = RequestParser(MAX_BODY_BYTES)
     assert parser.feed(b"5 ack gq 1\n\x00") == [(b"ack", b"5", b"gq", b"1")]
     assert parser.sends_nul_after_ack
     assert parser.feed(b"6 deq gq\n") == [(b"deq", b"6", b"gq", b"")]
 
 
 def test_parser_accepts_nul_after_ack_in_next_chunk() -> None:
-    parser = RequestParser(BODY_BYTES_MAX)
+    parser = RequestParser(MAX_BODY_BYTES)
     parser.feed(b"5 ack gq 1\n")
     assert not parser.sends_nul_after_ack
     assert parser.feed(b"\x006 enq gq 9 after ack\n") == [(b"enq", b"6", b"gq", b"after ack")]
@@ -205,7 +205,7 @@ def test_parser_accepts_nul_after_ack_in_next_chunk() -> None:
 
 
 def test_parser_ignores_nul_elsewhere() -> None:
-    parser = RequestParser(BODY_BYTES_MAX)
+    parser = RequestParser(MAX_BODY_BYTES)
     assert parser.feed(b"\x00\x001 deq q\n\x002 ping\n\x00") == [
         (b"deq", b"1", b"q", b""),
         (b"ping", b"2", b"", b""),
@@ -214,14 +214,14 @@ def test_parser_ignores_nul_elsewhere() -> None:
 
 
 def test_held_bytes_counts_partial_request() -> None:
-    parser = RequestParser(BODY_BYTES_MAX)
+    parser = RequestParser(MAX_BODY_BYTES)
     parser.feed(b"1 ping\n2 enq q 100 abc")
     assert parser.held_bytes == len(b"2 enq q 100 abc")
     parser.feed(b"x" * 97 + b"\n")
     assert parser.held_bytes == 0
 
 
-ZEROS = b"0" * (LINE_BYTES_MAX - 100)
+ZEROS = b"0" * (MAX_LINE_BYTES - 100)
 
 
 @pytest.mark.parametrize(

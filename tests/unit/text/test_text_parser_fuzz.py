@@ -6,9 +6,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from tests.support.protocols.text_model import Reading
 
-from raftq_cluster.servers.text.parser import BROKEN, LINE_BYTES_MAX, Request, RequestParser
+from raftq_cluster.servers.text.parser import BROKEN, MAX_LINE_BYTES, Request, RequestParser
 
-BODY_BYTES_MAX = 120  # small, so that the limits are met; it also bounds a line
+MAX_BODY_BYTES = 120  # small, so that the limits are met; it also bounds a line
 
 rids = st.one_of(
     st.integers(0, 2**64 + 2).map(lambda number: b"%d" % number),
@@ -69,11 +69,11 @@ def cut_streams(draw: st.DrawFn) -> list[bytes]:
 
 def read(pieces: list[bytes]) -> tuple[list[Request], bool]:
     """Feed pieces to a new parser; give the requests, the broken one without its message."""
-    parser = RequestParser(BODY_BYTES_MAX)
+    parser = RequestParser(MAX_BODY_BYTES)
     requests: list[Request] = []
     for piece in pieces:
         requests += parser.feed(piece)
-        assert parser.held_bytes <= 2 * BODY_BYTES_MAX + 2
+        assert parser.held_bytes <= 2 * MAX_BODY_BYTES + 2
     shown = [(*request[:3], b"") if request[0] == BROKEN else request for request in requests]
     return shown, parser.sends_nul_after_ack
 
@@ -89,7 +89,7 @@ def test_parser_is_independent_of_chunking(pieces: list[bytes]) -> None:
 
 @given(streams | st.binary(max_size=200))
 def test_parser_matches_reference_grammar(stream: bytes) -> None:
-    reading = Reading(stream, BODY_BYTES_MAX)
+    reading = Reading(stream, MAX_BODY_BYTES)
     assert read([stream]) == (reading.requests, reading.sends_nul_after_ack)
 
 
@@ -98,14 +98,14 @@ def test_held_bytes_is_bounded_for_arbitrary_input(pieces: list[bytes]) -> None:
     parser = RequestParser(4096)
     for piece in pieces:
         parser.feed(piece)
-        assert parser.held_bytes <= 4096 + LINE_BYTES_MAX
+        assert parser.held_bytes <= 4096 + MAX_LINE_BYTES
 
 
 @given(st.binary(max_size=60), streams)
 def test_parsers_share_no_state(noise: bytes, stream: bytes) -> None:
-    disturbed, other = RequestParser(BODY_BYTES_MAX), RequestParser(BODY_BYTES_MAX)
+    disturbed, other = RequestParser(MAX_BODY_BYTES), RequestParser(MAX_BODY_BYTES)
     disturbed.feed(noise)
     first = other.feed(stream[:20])
     disturbed.feed(stream)
     together = first + other.feed(stream[20:])
-    assert together == RequestParser(BODY_BYTES_MAX).feed(stream)
+    assert together == RequestParser(MAX_BODY_BYTES).feed(stream)

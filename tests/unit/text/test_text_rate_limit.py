@@ -56,7 +56,7 @@ def test_token_bucket_never_exceeds_rate_plus_burst(
 async def test_rate_limit_delays_requests_and_keeps_order() -> None:
     requests = [b"%d enq q 1 x\n" % number for number in range(1, 3 * RATE + 1)]
     replies = [b"%d enqed q %d\n" % (number, number) for number in range(1, 3 * RATE + 1)]
-    async with serving(limits=Limits(text_rate_max=RATE)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_text_rate=RATE)) as node, node.peer() as peer:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         await peer.send(b"".join(requests))
@@ -69,7 +69,7 @@ async def test_rate_limit_delays_requests_and_keeps_order() -> None:
 
 @pytest.mark.asyncio
 async def test_rate_limit_tolerates_disconnect_while_throttled() -> None:
-    async with serving(limits=Limits(text_rate_max=1)) as node:
+    async with serving(limits=Limits(max_text_rate=1)) as node:
         async with node.peer() as peer:
             await peer.send(b"1 ping\n2 ping\n3 ping\n4 ping\n")
             assert await peer.read(14) == b"1 pong\n2 pong\n"
@@ -79,7 +79,7 @@ async def test_rate_limit_tolerates_disconnect_while_throttled() -> None:
 
 @pytest.mark.asyncio
 async def test_rate_limit_does_not_delay_other_connections() -> None:
-    async with serving(limits=Limits(text_rate_max=1)) as node, node.peer() as peer:
+    async with serving(limits=Limits(max_text_rate=1)) as node, node.peer() as peer:
         await peer.send(b"".join(b"%d ping\n" % number for number in range(1, 100)))
         assert await peer.read(14) == b"1 pong\n2 pong\n"
         async with asyncio.timeout(60):  # one bucket for all would answer one request a second

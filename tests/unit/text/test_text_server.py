@@ -168,7 +168,7 @@ def test_text_server_responds_fully_after_half_close(loop: Loop) -> None:
 @on_both_loops
 def test_text_server_explains_rejected_connection(loop: Loop) -> None:
     async def scene() -> None:
-        async with serving(limits=Limits(connections_max=1)) as node, node.peer():
+        async with serving(limits=Limits(max_connections=1)) as node, node.peer():
             await until(lambda: node.server.served == 1)
             async with node.peer() as peer:
                 await peer.send(b"1 ping\n")

@@ -121,7 +121,7 @@ def test_reader_rejects_frame_with_wrong_payload() -> None:
 
 def test_reader_rejects_oversized_length_before_payload() -> None:
     reader = Reader()
-    head = export_file._KIND_AND_LENGTH.pack(2, export_file.PAYLOAD_BYTES_MAX + 1) + b"\0\0\0\0"
+    head = export_file._KIND_AND_LENGTH.pack(2, export_file.MAX_PAYLOAD_BYTES + 1) + b"\0\0\0\0"
     with pytest.raises(ExportFileError, match="damaged"):
         list(reader.feed(Writer().header(HEADER) + head))
 

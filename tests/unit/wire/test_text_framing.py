@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from raftq.wire.text import (
     CONNECTION_RID,
-    HEAD_BYTES_MAX,
+    MAX_HEAD_BYTES,
     FramingError,
     Reply,
     ReplyParser,
@@ -82,7 +82,7 @@ def test_reply_parser_reads_many_replies_from_one_chunk() -> None:
         b"1 ok 2 {}x",
         b"1 ok 2 {}{}\n",
         b"-1 pong\n",
-        b"1 error " + b"x" * HEAD_BYTES_MAX,
+        b"1 error " + b"x" * MAX_HEAD_BYTES,
         b"123456789012345678901 pong\n",
     ],
 )
@@ -93,7 +93,7 @@ def test_reply_parser_rejects_garbage(garbage: bytes) -> None:
 
 def test_reply_parser_rejects_oversized_body_before_it_arrives() -> None:
     with pytest.raises(FramingError, match="over 10"):
-        ReplyParser(body_bytes_max=10).feed(b"1 ok 11 ")
+        ReplyParser(max_body_bytes=10).feed(b"1 ok 11 ")
 
 
 @given(rids, words, st.binary(min_size=1, max_size=60))

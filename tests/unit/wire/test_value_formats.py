@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftq.wire.formats import NESTING_MAX, MalformedError, value_to_json
+from raftq.wire.formats import MAX_NESTING, MalformedError, value_to_json
 
 
 def packed(value: Any) -> msgspec.Raw:
@@ -40,18 +40,18 @@ def test_value_to_json_enforces_json_nesting_limit(opening: bytes, closing: byte
     def nested(levels: int) -> msgspec.Raw:
         return msgspec.Raw(opening * levels + b"1" + closing * levels)
 
-    assert value_to_json(nested(NESTING_MAX), "json") == bytes(nested(NESTING_MAX))
+    assert value_to_json(nested(MAX_NESTING), "json") == bytes(nested(MAX_NESTING))
     with pytest.raises(MalformedError, match="deeply"):
-        value_to_json(nested(NESTING_MAX + 1), "json")
+        value_to_json(nested(MAX_NESTING + 1), "json")
 
 
 def test_value_to_json_enforces_msgpack_nesting_limit() -> None:
     def nested(levels: int) -> msgspec.Raw:
         return msgspec.Raw(b"\x91" * levels + b"\x01")
 
-    assert value_to_json(nested(NESTING_MAX), "msgpack") == b"[" * 200 + b"1" + b"]" * 200
+    assert value_to_json(nested(MAX_NESTING), "msgpack") == b"[" * 200 + b"1" + b"]" * 200
     with pytest.raises(MalformedError, match="deeply"):
-        value_to_json(nested(NESTING_MAX + 1), "msgpack")
+        value_to_json(nested(MAX_NESTING + 1), "msgpack")
 
 
 @pytest.mark.parametrize(
@@ -69,4 +69,4 @@ def test_value_to_json_detects_nesting_despite_quoted_brackets() -> None:
 
 def test_value_to_json_counts_empty_msgpack_list_as_level() -> None:
     with pytest.raises(MalformedError, match="deeply"):
-        value_to_json(msgspec.Raw(b"\x91" * NESTING_MAX + b"\x90"), "msgpack")
+        value_to_json(msgspec.Raw(b"\x91" * MAX_NESTING + b"\x90"), "msgpack")

@@ -6,17 +6,17 @@ from raftq.wire.queue_settings import SETTINGS, fields_of
 
 
 def test_setting_derives_keyword_flag_and_heading_from_name():
-    (setting,) = [setting for setting in SETTINGS if setting.name == "lease_ms_max"]
+    (setting,) = [setting for setting in SETTINGS if setting.name == "max_lease_ms"]
     assert (setting.keyword, setting.flag, setting.heading) == (
-        "lease_max",
-        "--lease-max",
+        "max_lease",
+        "--max-lease",
         "Lease max",
     )
 
 
 def test_fields_of_converts_keywords_to_wire_fields():
-    changes = {"lease_max": "10m", "lease": None, "running_max": 5}
-    assert fields_of(changes) == {"lease_ms_max": 600_000, "lease_ms": None, "running_max": 5}
+    changes = {"max_lease": "10m", "lease": None, "max_running": 5}
+    assert fields_of(changes) == {"max_lease_ms": 600_000, "lease_ms": None, "max_running": 5}
 
 
 def test_fields_of_rejects_unknown_setting_and_lists_valid_ones():

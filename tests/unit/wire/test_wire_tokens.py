@@ -5,14 +5,14 @@ import tomllib
 import pytest
 
 from raftq.wire.tokens import (
-    GRANTS_MAX,
-    PATTERN_BYTES_MAX,
-    RIGHTS,
+    MAX_GRANTS,
+    MAX_PATTERN_BYTES,
+    PERMISSIONS,
     check_name,
     digest_of,
     entry_text,
     new_secret,
-    parse_rights,
+    parse_permissions,
 )
 
 
@@ -38,9 +38,9 @@ def test_check_name_rejects_invalid_name(name: str) -> None:
 
 
 def test_parse_permissions_merges_per_pattern_and_expands_all() -> None:
-    assert parse_rights(["read:/a", "claim, read:/a", "all:b*"]) == {
+    assert parse_permissions(["read:/a", "claim, read:/a", "all:b*"]) == {
         "/a": {"read", "claim"},
-        "b*": set(RIGHTS),
+        "b*": set(PERMISSIONS),
     }
 
 
@@ -54,16 +54,16 @@ def test_parse_permissions_merges_per_pattern_and_expands_all() -> None:
         ([":a"], "'' is not one of read, insert"),
         (["write:a"], "'write' is not one of read, insert"),
         (["read:a*b"], r"followed by one \*"),
-        (["read:" + "é" * (PATTERN_BYTES_MAX // 2 + 1)], "longer than"),
-        ([f"read:{number}" for number in range(GRANTS_MAX + 1)], "more than"),
+        (["read:" + "é" * (MAX_PATTERN_BYTES // 2 + 1)], "longer than"),
+        ([f"read:{number}" for number in range(MAX_GRANTS + 1)], "more than"),
     ],
 )
 def test_parse_permissions_rejects_invalid_text(texts: list[str], why: str) -> None:
     with pytest.raises(ValueError, match=why):
-        parse_rights(texts)
+        parse_permissions(texts)
 
 
 def test_entry_text_is_valid_toml_for_any_pattern() -> None:
-    rights = ['read:/a"b\\c', "all:*"]
-    (entry,) = tomllib.loads(entry_text("a", digest_of("x"), rights))["token"]
-    assert entry == {"name": "a", "sha256": digest_of("x"), "rights": rights}
+    permissions = ['read:/a"b\\c', "all:*"]
+    (entry,) = tomllib.loads(entry_text("a", digest_of("x"), permissions))["token"]
+    assert entry == {"name": "a", "sha256": digest_of("x"), "permissions": permissions}

@@ -55,7 +55,7 @@ def commit_all(cluster: Cluster, clock: ManualClock, count: int) -> "asyncio.Fut
 async def test_committer_batches_commits_queued_during_request(
     cluster: Cluster, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(commits, "MERGED_COMMITS_MAX", 4)
+    monkeypatch.setattr(commits, "MAX_MERGED_COMMITS", 4)
     cluster.gate.release()
     done = commit_all(cluster, clock, 6)
     for _ in range(2):

@@ -81,10 +81,10 @@ async def test_commit_is_retried_while_cluster_is_unavailable(client, other, clo
 @pytest.mark.asyncio
 @pytest.mark.slow
 async def test_commit_into_full_queue_reruns_task_without_counting_failure(client, other, clock):
-    await other.configure("out", tasks_max=1)
+    await other.configure("out", max_tasks=1)
     first = await other.put("out")
     await other.put("q", 1, id="t")
-    worker = Worker(client, "q", handler=copy_out, attempts=1, claims_max=1)
+    worker = Worker(client, "q", handler=copy_out, attempts=1, max_expired_leases=1)
     async with serving(worker):
         await clock.advance(300_000)
         assert worker.counts.released > 1
@@ -160,7 +160,7 @@ async def test_worker_dead_letters_crash_looping_task_before_running(client, oth
     for _ in range(3):  # three workers that never came back
         await other.claim("q", lease=1)
         await clock.advance(1_000)
-    worker = Worker(client, "q", handler=worked.append, claims_max=3)
+    worker = Worker(client, "q", handler=worked.append, max_expired_leases=3)
     async with serving(worker):
         await until(lambda: worker.counts.moved)
     assert worked == []
@@ -175,7 +175,7 @@ async def test_worker_never_dead_letters_repeatedly_postponed_task(client, other
         return Modification(changes=[task.change(delay="1m")])
 
     await other.put("q")
-    worker = Worker(client, "q", handler=poll, claims_max=3)
+    worker = Worker(client, "q", handler=poll, max_expired_leases=3)
     async with serving(worker):
         await clock.advance(20 * 60_000)
     assert worker.counts.done == 21
@@ -211,10 +211,10 @@ async def wants_too_much(_task: Task, _context: object, _more: object) -> None: 
 async def test_misbehaving_handler_fails_task_but_not_worker(client, other, handler):
     await other.put_many(Insert("q") for _ in range(3))
 
-    def error_queue(_queue: str) -> str:
+    def dead_letter_queue(_queue: str) -> str:
         raise KeyError("no such queue")
 
-    worker = Worker(client, "q", handler=handler, attempts=1, error_queue=error_queue)
+    worker = Worker(client, "q", handler=handler, attempts=1, dead_letter_queue=dead_letter_queue)
     async with serving(worker):
         await until(lambda: worker.counts.moved == 3)
     assert len(await other.tasks("q/err")) == 3

@@ -59,7 +59,7 @@ async def test_renewal_includes_tasks_claimed_slightly_later(client, clock):
 async def test_renewal_of_short_lease_is_on_time_beside_long_one(client, clock):
     renewals = RenewalCounter(client)
     handler = Held()
-    await client.configure("short", lease_max=LEASE_MS / 1_000)
+    await client.configure("short", max_lease=LEASE_MS / 1_000)
     worker = Worker(client, "long", "short", handler=handler, concurrency=2, lease="10m")
     async with serving(worker):
         for queue in ("long", "short"):
@@ -316,7 +316,7 @@ async def test_renewal_adapts_to_lease_shortened_by_queue(client, clock):
     await client.put("q")
     async with serving(Worker(client, "q", handler=handler, lease="60s")):
         await until(lambda: handler.started)
-        await client.configure("q", lease_max="10s")
+        await client.configure("q", max_lease="10s")
         await clock.advance(36_000)
         seen = list(times)
         handler.go_on.set()

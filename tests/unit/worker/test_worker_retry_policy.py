@@ -4,8 +4,8 @@ import pytest
 
 from raftq import Insert, Modification, Reject, RetryError, Target, Task
 from raftq.transport.backoff import Backoff
-from raftq.worker.error_text import ERR_BYTES_MAX, format_error
-from raftq.worker.retry_policy import RetryPolicy, error_queue_of
+from raftq.worker.error_text import MAX_ERR_BYTES, format_error
+from raftq.worker.retry_policy import RetryPolicy, dead_letter_queue_of
 from raftq.worker.settlements import Settlement, release
 
 
@@ -17,9 +17,9 @@ def policy(**fields: object) -> RetryPolicy:
     return RetryPolicy(
         **{
             "attempts": 3,
-            "claims_max": 5,
+            "max_expired_leases": 5,
             "backoff": Backoff(1, 60),
-            "error_queue": error_queue_of(None),
+            "dead_letter_queue": dead_letter_queue_of(None),
             **fields,
         }
     )
@@ -126,13 +126,13 @@ def test_retry_or_move_counts_attempt_for_non_retryable_error():
 
 
 def test_dead_letter_queue_of_accepts_mapping_or_function():
-    assert error_queue_of({"q": "trouble"})("q") == "trouble"
-    assert error_queue_of({"q": "trouble"})("other") == "other/err"
-    assert error_queue_of(lambda queue: f"/errors{queue}")("/q") == "/errors/q"
+    assert dead_letter_queue_of({"q": "trouble"})("q") == "trouble"
+    assert dead_letter_queue_of({"q": "trouble"})("other") == "other/err"
+    assert dead_letter_queue_of(lambda queue: f"/errors{queue}")("/q") == "/errors/q"
 
 
 def test_dead_letter_queue_of_falls_back_when_function_returns_none():
-    verdict = policy(error_queue=error_queue_of({"p": "p/trouble"}.get)).retry_or_move(
+    verdict = policy(dead_letter_queue=dead_letter_queue_of({"p": "p/trouble"}.get)).retry_or_move(
         task(), Reject()
     )
     assert change_in(verdict).queue == "q/err"
@@ -165,15 +165,15 @@ def test_before_work_dead_letters_after_consecutive_lease_expiries():
 
 
 def test_before_work_has_no_limit_with_max_expired_leases_0():
-    assert policy(claims_max=0).before_work(task(expired_leases=1_000)) is None
+    assert policy(max_expired_leases=0).before_work(task(expired_leases=1_000)) is None
 
 
 # --- texts ---------------------------------------------------------------------------------------
 
 
 def test_format_error_keeps_start_and_end_of_long_text():
-    text = format_error(RetryError("ä" * ERR_BYTES_MAX + "the end"))
-    assert len(text.encode()) <= ERR_BYTES_MAX
+    text = format_error(RetryError("ä" * MAX_ERR_BYTES + "the end"))
+    assert len(text.encode()) <= MAX_ERR_BYTES
     assert text.startswith("ää")
     assert text.endswith("ää" + "the end")
 
@@ -193,10 +193,10 @@ def test_format_error_writes_error_without_traceback_once():
 
 
 def test_retry_policy_rejects_non_numeric_limits():
-    with pytest.raises(TypeError, match="attempts and claims_max are numbers"):
+    with pytest.raises(TypeError, match="attempts and max_expired_leases are numbers"):
         policy(attempts="5")
 
 
 def test_dead_letter_queue_of_rejects_plain_string():
-    with pytest.raises(TypeError, match="error_queue= must be a dict from queues"):
-        error_queue_of("/trouble")
+    with pytest.raises(TypeError, match="dead_letter_queue= must be a dict from queues"):
+        dead_letter_queue_of("/trouble")

@@ -12,7 +12,7 @@ from typing import Any, Final
 from raftq.adapters.backlogs.moving import import_driver
 from raftq.adapters.celery.chords import Chords
 from raftq.adapters.celery.layout import Location, doc_id
-from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
+from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
 from raftq.errors import RaftqError
 from raftq.model.docs import DocInsert
 
@@ -49,7 +49,7 @@ def _read_keys(redis: Any, location: Location, key_prefix: str) -> Iterator[DocI
             if value is None or (is_of_group and name.endswith((ADDED_SUFFIX, CLAIM_SUFFIX))):
                 continue
             # "Never expires" is -1 in Redis, and 0 for ExpiringDocs. Other lifetimes are cut to 7 days.
-            lifetime_ms = min(max(ttl_ms, 0), LEASE_MS_MAX)
+            lifetime_ms = min(max(ttl_ms, 0), MAX_LEASE_MS)
             if is_of_group and name.endswith(SIZE_SUFFIX):
                 chords = Chords(location.results, lifetime_ms, key_prefix + prefix)
                 yield from _read_chord(redis, chords, name.removesuffix(SIZE_SUFFIX), int(value))

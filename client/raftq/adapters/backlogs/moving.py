@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
-from raftq.adapters.expiring_docs import CLAIMANT, LEASE_MS_MAX
+from raftq.adapters.expiring_docs import CLAIMANT, MAX_LEASE_MS
 from raftq.client.bulk import batches
 from raftq.client.sync_client import Client
 from raftq.errors import DependencyError, InvalidRequest, RaftqError, TooLarge
@@ -184,4 +184,4 @@ def _positions_of_existing_docs(error: RaftqError) -> set[int]:
 
 def _marker_doc(source_id: str) -> DocInsert:
     id_ = hashlib.sha256(source_id.encode()).hexdigest()
-    return DocInsert(NAMESPACE, id_, id=id_, lease=LEASE_MS_MAX / 1_000)
+    return DocInsert(NAMESPACE, id_, id=id_, lease=MAX_LEASE_MS / 1_000)

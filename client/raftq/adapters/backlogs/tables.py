@@ -8,22 +8,24 @@ from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 from raftq.adapters.backlogs.moving import PendingTask, import_driver
-from raftq.model.tasks import Insert, error_queue
+from raftq.model.tasks import Insert, dead_letter_queue
 
 PAGE_SIZE: Final = 1_000  # rows to read in one query
-NAME_BYTES_MAX: Final = 64  # raftq's limit for task ids and group names
+MAX_NAME_BYTES: Final = 64  # raftq's limit for task ids and group names
 GZIP_MAGIC: Final = b"\x1f\x8b"
 MYSQL_PORT: Final = 3_306
 
 
 def read_taskmaster(url: str, table: str) -> Iterator[PendingTask]:
-    """Yield the jobs of all queues. Rejected jobs, which have a ``run_count``, go to raftq's error queues."""
+    """Yield the jobs of all queues. Rejected jobs, which have a ``run_count``, go to raftq's dead-letter queues."""
     columns = "id, queue_name, payload, run_count, created_at"
     with import_driver("psycopg", "psycopg[binary]").connect(url) as connection:
         rows = _read_rows(connection, table, columns, condition="TRUE", start_id=0)
         for id_, queue, payload, runs, created in rows:
             insert = (
-                Insert(error_queue(queue), payload, attempt=runs, err="rejected in Taskmaster")
+                Insert(
+                    dead_letter_queue(queue), payload, attempt=runs, err="rejected in Taskmaster"
+                )
                 if runs
                 else Insert(queue, payload)
             )
@@ -60,7 +62,7 @@ def read_perfectqueue(url: str, table: str) -> Iterator[PendingTask]:
 
 def _valid_name(text: str) -> str:
     """Return ``text`` if it is a valid task id or group name, otherwise its hash."""
-    fits = len(text.encode()) <= NAME_BYTES_MAX and text.isprintable() and " " not in text
+    fits = len(text.encode()) <= MAX_NAME_BYTES and text.isprintable() and " " not in text
     return text if fits else hashlib.sha256(text.encode()).hexdigest()
 
 

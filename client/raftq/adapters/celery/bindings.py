@@ -16,7 +16,7 @@ from raftq.errors import DependencyError, RaftqError
 from raftq.model.docs import Doc, DocInsert, DocSet, DocTarget
 
 # The most docs that one request can list. Further bindings of an exchange are ignored.
-BINDINGS_MAX: Final = 10_000
+MAX_BINDINGS: Final = 10_000
 # How long cached bindings are used for messages that may be lost, such as events.
 CACHE_TTL_S: Final = 1.0
 LEASE_S: Final = 30
@@ -64,12 +64,12 @@ class Bindings:
         if allow_cached and cached is not None and now_s - cached.read_at_s < CACHE_TTL_S:
             return cached.rows
         permanent, transient = await asyncio.gather(
-            client.docs(self._location.bindings, key=exchange, limit=BINDINGS_MAX),
+            client.docs(self._location.bindings, key=exchange, limit=MAX_BINDINGS),
             client.docs(
                 self._location.transient_bindings,
                 key_start=exchange + _SEPARATOR,
                 key_end=exchange + _RANGE_END,
-                limit=BINDINGS_MAX,
+                limit=MAX_BINDINGS,
             ),
         )
         rows = [_parse_binding(doc, is_transient=False) for doc in permanent]

@@ -68,7 +68,7 @@ class QoS(virtual.QoS):
 
 
 class Delivery(virtual.Message):
-    """A received message. If it cannot be decoded, it goes to the error queue even when Celery acknowledges it."""
+    """A received message. If it cannot be decoded, it goes to the dead-letter queue even when Celery acknowledges it."""
 
     body: Any
 
@@ -100,11 +100,11 @@ class Delivery(virtual.Message):
             super().ack(multiple)
 
     def reject(self, requeue: bool = False) -> None:
-        """Reject the message. If it could not be decoded, move it to the error queue with the reason."""
+        """Reject the message. If it could not be decoded, move it to the dead-letter queue with the reason."""
         if self.errors:
             _type, error, _traceback = self.errors[0]
-            self.channel.quarantine(self.delivery_tag, f"cannot be read: {error!r}")
-        super().reject(requeue)  # after a quarantine, this leaves the task where it is
+            self.channel.dead_letter(self.delivery_tag, f"cannot be read: {error!r}")
+        super().reject(requeue)  # after dead-lettering, this leaves the task where it is
 
 
 class Channel(virtual.Channel):
@@ -341,7 +341,7 @@ class Channel(virtual.Channel):
     def deliver_next(self) -> bool:
         """Deliver one message to its consumer, if the prefetch limit allows it. Return whether one was delivered.
 
-        If a message makes a worker raise an exception, the message goes to the error queue. Otherwise it would crash
+        If a message makes a worker raise an exception, the message goes to the dead-letter queue. Otherwise it would crash
         one worker after another.
         """
         if self._feed is None or not self._feed.inbox or not self.qos.can_consume():
@@ -355,7 +355,7 @@ class Channel(virtual.Channel):
             if not self.connection.is_worker:
                 raise
             _log.exception("a message of %s made the worker fail", queue)
-            self.quarantine(
+            self.dead_letter(
                 message["properties"]["delivery_tag"], f"made the worker fail: {error!r}"
             )
         return True
@@ -372,18 +372,18 @@ class Channel(virtual.Channel):
         self._wake_if_pending()
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        """Release a message's task if ``requeue`` is true, otherwise move the task to the error queue."""
+        """Release a message's task if ``requeue`` is true, otherwise move the task to the dead-letter queue."""
         if not requeue:
-            self.quarantine(delivery_tag, "rejected by the worker")
+            self.dead_letter(delivery_tag, "rejected by the worker")
             return
         self.qos.ack(delivery_tag)  # only removes the tag from kombu's table of open deliveries
         self._call_feed(lambda feed: feed.release(delivery_tag))
         self._wake_if_pending()
 
-    def quarantine(self, delivery_tag: str, err: str) -> None:
-        """Move a message's task to the error queue, unless the message was already acknowledged or rejected."""
+    def dead_letter(self, delivery_tag: str, err: str) -> None:
+        """Move a message's task to the dead-letter queue, unless the message was already acknowledged or rejected."""
         self.qos.ack(delivery_tag)
-        self._call_feed(lambda feed: feed.quarantine(delivery_tag, err))
+        self._call_feed(lambda feed: feed.dead_letter(delivery_tag, err))
         self._wake_if_pending()
 
     def _restore(self, message: virtual.Message) -> None:

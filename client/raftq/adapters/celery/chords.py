@@ -20,15 +20,15 @@ import contextlib
 from typing import Any, Final
 
 from raftq.adapters.celery.layout import doc_id
-from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
+from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, TooLarge
 from raftq.model.docs import DocInsert
 
-PARTS_MAX: Final = 10_000  # the most docs that one request can list
-SIZES_MAX: Final = 1_000  # chord sizes that a process caches
+MAX_PARTS: Final = 10_000  # the most docs that one request can list
+MAX_SIZES: Final = 1_000  # chord sizes that a process caches
 POLL_S: Final = 0.5  # pause between polls for whether another worker has sent the body
-POLLS_MAX: Final = 20  # after this many polls, that worker is presumed dead
+MAX_POLLS: Final = 20  # after this many polls, that worker is presumed dead
 
 
 class Chords:
@@ -41,7 +41,7 @@ class Chords:
     """
 
     def __init__(self, path: str, lifetime_ms: int, group_prefix: str) -> None:
-        self._docs = ExpiringDocs(path, LEASE_MS_MAX if lifetime_ms else 0)
+        self._docs = ExpiringDocs(path, MAX_LEASE_MS if lifetime_ms else 0)
         self._finished_lifetime_ms = lifetime_ms
         self._group_prefix = group_prefix
         self._sizes: dict[str, int] = {}  # cached number of parts, by group id
@@ -95,7 +95,7 @@ class Chords:
             *((self._docs.namespace, key) for key in keys), lease=lease_ms / 1_000, omit_docs=True
         )
         (parts,) = (doc_set for doc_set in claimed.sets if doc_set.key == group)
-        # The setting lease_max, if its pattern matches the namespace, shortens the lease of a claim but not that of a
+        # The setting max_lease, if its pattern matches the namespace, shortens the lease of a claim but not that of a
         # modification. So restore a lease that was cut. Half of it must be missing, because a little has always passed.
         if lifetime_ms and parts.at - client.clock.time_ms() < lifetime_ms // 2:
             leases = [doc_set.lease(lease=lifetime_ms / 1_000) for doc_set in claimed.sets]
@@ -111,7 +111,7 @@ class Chords:
         values = await self._docs.read(client, [size_id, added_id])
         if size_id not in values:
             return False
-        if len(self._sizes) >= SIZES_MAX:
+        if len(self._sizes) >= MAX_SIZES:
             self._sizes.clear()
         self._sizes[group] = values[size_id] + values.get(added_id, 0)
         return self._sizes[group] <= count
@@ -120,11 +120,11 @@ class Chords:
         """Return the stored results of the parts, in the order of the group.
 
         Raises:
-            TooLarge: the chord has more than ``PARTS_MAX`` parts. The docs of one key cannot be listed in pages.
+            TooLarge: the chord has more than ``MAX_PARTS`` parts. The docs of one key cannot be listed in pages.
         """
-        docs = await client.docs(self._docs.namespace, key=group, limit=PARTS_MAX)
-        if len(docs) == PARTS_MAX and not await self._size_is_at_most(client, group, PARTS_MAX):
-            raise TooLarge(f"a chord can have {PARTS_MAX:,} tasks at most")
+        docs = await client.docs(self._docs.namespace, key=group, limit=MAX_PARTS)
+        if len(docs) == MAX_PARTS and not await self._size_is_at_most(client, group, MAX_PARTS):
+            raise TooLarge(f"a chord can have {MAX_PARTS:,} tasks at most")
         return [doc.value for doc in docs]
 
     async def acquire_body(self, client: AsyncClient, group: str) -> bool:
@@ -136,7 +136,7 @@ class Chords:
         id_ = doc_id(group, "body")
         if await self._docs.insert(client, self._docs.new(id_, "begun")):
             return True
-        for _ in range(POLLS_MAX):
+        for _ in range(MAX_POLLS):
             if (await self._docs.read(client, [id_])).get(id_) == "sent":
                 return False
             await client.clock.sleep(POLL_S)

@@ -19,8 +19,8 @@ from raftq.model.tasks import Task
 from raftq.transport.backoff import Backoff
 
 WAIT_S: Final = 20  # how long one claim waits for tasks
-CLAIM_MAX: Final = 100  # the most tasks that one claim asks for
-QUEUES_MAX: Final = 64  # the most queues that one feed consumes from
+MAX_CLAIM: Final = 100  # the most tasks that one claim asks for
+MAX_QUEUES: Final = 64  # the most queues that one feed consumes from
 DEFAULT_PREFETCH: Final = 1_000  # the prefetch limit if the application sets none
 RETRY_BACKOFF: Final = Backoff(0.1, 1.0)  # seconds between retries of a failed claim
 
@@ -74,10 +74,10 @@ class Feed:
         """Start consuming from a kombu queue. ``queues`` are its names in the cluster.
 
         Raises:
-            InvalidRequest: the feed would have more than ``QUEUES_MAX`` queues.
+            InvalidRequest: the feed would have more than ``MAX_QUEUES`` queues.
         """
-        if len(self._sources.keys() | set(queues)) > QUEUES_MAX:
-            raise InvalidRequest(f"one worker can consume from {QUEUES_MAX} queues at most")
+        if len(self._sources.keys() | set(queues)) > MAX_QUEUES:
+            raise InvalidRequest(f"one worker can consume from {MAX_QUEUES} queues at most")
         self._sources |= dict.fromkeys(queues, source)
         self._changed.set()
 
@@ -116,9 +116,9 @@ class Feed:
         self._deliveries.release(tag, was_started=was_started)
         self._mark_settled(tag)
 
-    def quarantine(self, tag: str, err: str) -> None:
-        """Move a task that was rejected to the error queue."""
-        self._deliveries.quarantine(tag, err)
+    def dead_letter(self, tag: str, err: str) -> None:
+        """Move a task that was rejected to the dead-letter queue."""
+        self._deliveries.dead_letter(tag, err)
         self._mark_settled(tag)
 
     async def get(self, queues: Sequence[str], source: Source) -> Message | None:
@@ -173,8 +173,8 @@ class Feed:
         """Return the queues to claim from, and how many tasks to ask for. A full feed claims only transient ones."""
         free_slots = self._free_slots()
         if free_slots > 0:
-            return list(self._sources), min(free_slots, CLAIM_MAX)
-        return [queue for queue, source in self._sources.items() if source.is_transient], CLAIM_MAX
+            return list(self._sources), min(free_slots, MAX_CLAIM)
+        return [queue for queue, source in self._sources.items() if source.is_transient], MAX_CLAIM
 
     async def _claim(self, queues: list[str], limit: int) -> list[Task]:
         """Wait for tasks. Return an empty list if the wait times out or ``_changed`` is set first."""
@@ -205,7 +205,7 @@ class Feed:
             message = message_of(task, tag)
             has_expired = is_expired(task, message)
         except Exception as error:  # noqa: BLE001 - any client can insert any value
-            self._deliveries.quarantine(tag, f"the value is not a kombu message: {error!r}")
+            self._deliveries.dead_letter(tag, f"the value is not a kombu message: {error!r}")
             return None
         if has_expired:
             self._deliveries.finish(tag)

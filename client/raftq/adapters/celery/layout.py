@@ -21,7 +21,7 @@ DEFAULT_PATH: Final = "celery"
 # Default timeout of one call, including its retries. It is longer than a leader election. kombu may repeat a failed
 # call once more.
 TIMEOUT_S: Final = 10.0
-ID_BYTES_MAX: Final = 64  # the node's limit; a SHA-256 in hex just fits
+MAX_ID_BYTES: Final = 64  # the node's limit; a SHA-256 in hex just fits
 # Splits "raftq://a:1,b:2/shop" into nodes and path. A node after a comma may repeat the scheme.
 _URL_PATTERN: Final = re.compile(
     r"(?P<nodes>\w+://(?:[^/,]+(?:,(?:\w+://)?[^/,]+)*)?)/*(?P<path>.*?)/*"
@@ -104,4 +104,4 @@ def without_secret(url: str) -> str:
 def doc_id(*parts: str) -> str:
     """Return a valid doc id for any strings: the strings quoted and joined, or a hash if that is too long."""
     text = "/".join(quote(part, safe=_SAFE_CHARS) for part in parts)
-    return text if len(text) <= ID_BYTES_MAX else hashlib.sha256(text.encode()).hexdigest()
+    return text if len(text) <= MAX_ID_BYTES else hashlib.sha256(text.encode()).hexdigest()

@@ -12,7 +12,7 @@ from raftq.model.tasks import Insert, Task
 
 Message: TypeAlias = dict[str, Any]
 
-PRIORITY_MAX: Final = 9
+MAX_PRIORITY: Final = 9
 
 
 class _TaskFields(Struct):
@@ -49,7 +49,7 @@ def insert_of(queue: str, message: Message) -> Insert:
         queue,
         value,
         at=_arrival_ms(message.get("headers") or {}),
-        priority=max(0, min(PRIORITY_MAX, int(priority))),
+        priority=max(0, min(MAX_PRIORITY, int(priority))),
     )
 
 

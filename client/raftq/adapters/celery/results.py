@@ -30,7 +30,7 @@ from raftq.errors import OutcomeUnknown, TooLarge
 R = TypeVar("R")
 
 # The longest lease. It limits a result's lifetime, because ExpiringDocs makes a doc expire with its lease.
-EXPIRES_S_MAX: Final = 7 * 24 * 3_600
+MAX_EXPIRES_S: Final = 7 * 24 * 3_600
 # The pause between polls for a result starts at POLL_MIN_S, and doubles up to POLL_MAX_S.
 POLL_MIN_S: Final = 0.02
 POLL_MAX_S: Final = 0.5
@@ -301,7 +301,7 @@ def _lifetime_ms(setting: str, expires_s: float | None) -> int:
     """Convert the value of a Celery setting to a lifetime for ``ExpiringDocs``, where 0 means forever."""
     if not expires_s:
         return 0
-    if expires_s > EXPIRES_S_MAX:
+    if expires_s > MAX_EXPIRES_S:
         raise ImproperlyConfigured(
             f"{setting} is {round(expires_s)} s. raftq keeps a result for 7 days at most, or forever with None."
         )

@@ -14,12 +14,12 @@ from typing import Any, Final
 
 from raftq.adapters.celery.layout import Location, doc_id
 from raftq.adapters.celery.messages import Message
-from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
+from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
 from raftq.client.async_client import AsyncClient
 from raftq.client.sync_client import Client, run_on
 from raftq.errors import RaftqError
 
-LIFETIME_MS: Final = LEASE_MS_MAX  # a revocation is forgotten after these 7 days
+LIFETIME_MS: Final = MAX_LEASE_MS  # a revocation is forgotten after these 7 days
 PAGE_DOCS: Final = 10_000
 
 _log = logging.getLogger("raftq.adapters")

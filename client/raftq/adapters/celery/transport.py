@@ -73,7 +73,7 @@ class Transport(virtual.Transport):
         timeout = client.transport_options.get("timeout", TIMEOUT_S)
         self.raftq_client = shared_client(self.location.nodes, timeout=timeout)
         self.bindings = Bindings(self.location)
-        self.is_worker = False  # a worker's channels quarantine malformed tasks
+        self.is_worker = False  # a worker's channels dead-letter malformed tasks
         self._sockets: _WakeupSockets | None = None  # a connection that only publishes has none
 
     def driver_version(self) -> str:

@@ -5,9 +5,9 @@ A worker claims a task, and holds it until Taskiq acknowledges its message. What
 - The function returns or raises: Taskiq acknowledges the message, and the task is deleted. To retry a function that
   raises, the application needs Taskiq's retry middleware, which sends a new message.
 - The run breaks off without an acknowledgement, for example because a middleware raises: the task is retried. After
-  ``BROKEN_RUNS_MAX`` such runs it goes to the error queue.
+  ``MAX_BROKEN_RUNS`` such runs it goes to the dead-letter queue.
 - This worker does not know the function: the task is released for other workers.
-- The value is not a Taskiq message: the task goes to the error queue.
+- The value is not a Taskiq message: the task goes to the dead-letter queue.
 """
 
 import json
@@ -30,7 +30,7 @@ from raftq.wire.durations import Duration, duration_s
 WAIT_S: Final = 20  # how long one claim waits for a task
 # Delay of a task that is released because this worker does not know its function.
 UNKNOWN_TASK_DELAY_S: Final = 5
-BROKEN_RUNS_MAX: Final = 5
+MAX_BROKEN_RUNS: Final = 5
 
 _log = logging.getLogger("raftq.adapters")
 
@@ -104,7 +104,7 @@ class RaftqBroker(Connected, AsyncBroker):
     def _parse_or_put_aside(
         self, task: Task, tag: str, deliveries: Deliveries
     ) -> TaskiqMessage | None:
-        """Return a task's message if this worker can run it. Otherwise quarantine or release the task, and return None.
+        """Return a task's message if this worker can run it. Otherwise dead-letter or release the task, and return None.
 
         Taskiq must not get such a message, because it would acknowledge it without running it.
         """
@@ -112,7 +112,7 @@ class RaftqBroker(Connected, AsyncBroker):
             message = self.formatter.loads(_message_of(task))
             message.parse_labels()
         except Exception as error:  # noqa: BLE001 - a formatter may raise any exception
-            deliveries.quarantine(tag, f"this is not a Taskiq message: {error}")
+            deliveries.dead_letter(tag, f"this is not a Taskiq message: {error}")
             return None
         if self.find_task(message.task_name) is None:
             _log.warning(
@@ -125,7 +125,7 @@ class RaftqBroker(Connected, AsyncBroker):
     def _retry_unless_acknowledged(self, tag: str) -> None:
         """Retry a task whose run has ended, if it is still held. An acknowledged task is no longer held."""
         if self._deliveries is not None and tag in self._deliveries:
-            self._deliveries.retry(tag, "the run ended without an acknowledgement", BROKEN_RUNS_MAX)
+            self._deliveries.retry(tag, "the run ended without an acknowledgement", MAX_BROKEN_RUNS)
 
 
 def _value_of(message: bytes) -> Any:

@@ -6,7 +6,7 @@ from taskiq import AsyncResultBackend, TaskiqResult
 from taskiq.depends.progress_tracker import TaskProgress
 from taskiq.exceptions import ResultGetError
 
-from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
+from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
 from raftq.adapters.taskiq.connected import Connected
 from raftq.adapters.until_known import until_known
 from raftq.wire.durations import Duration, duration_ms
@@ -26,7 +26,7 @@ class RaftqResultBackend(Connected, AsyncResultBackend[R]):
     def __init__(
         self, url: str | None = None, path: str = "/taskiq/results", *, keep: Duration = "1d"
     ) -> None:
-        if duration_ms(keep) > LEASE_MS_MAX:
+        if duration_ms(keep) > MAX_LEASE_MS:
             raise ValueError("results are kept for 7 days at most, or forever with keep=0")
         super().__init__(url)
         self._docs = ExpiringDocs(path, duration_ms(keep))

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Self
 
 from taskiq.scheduler.scheduled_task import ScheduledTask
 
-from raftq.adapters.expiring_docs import LEASE_MS_MAX, ExpiringDocs
+from raftq.adapters.expiring_docs import MAX_LEASE_MS, ExpiringDocs
 from raftq.adapters.until_known import until_known
 from raftq.client.async_client import AsyncClient
 from raftq.model.tasks import Insert
@@ -60,11 +60,11 @@ class Tick(NamedTuple):
 class SentTicks:
     """Remembers the time of each schedule's last run, in one doc for each schedule.
 
-    The doc expires after 7 days (``LEASE_MS_MAX``). So with a longer interval, each scheduler may send its own run.
+    The doc expires after 7 days (``MAX_LEASE_MS``). So with a longer interval, each scheduler may send its own run.
     """
 
     def __init__(self, queue: str) -> None:
-        self._docs = ExpiringDocs(f"{queue}/ticks", LEASE_MS_MAX)
+        self._docs = ExpiringDocs(f"{queue}/ticks", MAX_LEASE_MS)
 
     async def insert_once(self, client: AsyncClient, tick: Tick, insert: Insert) -> None:
         """Insert the task and record its tick in one modification. Do nothing if the tick is a duplicate."""

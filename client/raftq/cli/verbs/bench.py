@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftq import AsyncClient
 
 # The most concurrent cycles; a cycle has one request in flight at a time.
-_IN_FLIGHT_MAX: Final = 4_096
+_MAX_IN_FLIGHT: Final = 4_096
 _LEASE_S: Final = 60
 
 
@@ -41,7 +41,7 @@ class Result(NamedTuple):
 )
 @click.option(
     "--in-flight",
-    type=click.IntRange(1, _IN_FLIGHT_MAX),
+    type=click.IntRange(1, _MAX_IN_FLIGHT),
     default=64,
     show_default=True,
     help="Cycles that run at the same time.",

@@ -35,10 +35,10 @@ CRITICAL: Final = 2
 UNKNOWN: Final = 3
 _STATUS_NAMES: Final = ("OK", "WARNING", "CRITICAL", "UNKNOWN")
 TIMEOUT_S: Final = 2.0  # short, because monitoring systems time out quickly and check again soon
-_QUEUES_MAX: Final = 100_000
-CLOCK_OFFSET_MS_MAX: Final = 10_000  # warn if the cluster's time and the local clock differ by more
+_MAX_QUEUES: Final = 100_000
+MAX_CLOCK_OFFSET_MS: Final = 10_000  # warn if the cluster's time and the local clock differ by more
 # The most problems to list, because monitoring systems truncate long lines or send them to a phone.
-FINDINGS_MAX: Final = 10
+MAX_FINDINGS: Final = 10
 _SEVERITIES: Final = {"critical": CRITICAL, "warning": WARNING}
 
 
@@ -128,7 +128,7 @@ def command(
     Critical: no node answers within 2 s (--timeout), nothing can be changed, the last worker of
     a queue has ended while tasks wait, the URL names nodes of different clusters, or a --max
     limit is exceeded. Warning: everything else that the web page shows as needing attention, or a
-    --warn limit is exceeded. Further lines say what to do. Error queues (QUEUE/err) count only if
+    --warn limit is exceeded. Further lines say what to do. Dead-letter queues (QUEUE/err) count only if
     --queue names them. If the nodes wait for 'raftq cluster upgrade', the line says so, but
     that is no warning.
     """
@@ -153,10 +153,10 @@ def _print_report(report: Report) -> int:
     unique: dict[str, Finding] = {}  # several nodes may report the same problem
     for finding in report.findings:
         unique.setdefault(finding.message.casefold(), finding)
-    worst = sorted(unique.values(), key=lambda finding: -finding.severity)[:FINDINGS_MAX]
+    worst = sorted(unique.values(), key=lambda finding: -finding.severity)[:MAX_FINDINGS]
     messages = [finding.message for finding in worst]
-    if len(unique) > FINDINGS_MAX:
-        messages.append(f"and {len(unique) - FINDINGS_MAX} more")
+    if len(unique) > MAX_FINDINGS:
+        messages.append(f"and {len(unique) - MAX_FINDINGS} more")
     severity = worst[0].severity if worst else OK
     click.echo(f"{_STATUS_NAMES[severity]}: {'; '.join(messages) or report.summary}")
     for step in dict.fromkeys(finding.next_step for finding in worst if finding.next_step):
@@ -195,7 +195,7 @@ def _check_with_fallback(
 
 def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresholds) -> Report:
     """Check what the nodes report, the cluster's time, and the thresholds of the queues."""
-    from raftq.model.tasks import ERROR_QUEUE_SUFFIX
+    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX
 
     cluster = client.cluster()
     local_ms = wall_clock_ms()
@@ -210,14 +210,16 @@ def _check_cluster(client: "Client", queues: tuple[str, ...], thresholds: Thresh
             findings.append(Finding(UNKNOWN, unchecked))
         return Report(findings, has_leader=False)
     try:
-        stats = client.queues(exact=list(queues), limit=_QUEUES_MAX)
+        stats = client.queues(exact=list(queues), limit=_MAX_QUEUES)
         cluster_ms = client.time()
     except RaftqError as error:
         # A finding, such as a hanging disk of this one node, may explain the error. The error is then only a warning.
         return Report([*findings, Finding(WARNING if findings else CRITICAL, str(error))])
     findings += _check_time(cluster_ms)
-    # Failed tasks stay until a person handles them, so error queues count only if --queue names them.
-    checked = [queue for queue in stats if queues or not queue.name.endswith(ERROR_QUEUE_SUFFIX)]
+    # Failed tasks stay until a person handles them, so dead-letter queues count only if --queue names them.
+    checked = [
+        queue for queue in stats if queues or not queue.name.endswith(DEAD_LETTER_QUEUE_SUFFIX)
+    ]
     for queue in checked:
         findings += _check_queue(queue, cluster_ms, thresholds)
     ready = sum(queue.ready for queue in checked)
@@ -314,7 +316,7 @@ def _check_time(cluster_ms: int) -> Iterator[Finding]:
     Such an offset can last long, because the log time corrects itself by at most 1 s in 100 s.
     """
     ahead_ms = cluster_ms - wall_clock_ms()
-    if abs(ahead_ms) > CLOCK_OFFSET_MS_MAX:
+    if abs(ahead_ms) > MAX_CLOCK_OFFSET_MS:
         direction, timing = ("ahead of", "early") if ahead_ms > 0 else ("behind", "late")
         age = format_duration(abs(ahead_ms))
         yield Finding(
@@ -326,12 +328,12 @@ def _check_time(cluster_ms: int) -> Iterator[Finding]:
 def _check_queue(queue: "Queue", now_ms: int, thresholds: Thresholds) -> Iterator[Finding]:
     """Yield the findings for a queue that exceeds the thresholds, only for the highest severity."""
     age_ms = 0 if queue.oldest_ready_at is None else max(0, now_ms - queue.oldest_ready_at)
-    for severity, ready_max, age_s_max in (
+    for severity, max_ready, max_age_s in (
         (CRITICAL, thresholds["max_ready"], thresholds["max_ready_age"]),
         (WARNING, thresholds["warn_ready"], thresholds["warn_ready_age"]),
     ):
-        too_many = ready_max is not None and queue.ready > ready_max
-        too_old = age_s_max is not None and age_ms > age_s_max * 1_000
+        too_many = max_ready is not None and queue.ready > max_ready
+        too_old = max_age_s is not None and age_ms > max_age_s * 1_000
         if too_many:
             yield Finding(severity, f"{queue.name} has {queue.ready} ready tasks")
         if too_old:

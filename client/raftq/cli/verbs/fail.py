@@ -1,4 +1,4 @@
-"""``raftq fail``: move tasks to the error queue, or retry them later."""
+"""``raftq fail``: move tasks to the dead-letter queue, or retry them later."""
 
 from typing import TYPE_CHECKING
 
@@ -39,10 +39,10 @@ if TYPE_CHECKING:
 def command(
     invocation: Invocation, args: tuple[str, ...], err: str, retry_in: float | None
 ) -> None:
-    """Move tasks to the error queue (QUEUE/err), or run them again later with --retry-in.
+    """Move tasks to the dead-letter queue (QUEUE/err), or run them again later with --retry-in.
 
     The task's last error is replaced, even without --err. --retry-in counts one more failure, and
-    leaves the task in its queue. To move a task out of an error queue, use raftq requeue.
+    leaves the task in its queue. To move a task out of a dead-letter queue, use raftq requeue.
     """
     from raftq.cli.reports import report_rows
     from raftq.cli.targets import parse_targets, read_named_tasks
@@ -55,16 +55,16 @@ def command(
             dry_run=invocation.dry_run,
             idempotency_key=invocation.idempotency_key,
         )
-        action = "quarantined" if retry_in is None else "scheduled to run again"
+        action = "dead-lettered" if retry_in is None else "scheduled to run again"
         report_rows(invocation, client, result.changed, action)
 
 
 def _failure_change(task: "Task", err: str, retry_in: float | None) -> "Change":
-    from raftq.client.async_client import DEFAULT_QUARANTINE_ERROR
-    from raftq.model.tasks import ERROR_QUEUE_SUFFIX, error_queue
+    from raftq.client.async_client import DEFAULT_DEAD_LETTER_ERROR
+    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, dead_letter_queue
 
     if retry_in is not None:
         return task.change(delay=retry_in, attempt=task.attempt + 1, err=err)
-    in_quarantine = task.queue.endswith(ERROR_QUEUE_SUFFIX)
-    queue = task.queue if in_quarantine else error_queue(task.queue)
-    return task.change(queue=queue, delay=0, err=err or DEFAULT_QUARANTINE_ERROR)
+    is_dead_lettered = task.queue.endswith(DEAD_LETTER_QUEUE_SUFFIX)
+    queue = task.queue if is_dead_lettered else dead_letter_queue(task.queue)
+    return task.change(queue=queue, delay=0, err=err or DEFAULT_DEAD_LETTER_ERROR)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from raftq import Client
     from raftq.wire.diagnosis import FailureReply
 
-ERRORS_MAX: Final = 1_000  # the most errors that a node lists
+MAX_ERRORS: Final = 1_000  # the most errors that a node lists
 
 
 @click.command(
@@ -38,7 +38,7 @@ ERRORS_MAX: Final = 1_000  # the most errors that a node lists
 @click.option(
     "--retrying", is_flag=True, help="Count the tasks that have an error and will be tried again."
 )
-@click.option("--limit", type=click.IntRange(1, ERRORS_MAX), default=100, show_default=True)
+@click.option("--limit", type=click.IntRange(1, MAX_ERRORS), default=100, show_default=True)
 @table_options
 @connection_options
 @click.pass_obj
@@ -56,7 +56,7 @@ def command(
         if why:
             return _print_explanation(invocation, client, queue, err, retrying=retrying)
         # --err is applied here and not by the node, so it needs all errors.
-        failures = client.failures(queue or (), ERRORS_MAX if err else limit, retried=retrying)
+        failures = client.failures(queue or (), MAX_ERRORS if err else limit, retried=retrying)
         matching = [failure for failure in failures if err in failure.error]
         invocation.printer.rows(FAILURES, matching[:limit])
         if not retrying:
@@ -88,7 +88,7 @@ def _print_explanation(
 
 def _report_retrying(invocation: Invocation, client: "Client", queue: str, err: str) -> None:
     """Report how many more tasks have an error but will be retried, and their most frequent error."""
-    failures = client.failures(queue or (), ERRORS_MAX, retried=True)
+    failures = client.failures(queue or (), MAX_ERRORS, retried=True)
     failures = [failure for failure in failures if err in failure.error]
     if tasks := sum(failure.tasks for failure in failures):
         most_frequent = failures[0]
@@ -111,8 +111,8 @@ def _explain(client: "Client", name: str, err: str, *, retrying: bool) -> "Failu
     if name:
         with suppress(NotFound):
             return client.failure(name, err, retried=retrying)
-    for failure in client.failures(name or (), ERRORS_MAX, retried=retrying):  # most frequent first
-        # A task that will be retried is still in its queue. A failed one is in an error queue, and came from origin.
+    for failure in client.failures(name or (), MAX_ERRORS, retried=retrying):  # most frequent first
+        # A task that will be retried is still in its queue. A failed one is in a dead-letter queue, and came from origin.
         queue = failure.queue if retrying else failure.origin
         if queue and err in failure.error:
             return client.failure(queue, failure.error, retried=retrying)

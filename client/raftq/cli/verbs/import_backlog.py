@@ -155,7 +155,7 @@ def rq(invocation: Invocation, source: str, modules: tuple[str, ...]) -> int:
 def taskmaster(invocation: Invocation, source: str, table: str) -> int:
     """Move the jobs in a table of Taskmaster into queues of the same names.
 
-    Rejected jobs go to the error queues. Nothing is deleted in PostgreSQL. You can repeat the
+    Rejected jobs go to the dead-letter queues. Nothing is deleted in PostgreSQL. You can repeat the
     command: it moves only what it has not moved before.
     """
     from raftq.adapters.backlogs.tables import read_taskmaster

@@ -18,7 +18,7 @@ from raftq.cli.job_search import (
     served_functions,
     state_options,
 )
-from raftq.cli.verbs.queues import QUEUES_MAX
+from raftq.cli.verbs.queues import MAX_QUEUES
 
 if TYPE_CHECKING:
     from raftq import Client, Task
@@ -123,7 +123,7 @@ def _print_counts(invocation: Invocation, client: "Client", path: str) -> None:
     prefixes = [path] if path else []
     if path and not path.startswith("/"):
         prefixes.append(f"/{path}")  # app paths begin with a slash, which users often omit
-    queues = client.queues(prefix=prefixes, limit=QUEUES_MAX)
+    queues = client.queues(prefix=prefixes, limit=MAX_QUEUES)
     served = [
         name for name in served_functions(client) if not path or name.startswith(tuple(prefixes))
     ]

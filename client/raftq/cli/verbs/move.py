@@ -28,7 +28,7 @@ def command(invocation: Invocation, queue: str, to: str) -> int:
         raise click.UsageError("QUEUE and TO are the same.")
     with invocation.client() as client:
         first = client.tasks(queue, limit=1, omit_values=True)
-        if first and first[0].origin:  # only tasks in an error queue have an origin
+        if first and first[0].origin:  # only tasks in a dead-letter queue have an origin
             raise click.UsageError(
                 f"The tasks of {queue} have failed. Move them with: raftq requeue {queue} --all --to {to}"
             )

@@ -250,11 +250,11 @@ def _placeholder() -> None:
 def _all_jobs(client: "Client", prefix: str) -> "Iterator[Task]":
     """Yield the jobs, also failed and finished ones, in the queues whose names begin with ``prefix``."""
     from raftq.cli.job_search import SCHEDULES, may_be_function
-    from raftq.cli.verbs.queues import QUEUES_MAX
+    from raftq.cli.verbs.queues import MAX_QUEUES
     from raftq.client.async_client import FIRST
     from raftq.jobs.listing import queue_of_function
 
-    for queue in client.queues(prefix=prefix, limit=QUEUES_MAX):
+    for queue in client.queues(prefix=prefix, limit=MAX_QUEUES):
         holds_jobs = may_be_function(queue_of_function(queue.name))
         if not holds_jobs or queue.name.endswith(SCHEDULES):
             continue

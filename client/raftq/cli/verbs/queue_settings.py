@@ -84,8 +84,8 @@ def show(invocation: Invocation) -> None:
     examples=(
         "raftq queues set jobs --order fifo",
         "raftq queues set 'mail/*' --lease 5m",
-        "raftq queues set '*' --lease-min 5s --lease-max 1h",
-        "raftq queues set /shop/sync --running-max 5 --rate 100/s",
+        "raftq queues set '*' --min-lease 5s --max-lease 1h",
+        "raftq queues set /shop/sync --max-running 5 --rate 100/s",
         "raftq queues set jobs --clear",
     ),
 )

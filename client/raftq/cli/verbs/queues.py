@@ -7,7 +7,7 @@ import click
 from raftq.cli.commands import Entry, LazyGroup
 from raftq.cli.invocation import Invocation, connection_options, table_options
 
-QUEUES_MAX: Final = 100_000  # the most queues that one request can list
+MAX_QUEUES: Final = 100_000  # the most queues that one request can list
 _VERBS: Final = {
     "Settings": {
         "settings": Entry("queue_settings:show", "List the settings"),
@@ -40,7 +40,7 @@ _VERBS: Final = {
     show_default=True,
     help="Sort by name, or by the number of tasks with the largest queue first.",
 )
-@click.option("--limit", type=click.IntRange(1, QUEUES_MAX), default=1_000, show_default=True)
+@click.option("--limit", type=click.IntRange(1, MAX_QUEUES), default=1_000, show_default=True)
 @table_options
 @connection_options
 @click.pass_context
@@ -61,7 +61,7 @@ def command(
     with invocation.client() as client:
         queues = client.queues(prefix=list(prefix), exact=list(exact), sort=sort, limit=limit)
         total = len(queues)
-        if total == limit < QUEUES_MAX:  # there may be more, so count them
-            total = len(client.queues(prefix=list(prefix), exact=list(exact), limit=QUEUES_MAX))
+        if total == limit < MAX_QUEUES:  # there may be more, so count them
+            total = len(client.queues(prefix=list(prefix), exact=list(exact), limit=MAX_QUEUES))
         now_ms = client.time() if printer.is_table else 0  # only tables show ages
         printer.rows(QUEUES, queues, now_ms=now_ms, total=total)

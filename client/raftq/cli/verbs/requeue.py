@@ -54,8 +54,8 @@ def command(
 ) -> int:
     """Move failed tasks back to the queues in which they failed, and run them again.
 
-    Their failure counts are reset to 0. Without --step, ids are requeued all or none. QUEUE is an
-    error queue, or the path of an app or function; its claimed tasks are skipped. With a path, jobs
+    Their failure counts are reset to 0. Without --step, ids are requeued all or none. QUEUE is a
+    dead-letter queue, or the path of an app or function; its claimed tasks are skipped. With a path, jobs
     that are waiting for a retry also run at once.
     """
     from raftq.cli.reports import report_count
@@ -117,18 +117,18 @@ def _requeue_from_step(client: "Client", id_: str, step: int) -> bool:
 def _requeue_all(
     invocation: Invocation, client: "Client", name: str, errors: "ErrorFilter", to: str
 ) -> int:
-    """Requeue the tasks of an error queue, or the failed and retrying jobs of an app or function. Return the count."""
+    """Requeue the tasks of a dead-letter queue, or the failed and retrying jobs of an app or function. Return the count."""
     from raftq.cli.job_search import functions_under
-    from raftq.model.tasks import ERROR_QUEUE_SUFFIX, error_queue
+    from raftq.model.tasks import DEAD_LETTER_QUEUE_SUFFIX, dead_letter_queue
 
     first = client.tasks(name, limit=1, omit_values=True)
-    # An error queue can have any name, but only its tasks have an origin.
-    is_error_queue = name.endswith(ERROR_QUEUE_SUFFIX) or (first and first[0].origin)
-    functions = [] if is_error_queue else functions_under(client, name)
+    # A dead-letter queue can have any name, but only its tasks have an origin.
+    is_dead_letter_queue = name.endswith(DEAD_LETTER_QUEUE_SUFFIX) or (first and first[0].origin)
+    functions = [] if is_dead_letter_queue else functions_under(client, name)
     if not functions:
         return _requeue_failed(invocation, client, name, errors, to)
     return sum(
-        _requeue_failed(invocation, client, error_queue(queue), errors, to)
+        _requeue_failed(invocation, client, dead_letter_queue(queue), errors, to)
         + _retry_now(invocation, client, queue, errors, to)
         for queue in functions
     )

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
     from raftq import Client, Task
 
-SCHEDULES_MAX: Final = 10_000  # the most schedules of one app that are listed
+MAX_SCHEDULES: Final = 10_000  # the most schedules of one app that are listed
 # Tasks to read in one request. A response holds 64 values of the maximum size; this leaves room for the other fields.
-VALUES_PER_READ_MAX: Final = 60
-NAMES_SHOWN_MAX: Final = 10  # the most function names to list in the warning about an unknown job
+MAX_VALUES_PER_READ: Final = 60
+MAX_NAMES_SHOWN: Final = 10  # the most function names to list in the warning about an unknown job
 _VERBS: Final = {
     "Change": {
         "add": Entry("schedules:add", "Run a job regularly"),
@@ -72,7 +72,9 @@ def command(ctx: click.Context, prefix: str) -> None:
 @click.argument("job")
 @click.argument("schedule")
 @click.argument("arguments", default="{}")
-@click.option("--timezone", default="UTC", show_default=True, help="Time zone of a cron line.")
+@click.option(
+    "--timezone", default="UTC", show_default=True, help="Time zone of a cron expression."
+)
 @click.option("--jitter", type=DURATION, default=0, help="Delay each run by up to this.")
 @click.option("--start", type=MOMENT, help="No run before this time.")
 @click.option("--end", type=MOMENT, help="No run after this time.")
@@ -99,7 +101,7 @@ def add(
 ) -> None:
     """Run JOB regularly. Print the next five runs, then save the schedule.
 
-    JOB is /APP/FUNCTION, SCHEDULE a cron line with five fields or an interval such as 15m, and
+    JOB is /APP/FUNCTION, SCHEDULE a cron expression with five fields or an interval such as 15m, and
     ARGUMENTS a JSON object. The workers of the app enqueue the jobs. For a single run, use
     raftq put JOB ARGUMENTS --at TIME.
     """
@@ -150,7 +152,7 @@ def _warn_if_unknown(invocation: Invocation, client: "Client", job: str) -> None
     # Ask by name too, because a node with --authorize may hide a queue from a listing of all queues.
     known.update(functions_under(client, job))
     if job not in known:
-        others = f"; known are {', '.join(sorted(known)[:NAMES_SHOWN_MAX])}" if known else ""
+        others = f"; known are {', '.join(sorted(known)[:MAX_NAMES_SHOWN])}" if known else ""
         invocation.say(f"is the name right? {job} has no jobs and no known worker{others}")
 
 
@@ -246,20 +248,20 @@ def _refuse_unknown(names: set[str]) -> None:
 
 def _tasks_of(client: "Client", queue: str) -> "Iterator[Task]":
     """Yield the tasks of a queue, reading a few at a time, because a task that is no schedule may be very large."""
-    ids = [task.id for task in client.tasks(queue, limit=SCHEDULES_MAX, omit_values=True)]
-    for start in range(0, len(ids), VALUES_PER_READ_MAX):
-        batch = ids[start : start + VALUES_PER_READ_MAX]
+    ids = [task.id for task in client.tasks(queue, limit=MAX_SCHEDULES, omit_values=True)]
+    for start in range(0, len(ids), MAX_VALUES_PER_READ):
+        batch = ids[start : start + MAX_VALUES_PER_READ]
         yield from client.tasks(id=batch, limit=len(batch))
 
 
 def _read_schedules(invocation: Invocation, client: "Client", prefix: str) -> "list[Task]":
     """Return the schedules of all apps, sorted by next run. Warn about tasks that are not valid schedules."""
-    from raftq.cli.verbs.queues import QUEUES_MAX
+    from raftq.cli.verbs.queues import MAX_QUEUES
     from raftq.errors import InvalidRequest
     from raftq.jobs.scheduling.scheduler import SCHEDULES, read_schedule
 
     tasks = []
-    for queue in client.queues(prefix=prefix, limit=QUEUES_MAX):
+    for queue in client.queues(prefix=prefix, limit=MAX_QUEUES):
         if not queue.name.endswith(SCHEDULES):
             continue
         for task in _tasks_of(client, queue.name):

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from raftq.wire.events import Kind
 
 _WAIT_S: Final = 10  # how long one request waits for events
-_BATCH_EVENTS_MAX: Final = 1_000  # the most events to fetch in one request
+_MAX_BATCH_EVENTS: Final = 1_000  # the most events to fetch in one request
 # All event kinds except ``counts``. They are repeated here, because ``raftq.wire.events`` is slow to import.
 KINDS: Final = (
     "inserted", "arrived", "claimed", "renewed", "expired", "retried", "failed", "done",
@@ -59,7 +59,7 @@ def command(
     cursor, printed = since, 0
     with suppress(KeyboardInterrupt), invocation.client(long_running=True) as client:
         while count is None or printed < count:
-            limit = _BATCH_EVENTS_MAX if count is None else min(_BATCH_EVENTS_MAX, count - printed)
+            limit = _MAX_BATCH_EVENTS if count is None else min(_MAX_BATCH_EVENTS, count - printed)
             try:
                 reply = client.events(
                     after=cursor, prefix=prefix, id=ids, kind=kinds, wait=_WAIT_S, limit=limit

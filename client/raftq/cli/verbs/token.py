@@ -45,7 +45,7 @@ def command(ctx: click.Context) -> None:
     "grants",
     multiple=True,
     metavar="RIGHT[,…]:PATTERN",
-    help="Rights, and the queues for which they hold; repeatable. Without any, the token can do only what"
+    help="Permissions, and the queues for which they hold; repeatable. Without any, the token can do only what"
     " the node's policy agent allows.",
 )
 @click.option(
@@ -68,11 +68,11 @@ def new(invocation: Invocation, name: str, grants: tuple[str, ...], path: str | 
     --file adds the token to that file. A node that was started with --tokens and the same file
     accepts it within a second. Without --file, the entry is printed on stderr.
     """
-    from raftq.wire.tokens import check_name, digest_of, entry_text, new_secret, parse_rights
+    from raftq.wire.tokens import check_name, digest_of, entry_text, new_secret, parse_permissions
 
     try:
         check_name(name)
-        parse_rights(grants)
+        parse_permissions(grants)
     except ValueError as error:
         raise click.UsageError(f"{error}.") from None
     secret = new_secret()

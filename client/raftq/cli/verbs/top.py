@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from raftq.wire.membership import ClusterReply
     from raftq.wire.queues import Queue
 
-_QUEUES_MAX: Final = 1_000  # more than a terminal shows
-_MEASURED_MAX: Final = 100  # the most queues whose percentiles are fetched
+_MAX_QUEUES: Final = 1_000  # more than a terminal shows
+_MAX_MEASURED: Final = 100  # the most queues whose percentiles are fetched
 _PERCENTILES: Final = ("p50", "p95", "p99")
 _QUIT_KEYS: Final = frozenset((b"q", b"Q", b"\x04"))  # the last one is Ctrl-D
 
@@ -96,10 +96,10 @@ class Sample(NamedTuple):
 
 
 def _take_sample(client: "Client", prefix: tuple[str, ...]) -> Sample:
-    queues = client.queues(prefix=list(prefix), limit=_QUEUES_MAX, sort="tasks")
+    queues = client.queues(prefix=list(prefix), limit=_MAX_QUEUES, sort="tasks")
     queues.sort(key=lambda queue: (-queue.tasks, queue.name))
     cluster, now_ms = client.cluster(), client.time()
-    measured = [queue.name for queue in queues[:_MEASURED_MAX]]
+    measured = [queue.name for queue in queues[:_MAX_MEASURED]]
     durations = {row.name: row for row in client.durations(exact=measured)} if measured else {}
     return Sample(queues, durations, cluster, now_ms)
 
@@ -150,7 +150,7 @@ def _rate_column(current: Sample, previous: Sample) -> "Column":
     tasks_before = {queue.name: queue.tasks for queue in previous.queues}
 
     def show(queue: "Queue", _now_ms: int) -> str:
-        if queue.name not in tasks_before and len(tasks_before) >= _QUEUES_MAX:
+        if queue.name not in tasks_before and len(tasks_before) >= _MAX_QUEUES:
             return ""  # the previous list was cut off, so the queue need not have been empty
         growth = queue.tasks - tasks_before.get(queue.name, 0)
         return f"{growth / seconds:+.1f}" if seconds > 0 else ""

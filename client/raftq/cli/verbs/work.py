@@ -92,7 +92,7 @@ def _refuse_queues(_ctx: click.Context, _option: click.Parameter, queues: str | 
     type=click.IntRange(0),
     default=20,
     show_default=True,
-    help="With --exec or --handler: failures until a task moves to the error queue; 0: no limit.",
+    help="With --exec or --handler: failures until a task moves to the dead-letter queue; 0: no limit.",
 )
 @click.option(
     "--work-timeout",
@@ -232,7 +232,7 @@ def _start_supervised(pipe: int, options: WorkerOptions) -> "SupervisedWorker":
     from raftq.supervisor.child import SupervisedWorker
 
     supervised = SupervisedWorker(
-        pipe, memory_bytes_max=options["max_memory_bytes"] or 0, reload=options["reload"]
+        pipe, max_memory_bytes=options["max_memory_bytes"] or 0, reload=options["reload"]
     )
     supervised.start()
     return supervised

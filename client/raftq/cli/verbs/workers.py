@@ -7,7 +7,7 @@ import click
 
 from raftq.cli.commands import Verb
 from raftq.cli.invocation import Invocation, connection_options, table_options
-from raftq.cli.verbs.queues import QUEUES_MAX
+from raftq.cli.verbs.queues import MAX_QUEUES
 from raftq.wire.durations import format_duration
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     TasksByClaimant: TypeAlias = Mapping[str, Sequence[Task]]
 
 # The most claimed tasks that the command reads to find out which workers are busy.
-TASKS_MAX: Final = 10_000
+MAX_TASKS: Final = 10_000
 
 
 @click.command("workers", cls=Verb, examples=("raftq workers", "raftq workers -o id"))
@@ -32,7 +32,7 @@ def command(invocation: Invocation) -> None:
 
     ASKED is when a worker last asked for tasks, or said that it is busy.
     """
-    from raftq.cli.columns import SILENCE_MS_MAX
+    from raftq.cli.columns import MAX_SILENCE_MS
 
     with invocation.client() as client:
         workers = client.workers()
@@ -42,7 +42,7 @@ def command(invocation: Invocation) -> None:
         listed = [
             worker
             for worker in workers
-            if now_ms - worker.asked_at <= SILENCE_MS_MAX
+            if now_ms - worker.asked_at <= MAX_SILENCE_MS
             or worker.ended_at
             or claimed is None
             or worker.name in claimed
@@ -51,17 +51,17 @@ def command(invocation: Invocation) -> None:
 
 
 def _claimed_tasks(client: "Client", workers: "Sequence[Worker]") -> "TasksByClaimant | None":
-    """Return the claimed tasks by claimant, or None if there are more than ``TASKS_MAX``."""
+    """Return the claimed tasks by claimant, or None if there are more than ``MAX_TASKS``."""
     served = {name for worker in workers if not worker.ended_at for name in worker.queues}
     if not served:
         return {}
-    all_queues = client.queues(limit=QUEUES_MAX)
+    all_queues = client.queues(limit=MAX_QUEUES)
     queues = [queue for queue in all_queues if queue.claimed and queue.name in served]
-    if sum(queue.claimed for queue in queues) > TASKS_MAX:
+    if sum(queue.claimed for queue in queues) > MAX_TASKS:
         return None
     claimed = defaultdict[str, list["Task"]](list)
     for queue in queues:
-        for task in client.tasks(queue.name, state="claimed", limit=TASKS_MAX, omit_values=True):
+        for task in client.tasks(queue.name, state="claimed", limit=MAX_TASKS, omit_values=True):
             claimed[task.claimant].append(task)
     return claimed
 

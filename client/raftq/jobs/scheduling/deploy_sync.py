@@ -7,7 +7,7 @@ rollback.
 A version is identified by a digest of the function's schedule and limits. For each function, a doc lists the digests in
 the order in which they first appeared, and names the *current* one. Each worker checks that doc once a minute. A worker
 with older code *asks* whether the current code still runs, by incrementing a counter, and a worker with the current
-code *answers* by resetting it. After ``UNANSWERED_MAX`` unanswered questions, the older code becomes current.
+code *answers* by resetting it. After ``MAX_UNANSWERED`` unanswered questions, the older code becomes current.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from msgspec.structs import asdict, replace
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, Overloaded, PermissionDenied, RaftqError
-from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
+from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.scheduling.scheduler import ScheduleRunner, schedule_in_code, schedules_queue
 from raftq.model.docs import Doc, DocInsert
@@ -34,12 +34,12 @@ from raftq.wire.queue_settings import Settings
 
 CHECK_INTERVAL_S: Final = 60.0  # the interval at which a worker checks the docs
 ASK_AGAIN_MS: Final = 50_000  # the minimum time between questions, however many workers ask
-UNANSWERED_MAX: Final = 4  # after so many unanswered questions, the current code counts as gone
-SEEN_MAX: Final = 20  # how many digests a doc lists
+MAX_UNANSWERED: Final = 4  # after so many unanswered questions, the current code counts as gone
+MAX_SEEN: Final = 20  # how many digests a doc lists
 _DIGEST_BYTES: Final = 8
 _EMPTY_DIGEST: Final = ""  # the digest of a function without a schedule and without limits
 
-_LIMITS: Final[tuple[str, ...]] = ("running_max", "running_max_per_group", "rate", "rate_per_group")
+_LIMITS: Final[tuple[str, ...]] = ("max_running", "max_running_per_group", "rate", "rate_per_group")
 
 _log: Final = logging.getLogger("raftq.worker")
 
@@ -100,7 +100,7 @@ class SeenCode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The value of a function's doc: the digests of the code versions that workers have run."""
 
     seen: tuple[str, ...]
-    """The last ``SEEN_MAX`` digests, in the order in which they first appeared."""
+    """The last ``MAX_SEEN`` digests, in the order in which they first appeared."""
     current: str
     """The digest of the code that may store the schedule and the limits."""
     unanswered: int = 0
@@ -110,9 +110,9 @@ class SeenCode(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def after_check(self, digest: str, now_ms: int) -> "SeenCode":
         """Return the new value of the doc after a worker with the digest ``digest`` has checked it."""
-        seen = self.seen if digest in self.seen else (*self.seen, digest)[-SEEN_MAX:]
+        seen = self.seen if digest in self.seen else (*self.seen, digest)[-MAX_SEEN:]
         is_newer = self.current not in seen or seen.index(digest) > seen.index(self.current)
-        if is_newer or (digest != self.current and self.unanswered >= UNANSWERED_MAX):
+        if is_newer or (digest != self.current and self.unanswered >= MAX_UNANSWERED):
             return SeenCode(seen=seen, current=digest)
         if digest == self.current:
             return replace(self, unanswered=0, asked_at=0)
@@ -135,7 +135,7 @@ async def update_current_versions(
 ) -> list[JobDefinition]:
     """Return the functions for which this worker's code is the current one, and update their docs."""
     functions = list(functions)
-    for _ in range(TRIES_MAX):
+    for _ in range(MAX_TRIES):
         try:
             current_functions, change = await _plan_updates(client, functions)
             if change.doc_inserts or change.doc_changes:
@@ -143,7 +143,7 @@ async def update_current_versions(
         except DependencyError:  # another worker was faster
             await asyncio.sleep(RETRY_PAUSE_S)
         except PermissionDenied:
-            # Without rights on the schedules, the worker cannot find out which code is the newest. It acts as current,
+            # Without permissions on the schedules, the worker cannot find out which code is the newest. It acts as current,
             # because otherwise its limits might never be stored.
             return functions
         else:

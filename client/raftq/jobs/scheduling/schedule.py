@@ -1,4 +1,4 @@
-"""When a scheduled job runs: cron lines and intervals, in a time zone."""
+"""When a scheduled job runs: cron expressions and intervals, in a time zone."""
 
 import hashlib
 from collections.abc import Iterator
@@ -26,15 +26,15 @@ _NEVER_MS: Final = 221_845_392_000_000  # the year 9000: Python's dates end soon
 
 
 class Schedule:
-    """A cron line with five fields in a named time zone, or an interval such as ``15m``, counted from 1970-01-01 UTC.
+    """A cron expression with five fields in a named time zone, or an interval such as ``15m``, counted from 1970-01-01 UTC.
 
     A job at a fixed time of day runs once a day. If the clocks skip that time in spring, it runs at the end of the gap;
-    if the time comes twice in autumn, it runs the first time. A cron line whose minute or hour begins with ``*`` keeps
+    if the time comes twice in autumn, it runs the first time. A cron expression whose minute or hour begins with ``*`` keeps
     its rhythm across such changes.
 
     Args:
-        text: the cron line, or the interval as a text, a timedelta or seconds.
-        timezone: the time zone of the cron line: a name such as ``"Europe/Berlin"``, or a ``ZoneInfo``.
+        text: the cron expression, or the interval as a text, a timedelta or seconds.
+        timezone: the time zone of the cron expression: a name such as ``"Europe/Berlin"``, or a ``ZoneInfo``.
         jitter: delay each run by a different time of up to this length, so that not all schedules run at once.
             If it is longer than the time between two runs, some runs are skipped.
         start: no run before this time; a datetime without a time zone is local time.
@@ -42,7 +42,7 @@ class Schedule:
         overlap: if false, skip a run while the job of the last one still waits or runs.
 
     Raises:
-        ValueError: ``text`` is neither a cron line nor an interval, or the time zone does not exist.
+        ValueError: ``text`` is neither a cron expression nor an interval, or the time zone does not exist.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Schedule:
             is_cron = " " in self._line
             self._interval_ms = 0 if is_cron else duration_ms(self._line)
             if not self._interval_ms:
-                # This raises for a cron line that is invalid or never comes, and for an interval of 0.
+                # This raises for a cron expression that is invalid or never comes, and for an interval of 0.
                 next(CronSim(self._line, datetime.now(self._zone)))
         except (ValueError, CronSimError, StopIteration) as error:
             raise ValueError(

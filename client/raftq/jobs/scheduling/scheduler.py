@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError, InvalidRequest
-from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
+from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.definition import JobDefinition
 from raftq.jobs.job_state import BEGIN_BY, has_failed, is_held
 from raftq.jobs.scheduling.schedule import Schedule
@@ -150,7 +150,7 @@ class ScheduleRunner:
         The worker deletes the schedule's task unless the modification changes it.
 
         Raises:
-            Reject: the schedule is invalid, so its task belongs in the error queue.
+            Reject: the schedule is invalid, so its task belongs in the dead-letter queue.
         """
         try:
             schedule = read_schedule(task)
@@ -268,7 +268,7 @@ async def _store_schedule(
     ``SchedulesAndLimits`` writes it again a minute later.
     """
     id_ = function.schedule_id()
-    for _ in range(TRIES_MAX):
+    for _ in range(MAX_TRIES):
         stored = None
         with suppress(InvalidRequest):  # the stored value is not a valid schedule
             stored = None if task is None else read_schedule(task)

@@ -42,7 +42,7 @@ import msgspec
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
-CLASSES_CACHED_MAX: Final = (
+MAX_CLASSES_CACHED: Final = (
     1_000  # for caches by class, because programs can make classes without end
 )
 
@@ -68,7 +68,7 @@ def compare(original: Any, decoded: Any, path: list[str | int], zones: Zones) ->
     _comparison_of(cls)(original, decoded, path, zones)
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(MAX_CLASSES_CACHED)
 def _comparison_of(cls: Any) -> Callable[[Any, Any, list[str | int], Zones], None]:
     """Choose how values of a class are compared."""
     if issubclass(cls, datetime | time):
@@ -271,7 +271,7 @@ def fields_of(value: Any) -> dict[str, Any] | None:
     return fields
 
 
-@lru_cache(CLASSES_CACHED_MAX)
+@lru_cache(MAX_CLASSES_CACHED)
 def compared_field_names(cls: Any) -> tuple[str, ...] | None:
     """Return the names of the fields to compare, or None if ``cls`` is not a class of records."""
     if hasattr(cls, "model_fields") and hasattr(cls, "model_validate"):  # pydantic

@@ -18,8 +18,8 @@ from raftq.jobs.cancel_and_rerun import DELETE, Decision, cancel_running, change
 from raftq.jobs.serialization.round_trip import Zones
 from raftq.model.tasks import Insert, Task
 
-PARTS_MAX: Final = 10_000
-IDS_PER_REQUEST_MAX: Final = 900  # the most ids that one request reads or waits for
+MAX_PARTS: Final = 10_000
+MAX_IDS_PER_REQUEST: Final = 900  # the most ids that one request reads or waits for
 KEPT_MS: Final = 30 * 86_400_000  # the minimum time for which an unread result is kept
 _ID_BYTES: Final = 12
 
@@ -54,7 +54,7 @@ async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Inse
             failed = {conflict.id for conflict in error.failed}
             if rest := [insert for insert in chunk if insert.id not in failed]:
                 pending.insert(0, rest)
-        except TooLarge:  # an operator can lower operations_max
+        except TooLarge:  # an operator can lower max_operations
             if len(chunk) == 1:
                 raise
             half = len(chunk) // 2
@@ -64,8 +64,8 @@ async def enqueue_parts(client: AsyncClient, job_id: str, inserts: Sequence[Inse
 async def read_parts(client: AsyncClient, ids: Sequence[str]) -> dict[str, Task]:
     """Return the tasks of the parts by their ids."""
     tasks: list[Task] = []
-    for start in range(0, len(ids), IDS_PER_REQUEST_MAX):
-        chunk = ids[start : start + IDS_PER_REQUEST_MAX]
+    for start in range(0, len(ids), MAX_IDS_PER_REQUEST):
+        chunk = ids[start : start + MAX_IDS_PER_REQUEST]
         tasks += await client.tasks(id=chunk, limit=len(chunk))
     return {task.id: task for task in tasks}
 

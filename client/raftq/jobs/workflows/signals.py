@@ -24,12 +24,12 @@ import msgspec
 from raftq.client.async_client import AsyncClient
 from raftq.errors import DependencyError
 from raftq.jobs import job_state
-from raftq.jobs.cancel_and_rerun import RETRY_PAUSE_S, TRIES_MAX
+from raftq.jobs.cancel_and_rerun import MAX_TRIES, RETRY_PAUSE_S
 from raftq.jobs.serialization.arguments import encode
 from raftq.model.tasks import Insert, Task
 
 ANSWER: Final = "answer"  # the field of a question's value that holds the answer
-ANSWER_BYTES_MAX: Final = 16 * 1024
+MAX_ANSWER_BYTES: Final = 16 * 1024
 # How long an unread answer is kept, and how long a question without a timeout stays open.
 KEPT_MS: Final = 365 * 86_400_000
 _NAME: Final = re.compile(r"[\w.-]{1,40}", re.ASCII)
@@ -77,12 +77,12 @@ async def send(
         ValueError: the answer is larger than 16 KiB, or the name is invalid.
     """
     answer = {ANSWER: encode(value, "the answer")}
-    if len(msgspec.json.encode(answer)) > ANSWER_BYTES_MAX:
+    if len(msgspec.json.encode(answer)) > MAX_ANSWER_BYTES:
         raise ValueError(
-            f"an answer can have {ANSWER_BYTES_MAX // 1024} KiB: send an id or an address instead"
+            f"an answer can have {MAX_ANSWER_BYTES // 1024} KiB: send an id or an address instead"
         )
     answered = answered_queue(queue, check_name(name))
-    for _ in range(TRIES_MAX):
+    for _ in range(MAX_TRIES):
         job = await find()
         step = step_of(job, name)
         is_answered = step is not None and not step.get("until")  # the step no longer waits
@@ -104,7 +104,7 @@ async def send(
             await asyncio.sleep(RETRY_PAUSE_S)
         else:
             return True
-    raise DependencyError(f"the job {job.id} has changed during each of {TRIES_MAX} tries")
+    raise DependencyError(f"the job {job.id} has changed during each of {MAX_TRIES} tries")
 
 
 async def close(client: AsyncClient, question: Task | None, id_: str, queue: str) -> Task:

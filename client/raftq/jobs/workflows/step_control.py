@@ -109,7 +109,7 @@ def combine_reasons(reasons: list[Exception]) -> Exception:
     if not delays_ms:
         # If the ids are too many for one request, the next run waits for the rest.
         after = [id_ for wait in for_tasks for id_ in wait.after]
-        return Waits(after=after[: children.IDS_PER_REQUEST_MAX], inserts=inserts)
+        return Waits(after=after[: children.MAX_IDS_PER_REQUEST], inserts=inserts)
     # The run after the delay checks the tasks again. Questions are inserted now, so that people can answer meanwhile.
     delay_ms = min(delays_ms)
     return Waits(inserts=inserts, delay_ms=delay_ms) if inserts else Snooze(delay_ms / 1_000)

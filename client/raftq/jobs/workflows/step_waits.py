@@ -34,7 +34,7 @@ async def collect_results(
 ) -> Step | Exception:
     """Enqueue missing parts. Store the results if all parts have ended; otherwise return why the run ends.
 
-    A part in its error queue has not ended. The job waits until someone requeues, finishes or cancels that part.
+    A part in its dead-letter queue has not ended. The job waits until someone requeues, finishes or cancels that part.
     """
     ids = children.part_ids(step.parts, len(items))
     tasks = await steps.request(partial(children.read_parts, ids=ids))
@@ -56,7 +56,7 @@ async def collect_results(
             )
     unfinished = [id_ for id_ in ids if id_ in missing or not children.has_ended(tasks[id_])]
     if unfinished:  # if they are too many for one request, the next run waits for the rest
-        return Waits(after=unfinished[: children.IDS_PER_REQUEST_MAX])
+        return Waits(after=unfinished[: children.MAX_IDS_PER_REQUEST])
     if cancelled := [id_ for id_ in ids if job_state.header_of(tasks[id_]).get("cancelled")]:
         return Reject(f"{step.call}: the part {cancelled[0]} was cancelled")
     step.result, step.zones = children.results_of(ids, tasks)

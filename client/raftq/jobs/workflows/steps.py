@@ -58,8 +58,8 @@ from raftq.worker.interrupts import FunctionStopped
 
 T = TypeVar("T")
 
-STEPS_MAX: Final = 1_000  # steps per job; limited because each step rewrites all rows
-BYTES_MAX: Final = 256 * 1024  # the size of all rows of a job together, as JSON
+MAX_STEPS: Final = 1_000  # steps per job; limited because each step rewrites all rows
+MAX_BYTES: Final = 256 * 1024  # the size of all rows of a job together, as JSON
 _NO_TIMEOUT_MS: Final = signals.KEPT_MS  # a year; stands for "without a timeout"
 _ORIGIN_BYTES: Final = 6  # of the random text from which map derives the ids of its parts
 
@@ -69,7 +69,7 @@ _is_in_step: Final = ContextVar("raftq_is_in_step", default=False)
 class StepFailed(Reject):
     """A step has used up its attempts. Each later run of the job gets this error from the same step.
 
-    Catch it to undo earlier steps. Otherwise the job moves to the error queue, and retries the step when you requeue
+    Catch it to undo earlier steps. Otherwise the job moves to the dead-letter queue, and retries the step when you requeue
     it.
     """
 
@@ -229,9 +229,9 @@ class Steps:
         call = format_call(self.map, (function.name, items), {})
         step = await self._match_row(call)
         if step is None:
-            if len(items) > children.PARTS_MAX:
+            if len(items) > children.MAX_PARTS:
                 await self._control.end(
-                    Reject(f"map takes at most {children.PARTS_MAX:,} items, not {len(items):,}")
+                    Reject(f"map takes at most {children.MAX_PARTS:,} items, not {len(items):,}")
                 )
             # Store the row first, so that a run after a crash derives the same ids and enqueues no part twice.
             origin = token_hex(_ORIGIN_BYTES)
@@ -281,9 +281,9 @@ class Steps:
         if self._rows.next_sequential() and await self._is_new_in_code():
             mismatch = TypeError(self._rows.describe_mismatch(call))
             await self._control.end(self._unfit_error(mismatch))
-        if len(self._rows.all) >= STEPS_MAX:
+        if len(self._rows.all) >= MAX_STEPS:
             await self._control.end(
-                Reject(f"a job can have {STEPS_MAX:,} steps at most: continue with job.then(…)")
+                Reject(f"a job can have {MAX_STEPS:,} steps at most: continue with job.then(…)")
             )
         return None
 
@@ -382,9 +382,9 @@ class Steps:
     async def store(self, step: Step) -> Step | Exception:
         """Store a step, and wait until a majority of the nodes has it. Return ``Reject`` if it cannot be stored."""
         size_bytes = len(msgspec.json.encode(step))
-        if self._rows_bytes + size_bytes > BYTES_MAX:
+        if self._rows_bytes + size_bytes > MAX_BYTES:
             return Reject(
-                f"{step.call} has run, but the results of all steps are larger than {BYTES_MAX // 1024} KiB together:"
+                f"{step.call} has run, but the results of all steps are larger than {MAX_BYTES // 1024} KiB together:"
                 " store large ones elsewhere, and return where they are"
             )
         self._rows_bytes += size_bytes

@@ -15,8 +15,8 @@ from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import NotDone, Outcome
 
 NO_ANSWER: Final = "the database does not answer"
-OPERATIONS_MAX: Final = 1_000  # soft limit per entry: about 10 ms of work
-BYTES_MAX: Final = 2**20  # a soft limit too
+MAX_OPERATIONS: Final = 1_000  # soft limit per entry: about 10 ms of work
+MAX_BYTES: Final = 2**20  # a soft limit too
 
 
 class Proposal(NamedTuple):
@@ -92,7 +92,7 @@ def next_batch(
     proposals: list[Proposal] = []
     segments: list[bytes] = []
     operation_count = size = 0
-    while waiting and operation_count < OPERATIONS_MAX and size < BYTES_MAX:
+    while waiting and operation_count < MAX_OPERATIONS and size < MAX_BYTES:
         proposal = waiting.popleft()
         proposals.append(proposal)
         segments.append(encode_segment(proposal.operations))

@@ -28,9 +28,9 @@ PROMOTION: Final = 2  # nothing: a standby has become the primary
 INBOX: Final = 3  # not an entry: the inbox has tasks that the next ``append`` will log
 FORMAT: Final = 4  # nothing: an operator has raised the log format
 
-ROWS_MAX: Final = 500  # one call returns at most this many rows, and about BYTES_MAX bytes
-BYTES_MAX: Final = 16 * 2**20
-TIMEOUT_MS_MIN: Final = 5_000  # the database's own timeouts must allow a commit this much time
+MAX_ROWS: Final = 500  # one call returns at most this many rows, and about MAX_BYTES bytes
+MAX_BYTES: Final = 16 * 2**20
+MIN_TIMEOUT_MS: Final = 5_000  # the database's own timeouts must allow a commit this much time
 SLOW_S: Final = 1.0  # an append slower than this may have kept clients from renewing leases
 # An encoded entry has a time, which this backend ignores in favour of ``Row.at_ms``. So that field serves as a tag: it
 # is 1 in the marker and 0 in every batch, and all nodes can recognize the marker by its bytes.
@@ -96,7 +96,7 @@ async def read_store_info(database: Database) -> StoreInfo:
 
 def is_full_reply(rows: Sequence[Row]) -> bool:
     """Return whether one call could not have returned more rows, so that the log may have further entries."""
-    return len(rows) >= ROWS_MAX or sum([len(row.entry) for row in rows]) >= BYTES_MAX
+    return len(rows) >= MAX_ROWS or sum([len(row.entry) for row in rows]) >= MAX_BYTES
 
 
 async def fetch(connection: asyncpg.Connection, database: Database, sql: str, *values: Any) -> Any:
@@ -134,7 +134,7 @@ async def _connect_and_check(
         async with connection.transaction():
             await schema.check(connection, database)
             sql = _SELECT_SETTINGS.format(schema=database.schema)
-            isolation, timeline, short_timeouts = await connection.fetchrow(sql, TIMEOUT_MS_MIN - 1)
+            isolation, timeline, short_timeouts = await connection.fetchrow(sql, MIN_TIMEOUT_MS - 1)
         _check_settings(isolation, short_timeouts)
         _check_timeline(timeline, seen_timeline)
     except BaseException:  # including a cancellation by the caller's timeout
@@ -159,7 +159,7 @@ def _check_settings(isolation: str, short_timeouts: list[str] | None) -> None:
         )
     if short_timeouts:
         raise StartError(
-            f"{short_timeouts[0]} of the database is below {TIMEOUT_MS_MIN} ms, and a commit can take longer:"
+            f"{short_timeouts[0]} of the database is below {MIN_TIMEOUT_MS} ms, and a commit can take longer:"
             f" raise it for the role of the nodes, for example by ALTER ROLE … SET {short_timeouts[0]} = 0"
         )
 
@@ -206,7 +206,7 @@ class LogConnection:
             self._connection, self.timeline = await _connect_and_check(self.database, self.timeline)
 
     async def read(self, after: Position) -> list[Row]:
-        """Return the entries after ``after``, up to ``ROWS_MAX`` and about ``BYTES_MAX``.
+        """Return the entries after ``after``, up to ``MAX_ROWS`` and about ``MAX_BYTES``.
 
         If the inbox has new tasks, the first row has the kind ``INBOX``.
 
@@ -228,7 +228,7 @@ class LogConnection:
         """Append a batch unless the log already has it, and return the entries after ``after``.
 
         If the batch is not among them, apply them and call again: a reply has limited size, and the database appends
-        nothing for a node that is more than ``ROWS_MAX`` entries behind. ``test_ms`` replaces the database's clock.
+        nothing for a node that is more than ``MAX_ROWS`` entries behind. ``test_ms`` replaces the database's clock.
 
         Raises:
             NotInLogError: the log does not have ``after``.

@@ -15,7 +15,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftq_cluster.backends.raft.consensus.leader_transfer import TRANSFEREE_LAG_MAX
+from raftq_cluster.backends.raft.consensus.leader_transfer import MAX_TRANSFEREE_LAG
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.member_status import MemberStatuses, SyncTimes
 from raftq_cluster.backends.raft.storage.store import DurableLog
@@ -103,7 +103,7 @@ class DiskWatch:
         """Transfer the leadership, if this node leads and another voter is fit to."""
         # If all disks hang, for example on shared storage, another leader would be no better. So the new leader must
         # have synced the whole log, including the entries on which this disk hangs.
-        lag_max = 0 if hangs else TRANSFEREE_LAG_MAX
-        if transferee := self._engine.transfer.hand_over(self._is_fit_to_lead, lag_max):
+        max_lag = 0 if hangs else MAX_TRANSFEREE_LAG
+        if transferee := self._engine.transfer.hand_over(self._is_fit_to_lead, max_lag):
             problem = "does not finish writing" if hangs else "is full"
             _log.warning("the disk of this leader %s: handing over to %s", problem, transferee)

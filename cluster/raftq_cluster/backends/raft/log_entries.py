@@ -22,7 +22,7 @@ CONFIG: Final = 0x10  # the whole member list follows
 PROPOSALS: Final = 0x11  # the origin of each proposal follows, then the encoded operations
 FORMAT: Final = 0x12  # a number follows; later entries have that format
 
-MEMBERS_MAX: Final = 64  # far above any real cluster; limits the size of a damaged member list
+MAX_MEMBERS: Final = 64  # far above any real cluster; limits the size of a damaged member list
 # Replaces the data directory id in the row of a banned node. It cannot be a real id, which has 16 hexadecimal digits.
 BANNED: Final = "banned"
 _CONFIG_VERSION: Final = 1
@@ -109,7 +109,7 @@ def decode_members(data: bytes) -> Members:
         raise CodecError(f"not a member list: {error}") from None
     if version != _CONFIG_VERSION:
         raise CodecError(f"member lists of version {version} cannot be read")
-    if not 0 < len(members) <= MEMBERS_MAX:
+    if not 0 < len(members) <= MAX_MEMBERS:
         raise CodecError(f"a cluster of {len(members)} members")
     return members
 
@@ -162,6 +162,6 @@ def decode_snapshot_meta(data: bytes) -> tuple[tuple[Member, ...], int]:
         raise CodecError(f"not the members and format of a snapshot: {error}") from None
     if version != _SNAPSHOT_META_VERSION:
         raise CodecError(f"snapshots with members of version {version} cannot be read")
-    if not 0 < len(members) <= MEMBERS_MAX or type(log_format) is not int or log_format < FIRST:
+    if not 0 < len(members) <= MAX_MEMBERS or type(log_format) is not int or log_format < FIRST:
         raise CodecError("not the members and format of a snapshot: a value is out of range")
     return members, log_format

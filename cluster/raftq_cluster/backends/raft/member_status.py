@@ -30,7 +30,7 @@ REPORT_AGE_MAX_S: Final = 3.0  # maximum age of a report on which a format upgra
 LOST_S: Final = 5.0  # a connected member counts as lost after this long without a report
 # The same for a disconnected member: long enough to ignore a brief reconnect, short enough to notice a crash soon.
 LOST_DISCONNECTED_S: Final = 2.5
-_TEXT_MAX: Final = 300  # text fields of a report are cut to this many characters
+_MAX_TEXT: Final = 300  # text fields of a report are cut to this many characters
 
 
 class SyncTimes(NamedTuple):
@@ -318,7 +318,7 @@ class MemberStatuses:
 
 def _text_of(fields: dict[str, Any], name: str) -> str:
     value = fields.get(name)
-    return value[:_TEXT_MAX] if isinstance(value, str) else ""
+    return value[:_MAX_TEXT] if isinstance(value, str) else ""
 
 
 def _field(fields: dict[str, Any], name: str, shape: type[T], default: T) -> T:

@@ -42,7 +42,7 @@ import msgpack
 
 from raftq_cluster.backends.raft.transport.api import PeerError
 
-NUMBER_MAX: Final = 2**64 - 1
+MAX_NUMBER: Final = 2**64 - 1
 LogRow: TypeAlias = tuple[int, bytes]  # (term, command)
 ProposalRow: TypeAlias = tuple[int, bytes]  # (number, proposal)
 
@@ -251,7 +251,7 @@ Message: TypeAlias = (
 
 
 def _is_number(value: object) -> bool:
-    return type(value) is int and 0 <= value <= NUMBER_MAX
+    return type(value) is int and 0 <= value <= MAX_NUMBER
 
 
 def _is_rows(value: object) -> bool:
@@ -348,7 +348,7 @@ def decode(frame: bytes) -> Message:
     if len(fields) != number_count + len(checks):
         raise PeerError(f"a frame of kind {kind.__name__} has {len(fields)} fields")
     for number in fields[:number_count]:  # inlined for speed: thousands of frames arrive per second
-        if type(number) is not int or number < 0:  # MessagePack has no integer above NUMBER_MAX
+        if type(number) is not int or number < 0:  # MessagePack has no integer above MAX_NUMBER
             raise PeerError(f"a frame of kind {kind.__name__} is malformed")
     for check, field in zip(checks, fields[number_count:], strict=True):
         if not check(field):

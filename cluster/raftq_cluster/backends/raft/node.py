@@ -121,8 +121,8 @@ class RaftNode:
         self._disk_free_bytes = sys.maxsize
         self.disk_left_bytes = sys.maxsize  # the part of the free space that new tasks may use
         # With less than this left, the disk counts as full: new tasks are refused, or a new log segment would not fit.
-        self._disk_left_bytes_min = max(
-            env.compaction_limits.disk_free_bytes_min, env.segment_bytes
+        self._min_disk_left_bytes = max(
+            env.compaction_limits.min_disk_free_bytes, env.segment_bytes
         )
 
         # The engine and what it is built from. The sender and the clock monitor need the engine in turn, so the sender
@@ -137,7 +137,7 @@ class RaftNode:
             on_delivered=self._on_snapshot_delivered,
         )
         self._clocks = ClockMonitor(
-            self.identity.node_id, env.clock, env.monotonic, env.clock_skew_ms_max
+            self.identity.node_id, env.clock, env.monotonic, env.max_clock_skew_ms
         )
         self._disk = DurableLog(files.store, self._runner, env.monotonic)
         self.engine = self._make_engine(env)
@@ -393,7 +393,7 @@ class RaftNode:
         self._mark_idle_log()
         self._receiver.tick()
         self.membership.tick()
-        is_full = self.disk_left_bytes < self._disk_left_bytes_min
+        is_full = self.disk_left_bytes < self._min_disk_left_bytes
         self._disk_watch.tick(is_full=is_full, is_started=self._is_started)
         self.statuses.tick()
         self._clocks.tick()
@@ -408,7 +408,7 @@ class RaftNode:
             engine.core.term,
             self.statuses.members(),
             self.disk_left_bytes,
-            self._disk_left_bytes_min,
+            self._min_disk_left_bytes,
         )
 
     def _mark_idle_log(self) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from random import Random, SystemRandom
 
 from raftq_cluster.backends.api import EventListener
-from raftq_cluster.backends.raft.checks.clock_monitor import SKEW_MS_MAX
+from raftq_cluster.backends.raft.checks.clock_monitor import MAX_SKEW_MS
 from raftq_cluster.backends.raft.consensus.core_api import Timing
 from raftq_cluster.backends.raft.log_clock import LogClock
 from raftq_cluster.backends.raft.membership.plans import Plan, Standalone
@@ -48,7 +48,7 @@ class NodeEnvironment:
     in_thread: InThread = asyncio.to_thread
     try_ports: Callable[[], Awaitable[None]] = _no_ports
     clock: LogClock = field(default_factory=LogClock)
-    clock_skew_ms_max: int = SKEW_MS_MAX
+    max_clock_skew_ms: int = MAX_SKEW_MS
     random: Random = field(default_factory=_random)
     monotonic: Callable[[], float] = time.monotonic
     timing: Timing = field(default_factory=Timing)  # of elections and heartbeats

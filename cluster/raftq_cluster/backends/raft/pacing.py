@@ -22,9 +22,9 @@ WAIT_MAX_S: Final = 0.002
 # The group commit timer is set this long after the end of the wait, so that its round finds the wait over. If it fires
 # too early all the same, as with uvloop (findings/uvloop-timers-ring-early.sh), that round sets it again.
 TIMER_SLACK_S: Final = 0.0001
-BACKOFF_ENTRIES_MAX: Final = 63  # the longest backoff, counting the entry that has waited in vain
+MAX_BACKOFF_ENTRIES: Final = 63  # the longest backoff, counting the entry that has waited in vain
 # With this many unapplied entries, applying is the bottleneck: a leader stops appending, a follower stops delaying.
-ENTRIES_AHEAD_MAX: Final = 16
+MAX_ENTRIES_AHEAD: Final = 16
 # The longest time that a follower delays applying while its disk syncs. This is short, because claims that
 # wait at the follower learn of new tasks only from applied entries.
 APPLY_EVERY_S: Final = 0.01
@@ -145,7 +145,7 @@ class GroupCommit:
             self._timer = None
         asked_again = queued - self._queued_before
         was_useless = queued <= self._queued_at_wait_start or 2 * asked_again < self._answered
-        self._backoff = min(2 * self._backoff + 1, BACKOFF_ENTRIES_MAX) if was_useless else 0
+        self._backoff = min(2 * self._backoff + 1, MAX_BACKOFF_ENTRIES) if was_useless else 0
         self._backoff_left = self._backoff
 
     def note_appended(self, proposals: int) -> None:
@@ -181,7 +181,7 @@ class ApplyDelay:
 
     def is_behind(self, index: int) -> bool:
         """Return whether too many entries up to ``index`` are not applied yet. A leader then stops appending."""
-        return index - self._core.last_applied >= ENTRIES_AHEAD_MAX
+        return index - self._core.last_applied >= MAX_ENTRIES_AHEAD
 
     def is_waiting(self, *, is_syncing: bool) -> bool:
         """Return whether to delay applying. If the result is False, the caller must apply entries now."""

@@ -10,7 +10,7 @@ from typing import Final
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.messages import RpcReply, RpcRequest
 
-CALLS_MAX: Final = 64  # requests from other members that this node handles at the same time
+MAX_CALLS: Final = 64  # requests from other members that this node handles at the same time
 
 
 class RpcError(Exception):
@@ -82,7 +82,7 @@ class PeerRpc:
             task.cancel()
 
     def _on_request(self, peer: str, request: RpcRequest) -> None:
-        if len(self._tasks) >= CALLS_MAX:
+        if len(self._tasks) >= MAX_CALLS:
             self._engine.send(
                 peer, RpcReply(request.number, "too_busy", b"too many calls are open")
             )

@@ -29,13 +29,13 @@ class StatusLog:
         term: int,
         members: Iterable[MemberStatus],
         free_bytes: int,
-        free_bytes_min: int,
+        min_free_bytes: int,
     ) -> None:
-        """Log what has changed. The disk is full if ``free_bytes`` (space for new tasks) is below ``free_bytes_min``."""
+        """Log what has changed. The disk is full if ``free_bytes`` (space for new tasks) is below ``min_free_bytes``."""
         members = tuple(members)
         self._log_leader_change(leader, term, members)
         self._log_lost_members(members)
-        self._log_disk_space(free_bytes, is_full=free_bytes < free_bytes_min)
+        self._log_disk_space(free_bytes, is_full=free_bytes < min_free_bytes)
 
     def _log_lost_members(self, members: tuple[MemberStatus, ...]) -> None:
         lost = {member.id for member in members if member.role == "lost"}

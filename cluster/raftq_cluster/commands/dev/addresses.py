@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from raftq_cluster.config import EXIT_USAGE, StartError
 from raftq_cluster.config.settings import Address
 
-NODES_MAX: Final = 7  # the maximum number of voters in a cluster
+MAX_NODES: Final = 7  # the maximum number of voters in a cluster
 SHARDS: Final = ("main", "mail")  # their names; two are enough to demonstrate sharding
 PORT_STEP: Final = 10  # the difference between the ports of one node and the next
 _PROTOCOLS: Final = ("http", "text", "peer")
@@ -66,8 +66,8 @@ def check_options(options: DevOptions) -> None:
     Raises:
         StartError: an option is invalid; the message names its flag.
     """
-    if not 1 <= options.nodes <= NODES_MAX:
-        raise _usage_error(f"--nodes: {options.nodes} is not from 1 to {NODES_MAX}")
+    if not 1 <= options.nodes <= MAX_NODES:
+        raise _usage_error(f"--nodes: {options.nodes} is not from 1 to {MAX_NODES}")
     if options.nodes % 2 == 0:
         raise _usage_error(
             f"--nodes: {options.nodes} nodes tolerate no more failures than {options.nodes - 1}:"

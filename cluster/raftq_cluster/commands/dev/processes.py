@@ -21,7 +21,7 @@ from raftq_cluster.config import EXIT_ERROR, StartError
 READY: Final = b"raftq ready "
 START_TIMEOUT_S: Final = 60.0  # for a node to get ready; even a busy machine needs only about 6 s
 STOP_TIMEOUT_S: Final = 20.0  # time from SIGTERM to SIGKILL; longer than a node needs to drain
-LINE_BYTES_MAX: Final = 64 * 1024  # longer log lines of a child are split
+MAX_LINE_BYTES: Final = 64 * 1024  # longer log lines of a child are split
 
 
 class Child:
@@ -70,7 +70,7 @@ class Child:
             process_group=0,
             cwd=self._folder,
             env=_environment(),
-            limit=LINE_BYTES_MAX,
+            limit=MAX_LINE_BYTES,
         )
         self._process = process
         self._spawn_task(self._watch(process, on_exit))

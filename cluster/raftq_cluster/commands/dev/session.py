@@ -43,7 +43,7 @@ _HANDLER = "raftq.cli.sample_mail_handler:send"
 _SHARDS_FILE = "shards.toml"
 _TMPFS = Path("/dev/shm")  # noqa: S108 - a directory of our own is made in it
 # Space in /dev/shm that each node needs: for its log between two snapshots, plus the free space that it requires.
-_MEMORY_BYTES_MIN = 256 * 2**20
+_MIN_MEMORY_BYTES = 256 * 2**20
 
 
 def run_dev(options: DevOptions) -> int:
@@ -79,7 +79,7 @@ def _tmpfs_folder(nodes: int) -> Path | None:
     """Return the tmpfs directory for a cluster with ``--memory``; None for a single node, which writes no files."""
     if nodes == 1:
         return None
-    needed = nodes * _MEMORY_BYTES_MIN
+    needed = nodes * _MIN_MEMORY_BYTES
     try:
         status = os.statvfs(_TMPFS)
     except OSError as error:

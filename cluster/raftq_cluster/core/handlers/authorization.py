@@ -1,6 +1,6 @@
-"""Check the caller's rights for operations that name tasks by id.
+"""Check the caller's permissions for operations that name tasks by id.
 
-Rights are given for queues (``docs/security.md``). The state machine checks them, because only it knows in which queue
+Permissions are given for queues (``docs/security.md``). The state machine checks them, because only it knows in which queue
 a task is when the operation is applied. A missing right has one of two results:
 
 - If the caller may not even read the task's queue, the task is *hidden*. The operation treats it as missing, so that
@@ -23,11 +23,11 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.outcomes import Refused
 from raftq_cluster.core.patterns import ERRORS
-from raftq_cluster.core.rights import CHANGE as MAY_CHANGE
-from raftq_cluster.core.rights import CLAIM as MAY_CLAIM
-from raftq_cluster.core.rights import DELETE as MAY_DELETE
-from raftq_cluster.core.rights import INSERT as MAY_INSERT
-from raftq_cluster.core.rights import NAMES, READ, Grants, allows, has_steps, right_to_insert
+from raftq_cluster.core.permissions import CHANGE as MAY_CHANGE
+from raftq_cluster.core.permissions import CLAIM as MAY_CLAIM
+from raftq_cluster.core.permissions import DELETE as MAY_DELETE
+from raftq_cluster.core.permissions import INSERT as MAY_INSERT
+from raftq_cluster.core.permissions import NAMES, READ, Grants, allows, has_steps, right_to_insert
 from raftq_cluster.core.state import State
 
 
@@ -46,7 +46,7 @@ def check_modification(
     """Return the ids of the tasks that are hidden from the caller, or a refusal of the whole modification.
 
     ``forbidden`` would reveal a hidden task, so the destination of such a task's move is not checked. This works
-    because ``required_rights`` yields the right on the source queue first.
+    because ``required_permissions`` yields the right on the source queue first.
     """
     hidden: set[str] = set()
     refused = _refuse_guessable_ids(grants, _awaited_ids(modify))
@@ -56,7 +56,7 @@ def check_modification(
         task = tasks.get(id_)
         return "" if task is None else task.queue.name
 
-    required = required_rights(modify, queue_of, lambda id_: tasks[id_].value)
+    required = required_permissions(modify, queue_of, lambda id_: tasks[id_].value)
     for task_id, right, queue, is_source in required:
         if allows(grants, right, queue):
             continue
@@ -103,19 +103,19 @@ def _refuse_guessable_ids(grants: Grants, awaited: Sequence[str]) -> Refused | N
     """Refuse ids that name a queue on which the caller has neither read nor insert, whether or not the tasks exist."""
     for id_ in awaited:
         # Names can contain colons, so "/a:b:7" may be an id of "/a" or of "/a:b". With ``insert`` on either queue, the
-        # caller could find out whether the id is taken. ``allows`` accepts any one of the rights in a mask.
+        # caller could find out whether the id is taken. ``allows`` accepts any one of the permissions in a mask.
         queues = list(queues_in(id_))
         if queues and not any(allows(grants, READ | MAY_INSERT, queue) for queue in queues):
             return forbidden(READ, queues[0])
     return None
 
 
-def required_rights(
+def required_permissions(
     modify: op.Modify | op.Transact,
     queue_of: Callable[[str], str],
     value_of: Callable[[str], bytes] = lambda _id: b"",
 ) -> Iterator[RequiredRight]:
-    """Yield the rights that a modification needs. Naming a missing task needs none, because the task has no queue.
+    """Yield the permissions that a modification needs. Naming a missing task needs none, because the task has no queue.
 
     Args:
         modify: the modification.
@@ -124,7 +124,7 @@ def required_rights(
     """
     _, _, _, _, inserts, changes, deletes, depends = modify[:8]
     # It takes ``change`` to add a task to a queue of questions, or a value with recorded steps to any queue. Otherwise a
-    # client that may only insert could forge a job's progress; see ``core.rights``.
+    # client that may only insert could forge a job's progress; see ``core.permissions``.
     for insert in inserts:
         queue, id_, _, _, value = insert[:5]
         yield RequiredRight(id_, right_to_insert(queue), queue, is_source=False)
@@ -137,7 +137,7 @@ def required_rights(
             continue
         if destination is None or destination == queue:
             yield RequiredRight(id_, MAY_CHANGE, queue, is_source=True)
-        else:  # a move needs the rights of a delete and of an insert
+        else:  # a move needs the permissions of a delete and of an insert
             yield RequiredRight(id_, MAY_DELETE, queue, is_source=True)
             yield RequiredRight(id_, right_to_insert(destination), destination, is_source=False)
             if _move_brings_steps(queue, destination, value_of(id_), new_value):
@@ -154,9 +154,9 @@ def required_rights(
 def _move_brings_steps(queue: str, destination: str, value: bytes, new_value: bytes | None) -> bool:
     """Return whether a move from ``queue`` brings recorded steps of a job into ``destination``.
 
-    An unchanged value that moves to or from the queue's own error queue does not count, because its steps are not new.
+    An unchanged value that moves to or from the queue's own dead-letter queue does not count, because its steps are not new.
     """
     if new_value is not None:
         return has_steps(new_value)
-    involves_error_queue = destination + ERRORS == queue or destination == queue + ERRORS
-    return not involves_error_queue and has_steps(value)
+    involves_dead_letter_queue = destination + ERRORS == queue or destination == queue + ERRORS
+    return not involves_dead_letter_queue and has_steps(value)

@@ -9,7 +9,7 @@ from typing import Final
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import outcomes
 from raftq_cluster.core.handlers.doc_modification import claimed_failure, hash_of_set_change
-from raftq_cluster.core.handlers.leases import CLAIM_BYTES_MAX
+from raftq_cluster.core.handlers.leases import MAX_CLAIM_BYTES
 from raftq_cluster.core.handlers.modification import dependency_refusal
 from raftq_cluster.core.outcomes import DocRow, DocsClaimed, Failed, FailedPart, Outcome, Refused
 from raftq_cluster.core.state import State
@@ -20,9 +20,9 @@ _SAME_SET_TWICE: Final = Refused("invalid", "a set is claimed twice")
 _NO_LEASE: Final = Refused("invalid", "the lease must be 1 ms or more")
 _TOO_LARGE: Final = Refused(
     "too_large",
-    f"the limit claim_bytes_max is {CLAIM_BYTES_MAX}: claim fewer sets, or without their docs",
-    limit_name="claim_bytes_max",
-    limit=CLAIM_BYTES_MAX,
+    f"the limit max_claim_bytes is {MAX_CLAIM_BYTES}: claim fewer sets, or without their docs",
+    limit_name="max_claim_bytes",
+    limit=MAX_CLAIM_BYTES,
 )
 
 
@@ -50,7 +50,7 @@ def claim_docs(state: State, operation: op.ClaimDocs, *, is_hidden: bool = False
     refused = state.docs.claim_refusal(existing, token)
     if refused is not None:
         return refused
-    if _answer_bytes(existing, omit_docs) > CLAIM_BYTES_MAX:
+    if _answer_bytes(existing, omit_docs) > MAX_CLAIM_BYTES:
         return _TOO_LARGE
 
     if task_id:
@@ -89,10 +89,10 @@ def _clamp_lease_ms(state: State, names: Sequence[tuple[str, str]], lease_ms: in
     """Return the lease to grant, within the bounds that the settings of all the sets' namespaces give."""
     namespaces = dict.fromkeys([namespace for namespace, _ in names])
     settings = [state.settings.resolve(namespace) for namespace in namespaces]
-    floors = [row.lease_ms_min for row in settings if row.lease_ms_min is not None]
-    ceilings = [row.lease_ms_max for row in settings if row.lease_ms_max is not None]
+    floors = [row.min_lease_ms for row in settings if row.min_lease_ms is not None]
+    ceilings = [row.max_lease_ms for row in settings if row.max_lease_ms is not None]
     bounds = SettingsRow(
-        lease_ms_min=max(floors, default=None), lease_ms_max=min(ceilings, default=None)
+        min_lease_ms=max(floors, default=None), max_lease_ms=min(ceilings, default=None)
     )
     return bounds.clamp_lease_ms(lease_ms)
 

@@ -16,7 +16,7 @@ from raftq_cluster.core.patterns import FINISHED, companion_queue
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
-EXPIRED_TASKS_MAX: Final = (
+MAX_EXPIRED_TASKS: Final = (
     600  # tasks that an entry without inserts expires (a few milliseconds of work)
 )
 REASON: Final = "no worker has begun it in time"
@@ -29,7 +29,7 @@ def expire_tasks(state: State, segments: Sequence[Sequence[Any]]) -> None:
     to claims. The queues get equal parts of the limit, so that a large backlog holds back no other queue.
     """
     inserts = [len(op.inserts_and_changes(one)[0]) for segment in segments for one in segment]
-    limit = EXPIRED_TASKS_MAX + sum(inserts)
+    limit = MAX_EXPIRED_TASKS + sum(inserts)
     queues = [state.queues[name] for name in state.expiring.due(state.now_ms, limit)]
     for queue in queues:
         if state.outdated:  # a pause may not have reached the queue yet

@@ -23,7 +23,7 @@ CHANGE_BYTES_FREE: Final = 400
 def growth_bytes(state: State, operation: Any) -> int:
     """Return by how many bytes a ``Modify`` or ``Transact`` would grow the stored data; negative if it would shrink.
 
-    The error texts of changed tasks do not count, so that a failed task can move to its error queue in a full store.
+    The error texts of changed tasks do not count, so that a failed task can move to its dead-letter queue in a full store.
     """
     inserts, changes, deletes = operation[4:7]  # the same positions in both operations
     tasks = state.tasks

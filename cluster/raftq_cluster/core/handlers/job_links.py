@@ -37,7 +37,7 @@ _BAD_POSITION: Final = Refused(
 _TOO_MANY: Final = Refused(
     "too_large",
     "a changed task cannot wait for others, because too many tasks wait for it, directly or indirectly:"
-    f" the limit is {renumbering.COST_MAX:,}, where each task and each id in its field 'after' counts as one",
+    f" the limit is {renumbering.MAX_COST:,}, where each task and each id in its field 'after' counts as one",
 )
 
 Links: TypeAlias = Sequence[tuple[int, tuple[str, ...]]]

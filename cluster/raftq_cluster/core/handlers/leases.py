@@ -24,7 +24,7 @@ from raftq_cluster.core.tables.queue import Queue, Task
 
 # A claim stops taking tasks once their values reach this many bytes, and a claim of docs above this size is refused,
 # because the answer must fit into one network frame.
-CLAIM_BYTES_MAX: Final = 8 * 2**20
+MAX_CLAIM_BYTES: Final = 8 * 2**20
 NOTHING: Final = Claimed(())
 """The outcome of a claim that found no task. Callers test for it by identity."""
 # The outcome of a successful claim that no client of this node reads; see ``State.needs_rows``. It equals
@@ -46,7 +46,7 @@ def claim(state: State, operation: op.Claim) -> Outcome:
             return _new(Claimed, ((task.row(),),)) if state.needs_rows else _WITHOUT_ROWS
     queues = _claimable_queues(state, names)
     taken: list[TaskRow] = []
-    bytes_left = CLAIM_BYTES_MAX
+    bytes_left = MAX_CLAIM_BYTES
     while queues and len(taken) < limit and bytes_left > 0:
         # Choose uniformly among the queues, not among their tasks, so that a long queue does not starve a short one.
         queue = queues[0] if len(queues) == 1 else queues[state.prng.below(len(queues))]
@@ -134,7 +134,7 @@ def _reason_lost(state: State, id_: str, version: int, claimant: str) -> str:
         return CLAIMED
     if task.is_held():
         return ""
-    # The lease has expired, so a renewal needs room within ``running_max`` and ``running_max_per_group``.
+    # The lease has expired, so a renewal needs room within ``max_running`` and ``max_running_per_group``.
     room = min(task.queue.room(), task.queue.group_room(task.traits.group))
     return "" if room > 0 else CLAIMED
 

@@ -83,7 +83,7 @@ def modify(state: State, operation: op.Modify) -> Outcome:
             # that cannot be such: generated ones, and those without a leading "/".
             may_be_reserved = not is_new_id and id_[:1] == "/"
             is_allowed = not may_be_reserved or can_use_id(queue, id_)
-            if is_allowed and id_ not in state.tasks and not state.settings.has_tasks_max:
+            if is_allowed and id_ not in state.tasks and not state.settings.has_max_tasks:
                 inserted = state.insert(insert, claimant)
                 if not state.needs_rows:  # no client of this node reads the outcome
                     return _WITHOUT_ROWS
@@ -110,7 +110,7 @@ def refusal(state: State, operation: op.Modify, hidden: Container[str] = ()) -> 
     failed = failures(state, operation, hidden)
     if failed:
         return dependency_refusal(failed, count_parts(operation))
-    return queue_limits.tasks_max_refusal(state, operation)
+    return queue_limits.max_tasks_refusal(state, operation)
 
 
 def count_parts(operation: op.Modify) -> int:
@@ -331,7 +331,7 @@ def _changed_row(row: TaskRow, change: op.Change, caller: str, now_ms: int) -> T
     gives it to ``caller``, as does ``HOLD_UNTIL`` with a future time. Every mode but ``KEEP`` drops the task's links.
 
     A move clears ``serial``, TaskQ's integer id within the old queue. If the move sets ``err``, ``origin`` becomes the
-    old queue; any other move clears it. A change by the task's claimant resets ``expired_leases``; see ``quarantine``.
+    old queue; any other move clears it. A change by the task's claimant resets ``expired_leases``; see ``dead_lettering``.
     """
     _, _, queue, arrival, ms, value, kind, attempt, priority, err = change
     at = row.at

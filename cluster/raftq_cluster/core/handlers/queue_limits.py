@@ -1,11 +1,11 @@
 """Refuse modifications that would exceed the limits in a queue's settings.
 
-``running_max`` limits how many tasks of a queue are held at once. ``rate`` limits how often they are handed out: each
+``max_running`` limits how many tasks of a queue are held at once. ``rate`` limits how often they are handed out: each
 time uses one *rate token*, and the queue gets new ones at even intervals. Both limits also exist per group. A claim
 checks them itself. But a change can make a task *newly held* in a queue too, by setting a lease or by moving a held
 task there. Such changes must fit into the same limits, or a client could bypass them.
 
-``tasks_max`` limits inserts only. So a full queue never keeps a task from being finished, retried or moved.
+``max_tasks`` limits inserts only. So a full queue never keeps a task from being finished, retried or moved.
 
 Operations arrive as plain tuples, so their fields are read by position.
 """
@@ -59,10 +59,10 @@ def failures(state: State, changes: Sequence[op.Change], claimant: str) -> list[
     return failed
 
 
-def tasks_max_refusal(state: State, operation: op.Modify) -> Refused | None:
-    """Return a refusal if the inserts exceed ``tasks_max``. The modification's own deletes and moves make room."""
+def max_tasks_refusal(state: State, operation: op.Modify) -> Refused | None:
+    """Return a refusal if the inserts exceed ``max_tasks``. The modification's own deletes and moves make room."""
     _, _, _, _, inserts, changes, deletes, _ = operation
-    if not inserts or not state.settings.has_tasks_max:
+    if not inserts or not state.settings.has_max_tasks:
         return None
     added = Counter([insert[0] for insert in inserts])  # by Insert.queue
     added.subtract([state.tasks[id_].queue.name for id_, _version in deletes])
@@ -73,7 +73,7 @@ def tasks_max_refusal(state: State, operation: op.Modify) -> Refused | None:
     for name, count in added.items():
         queue = _existing_or_new_queue(state, name)
         if count > 0 and not queue.allows_more_tasks(count):
-            return store_full("tasks_max", queue.effective.tasks_max or 0, f" for the queue {name}")
+            return store_full("max_tasks", queue.effective.max_tasks or 0, f" for the queue {name}")
     return None
 
 

@@ -1,7 +1,7 @@
 """Change settings, and apply them to the queues that they match.
 
 Each queue caches its effective settings. If a changed pattern matches very many queues, each log entry updates only
-``UPDATED_MAX`` of these caches, in the order of the queues' names. Until all are updated, ``State.outdated`` maps the
+``MAX_UPDATED`` of these caches, in the order of the queues' names. Until all are updated, ``State.outdated`` maps the
 pattern to the name at which the next entry continues. An operation that names a queue or one of its tasks updates that
 queue first, so clients never see the old settings.
 
@@ -17,15 +17,15 @@ from raftq_cluster.core.handlers import group_rates
 from raftq_cluster.core.outcomes import Done, Outcome, QueueStats, Refused, store_full
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Queue
-from raftq_cluster.core.tables.settings import LEASES, PATTERNS_MAX, SettingsRow, contradiction_in
+from raftq_cluster.core.tables.settings import LEASES, MAX_PATTERNS, SettingsRow, contradiction_in
 
-UPDATED_MAX: Final = 500  # queues that one entry updates at most (a few milliseconds of work)
+MAX_UPDATED: Final = 500  # queues that one entry updates at most (a few milliseconds of work)
 _SETTINGS_IN_STATS: Final = [name for name in SettingsRow._fields if name in QueueStats._fields]
 _FROM_THE_START: Final = ""  # sorts before the name of every queue
 # The key in ``State.outdated`` for the walk after an import. It is no pattern, and as a prefix matches all queues.
 _ANNOUNCE_ALL: Final = ""
 _DONE: Final = Done()
-_TOO_MANY: Final = store_full("settings_max", PATTERNS_MAX)
+_TOO_MANY: Final = store_full("max_settings", MAX_PATTERNS)
 
 
 def configure(state: State, operation: op.Configure) -> Outcome:
@@ -72,8 +72,8 @@ def announce_all(state: State) -> None:
 
 
 def update_outdated(state: State) -> None:
-    """Update the next ``UPDATED_MAX`` queues that may have old settings, and announce them after an import."""
-    remaining = UPDATED_MAX
+    """Update the next ``MAX_UPDATED`` queues that may have old settings, and announce them after an import."""
+    remaining = MAX_UPDATED
     while state.outdated and remaining:
         pattern, next_name = next(iter(state.outdated.items()))
         prefix = pattern.removesuffix("*")

@@ -27,7 +27,7 @@ from raftq_cluster.core.outcomes import (
     TaskRow,
 )
 from raftq_cluster.core.patterns import ERRORS
-from raftq_cluster.core.rights import READ, allows
+from raftq_cluster.core.permissions import READ, allows
 from raftq_cluster.core.snapshots.digest import digest
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.docs import doc_row
@@ -36,12 +36,12 @@ from raftq_cluster.core.tables.queue import Queue, Task
 from raftq_cluster.core.tables.settings import SettingsRow
 from raftq_cluster.core.tables.task_lists import DELETED
 
-SCANNED_MAX: Final = 5_000  # queues or errors that are scanned per batch (1 to 2 ms of work)
-ROWS_MAX: Final = 1_000  # rows that are built, or sets of docs counted, per batch (up to 5 ms)
+MAX_SCANNED: Final = 5_000  # queues or errors that are scanned per batch (1 to 2 ms of work)
+MAX_ROWS: Final = 1_000  # rows that are built, or sets of docs counted, per batch (up to 5 ms)
 # Tasks that are scanned per batch. The first batch is about as large as the query's limit, which is enough if most
 # tasks match. Each further batch is twice as large, and the largest takes a few milliseconds.
-TASK_BATCH_MIN: Final = 100
-TASK_BATCH_MAX: Final = 5_000
+MIN_TASK_BATCH: Final = 100
+MAX_TASK_BATCH: Final = 5_000
 LISTED_EXAMPLES: Final = 5  # example ids per error in the answer to ``Failures``
 EXAMPLES: Final = 50  # and in the answer to ``OneFailure``
 
@@ -66,8 +66,8 @@ def _largest_queues(
     names = list(state.queues.matching(query.prefixes, query.names))
     total = QueueTotals()
     largest = list[tuple[int, str]]()  # (-size, name), so that the largest queue sorts first
-    for begin in range(0, len(names), SCANNED_MAX):
-        candidates = map(state.queues.get, names[begin : begin + SCANNED_MAX])
+    for begin in range(0, len(names), MAX_SCANNED):
+        candidates = map(state.queues.get, names[begin : begin + MAX_SCANNED])
         queues = [queue for queue in candidates if queue is not None]
         total = total.plus(map(Queue.counts, queues))
         largest = sorted(largest + [(-queue.size, queue.name) for queue in queues])[: query.limit]
@@ -80,7 +80,7 @@ def _stuck_queues(
 ) -> Generator[None, None, list[QueueStats]]:
     """List the queues with a task that was ready before ``since_ms``, then the paused queues with any ready task.
 
-    Each of the two groups is sorted by its oldest ready task. Error queues are left out.
+    Each of the two groups is sorted by its oldest ready task. Dead-letter queues are left out.
     """
     oldest: list[tuple[bool, int, str]] = []  # (is paused, ready since, name), which sorts that way
     for queues in _queue_batches(state):
@@ -99,17 +99,17 @@ def _stuck_queues(
 
 def _queue_batches(state: State) -> Iterator[list[Queue]]:
     queues = list(state.queues.values())
-    for begin in range(0, len(queues), SCANNED_MAX):
-        yield queues[begin : begin + SCANNED_MAX]
+    for begin in range(0, len(queues), MAX_SCANNED):
+        yield queues[begin : begin + MAX_SCANNED]
 
 
 def _queue_rows(state: State, names: list[str]) -> Generator[None, None, list[QueueStats]]:
     """Return the statistics of the named queues, skipping queues that are deleted between batches."""
     rows: list[QueueStats] = []
-    for begin in range(0, len(names), ROWS_MAX):
+    for begin in range(0, len(names), MAX_ROWS):
         if begin:
             yield
-        queues = [state.queues.get(name) for name in names[begin : begin + ROWS_MAX]]
+        queues = [state.queues.get(name) for name in names[begin : begin + MAX_ROWS]]
         rows += [current_stats(state, queue) for queue in queues if queue is not None]
     return rows
 
@@ -119,7 +119,7 @@ def _group_use(state: State, query: queries.GroupUse, _: int) -> tuple[int, int]
     queue = state.queues.get(query.queue)
     if queue is None:
         return 0, 0
-    limit = queue.running_max_per_group
+    limit = queue.max_running_per_group
     claimed = 0 if limit is None else limit - queue.group_room(query.group)
     return claimed, group_rates.next_claim_at(state, queue, query.group)
 
@@ -131,7 +131,7 @@ def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, 
     """List the tasks of a queue, or those with the given ids. Each row shows the task as of the batch that read it."""
     candidates, limit = _candidate_tasks(state, query), query.limit
     rows: list[TaskRow] = []
-    batch_size = min(max(limit, TASK_BATCH_MIN), TASK_BATCH_MAX)
+    batch_size = min(max(limit, MIN_TASK_BATCH), MAX_TASK_BATCH)
     while len(rows) < limit and (batch := list(islice(candidates, batch_size))):
         tasks = [task for task in batch if task is not None and task.pos != DELETED]
         # Filter cheaply first, because most tasks do not match and this is 20 times as fast as ``_matches``.
@@ -141,7 +141,7 @@ def _tasks(state: State, query: queries.Tasks, _: int) -> Generator[None, None, 
             tasks = [task for task in tasks if task.work.claimant]
         matching = [task.row() for task in tasks if _matches(task, query)][: limit - len(rows)]
         rows += [row._replace(value=b"") for row in matching] if query.omit_values else matching
-        batch_size = min(2 * batch_size, TASK_BATCH_MAX)
+        batch_size = min(2 * batch_size, MAX_TASK_BATCH)
         if len(rows) < limit:
             yield
     return rows
@@ -188,11 +188,11 @@ def _docs(state: State, query: queries.Docs, _: int) -> Generator[None, None, li
     """List docs as of one moment. Docs and locks are immutable, so changes between batches do not affect the answer."""
     docs = state.docs.find_docs(query)
     rows: list[DocRow] = []
-    for begin in range(0, len(docs), ROWS_MAX):
-        if len(docs) > ROWS_MAX:
+    for begin in range(0, len(docs), MAX_ROWS):
+        if len(docs) > MAX_ROWS:
             yield  # before the first batch too, because ``find_docs`` took time
         batch = [
-            doc_row(query.namespace, doc, lock) for doc, lock in docs[begin : begin + ROWS_MAX]
+            doc_row(query.namespace, doc, lock) for doc, lock in docs[begin : begin + MAX_ROWS]
         ]
         rows += [row._replace(value=b"") for row in batch] if query.omit_values else batch
     return rows
@@ -208,7 +208,7 @@ def _namespaces(
     for name in state.docs.names(query):
         total = claimed = set_count = 0
         for doc_set in list(state.docs.sets_of(name)):
-            if scanned == ROWS_MAX:
+            if scanned == MAX_ROWS:
                 yield
                 scanned = 0
             scanned += 1
@@ -262,10 +262,10 @@ def _top_failures(
     table = state.retried_failures if query.retried else state.failures
     keys = list(table.tasks)
     top: list[tuple[int, int, ErrorKey]] = []
-    for begin in range(0, len(keys), SCANNED_MAX):
+    for begin in range(0, len(keys), MAX_SCANNED):
         if begin:
             yield
-        for key in keys[begin : begin + SCANNED_MAX]:
+        for key in keys[begin : begin + MAX_SCANNED]:
             position = rank(key) if key in table.tasks else None
             if position is not None and (
                 query.grants is None or allows(query.grants, READ, key.queue)

@@ -8,7 +8,7 @@ A newly inserted task has the highest number anyway. But if a change makes task 
 *renumbered* to the next free number, say 9. Now its own followers have too low numbers, so they are renumbered too, and
 so are theirs.
 
-One log entry must not take long. So a transaction is refused if the *cost* of renumbering is above ``COST_MAX``. A task
+One log entry must not take long. So a transaction is refused if the *cost* of renumbering is above ``MAX_COST``. A task
 costs 1, plus 1 for each of its links.
 """
 
@@ -20,7 +20,7 @@ from raftq_cluster.core import operations as op
 from raftq_cluster.core.state import State
 from raftq_cluster.core.tables.queue import Task
 
-COST_MAX: Final = 1_000
+MAX_COST: Final = 1_000
 
 
 def renumber(state: State, task: Task) -> None:
@@ -38,7 +38,7 @@ def renumber(state: State, task: Task) -> None:
 def with_followers(state: State, task: Task) -> list[Task]:
     """Return a task and its direct and indirect followers, in the order in which to renumber them.
 
-    If they cost more than ``COST_MAX``, the search stops early and returns only some of them. That cannot happen in a
+    If they cost more than ``MAX_COST``, the search stops early and returns only some of them. That cannot happen in a
     transaction that has passed ``is_too_costly``.
     """
     by_id = {task.id: task}
@@ -47,7 +47,7 @@ def with_followers(state: State, task: Task) -> list[Task]:
     while to_visit:
         awaited = to_visit.pop()
         for follower in state.links.followers.get(awaited.id, {}).values():
-            if cost > COST_MAX:
+            if cost > MAX_COST:
                 return list(by_id.values())
             # A follower with a lower number waits for an earlier task that had the same id.
             if follower.seq > awaited.seq and follower.id not in by_id:
@@ -71,7 +71,7 @@ def is_too_costly(
     item waits for a task that is renumbered, the tasks of all earlier items count too, which is simple and safe.
 
     The real work can exceed the cost: above, B's followers are renumbered twice but counted once. But each item of such
-    a chain adds the cost of all earlier ones, so n items cost about n * n, and ``COST_MAX`` allows about 30 of them.
+    a chain adds the cost of all earlier ones, so n items cost about n * n, and ``MAX_COST`` allows about 30 of them.
     """
     cost = 0
     cost_of_earlier_items = 0
@@ -87,7 +87,7 @@ def is_too_costly(
                 cost += cost_of_earlier_items
         awaited_by_earlier_items.update(ids)
         cost_of_earlier_items += 1 + len(ids)
-    return cost > COST_MAX
+    return cost > MAX_COST
 
 
 def _cost(task: Task) -> int:

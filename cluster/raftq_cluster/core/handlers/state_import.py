@@ -33,7 +33,7 @@ from raftq_cluster.core.tables.import_progress import ImportProgress
 from raftq_cluster.core.tables.job_links import JobLinks
 from raftq_cluster.core.tables.numbered_queues import NumberedQueues
 from raftq_cluster.core.tables.rate_tokens import RateLimits
-from raftq_cluster.core.tables.settings import PATTERNS_MAX, SettingsTable
+from raftq_cluster.core.tables.settings import MAX_PATTERNS, SettingsTable
 from raftq_cluster.core.tables.sorted_list import Deadlines
 from raftq_cluster.core.tables.timers import Timers
 
@@ -177,7 +177,7 @@ def _end_paused(state: State, id_: str, number: int, records: Sequence[Record]) 
     if state.import_progress is None:  # a retry must not pause what an operator has resumed since
         return _end(state, id_, number, records)
     patterns = {row.pattern for row in state.settings.rows()}
-    if "*" not in patterns and len(patterns) >= PATTERNS_MAX:
+    if "*" not in patterns and len(patterns) >= MAX_PATTERNS:
         return Refused(
             REFUSED, "the file has too many patterns of queues to add one that pauses all"
         )

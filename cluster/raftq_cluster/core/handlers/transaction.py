@@ -147,7 +147,7 @@ def _refusal(
     if failed:
         part_count = modification.count_parts(modify) + sum(map(len, operation.docs))
         return modification.dependency_refusal(failed, part_count)
-    return queue_limits.tasks_max_refusal(state, modify)
+    return queue_limits.max_tasks_refusal(state, modify)
 
 
 def _invalid(operation: op.Transact, modify: op.Modify) -> Refused | None:

@@ -2,7 +2,7 @@
 
 A *link* says that one task, the *follower*, waits for another task to end; ``handlers/job_links`` adds links. A task has
 *ended* when it is deleted, or is in a queue with ``gc=0``, such as ``/shop/report/done/gc=0``. Every other task is
-*live*, also one in an error queue. A follower is *blocked* until its last link is removed: its arrival time is
+*live*, also one in a dead-letter queue. A follower is *blocked* until its last link is removed: its arrival time is
 ``BLOCKED_FROM_MS``, in the year 9900, plus the delay that begins once it is unblocked.
 
 One log entry removes only a limited number of links, so a new task can get the id of an ended task that still has

@@ -1,6 +1,6 @@
 """Run an operation that the service has put into a wrapper, if the wrapper's condition holds.
 
-- ``Restricted`` carries the rights of an access token that does not have all rights. The operation runs if these rights
+- ``Restricted`` carries the permissions of an access token that does not have all permissions. The operation runs if these permissions
   allow it; see ``authorization``.
 - ``WhenFull`` says that the store has reached a size limit. The operation runs if it does not make the data larger.
 
@@ -20,10 +20,10 @@ from raftq_cluster.core.state import State
 
 
 def run_restricted(state: State, wrapper: op.Restricted) -> Outcome:
-    """Run the wrapped renewal, claim of docs, transaction or modification with the token's rights.
+    """Run the wrapped renewal, claim of docs, transaction or modification with the token's permissions.
 
     A task is *hidden* if the token may not read its queue. The operation treats such a task as missing. The service has
-    already checked the rights on the namespaces of docs, because that needs no state.
+    already checked the permissions on the namespaces of docs, because that needs no state.
     """
     grants = wrapper[3]  # Restricted.grants
     operation: Any = wrapper[4]  # Restricted.operation

@@ -37,8 +37,8 @@ from raftq_cluster.core.snapshots.snapshot import (
 )
 
 # Limits of one part, chosen so that applying it takes about a millisecond and several parts fit into a log entry.
-PART_RECORDS_MAX: Final = 256
-PART_BYTES_MAX: Final = 256 * 1024  # a larger record gets a part of its own
+MAX_PART_RECORDS: Final = 256
+MAX_PART_BYTES: Final = 256 * 1024  # a larger record gets a part of its own
 RECORD_BYTES: Final = 200  # estimated size of a record without its values
 _DIGEST_BYTES: Final = 16
 _TASKS: Final = (READY, WAITING)
@@ -133,7 +133,7 @@ class ExportParts:
         if kind in _COUNTED:
             self.counts[_COUNTED[kind]] += 1
         part, size, completed = self._part, _size(record), []
-        if len(part) >= PART_RECORDS_MAX or (part and self._size + size > PART_BYTES_MAX):
+        if len(part) >= MAX_PART_RECORDS or (part and self._size + size > MAX_PART_BYTES):
             completed = self.flush()
             part = self._part
         if kind in (QUEUE, DOC_SET):

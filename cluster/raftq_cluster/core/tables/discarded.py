@@ -5,16 +5,16 @@ from typing import Any, Final
 
 from raftq_cluster.core.tables.queue import Queue
 
-FREED_MAX: Final = 1_000  # items that one log entry frees; this takes half a millisecond
+MAX_FREED: Final = 1_000  # items that one log entry frees; this takes half a millisecond
 
 
 def free_in_steps(
     tables: Sequence[MutableMapping[Any, Any]], save: Callable[[Queue], None]
 ) -> Iterator[None]:
-    """Empty the tables, ``FREED_MAX`` items per step. Each queue is passed to ``save`` before it is cleared."""
+    """Empty the tables, ``MAX_FREED`` items per step. Each queue is passed to ``save`` before it is cleared."""
     for table in tables:
         while table:
-            for _ in range(min(FREED_MAX, len(table))):
+            for _ in range(min(MAX_FREED, len(table))):
                 _, item = table.popitem()
                 if isinstance(item, Queue):
                     save(item)

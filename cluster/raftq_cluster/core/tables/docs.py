@@ -22,13 +22,13 @@ from raftq_cluster.core.tables.gc_names import gc_after_ms
 # version. Like idempotency keys, it must outlast retries and a failover.
 EMPTY_WINDOW_MS: Final = 300_000
 # Above this many empty sets, the oldest unheld ones are deleted early.
-EMPTY_SETS_KEPT_MAX: Final = 100_000
+MAX_EMPTY_SETS_KEPT: Final = 100_000
 # Above this many empty sets, claims of new sets are refused. One access token may use half of them.
-EMPTY_SETS_MAX: Final = 1_000_000
+MAX_EMPTY_SETS: Final = 1_000_000
 # Empty sets that one entry deletes at most (a few milliseconds of work).
-DELETED_SETS_MAX: Final = 2_000
+MAX_DELETED_SETS: Final = 2_000
 # Extra stale items that ``DocStore.deletion_heap`` may have before it is rebuilt.
-STALE_DELETIONS_MAX: Final = 1_000
+MAX_STALE_DELETIONS: Final = 1_000
 DOC_BYTES: Final = 400  # estimated memory of a doc without its value and names
 SET_BYTES: Final = 400
 ROW_BYTES: Final = 350  # estimated size of a doc in an answer, without its value
@@ -177,14 +177,14 @@ class DocStore:
         return None if space is None else space.sets.get(key)
 
     def has_room_for(self, empty_sets: int) -> bool:
-        """Return whether this many more empty sets stay within ``EMPTY_SETS_MAX``."""
-        return self._empty + empty_sets <= EMPTY_SETS_MAX
+        """Return whether this many more empty sets stay within ``MAX_EMPTY_SETS``."""
+        return self._empty + empty_sets <= MAX_EMPTY_SETS
 
     def claim_refusal(self, claimed: Sequence[DocSet | None], token: str) -> Refused | None:
         """Return a refusal if a claim would exceed a limit on empty sets. None in ``claimed`` is a new set."""
         if not self.has_room_for(claimed.count(None)):
-            return store_full("empty_sets_max", EMPTY_SETS_MAX)
-        share = EMPTY_SETS_MAX // 2
+            return store_full("max_empty_sets", MAX_EMPTY_SETS)
+        share = MAX_EMPTY_SETS // 2
         # The token is charged for each new set, and for each empty set that is not charged to it yet.
         adds_empty_set = [
             doc_set is None or (not doc_set.count() and doc_set.token != token)
@@ -192,7 +192,7 @@ class DocStore:
         ]
         if token and self._empty_by_token.get(token, 0) + sum(adds_empty_set) > share:
             return store_full(
-                "empty_sets_max", EMPTY_SETS_MAX, f", and the share of one token {share}"
+                "max_empty_sets", MAX_EMPTY_SETS, f", and the share of one token {share}"
             )
         return None
 
@@ -263,22 +263,22 @@ class DocStore:
                 self._empty_by_token[doc_set.token] = count
 
     def expire(self, now_ms: int) -> None:
-        """Delete up to ``DELETED_SETS_MAX`` empty sets whose locks are no longer needed."""
+        """Delete up to ``MAX_DELETED_SETS`` empty sets whose locks are no longer needed."""
         deletion_heap = self.deletion_heap
-        stop_at_count = self._empty - DELETED_SETS_MAX
+        stop_at_count = self._empty - MAX_DELETED_SETS
         # Go through the items in the order of their deletion times, and drop the stale ones. Delete a set if it is due,
         # or early if there are too many empty sets and no client holds it. Stop at the first set that must stay.
         while deletion_heap and self._empty > stop_at_count:
             doc_set = self._set_to_delete(deletion_heap[0])
             if doc_set is not None:
                 is_due = deletion_heap[0][0] <= now_ms
-                has_too_many = self._empty > EMPTY_SETS_KEPT_MAX
+                has_too_many = self._empty > MAX_EMPTY_SETS_KEPT
                 if not is_due and (not has_too_many or doc_set.lock.is_held(now_ms)):
                     break
                 self._remove(doc_set)
             heappop(deletion_heap)
         # If most items are stale, rebuild the heap without them and without duplicates.
-        if len(deletion_heap) > 2 * self._empty + STALE_DELETIONS_MAX:
+        if len(deletion_heap) > 2 * self._empty + MAX_STALE_DELETIONS:
             current = dict.fromkeys(item for item in deletion_heap if self._set_to_delete(item))
             self.deletion_heap = list(current)
             heapify(self.deletion_heap)

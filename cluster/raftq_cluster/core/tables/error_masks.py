@@ -30,7 +30,7 @@ _match_server = re.compile(
     """,
     re.IGNORECASE | re.VERBOSE,
 ).match
-EPHEMERAL_PORT_MIN: Final = 32_768  # an address with such a port is a client's, so it is masked
+MIN_EPHEMERAL_PORT: Final = 32_768  # an address with such a port is a client's, so it is masked
 
 
 @lru_cache(maxsize=4_096)
@@ -58,7 +58,7 @@ def _mask_word(word: str, before: str, after: str) -> str:
     if _is_status(word) and not is_quantity:
         return word
     server = None if "@" in word else _match_server(word)
-    if server is None or int(server["port"] or 0) >= EPHEMERAL_PORT_MIN:
+    if server is None or int(server["port"] or 0) >= MIN_EPHEMERAL_PORT:
         return "…"
     rest = word[server.end() :]
     return f"{server[0]}…" if _varies(rest) else word

@@ -4,7 +4,7 @@ Names are in buckets of about 17 minutes, so adding and removing one takes the s
 order within a bucket can differ between nodes. That is safe, because only the leader reads the index, and
 then logs the names that it has found.
 
-One query must not block the node, so it examines only one *window* of ``SCANNED_MAX`` names. The next query examines
+One query must not block the node, so it examines only one *window* of ``MAX_SCANNED`` names. The next query examines
 the next window, and after the last window a new *pass* begins. Queries cannot always begin at the start, because a
 queue whose tasks are all held stays in the index. Enough such queues would fill the first window and hide the others.
 
@@ -25,7 +25,7 @@ from typing import Any, Final, TypeVar
 
 from raftq_cluster.core.tables.gc_names import MALFORMED
 
-SCANNED_MAX: Final = 10_000  # the items in a window (2 to 5 ms to examine them)
+MAX_SCANNED: Final = 10_000  # the items in a window (2 to 5 ms to examine them)
 _SHIFT: Final = 20  # a bucket covers 2**20 ms
 _Item = TypeVar("_Item")
 
@@ -90,13 +90,13 @@ class GcIndex:
 
 
 def rotating_slice(items: Iterable[_Item], count: int, number: int) -> Iterator[_Item]:
-    """Divide ``count`` items into windows of ``SCANNED_MAX``, and return the window ``number``, wrapping around.
+    """Divide ``count`` items into windows of ``MAX_SCANNED``, and return the window ``number``, wrapping around.
 
     The items before that window are skipped one by one, which is much faster than examining them.
     """
-    start = (number % _window_count(count)) * SCANNED_MAX
-    return islice(items, start, start + SCANNED_MAX)
+    start = (number % _window_count(count)) * MAX_SCANNED
+    return islice(items, start, start + MAX_SCANNED)
 
 
 def _window_count(count: int) -> int:
-    return max(1, (count + SCANNED_MAX - 1) // SCANNED_MAX)
+    return max(1, (count + MAX_SCANNED - 1) // MAX_SCANNED)

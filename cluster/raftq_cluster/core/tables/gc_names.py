@@ -11,7 +11,7 @@ import re
 from typing import Final
 
 MALFORMED: Final = 1 << 80  # the time of an invalid value; later than any real time, so never due
-_SECONDS_MAX: Final = 2**63 - 1
+_MAX_SECONDS: Final = 2**63 - 1
 _PARAMETER: Final = "gc="
 _TIME: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)T(\d\d):(\d\d):(\d\d)(?:\.(\d+))?(?:Z|([+-])(\d\d):(\d\d))", re.ASCII
@@ -55,8 +55,8 @@ def parse_gc_time(value: str) -> int:
     if value.isascii() and value.isdigit():
         # Check the length first, because ``int`` raises for a string with thousands of digits.
         digits = value.lstrip("0")
-        seconds = int(digits or "0") if len(digits) < 20 else _SECONDS_MAX + 1
-        return MALFORMED if seconds > _SECONDS_MAX else seconds * 1_000
+        seconds = int(digits or "0") if len(digits) < 20 else _MAX_SECONDS + 1
+        return MALFORMED if seconds > _MAX_SECONDS else seconds * 1_000
     match = _TIME.fullmatch(value)
     return MALFORMED if match is None else _time_ms(match)
 

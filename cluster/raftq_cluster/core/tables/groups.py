@@ -4,7 +4,7 @@ A *group* is the tasks of a queue that have the same value in their field ``grou
 without a value form the *unnamed group*. It takes turns like the others, but it has no limit and never rests.
 
 Each group with ready tasks is in a *line*: a list of groups, sorted by their *turns*. The lowest turn is next. There is
-one line for each number of held (claimed) tasks. An example with three groups and ``running_max_per_group`` = 2:
+one line for each number of held (claimed) tasks. An example with three groups and ``max_running_per_group`` = 2:
 
     0 held:  a (turn 7), b (turn 9)
     2 held:  c (turn 4)
@@ -33,10 +33,10 @@ T = TypeVar("T", bound=Item)
 _Load: TypeAlias = tuple[int, int, bool]
 
 
-def _claimable_count(load: _Load, held_max: int) -> int:
+def _claimable_count(load: _Load, max_held: int) -> int:
     """Return how many tasks can be claimed from a group that has this load and does not rest."""
     ready, held, has_limit = load
-    return max(0, min(ready, held_max - held)) if has_limit else ready
+    return max(0, min(ready, max_held - held)) if has_limit else ready
 
 
 class Group(Generic[T]):
@@ -69,24 +69,24 @@ class GroupedReady(Generic[T]):
 
     Args:
         owner: the queue.
-        held_max: how many tasks of each group may be held.
+        max_held: how many tasks of each group may be held.
     """
 
     __slots__ = (
         "_group_count_by_load",
         "_groups",
-        "_held_max",
         "_last_turn",
         "_lines",
+        "_max_held",
         "_owner",
         "_ready_total",
         "_resting",
         "claimable_total",
     )
 
-    def __init__(self, owner: Owner, held_max: int) -> None:
+    def __init__(self, owner: Owner, max_held: int) -> None:
         self._owner = owner
-        self._held_max = held_max
+        self._max_held = max_held
         self._groups: dict[str, Group[T]] = {}  # the groups that have ready or held tasks
         self._ready_total = 0  # the ready tasks of all groups
 
@@ -97,7 +97,7 @@ class GroupedReady(Generic[T]):
 
         # Totals over the groups in the lines; see ``_update_totals``.
         self.claimable_total = 0  # the ready tasks that can be claimed now
-        # With this, ``set_held_max`` can compute ``claimable_total`` without visiting each group.
+        # With this, ``set_max_held`` can compute ``claimable_total`` without visiting each group.
         self._group_count_by_load: dict[_Load, int] = {}
 
     def __len__(self) -> int:
@@ -179,15 +179,15 @@ class GroupedReady(Generic[T]):
     def room(self, name: str) -> int:
         """Return how many more tasks of a group may be held."""
         group = self._groups.get(name)
-        return self._held_max - (0 if group is None else group.held)
+        return self._max_held - (0 if group is None else group.held)
 
-    def set_held_max(self, held_max: int) -> None:
+    def set_max_held(self, max_held: int) -> None:
         """Set how many tasks of each group may be held."""
-        if held_max != self._held_max:
-            self._held_max = held_max
+        if max_held != self._max_held:
+            self._max_held = max_held
             self.claimable_total = 0
             for load, group_count in self._group_count_by_load.items():
-                self.claimable_total += group_count * _claimable_count(load, held_max)
+                self.claimable_total += group_count * _claimable_count(load, max_held)
 
     def group_for(self, name: str) -> Group[T]:
         """Return a group, creating it if needed."""
@@ -198,8 +198,8 @@ class GroupedReady(Generic[T]):
 
     def _next_group(self) -> Group[T]:
         """Return the group whose turn it is."""
-        held_max = self._held_max
-        firsts = [line.first() for held, line in self._lines.items() if held < held_max]
+        max_held = self._max_held
+        firsts = [line.first() for held, line in self._lines.items() if held < max_held]
         return firsts[0] if len(firsts) == 1 else min(firsts, key=_turn)
 
     def _reposition(self, group: Group[T], *, is_taken: bool = False) -> None:
@@ -233,8 +233,8 @@ class GroupedReady(Generic[T]):
         """
         if is_taken or not group.is_in_line:
             return True
-        was_at_limit = _claimable_count(before, self._held_max) == 0
-        return was_at_limit and _claimable_count(after, self._held_max) > 0
+        was_at_limit = _claimable_count(before, self._max_held) == 0
+        return was_at_limit and _claimable_count(after, self._max_held) > 0
 
     def _set_aside(self, group: Group[T]) -> None:
         """Take a group out of its line, and forget the group if it has no ready task and its ``held`` is 0."""
@@ -270,7 +270,7 @@ class GroupedReady(Generic[T]):
 
     def _update_totals(self, load: _Load, sign: int) -> None:
         """Add a group with this load to the totals (``sign`` is 1), or subtract it (-1)."""
-        self.claimable_total += sign * _claimable_count(load, self._held_max)
+        self.claimable_total += sign * _claimable_count(load, self._max_held)
         group_count = self._group_count_by_load.get(load, 0) + sign
         if group_count:
             self._group_count_by_load[load] = group_count

@@ -7,8 +7,8 @@ Existing tasks can still be claimed, renewed and finished, until the table reach
 Each access token has its own keys. So an operation carries a *full key*: the client's key, a space, and the token's
 name, as in "order-7 shop". Without a token, it is only the client's key.
 
-A "*" (``UNLIMITED``) before the name marks a token that has all rights. Every other token has a quota, its *share*:
-half of ``KEY_BYTES_MAX`` for requests that only insert, and three quarters for other requests.
+A "*" (``UNLIMITED``) before the name marks a token that has all permissions. Every other token has a quota, its *share*:
+half of ``MAX_KEY_BYTES`` for requests that only insert, and three quarters for other requests.
 
 Records are grouped into blocks. A snapshot copies only the list of blocks at its start, because copying a million keys
 would take too long.
@@ -30,11 +30,11 @@ from raftq_cluster.core.tables.stored_outcomes import (
 )
 
 WINDOW_MS: Final = 300_000  # retries come within seconds; five minutes outlast a failover by far
-KEYS_MAX: Final = 1_000_000
-KEY_BYTES_MAX: Final = 256 * 2**20
+MAX_KEYS: Final = 1_000_000
+MAX_KEY_BYTES: Final = 256 * 2**20
 # Expired records that one entry deletes at most. This is more than an entry adds; a limit is needed because all records
 # can expire at once after an import.
-EXPIRED_MAX: Final = 5_000
+MAX_EXPIRED: Final = 5_000
 # Records per block. If a record changes during a snapshot, its whole block is copied, which takes microseconds.
 BLOCK_RECORDS: Final = 512
 
@@ -104,21 +104,21 @@ class IdempotencyTable:
 
     def refusal(self, operation: Operation) -> Refused | None:
         """Return a refusal if there is no room for an operation's key. New work is refused before other work."""
-        if len(self) < KEYS_MAX and self.size_bytes < KEY_BYTES_MAX // 2:
+        if len(self) < MAX_KEYS and self.size_bytes < MAX_KEY_BYTES // 2:
             return None  # below all of the limits and shares that follow
         if is_new_work(operation):
-            keys_max, bytes_max, share = KEYS_MAX, KEY_BYTES_MAX, KEY_BYTES_MAX // 2
+            max_keys, max_bytes, share = MAX_KEYS, MAX_KEY_BYTES, MAX_KEY_BYTES // 2
         else:
-            keys_max, bytes_max, share = 2 * KEYS_MAX, 2 * KEY_BYTES_MAX, 3 * KEY_BYTES_MAX // 4
-        if len(self) >= keys_max:
-            return store_full("keys_held_max", keys_max)
-        if self.size_bytes >= bytes_max:
-            return store_full("key_bytes_held_max", bytes_max)
+            max_keys, max_bytes, share = 2 * MAX_KEYS, 2 * MAX_KEY_BYTES, 3 * MAX_KEY_BYTES // 4
+        if len(self) >= max_keys:
+            return store_full("max_keys_held", max_keys)
+        if self.size_bytes >= max_bytes:
+            return store_full("max_key_bytes_held", max_bytes)
         full_key: str = operation[1]  # type: ignore[assignment,misc] # only operations with a key get here
         _, _, token_name = full_key.partition(" ")
         if self._bytes_by_token.get(token_name.encode(), 0) >= share:
             advice = f", and the share of one token {share}"
-            return store_full("key_bytes_held_max", KEY_BYTES_MAX, advice)
+            return store_full("max_key_bytes_held", MAX_KEY_BYTES, advice)
         return None
 
     def add(self, key: str, fingerprint_and_token: bytes, now_ms: int, outcome: Outcome) -> None:
@@ -173,18 +173,18 @@ class IdempotencyTable:
         To limit the work of one log entry, only the oldest records are searched. If keys remain, the import is refused.
         """
         records = chain.from_iterable([block.records.items() for block in self._blocks])
-        for key, record in list(islice(records, EXPIRED_MAX)):
+        for key, record in list(islice(records, MAX_EXPIRED)):
             if type(record.outcome()) is Refused:
                 self.forget(key)
 
     def expire(self, now_ms: int) -> None:
-        """Delete up to ``EXPIRED_MAX`` expired records from the front of the table.
+        """Delete up to ``MAX_EXPIRED`` expired records from the front of the table.
 
         A record that was imported from a store whose clock was ahead can expire far in the future, and would block all
         records behind it. Such a record is moved to the back, and expires ``WINDOW_MS`` from now.
         """
         latest = now_ms + WINDOW_MS
-        for _ in range(EXPIRED_MAX):
+        for _ in range(MAX_EXPIRED):
             records = next(iter(self._blocks)).records
             key = next(iter(records), None)
             if key is None:

@@ -11,7 +11,7 @@ leases.
 
 from typing import Final
 
-GRACE_MS_MAX: Final = 30_000
+MAX_GRACE_MS: Final = 30_000
 
 
 class LeaseGrace:
@@ -35,7 +35,7 @@ class LeaseGrace:
         self.is_interrupted = False
         self.resumed_ms = now_ms
         if last_ms:
-            self.until_ms = max(self.until_ms, now_ms + min(now_ms - last_ms, GRACE_MS_MAX))
+            self.until_ms = max(self.until_ms, now_ms + min(now_ms - last_ms, MAX_GRACE_MS))
 
     def records(self, now_ms: int) -> list[tuple[int, int, bool]]:
         """Return the fields for a snapshot record, or an empty list if no grace period is pending or running."""

@@ -14,7 +14,7 @@ from weakref import ref
 
 from raftq_cluster.core.compiler_hints import mypyc_attr
 
-COPIED_MAX: Final = 1_000  # lists up to this length are copied, which is faster than a view
+MAX_COPIED: Final = 1_000  # lists up to this length are copied, which is faster than a view
 
 T = TypeVar("T")
 
@@ -58,7 +58,7 @@ def view_of(
 
     ``views`` is the owner's current tuple. For no markers, pass ``len(items)`` as ``mark_at``.
     """
-    if len(items) > COPIED_MAX:
+    if len(items) > MAX_COPIED:
         view = ListView(items, mark_at)
         alive = [reference for reference in views if reference() is not None]
         return view, (*alive, ref(view))

@@ -11,8 +11,8 @@ from typing import Final
 
 from raftq_cluster.core.tables.first_versions import FirstVersions
 
-KEPT_MAX: Final = 10_000
-FOLDS_PER_ENTRY_MAX: Final = 1_000  # half a millisecond of work
+MAX_KEPT: Final = 10_000
+MAX_FOLDS_PER_ENTRY: Final = 1_000  # half a millisecond of work
 
 
 class NumberedQueues:
@@ -52,8 +52,8 @@ class NumberedQueues:
         return next_serial, made_by_taskq
 
     def fold(self) -> None:
-        """Fold the oldest queues beyond ``KEPT_MAX``. ``State`` calls this when it deletes expired data."""
-        for _ in range(min(FOLDS_PER_ENTRY_MAX, len(self.kept) - KEPT_MAX)):
+        """Fold the oldest queues beyond ``MAX_KEPT``. ``State`` calls this when it deletes expired data."""
+        for _ in range(min(MAX_FOLDS_PER_ENTRY, len(self.kept) - MAX_KEPT)):
             name, (next_serial, _) = self.kept.popitem(last=False)
             self.first_serials.end(name, next_serial - 1)  # ``end`` adds 1
 

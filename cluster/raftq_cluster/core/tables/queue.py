@@ -170,18 +170,18 @@ class Queue(Owner):
         "is_sorted",
         "lease_ms",
         "made_by_taskq",
+        "max_running",
+        "max_running_per_group",
+        "max_tasks",
         "name",
         "next_serial",
         "paused",
         "rate",
         "rate_per_group",
         "ready",
-        "running_max",
-        "running_max_per_group",
         "serials",
         "size",
         "spent_us",
-        "tasks_max",
         "waiting",
     )
 
@@ -191,9 +191,9 @@ class Queue(Owner):
     lease_ms: int  # for claims that ask for no particular lease
     has_lease_bounds: bool
     is_limited: bool  # whether any of the five limits below is set; None means no limit
-    tasks_max: int | None
-    running_max: int | None
-    running_max_per_group: int | None
+    max_tasks: int | None
+    max_running: int | None
+    max_running_per_group: int | None
     rate: Rate | None
     rate_per_group: Rate | None
 
@@ -242,8 +242,8 @@ class Queue(Owner):
     def use_groups(self) -> GroupedReady[Task]:
         """Return the ready tasks by group, and switch the queue to round robin among groups on the first call."""
         if self.groups is None:
-            held_max = self.running_max_per_group or maxsize
-            groups = self.groups = GroupedReady[Task](self, held_max)
+            max_held = self.max_running_per_group or maxsize
+            groups = self.groups = GroupedReady[Task](self, max_held)
             assert isinstance(self.ready, ReadyTasks)
             groups.adopt_ungrouped(self.ready)
             self.ready = groups
@@ -345,12 +345,12 @@ class Queue(Owner):
         if self.deadlines is not None:
             self._update_expiring(self.deadlines)
         self.has_lease_bounds = effective.has_bounds
-        self.running_max = effective.running_max
-        self.running_max_per_group = effective.running_max_per_group
-        self.tasks_max = effective.tasks_max
+        self.max_running = effective.max_running
+        self.max_running_per_group = effective.max_running_per_group
+        self.max_tasks = effective.max_tasks
         self.is_limited = effective.has_limits
         if self.groups is not None:
-            self.groups.set_held_max(self.running_max_per_group or maxsize)
+            self.groups.set_max_held(self.max_running_per_group or maxsize)
         self.rate = None if effective.rate is None else parse_rate(effective.rate)
         if self.rate is None:
             self.spent_us = 0  # so a rate that is set later begins with all its tokens
@@ -364,18 +364,18 @@ class Queue(Owner):
             self.is_sorted = False
 
     def allows_more_tasks(self, count: int) -> bool:
-        """Return whether ``count`` additional tasks stay within ``tasks_max``."""
-        return self.tasks_max is None or self.size + count <= self.tasks_max
+        """Return whether ``count`` additional tasks stay within ``max_tasks``."""
+        return self.max_tasks is None or self.size + count <= self.max_tasks
 
     def room(self) -> int:
-        """Return how many more tasks ``running_max`` allows to be held; can be negative after it was lowered."""
-        return maxsize if self.running_max is None else self.running_max - self.held
+        """Return how many more tasks ``max_running`` allows to be held; can be negative after it was lowered."""
+        return maxsize if self.max_running is None else self.max_running - self.held
 
     def group_room(self, group: str) -> int:
-        """Return how many more tasks of a group ``running_max_per_group`` allows to be held."""
-        if self.running_max_per_group is None or not group:
+        """Return how many more tasks of a group ``max_running_per_group`` allows to be held."""
+        if self.max_running_per_group is None or not group:
             return maxsize
-        return self.running_max_per_group if self.groups is None else self.groups.room(group)
+        return self.max_running_per_group if self.groups is None else self.groups.room(group)
 
     def tokens(self, now_ms: int) -> int:
         """Return how many claims the queue's rate allows now."""
@@ -437,11 +437,11 @@ class Queue(Owner):
             oldest_ready_at=self.oldest_ready_at(),
             order=self.order,
             paused=self.paused,
-            running_max=self.running_max,
+            max_running=self.max_running,
             rate=self.effective.rate,
-            running_max_per_group=self.running_max_per_group,
+            max_running_per_group=self.max_running_per_group,
             next_claim_at=self.rate.next_ms(self.spent_us) if self.rate and self.spent_us else None,
-            tasks_max=self.tasks_max,
-            claims_max=self.effective.claims_max,
+            max_tasks=self.max_tasks,
+            max_expired_leases=self.effective.max_expired_leases,
             rate_per_group=self.effective.rate_per_group,
         )

@@ -21,8 +21,8 @@ from raftq_cluster.core.tables.sorted_list import Deadlines
 # Wake-up times are rounded up to multiples of this many ms, so that high rates do not cause many log entries that only
 # advance the time.
 WAKE_MS: Final = 10
-KEPT_MAX: Final = 100_000  # empty queues and groups whose used tokens are remembered at most
-_STEPS_MAX: Final = 1_000  # due items that one entry takes from each table (about 1 ms of work)
+MAX_KEPT: Final = 100_000  # empty queues and groups whose used tokens are remembered at most
+_MAX_STEPS: Final = 1_000  # due items that one entry takes from each table (about 1 ms of work)
 
 
 def group_key(queue: str, group: str) -> str:
@@ -81,9 +81,9 @@ class RateLimits:
     def advance(self, settings: SettingsTable, now_ms: int) -> Iterator[str]:
         """Let time pass, and yield some waiting queues whose token is available. Iterating removes them."""
         spent = self._spent
-        for _ in range(_STEPS_MAX):
-            # Above ``KEPT_MAX``, forget buckets that have not refilled yet, which gives them all their tokens early.
-            is_overfull = len(spent) > KEPT_MAX
+        for _ in range(_MAX_STEPS):
+            # Above ``MAX_KEPT``, forget buckets that have not refilled yet, which gives them all their tokens early.
+            is_overfull = len(spent) > MAX_KEPT
             if not (is_overfull or spent.is_due(now_ms)):
                 break
             name = spent.first()
@@ -94,7 +94,7 @@ class RateLimits:
             spent.remove(name)
             if name in self.resting:  # it has all its tokens now
                 self.resting.put(name, now_ms)
-        return self.waiting.take_due(now_ms, _STEPS_MAX)
+        return self.waiting.take_due(now_ms, _MAX_STEPS)
 
     def remember_queue(self, queue: Queue) -> None:
         """Remember the used tokens of a queue that has become empty, so that its rate limit is not reset."""

@@ -3,8 +3,8 @@
 A pattern is a queue's name, or a prefix followed by ``*``. A name is more specific than a prefix, and a long prefix
 more specific than a short one.
 
-``lease_ms_min`` and ``lease_ms_max`` can come from different patterns. If they contradict each other,
-``lease_ms_max`` counts.
+``min_lease_ms`` and ``max_lease_ms`` can come from different patterns. If they contradict each other,
+``max_lease_ms`` counts.
 """
 
 from collections.abc import Iterator
@@ -13,14 +13,14 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.core import operations as op
 from raftq_cluster.core.field_types import Order, Positive, Rate
 
-PATTERNS_MAX: Final = 1_000  # patterns with settings; limited because a listing returns them all
+MAX_PATTERNS: Final = 1_000  # patterns with settings; limited because a listing returns them all
 LEASE_MS_DEFAULT: Final = 60_000  # for claims that name no lease; TaskQ itself gives 60 to 90 s
-LEASE_MS_MAX: Final = 7 * 86_400_000  # the default for ``lease_ms_max``; settings cannot exceed it
-LEASE_MS_MIN: Final = 1  # the default for ``lease_ms_min``
+MAX_LEASE_MS: Final = 7 * 86_400_000  # the default for ``max_lease_ms``; settings cannot exceed it
+MIN_LEASE_MS: Final = 1  # the default for ``min_lease_ms``
 # The default minimum for EntroQ's claims, so that a renewal can arrive in time.
-ENTROQ_LEASE_MS_MIN: Final = 1_000
+MIN_ENTROQ_LEASE_MS: Final = 1_000
 
-LEASES: Final = frozenset({"lease_ms", "lease_ms_min", "lease_ms_max"})
+LEASES: Final = frozenset({"lease_ms", "min_lease_ms", "max_lease_ms"})
 _PATTERN: Final = op.Configure._fields.index("pattern")
 
 
@@ -34,13 +34,15 @@ class SettingsRow(NamedTuple):
     order: Order | None = None
     paused: bool | None = None
     lease_ms: Positive | None = None
-    lease_ms_min: Positive | None = None
-    lease_ms_max: Positive | None = None
-    running_max: Positive | None = None
+    min_lease_ms: Positive | None = None
+    max_lease_ms: Positive | None = None
+    max_running: Positive | None = None
     rate: Rate | None = None
-    running_max_per_group: Positive | None = None
-    tasks_max: Positive | None = None
-    claims_max: Positive | None = None  # expired leases in a row; see ``handlers/quarantine``
+    max_running_per_group: Positive | None = None
+    max_tasks: Positive | None = None
+    max_expired_leases: Positive | None = (
+        None  # expired leases in a row; see ``handlers/dead_lettering``
+    )
     rate_per_group: Rate | None = None
 
     @classmethod
@@ -62,15 +64,15 @@ class SettingsRow(NamedTuple):
     @property
     def has_bounds(self) -> bool:
         """Whether any setting bounds leases."""
-        return self.lease_ms_min is not None or self.lease_ms_max is not None
+        return self.min_lease_ms is not None or self.max_lease_ms is not None
 
     @property
     def has_limits(self) -> bool:
         """Whether any setting limits claims or the number of tasks."""
         return (
-            self.tasks_max is not None
-            or self.running_max is not None
-            or self.running_max_per_group is not None
+            self.max_tasks is not None
+            or self.max_running is not None
+            or self.max_running_per_group is not None
             or self.rate is not None
             or self.rate_per_group is not None
         )
@@ -79,11 +81,11 @@ class SettingsRow(NamedTuple):
         """Return the lease that is granted for a requested ``lease_ms``.
 
         0 asks for the queue's default lease. A negative value, from EntroQ, asks for its absolute value, with
-        ``ENTROQ_LEASE_MS_MIN`` as the default minimum.
+        ``MIN_ENTROQ_LEASE_MS`` as the default minimum.
         """
-        low = LEASE_MS_MIN if lease_ms >= 0 else ENTROQ_LEASE_MS_MIN
-        low = low if self.lease_ms_min is None else self.lease_ms_min
-        high = LEASE_MS_MAX if self.lease_ms_max is None else self.lease_ms_max
+        low = MIN_LEASE_MS if lease_ms >= 0 else MIN_ENTROQ_LEASE_MS
+        low = low if self.min_lease_ms is None else self.min_lease_ms
+        high = MAX_LEASE_MS if self.max_lease_ms is None else self.max_lease_ms
         wanted = abs(lease_ms) or self.lease_ms or LEASE_MS_DEFAULT
         return min(max(wanted, low), high)
 
@@ -92,15 +94,15 @@ _UNSET: Final = SettingsRow()
 
 
 def contradiction_in(row: SettingsRow) -> tuple[str, str] | None:
-    """Check that ``lease_ms_min <= lease_ms <= lease_ms_max``, as far as these fields are set.
+    """Check that ``min_lease_ms <= lease_ms <= max_lease_ms``, as far as these fields are set.
 
     Return the name of the offending field and a message, or None if there is no contradiction.
     """
-    low, lease_ms, high = row.lease_ms_min, row.lease_ms, row.lease_ms_max
+    low, lease_ms, high = row.min_lease_ms, row.lease_ms, row.max_lease_ms
     if low is not None and high is not None and low > high:
-        return "lease_ms_min", f"lease_ms_min {low} is above lease_ms_max {high}"
+        return "min_lease_ms", f"min_lease_ms {low} is above max_lease_ms {high}"
     if lease_ms is not None and not (low or 0) <= lease_ms <= (high or lease_ms):
-        return "lease_ms", f"lease_ms {lease_ms} is not between lease_ms_min and lease_ms_max"
+        return "lease_ms", f"lease_ms {lease_ms} is not between min_lease_ms and max_lease_ms"
     return None
 
 
@@ -112,12 +114,12 @@ class SettingsTable:
         "_prefixes",
         "_resolved_prefixes",
         "_rows",
-        "_with_claims_max",
         "_with_limits",
-        "_with_tasks_max",
-        "has_claims_max",
+        "_with_max_expired_leases",
+        "_with_max_tasks",
         "has_limits",
-        "has_tasks_max",
+        "has_max_expired_leases",
+        "has_max_tasks",
     )
 
     def __init__(self) -> None:
@@ -132,22 +134,22 @@ class SettingsTable:
 
         # Flags with which operations skip the checks for settings that nobody uses; see ``_update_flags``.
         self.has_limits = False  # whether any pattern limits claims or tasks
-        self.has_tasks_max = False  # whether any pattern sets ``tasks_max``
-        self.has_claims_max = False  # whether any pattern sets ``claims_max``
+        self.has_max_tasks = False  # whether any pattern sets ``max_tasks``
+        self.has_max_expired_leases = False  # whether any pattern sets ``max_expired_leases``
         # The patterns that make each of the three flags true.
         self._with_limits: set[str] = set()
-        self._with_tasks_max: set[str] = set()
-        self._with_claims_max: set[str] = set()
+        self._with_max_tasks: set[str] = set()
+        self._with_max_expired_leases: set[str] = set()
 
     def put(self, row: SettingsRow) -> bool:
         """Replace the settings of a pattern; a row without any field removes them.
 
-        Returns False, and changes nothing, when there are ``PATTERNS_MAX`` others.
+        Returns False, and changes nothing, when there are ``MAX_PATTERNS`` others.
         """
         pattern = row.pattern
         if row == SettingsRow(pattern):
             self._rows.pop(pattern, None)
-        elif pattern not in self._rows and len(self._rows) >= PATTERNS_MAX:
+        elif pattern not in self._rows and len(self._rows) >= MAX_PATTERNS:
             return False
         else:
             self._rows[pattern] = row
@@ -168,16 +170,16 @@ class SettingsTable:
     def _update_flags(self, row: SettingsRow) -> None:
         for patterns, applies in (
             (self._with_limits, row.has_limits),
-            (self._with_tasks_max, row.tasks_max is not None),
-            (self._with_claims_max, row.claims_max is not None),
+            (self._with_max_tasks, row.max_tasks is not None),
+            (self._with_max_expired_leases, row.max_expired_leases is not None),
         ):
             if applies:
                 patterns.add(row.pattern)
             else:
                 patterns.discard(row.pattern)
         self.has_limits = bool(self._with_limits)
-        self.has_tasks_max = bool(self._with_tasks_max)
-        self.has_claims_max = bool(self._with_claims_max)
+        self.has_max_tasks = bool(self._with_max_tasks)
+        self.has_max_expired_leases = bool(self._with_max_expired_leases)
 
     def get(self, pattern: str) -> SettingsRow:
         """Return the settings of exactly this pattern, without inherited fields."""

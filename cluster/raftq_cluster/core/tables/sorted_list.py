@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, Final, Generic, TypeVar
 
-PART_MAX: Final = 1_000  # a part with more items is split in half
+MAX_PART: Final = 1_000  # a part with more items is split in half
 
 T = TypeVar("T")
 
@@ -45,13 +45,13 @@ class SortedList(Generic[T]):
             part = self._parts[bisect(self._bounds, key)]
             insort(part, item, key=key_of)
         self.size += 1
-        if len(part) > PART_MAX:
+        if len(part) > MAX_PART:
             self._split(bisect(self._bounds, key))
 
     def _split(self, number: int) -> None:
         part = self._parts[number]
-        second = part[PART_MAX // 2 :]
-        del part[PART_MAX // 2 :]
+        second = part[MAX_PART // 2 :]
+        del part[MAX_PART // 2 :]
         self._parts.insert(number + 1, second)
         self._bounds.insert(number, self._key(second[0]))
 

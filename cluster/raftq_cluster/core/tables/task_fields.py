@@ -12,7 +12,7 @@ from raftq_cluster.core.field_types import Rare
 from raftq_cluster.core.operations import BYTES, JSON
 from raftq_cluster.core.outcomes import TaskRow
 
-SHARED_MAX: Final = 4_096  # size of the cache of shared ``Traits`` objects
+MAX_SHARED: Final = 4_096  # size of the cache of shared ``Traits`` objects
 
 
 @mypyc_attr(acyclic=True)
@@ -65,7 +65,7 @@ def traits_with(kind: int, attempt: int, priority: int, group: str, err: str, ra
     return PLAIN[kind]
 
 
-@lru_cache(maxsize=SHARED_MAX)
+@lru_cache(maxsize=MAX_SHARED)
 def _shared_traits(kind: int, attempt: int, priority: int, group: str) -> Traits:
     return _new_traits(kind, attempt, priority, group, "", ())
 

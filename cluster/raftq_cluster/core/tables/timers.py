@@ -4,7 +4,7 @@ A *waiting* task is delayed or under a lease. It is in two places, and this modu
 ``waiting``, where ``task.pos`` says at which position, and in a bucket here.
 
 Each bucket covers 1,024 ms of arrival times and lease ends. A bucket is sorted when it becomes due, or earlier if it
-grows beyond ``UNSORTED_MAX`` tasks. So no step takes long even if very many tasks become due together, and the many
+grows beyond ``MAX_UNSORTED`` tasks. So no step takes long even if very many tasks become due together, and the many
 leases that end early are never sorted. Tasks come out ordered by time, then by insertion number. This order does not
 depend on the buckets, so a state that was restored from a snapshot continues exactly like the original.
 """
@@ -18,8 +18,8 @@ from raftq_cluster.core.tables.queue import BUCKET_SHIFT, Task
 from raftq_cluster.core.tables.sorted_list import SortedList
 
 # The largest bucket that is left unsorted; sorting it takes a few milliseconds.
-UNSORTED_MAX: Final = 5_000
-FREED_MAX: Final = 1_000  # tasks that one step of ``free`` drops (half a millisecond of work)
+MAX_UNSORTED: Final = 5_000
+MAX_FREED: Final = 1_000  # tasks that one step of ``free`` drops (half a millisecond of work)
 _arrival_order = attrgetter("at", "seq")
 
 
@@ -44,7 +44,7 @@ class Timers:
             self._add_to_sorted_or_new(number, task)
             return
         tasks[task.id] = task
-        if len(tasks) > UNSORTED_MAX:
+        if len(tasks) > MAX_UNSORTED:
             self._sort(number)
 
     def _add_to_sorted_or_new(self, number: int, task: Task) -> None:
@@ -107,15 +107,15 @@ class Timers:
         return self._sorted[number].first().at if number in self._sorted else number << BUCKET_SHIFT
 
     def free(self) -> Iterator[None]:
-        """Drop all tasks in steps of ``FREED_MAX``, to avoid one long pause. The timers are unusable afterwards."""
+        """Drop all tasks in steps of ``MAX_FREED``, to avoid one long pause. The timers are unusable afterwards."""
         for tasks in self._unsorted.values():
             while tasks:
-                for _ in range(min(FREED_MAX, len(tasks))):
+                for _ in range(min(MAX_FREED, len(tasks))):
                     tasks.popitem()
                 yield None
         for bucket in self._sorted.values():
             while bucket.size:
-                bucket.take_below((maxsize,), FREED_MAX)
+                bucket.take_below((maxsize,), MAX_FREED)
                 yield None
 
     def _sort(self, number: int) -> SortedList[Task]:

@@ -46,9 +46,9 @@ from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of
 
 # The most concurrent streams on one connection. It is high, so that waiting claims leave room for the calls that finish
 # tasks. It is not higher, because h2 counts all open streams whenever a new one opens.
-STREAMS_MAX: Final = 2_000
+MAX_STREAMS: Final = 2_000
 WINDOW_BYTES: Final = 2**20  # the flow-control window for data from the client
-HEADERS_BYTES_MAX: Final = 16 * 2**10
+MAX_HEADERS_BYTES: Final = 16 * 2**10
 # The interval between pings while calls are open, because proxies end a call that is silent for a minute.
 PING_S: Final = 25.0
 PROTOCOL_HEADER: Final = "entroq-protocol"
@@ -108,8 +108,8 @@ class GrpcConnection(asyncio.Protocol):
             client=False,
             initial_values={
                 SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
-                SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
-                SettingCodes.MAX_HEADER_LIST_SIZE: HEADERS_BYTES_MAX,
+                SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
+                SettingCodes.MAX_HEADER_LIST_SIZE: MAX_HEADERS_BYTES,
             },
         )
         self._streams: dict[int, _Stream] = {}
@@ -274,10 +274,10 @@ class GrpcConnection(asyncio.Protocol):
         if stream is None or stream.refusal is not None:
             return
         stream.body += event.data
-        maximum = self._context.service.limits.body_bytes_max
+        maximum = self._context.service.limits.max_body_bytes
         try:
             if len(stream.body) > maximum:
-                raise over_limit("too_large", "the message is too long", "body_bytes_max", maximum)
+                raise over_limit("too_large", "the message is too long", "max_body_bytes", maximum)
             stream.body_memory.grow(len(event.data))
         except Refusal as refusal:
             stream.refusal = refusal

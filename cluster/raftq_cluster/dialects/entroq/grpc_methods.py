@@ -27,8 +27,8 @@ ROWS_PER_CHUNK: Final = 100
 # Larger messages are translated in a thread, because that can take milliseconds.
 THREAD_THRESHOLD_BYTES: Final = 32 * 1024
 # Limits for the message and the details of an error, because clients and proxies reject long headers.
-MESSAGE_CHARS_MAX: Final = 1_000
-DETAILS_BYTES_MAX: Final = 2_048
+MAX_MESSAGE_CHARS: Final = 1_000
+MAX_DETAILS_BYTES: Final = 2_048
 # The two encoded responses to a health check.
 _SERVING: Final = b"\x08\x01"
 _NOT_SERVING: Final = b"\x08\x02"
@@ -51,7 +51,7 @@ class Status(NamedTuple):
         """Return the trailers that end the call."""
         fields = [("grpc-status", str(self.code.number))]
         if self.message:
-            fields.append(("grpc-message", quote(self.message[:MESSAGE_CHARS_MAX], _SAFE_CHARS)))
+            fields.append(("grpc-message", quote(self.message[:MAX_MESSAGE_CHARS], _SAFE_CHARS)))
         if self.details:
             fields.append(("grpc-status-details-bin", b64encode(self.details).decode()))
         return fields
@@ -115,12 +115,12 @@ def _status_with_details(
     code: errors.Code, message: str, type_: str, packed: list[bytes]
 ) -> Status:
     """Return a status with a google.rpc.Status of as many details as fit."""
-    message = message[:MESSAGE_CHARS_MAX]
+    message = message[:MAX_MESSAGE_CHARS]
     status = protobuf.write("RpcStatus", {"code": code.number, "message": message})
     for detail in packed:
         typed = {"typeUrl": f"type.googleapis.com/{type_}", "value": detail}
         part = protobuf.write("RpcStatus", {"details": [typed]})  # concatenated messages are merged
-        if len(status) + len(part) > DETAILS_BYTES_MAX:
+        if len(status) + len(part) > MAX_DETAILS_BYTES:
             break
         status += part
     return Status(code, message, details=status)

@@ -43,8 +43,8 @@ from raftq_cluster.service.quotas import Holding
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.verbs import check_listing
 
-LISTED_MAX: Final = 100_000  # the most rows in a listing, whatever limit the client asks for
-HELD_DOCS_NAMED_MAX: Final = 1_000  # the most docs that an error names as held by other clients
+MAX_LISTED: Final = 100_000  # the most rows in a listing, whatever limit the client asks for
+MAX_HELD_DOCS_NAMED: Final = 1_000  # the most docs that an error names as held by other clients
 
 
 class DependencyRefused(Exception):  # noqa: N818 - a refusal is an answer
@@ -154,7 +154,7 @@ async def list_task_rows(call: Call, message: Message) -> list[TaskRow]:
         return []
     limit = _limit_of(message)
     # With a claimant, the rows are filtered below, so the client's limit can be applied only after that.
-    query_limit = LISTED_MAX if claimant else limit
+    query_limit = MAX_LISTED if claimant else limit
     query = queries.Tasks(
         queue, claimant="", ids=ids, limit=query_limit, omit_values=message["omit_values"]
     )
@@ -227,7 +227,7 @@ def _name_filter(message: Message) -> tuple[tuple[str, ...], tuple[str, ...], in
 
 def _limit_of(message: Message) -> int:
     limit: int = message["limit"]
-    return min(limit, LISTED_MAX) if limit > 0 else LISTED_MAX
+    return min(limit, MAX_LISTED) if limit > 0 else MAX_LISTED
 
 
 async def encode_rows(rows: Sequence[Any], write: Callable[[Any], Json]) -> list[Raw]:
@@ -252,7 +252,7 @@ async def _held_docs_details(call: Call, refusal: Refusal) -> list[Json]:
     for part in refusal.failed:
         if not isinstance(part, FailedDoc):
             continue
-        remaining = HELD_DOCS_NAMED_MAX - len(details)
+        remaining = MAX_HELD_DOCS_NAMED - len(details)
         docs_query = queries.Docs(
             part.namespace,
             ids=(),

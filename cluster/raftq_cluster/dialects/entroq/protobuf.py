@@ -24,7 +24,7 @@ Json: TypeAlias = dict[str, Any]
 DESCRIPTOR_SET: Final = Path(__file__).with_name("api.binpb")
 _VALUE: Final = "google.protobuf.Value"
 # Whole numbers below this one are written without an exponent, as in JavaScript.
-_PLAIN_NOTATION_MAX: Final = 1e21
+_MAX_PLAIN_NOTATION: Final = 1e21
 
 
 class Rpc(NamedTuple):
@@ -120,7 +120,7 @@ def _read_number(number: float) -> float:
     """Return a whole number as an int. Infinity and NaN raise ``ValueError``."""
     if not isfinite(number):
         raise ValueError(f"JSON has no {number}")
-    return int(number) if number.is_integer() and abs(number) < _PLAIN_NOTATION_MAX else number
+    return int(number) if number.is_integer() and abs(number) < _MAX_PLAIN_NOTATION else number
 
 
 def write(message: str, document: Json) -> bytes:

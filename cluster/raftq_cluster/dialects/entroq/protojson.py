@@ -23,11 +23,11 @@ Reader: TypeAlias = Callable[[Any, str], Any]
 
 INT32_MAX: Final = 2**31 - 1
 INT64_MAX: Final = 2**63 - 1
-TEXTS_MAX: Final = 10_000  # the most strings in one list, such as ids or queues
-PREFIXES_MAX: Final = 100  # the most prefixes; low because every name is compared with each one
+MAX_TEXTS: Final = 10_000  # the most strings in one list, such as ids or queues
+MAX_PREFIXES: Final = 100  # the most prefixes; low because every name is compared with each one
 # The most messages in one list. Reading one blocks the event loop for about 5 microseconds.
-MESSAGES_MAX: Final = 2_000
-FIELD_CHARS_SHOWN_MAX: Final = 80
+MAX_MESSAGES: Final = 2_000
+MAX_FIELD_CHARS_SHOWN: Final = 80
 _CAPITAL: Final = re.compile("[A-Z]")
 _INTEGER: Final = re.compile(r"-?[0-9]{1,19}")
 _object_decoder: Final = msgspec.json.Decoder(dict[str, Raw])
@@ -105,15 +105,15 @@ def json_value(item: Any, path: str) -> bytes:
         raise _invalid(path, str(error)) from None
 
 
-def list_reader(reader: Reader, items_max: int) -> Reader:
-    """Make a reader of lists, which refuses (``too_large``) those of more than ``items_max``."""
+def list_reader(reader: Reader, max_items: int) -> Reader:
+    """Make a reader of lists, which refuses (``too_large``) those of more than ``max_items``."""
 
     def read(item: Any, path: str) -> list[Any]:
         items: Sequence[Any] = (
             item if isinstance(item, list) else _decode(_array_decoder, item, path, "a list")
         )
-        if len(items) > items_max:
-            raise over_limit("too_large", f"{path}: {len(items)} items", "items_max", items_max)
+        if len(items) > max_items:
+            raise over_limit("too_large", f"{path}: {len(items)} items", "max_items", max_items)
         return [reader(entry, f"{path}[{position}]") for position, entry in enumerate(items)]
 
     return read
@@ -155,7 +155,7 @@ def _decode(decoder: Any, item: Any, path: str, expected: str) -> Any:
 
 
 def _invalid(path: str, reason: str) -> Refusal:
-    shown = path[:FIELD_CHARS_SHOWN_MAX]
+    shown = path[:MAX_FIELD_CHARS_SHOWN]
     return Refusal("invalid", f"{shown or 'the request'}: {reason}", field=shown)
 
 
@@ -164,11 +164,11 @@ _INT32: Final = (int32, 0)
 _INT64: Final = (int64, 0)
 _FLAG: Final = (flag, False)
 _VALUE: Final = (json_value, None)
-_TEXTS: Final[tuple[Reader, Any]] = (list_reader(text, TEXTS_MAX), [])
+_TEXTS: Final[tuple[Reader, Any]] = (list_reader(text, MAX_TEXTS), [])
 
 
 def _repeated(message_type: MessageType) -> tuple[Reader, Any]:
-    return list_reader(message_reader(message_type), MESSAGES_MAX), []
+    return list_reader(message_reader(message_type), MAX_MESSAGES), []
 
 
 def _optional(message_type: MessageType) -> tuple[Reader, Any]:
@@ -212,7 +212,7 @@ TASKS: Final = MessageType(
     claimant_id=_TEXT, queue=_TEXT, limit=_INT32, task_id=_TEXTS, omit_values=_FLAG
 )
 QUEUES: Final = MessageType(
-    match_prefix=(list_reader(text, PREFIXES_MAX), []), match_exact=_TEXTS, limit=_INT32
+    match_prefix=(list_reader(text, MAX_PREFIXES), []), match_exact=_TEXTS, limit=_INT32
 )
 DOCS: Final = MessageType(query=_optional(DOC_QUERY))
 CLAIM_DOCS: Final = MessageType(claim_query=_optional(DOC_CLAIM))

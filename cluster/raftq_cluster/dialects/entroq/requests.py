@@ -11,7 +11,7 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.tables.settings import LEASE_MS_MAX
+from raftq_cluster.core.tables.settings import MAX_LEASE_MS
 from raftq_cluster.dialects.entroq.protojson import Message
 from raftq_cluster.service.names import (
     check_claimant,
@@ -30,10 +30,10 @@ from raftq_cluster.service.protocol.requests import (
 from raftq_cluster.service.refusals import Refusal, over_limit
 
 LEASE_MS_DEFAULT: Final = 30_000
-DURATION_MS_MAX: Final = 10 * 365 * 86_400_000
-INSTANT_MS_MAX: Final = 2**53 - 1
-SETS_MAX: Final = 64
-QUEUES_MAX: Final = 64
+MAX_DURATION_MS: Final = 10 * 365 * 86_400_000
+MAX_INSTANT_MS: Final = 2**53 - 1
+MAX_SETS: Final = 64
+MAX_QUEUES: Final = 64
 # The modes of a change in protocol 2. A lease changes only the arrival time; a reset also sets the claim count to 0.
 _LEASE: Final = "CHANGE_LEASE"
 _RESET: Final = "CHANGE_RESET_CLAIMS"
@@ -49,8 +49,8 @@ def claim_of(message: Message, idempotency_key: str) -> op.Claim:
     queues = tuple(dict.fromkeys(message["queues"]))
     if not queues:
         raise Refusal("invalid", "a claim must name a queue", field="queues")
-    if len(queues) > QUEUES_MAX:
-        raise over_limit("too_large", f"{len(queues)} queues", "queues_max", QUEUES_MAX)
+    if len(queues) > MAX_QUEUES:
+        raise over_limit("too_large", f"{len(queues)} queues", "max_queues", MAX_QUEUES)
     for queue in queues:
         check_queue(queue, "queues")
     return op.Claim(
@@ -77,7 +77,7 @@ def lease_ms_of(duration_ms: int) -> int:
 
     The result is negative, which marks it as a lease of EntroQ; see ``dialect_operations``.
     """
-    return -min(duration_ms, LEASE_MS_MAX) if duration_ms > 0 else -LEASE_MS_DEFAULT
+    return -min(duration_ms, MAX_LEASE_MS) if duration_ms > 0 else -LEASE_MS_DEFAULT
 
 
 class ModifyBuilder:
@@ -124,9 +124,9 @@ class ModifyBuilder:
         # as colliding.
         if not parts and self._protocol > 1:
             raise Refusal("invalid", "a modification must name at least one operation")
-        maximum = self._service.limits.operations_max
+        maximum = self._service.limits.max_operations
         if parts > maximum:
-            raise over_limit("too_large", f"{parts} parts", "operations_max", maximum)
+            raise over_limit("too_large", f"{parts} parts", "max_operations", maximum)
 
     # --- tasks --------------------------------------------------------------------------------
 
@@ -264,11 +264,11 @@ class ModifyBuilder:
         if self._protocol > 1:
             if at_ms:
                 raise Refusal("invalid", "atMs is protocol 1: use byMs", field="atMs")
-            return int(min(by_ms, DURATION_MS_MAX))
+            return int(min(by_ms, MAX_DURATION_MS))
         if by_ms:
             raise Refusal("invalid", "byMs is protocol 2: use atMs", field="byMs")
         # A past instant needs no check, because the state machine treats it as now.
-        return int(min(at_ms, INSTANT_MS_MAX))
+        return int(min(at_ms, MAX_INSTANT_MS))
 
     def _task_arrival(self, data: Message) -> tuple[int, int]:
         """Return ``(arrival, ms)`` for a task change: a future time holds the task, any other releases it."""
@@ -333,8 +333,8 @@ def claim_docs_of(query: Message, protocol: int, idempotency_key: str) -> op.Cla
 
 def _listed_sets(query: Message) -> list[op.SetClaim]:
     items = query["sets"]
-    if len(items) > SETS_MAX or any(item["set"] is None for item in items):
-        raise Refusal("invalid", f"a claim names 1 to {SETS_MAX} sets", field="sets")
+    if len(items) > MAX_SETS or any(item["set"] is None for item in items):
+        raise Refusal("invalid", f"a claim names 1 to {MAX_SETS} sets", field="sets")
     return [
         op.SetClaim(item["set"]["namespace"], item["set"]["key"] or "", item["omit_members"])
         for item in items

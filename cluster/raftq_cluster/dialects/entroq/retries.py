@@ -31,8 +31,8 @@ RETRY_WAIT_MS: Final = 1
 _UNKNOWN: Final = "outcome_unknown"
 SPENT_KEYS_BATCH: Final = 64  # a token's spent keys are deleted once it has this many
 # How many spent keys are remembered for each token, and for how many tokens. Beyond that, the oldest are dropped.
-SPENT_KEYS_MAX: Final = 256
-SPENT_OWNERS_MAX: Final = 1_000
+MAX_SPENT_KEYS: Final = 256
+MAX_SPENT_OWNERS: Final = 1_000
 
 
 class _Attempts:
@@ -131,8 +131,8 @@ class RetryingCaller:
 
     def _mark_spent(self, service: ServiceApi, key: str) -> None:
         """Mark an idempotency key as no longer needed, so that a later request deletes it."""
-        self._spent.setdefault(service.owner, deque(maxlen=SPENT_KEYS_MAX)).append(key)
-        if len(self._spent) > SPENT_OWNERS_MAX:
+        self._spent.setdefault(service.owner, deque(maxlen=MAX_SPENT_KEYS)).append(key)
+        if len(self._spent) > MAX_SPENT_OWNERS:
             del self._spent[next(iter(self._spent))]
 
     def _pop_forget_operations(self, service: ServiceApi) -> list[op.Operation]:

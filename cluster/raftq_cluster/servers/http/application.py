@@ -17,7 +17,7 @@ from aiohttp import web
 from raftq.wire.events import EventsRequest
 from raftq_cluster.servers.http import dashboard
 from raftq_cluster.servers.http.authentication import authenticate, check_fetch_site
-from raftq_cluster.servers.http.batching import BATCHED_BODY_BYTES_MAX
+from raftq_cluster.servers.http.batching import MAX_BATCHED_BODY_BYTES
 from raftq_cluster.servers.http.connection import connection_of
 from raftq_cluster.servers.http.context import Context, Handler, RoutesFactory
 from raftq_cluster.servers.http.events import stream_events, wants_stream
@@ -192,7 +192,7 @@ def _body_handler(context: Context, route: VerbRoute) -> Handler:
         values_fmt = fmt if verb.name == "modify" else answer_fmt
         if (
             batched_verb is not None
-            and len(body) <= BATCHED_BODY_BYTES_MAX
+            and len(body) <= MAX_BATCHED_BODY_BYTES
             and batched_verb.is_operation(document)
             and not verb.wait_ms(document)
         ):

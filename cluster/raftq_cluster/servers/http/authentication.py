@@ -1,4 +1,4 @@
-"""Find the rights of a request from its ``Authorization`` header, and refuse pages of other sites.
+"""Find the permissions of a request from its ``Authorization`` header, and refuse pages of other sites.
 
 This happens before the body is read, so that a client without a valid token cannot send one.
 
@@ -34,7 +34,7 @@ _OTHER_SITES: Final = ("cross-site", "same-site")
 
 
 def authenticate(context: Context, request: web.BaseRequest) -> ServiceApi:
-    """Return the service with the rights of the request's token, and count the connection as one of that token.
+    """Return the service with the permissions of the request's token, and count the connection as one of that token.
 
     Raises:
         Refusal: ``unauthenticated``; ``too_busy`` if the token has too many connections; ``forbidden`` if the node has
@@ -50,7 +50,7 @@ def authenticate(context: Context, request: web.BaseRequest) -> ServiceApi:
 
 
 def service_of_token(authenticator: Authenticator, authorization: str) -> ServiceApi:
-    """Return the service with the rights of the token in an ``Authorization`` header.
+    """Return the service with the permissions of the token in an ``Authorization`` header.
 
     Raises:
         Refusal: ``unauthenticated``.

@@ -14,8 +14,8 @@ from raftq_cluster.core.outcomes import Outcome
 from raftq_cluster.service.api import ServiceApi
 
 # These limits keep a batch small, because the backend would split a large one again. The caller checks the first.
-BATCHED_BODY_BYTES_MAX: Final = 8 * 1024
-BATCH_OPERATIONS_MAX: Final = 64
+MAX_BATCHED_BODY_BYTES: Final = 8 * 1024
+MAX_BATCH_OPERATIONS: Final = 64
 
 Result: TypeAlias = tuple[int, Outcome]
 
@@ -24,7 +24,7 @@ class GatheredOperations:
     """The operations of this turn of the event loop. They are submitted in the next one."""
 
     def __init__(self) -> None:
-        # By service, because each token has its own, which checks the token's rights.
+        # By service, because each token has its own, which checks the token's permissions.
         self._waiting: dict[ServiceApi, list[tuple[Operation, asyncio.Future[Result]]]] = {}
 
     def add(self, service: ServiceApi, operation: Operation) -> asyncio.Future[Result]:
@@ -39,8 +39,8 @@ class GatheredOperations:
     def _submit(self) -> None:
         waiting, self._waiting = self._waiting, {}
         for service, calls in waiting.items():
-            for begin in range(0, len(calls), BATCH_OPERATIONS_MAX):
-                _submit_batch(service, calls[begin : begin + BATCH_OPERATIONS_MAX])
+            for begin in range(0, len(calls), MAX_BATCH_OPERATIONS):
+                _submit_batch(service, calls[begin : begin + MAX_BATCH_OPERATIONS])
 
 
 def _submit_batch(

@@ -15,9 +15,9 @@ from aiohttp.http import RawRequestMessage
 
 from raftq_cluster.servers.connection_limits import ConnectionLimits
 from raftq_cluster.servers.http.limits import (
-    HEADER_BYTES_MAX,
-    HEADERS_MAX,
-    REQUEST_LINE_BYTES_MAX,
+    MAX_HEADER_BYTES,
+    MAX_HEADERS,
+    MAX_REQUEST_LINE_BYTES,
     Timeouts,
 )
 from raftq_cluster.servers.http.responses import Responses
@@ -26,7 +26,7 @@ from raftq_cluster.service.refusals import INTERNAL, Refusal, over_limit, refusa
 from raftq_cluster.service.service import STOPPING
 
 # A parser's error message is truncated to this length, because it quotes the client's input.
-MESSAGE_CHARS_MAX: Final = 200
+MAX_MESSAGE_CHARS: Final = 200
 
 _LOG = logging.getLogger(__name__)
 _AIOHTTP_LOG = logging.getLogger("raftq.http.aiohttp")
@@ -85,9 +85,9 @@ class Connection(web.RequestHandler):
             keepalive_timeout=_AIOHTTP_IDLE_S,
             logger=_AIOHTTP_LOG,
             access_log=None,  # type: ignore[arg-type] # None disables the access log
-            max_line_size=REQUEST_LINE_BYTES_MAX,
-            max_headers=HEADERS_MAX,
-            max_field_size=HEADER_BYTES_MAX,
+            max_line_size=MAX_REQUEST_LINE_BYTES,
+            max_headers=MAX_HEADERS,
+            max_field_size=MAX_HEADER_BYTES,
             lingering_time=limits.timeouts.linger_s,
             auto_decompress=False,  # a small compressed body could expand beyond the limit
         )
@@ -294,9 +294,9 @@ def _refusal_for_error(error: BaseException | None) -> Refusal:
     """Return the refusal for an error of the HTTP parser. Log any other exception as an internal error."""
     if isinstance(error, http_exceptions.LineTooLong):
         what = "the request line or a header field is too long"
-        return over_limit("too_large", what, "header_bytes_max", HEADER_BYTES_MAX)
+        return over_limit("too_large", what, "max_header_bytes", MAX_HEADER_BYTES)
     if isinstance(error, http_exceptions.HttpProcessingError):
-        what = " ".join(error.message.split())[:MESSAGE_CHARS_MAX]
+        what = " ".join(error.message.split())[:MAX_MESSAGE_CHARS]
         return Refusal("bad_request", f"this is not an HTTP/1.1 request: {what}")
     _LOG.error("answering failed", exc_info=error)
     return INTERNAL

@@ -314,6 +314,6 @@ EXAMPLES: Final[dict[str, Example]] = {
         {}, {"settings": [{"pattern": "/mail/*", "order": "fifo", "paused": False}]}
     ),
     "configure": Example(
-        {"pattern": "/mail/*", "order": "fifo", "paused": False, "lease_ms_max": 600_000}, {}
+        {"pattern": "/mail/*", "order": "fifo", "paused": False, "max_lease_ms": 600_000}, {}
     ),
 }

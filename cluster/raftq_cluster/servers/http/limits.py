@@ -6,9 +6,9 @@
 from dataclasses import dataclass
 from typing import Final
 
-REQUEST_LINE_BYTES_MAX: Final = 72 * 1024  # a query of 1,000 ids of 64 bytes fits
-HEADER_BYTES_MAX: Final = 8_190  # the longest header field
-HEADERS_MAX: Final = 64  # header fields in one request; browsers and proxies send about 20
+MAX_REQUEST_LINE_BYTES: Final = 72 * 1024  # a query of 1,000 ids of 64 bytes fits
+MAX_HEADER_BYTES: Final = 8_190  # the longest header field
+MAX_HEADERS: Final = 64  # header fields in one request; browsers and proxies send about 20
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

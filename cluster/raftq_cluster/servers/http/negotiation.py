@@ -13,7 +13,7 @@ PROBLEM_TYPES: Final[dict[Format, str]] = {
     "msgpack": "application/problem+msgpack",
 }
 HEADERS_REMEMBERED: Final = 256  # cached header values; clients send only a few distinct ones
-RANGES_MAX: Final = 32  # media ranges read from one Accept header; further ones are ignored
+MAX_RANGES: Final = 32  # media ranges read from one Accept header; further ones are ignored
 _FORMATS: Final[tuple[Format, ...]] = ("json", "msgpack")
 _MALFORMED: Final = ("", 0.0)  # a media range that matches nothing
 
@@ -39,7 +39,7 @@ def answer_format(accept: str, preferred: Format) -> Format | None:
     """
     if not accept.strip():
         return preferred
-    ranges = [_parse_range(text) for text in accept.split(",")[:RANGES_MAX]]
+    ranges = [_parse_range(text) for text in accept.split(",")[:MAX_RANGES]]
     qualities = {fmt: _quality(fmt, ranges) for fmt in _FORMATS}
     best = max(_FORMATS, key=lambda fmt: (qualities[fmt], fmt == preferred))
     return best if qualities[best] > 0 else None

@@ -25,7 +25,7 @@ from raftq_cluster.servers.http.requests import (
     document_fields,
 )
 from raftq_cluster.servers.http.routes import ROUTES, PageRoute, VerbRoute
-from raftq_cluster.service.names import KEY_BYTES_MAX
+from raftq_cluster.service.names import MAX_KEY_BYTES
 from raftq_cluster.service.verbs import VERBS
 
 Json: TypeAlias = dict[str, Any]
@@ -212,7 +212,7 @@ def _key_parameter() -> Json:
         "schema": {
             "type": "string",
             "minLength": 1,
-            "maxLength": KEY_BYTES_MAX,
+            "maxLength": MAX_KEY_BYTES,
             "pattern": "^[!-~]+$",
         },
     }

@@ -1,4 +1,4 @@
-"""Endpoints for operators and tools: health checks, metrics, the client's rights, the OpenAPI document, backups.
+"""Endpoints for operators and tools: health checks, metrics, the client's permissions, the OpenAPI document, backups.
 
 ``/livez`` answers 200 as long as the process runs. ``/readyz`` does so if there is a leader and this node has caught
 up. While the node stops, ``/readyz`` fails, so that a load balancer sends no more requests. Source: the probes of
@@ -26,7 +26,7 @@ from raftq_cluster.service.diagnostics.problems import needs_of
 from raftq_cluster.service.refusals import Refusal
 
 # The most queues that one scrape of the metrics reads. Gathering their statistics takes about 10 ms.
-QUEUES_READ_MAX: Final = 2_000
+MAX_QUEUES_READ: Final = 2_000
 # The timeout for each of the three reads of a scrape. Together they stay below Prometheus's timeout of ten seconds.
 METRICS_WAIT_S: Final = 3.0
 _TEXT: Final = "text/plain; charset=utf-8"
@@ -72,7 +72,7 @@ async def metrics(
     del flags
     require_overview(authenticate(context, request))
     service = context.service
-    query = LargestQueues(prefixes=(), names=(), limit=QUEUES_READ_MAX)
+    query = LargestQueues(prefixes=(), names=(), limit=MAX_QUEUES_READ)
     largest = await _read_or_default(context, query, default=(None, []))
     _totals, queues = largest.value
     await asyncio.sleep(0)  # let other requests run, because reading queues and durations is slow
@@ -117,7 +117,7 @@ async def _read_or_default(context: Context, query: Query, default: object) -> A
 async def token(
     context: Context, request: web.BaseRequest, flags: frozenset[str]
 ) -> web.StreamResponse:
-    """Return the name and the rights of the request's token."""
+    """Return the name and the permissions of the request's token."""
     del flags
     reply = token_of(authenticate(context, request))
     fmt = require_answer_format(request, "json")

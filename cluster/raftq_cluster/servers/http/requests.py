@@ -20,20 +20,20 @@ from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_docum
 
 T = TypeVar("T")
 
-NAME_CHARS_SHOWN_MAX: Final = 100  # an error quotes at most this much of a parameter's name
+MAX_NAME_CHARS_SHOWN: Final = 100  # an error quotes at most this much of a parameter's name
 KEY_HEADER: Final = "Idempotency-Key"
 KEY_FIELD: Final = "idempotency_key"
 # The values that ``read_flags`` accepts. A flag without a value, such as ``?paused``, is true.
 BOOLEAN_VALUES: Final = {"true": True, "false": False, "": True}
 # The most parameters in a query string: twice the number of ids that a listing may name.
-PARAMETERS_MAX: Final = 2_000
+MAX_PARAMETERS: Final = 2_000
 
 
 class BodyReader:
-    """Reads request bodies, each of at most ``body_bytes_max`` bytes and within ``timeout_s`` seconds."""
+    """Reads request bodies, each of at most ``max_body_bytes`` bytes and within ``timeout_s`` seconds."""
 
-    def __init__(self, body_bytes_max: int, timeout_s: float) -> None:
-        self._body_bytes_max = body_bytes_max
+    def __init__(self, max_body_bytes: int, timeout_s: float) -> None:
+        self._max_body_bytes = max_body_bytes
         self._timeout_s = timeout_s
 
     async def read(self, request: web.BaseRequest) -> bytes:
@@ -48,14 +48,14 @@ class BodyReader:
         if not request.content.is_eof():
             return await self._receive(request)
         body = request.content.read_nowait()  # the common case: the body arrived with the headers
-        if len(body) > self._body_bytes_max:
+        if len(body) > self._max_body_bytes:
             raise self._too_large()
         return body
 
     def length_is_allowed(self, request: web.BaseRequest) -> bool:
         """Return whether the request's ``Content-Length``, if any, is within the limit."""
         length = request.content_length
-        return length is None or length <= self._body_bytes_max
+        return length is None or length <= self._max_body_bytes
 
     async def _receive(self, request: web.BaseRequest) -> bytes:
         """Read a body that is still arriving. Raise ``too_busy`` if the node's memory for such bodies is used up.
@@ -72,7 +72,7 @@ class BodyReader:
             async with asyncio.timeout(self._timeout_s):
                 async for chunk in request.content.iter_any():
                     body += chunk
-                    if len(body) > self._body_bytes_max:
+                    if len(body) > self._max_body_bytes:
                         raise self._too_large()
                     if request.content_length is None:
                         memory.grow(len(chunk))
@@ -84,7 +84,7 @@ class BodyReader:
 
     def _too_large(self) -> Refusal:
         return over_limit(
-            "too_large", "the body is too long", "body_bytes_max", self._body_bytes_max
+            "too_large", "the body is too long", "max_body_bytes", self._max_body_bytes
         )
 
 
@@ -190,19 +190,19 @@ def query_parameters(raw_query: str) -> list[tuple[str, str]]:
         return []
     try:
         return parse_qsl(
-            raw_query, keep_blank_values=True, errors="strict", max_num_fields=PARAMETERS_MAX
+            raw_query, keep_blank_values=True, errors="strict", max_num_fields=MAX_PARAMETERS
         )
     except UnicodeError:
         raise Refusal("bad_request", "the query is not percent-encoded UTF-8") from None
     except ValueError:
         raise over_limit(
-            "too_large", "the query is too long", "parameters_max", PARAMETERS_MAX
+            "too_large", "the query is too long", "max_parameters", MAX_PARAMETERS
         ) from None
 
 
 def unknown_parameter(name: str, why: str = "") -> Refusal:
     """Return the error for an unknown query parameter. It is not ignored, because it may be a typo."""
-    shown = name[:NAME_CHARS_SHOWN_MAX]
+    shown = name[:MAX_NAME_CHARS_SHOWN]
     detail = f"there is no query parameter {shown!r}"
     return Refusal("invalid", f"{detail}: {why}" if why else detail, field=shown)
 

@@ -24,7 +24,7 @@ SERVER: Final = "raftq"  # no version number, because only operators should lear
 STALE: Final = {"X-Raftq-Consistency": "stale"}  # marks a response that may be out of date
 _RETRY_LATER: Final = frozenset((429, 503))
 # A longer body is written separately from the headers, because a second system call is cheaper than copying it.
-COPIED_BYTES_MAX: Final = 64 * 1024
+MAX_COPIED_BYTES: Final = 64 * 1024
 CHALLENGE: Final = 'Bearer realm="raftq"'  # the value of WWW-Authenticate (RFC 6750)
 _REASONS: Final = {status.value: status.phrase for status in HTTPStatus}
 _ACCEPTED: Final = ", ".join(MEDIA_TYPES.values())
@@ -64,7 +64,7 @@ class WholeResponse(web.StreamResponse):
         ).encode()
         if request.method == "HEAD":
             body = b""
-        if len(body) > COPIED_BYTES_MAX:
+        if len(body) > MAX_COPIED_BYTES:
             await request.writer.write(head)
             await request.writer.write_eof(body)
         else:

@@ -277,7 +277,7 @@ PAGE_ROUTES: Final = (
         needs_token=True,
         reply=TokenReply,
         refuses=(*_AUTHENTICATED_PAGE_ERRORS, "not_acceptable"),
-        summary="Get the name and the rights of the token in this request",
+        summary="Get the name and the permissions of the token in this request",
     ),
     PageRoute(
         path="/livez",

@@ -23,7 +23,7 @@ class HttpServer(Server):
     """Serves one node's service over HTTP.
 
     Args:
-        authenticator: finds the rights of a request and gives access to the service.
+        authenticator: finds the permissions of a request and gives access to the service.
         host: the address to listen on.
         port: the port to listen on; with 0 the system chooses one.
         metrics: counts requests, and is shown at ``/metrics``.
@@ -46,14 +46,14 @@ class HttpServer(Server):
         service, loop = authenticator.service, asyncio.get_running_loop()
         timeouts, dialects = timeouts or Timeouts(), dialects or Dialects()
         limits = ConnectionLimits(
-            service.limits.connections_max, timeouts, requires_token=not authenticator.is_open
+            service.limits.max_connections, timeouts, requires_token=not authenticator.is_open
         )
         responses = Responses(service.status().node, lambda: service.status().index)
         context = Context(
             service=service,
             authenticator=authenticator,
             responses=responses,
-            bodies=BodyReader(service.limits.body_bytes_max, timeouts.body_s),
+            bodies=BodyReader(service.limits.max_body_bytes, timeouts.body_s),
             limits=limits,
             metrics=metrics,
         )

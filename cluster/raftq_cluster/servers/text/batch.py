@@ -27,10 +27,10 @@ from raftq_cluster.service.protocol import numbered_tasks
 from raftq_cluster.service.refusals import Refusal, over_limit, refusal_of_document
 from raftq_cluster.service.verbs import VERBS, QueryVerb
 
-SERIAL_MAX: Final = 2**63 - 1  # the largest task id that TaskQ's clients can parse
+MAX_SERIAL: Final = 2**63 - 1  # the largest task id that TaskQ's clients can parse
 # The longest delay of a ``nack``: ten years, as for every other delay.
-DELAY_MS_MAX: Final = 10 * 365 * 86_400_000
-_NUMBER_DIGITS_MAX: Final = 100  # leaves room for leading zeros
+MAX_DELAY_MS: Final = 10 * 365 * 86_400_000
+_MAX_NUMBER_DIGITS: Final = 100  # leaves room for leading zeros
 _CALL: Final = b"call"
 _verb_of: Final = itemgetter(0)  # of a ``Request``
 _name_of: Final = itemgetter(2)
@@ -76,7 +76,7 @@ class Query(NamedTuple):
 
 
 class _AuthRequest(Exception):  # noqa: N818 - control flow that ends a batch, not an error
-    """An ``auth`` request: the requests after it have the rights of its token."""
+    """An ``auth`` request: the requests after it have the permissions of its token."""
 
     def __init__(self, rid: bytes, secret: str) -> None:
         super().__init__()
@@ -88,7 +88,7 @@ class Batch:
     """The requests of one batch, sorted by how they are executed.
 
     Args:
-        service: the service with the client's rights.
+        service: the service with the client's permissions.
         ending: the last byte of this connection's ``acked`` replies, which differs for TaskQ's Go client.
     """
 
@@ -118,7 +118,7 @@ class Batch:
         self.final_response = b""
 
     def add(self, requests: Iterator[Request]) -> None:
-        """Add requests up to the first ``auth``. Later requests stay in the iterator, because they have other rights.
+        """Add requests up to the first ``auth``. Later requests stay in the iterator, because they have other permissions.
 
         An invalid request gets an error reply and does not raise.
         """
@@ -192,7 +192,7 @@ def _touch(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
 
 def _nack(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
     digits, _, delay = rest.partition(b" ")
-    delay_ms = _parse_number(delay or b"0", DELAY_MS_MAX, "delay_ms")
+    delay_ms = _parse_number(delay or b"0", MAX_DELAY_MS, "delay_ms")
     batch.operations.append(
         numbered_tasks.settle(dialect.NACK, _decode_name(name), _parse_serial(digits), delay_ms)
     )
@@ -254,8 +254,8 @@ def _help(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
 
 def _too_large(batch: Batch, rid: bytes, name: bytes, rest: bytes) -> None:
     """Refuse a request whose body the parser skips. ``name`` is the request's verb, and ``rest`` its body's length."""
-    limit = batch.service.limits.body_bytes_max
-    refusal = over_limit("too_large", f"a body of {int(rest)} bytes", "body_bytes_max", limit)
+    limit = batch.service.limits.max_body_bytes
+    refusal = over_limit("too_large", f"a body of {int(rest)} bytes", "max_body_bytes", limit)
     if name == _CALL:
         batch.replies.append(replies.fail(rid, "json", refusal))
     else:
@@ -292,11 +292,11 @@ def _decode_name(name: bytes) -> str:
 
 
 def _parse_serial(digits: bytes) -> int:
-    return _parse_number(digits, SERIAL_MAX, "id")
+    return _parse_number(digits, MAX_SERIAL, "id")
 
 
 def _parse_number(digits: bytes, maximum: int, field: str) -> int:
-    if digits.isdigit() and len(digits) <= _NUMBER_DIGITS_MAX:
+    if digits.isdigit() and len(digits) <= _MAX_NUMBER_DIGITS:
         number = int(digits)
         if number <= maximum:
             return number

@@ -11,10 +11,10 @@ obeys them. A long batch has two effects:
 """
 
 from raftq_cluster.servers.text.limits import (
-    BATCH_REQUESTS_MAX,
-    IN_FLIGHT_AFTER_LONG_MAX,
-    IN_FLIGHT_MAX,
     LONG_BATCH_S,
+    MAX_BATCH_REQUESTS,
+    MAX_IN_FLIGHT,
+    MAX_IN_FLIGHT_AFTER_LONG,
 )
 from raftq_cluster.service.slow_requests import Turns
 
@@ -32,11 +32,11 @@ class BatchPacer:
         # ``record_batch`` sets these.
         self.was_long = False  # whether the last batch was long
         # How many requests may start at once. With 0, they start one by one, and each must wait for its turn.
-        self.batch_max = BATCH_REQUESTS_MAX
+        self.max_batch = MAX_BATCH_REQUESTS
 
         # ``throttle`` and ``end_throttle`` set these.
         self.is_throttled = False
-        self.in_flight_max = IN_FLIGHT_MAX
+        self.max_in_flight = MAX_IN_FLIGHT
         self._throttled_owner = ""  # stored because the client may send another token meanwhile
 
     def record_batch(self, request_count: int, took_s: float) -> None:
@@ -44,15 +44,15 @@ class BatchPacer:
         self.was_long = took_s > LONG_BATCH_S
         if self.was_long:
             # Allow as many requests as would have taken LONG_BATCH_S.
-            self.batch_max = int(request_count * LONG_BATCH_S / took_s)
+            self.max_batch = int(request_count * LONG_BATCH_S / took_s)
         else:
-            self.batch_max = BATCH_REQUESTS_MAX
+            self.max_batch = MAX_BATCH_REQUESTS
 
     def throttle(self, owner: str) -> None:
         """Throttle the connection, because a long batch is in flight. Do nothing if it is throttled already."""
         if not self.is_throttled:
             self.is_throttled = True
-            self.in_flight_max = IN_FLIGHT_AFTER_LONG_MAX
+            self.max_in_flight = MAX_IN_FLIGHT_AFTER_LONG
             self._throttled_owner = owner
             self._turns.began(owner)
 
@@ -60,5 +60,5 @@ class BatchPacer:
         """Undo :meth:`throttle`, because nothing is in flight any more. Do nothing if there is nothing to undo."""
         if self.is_throttled:
             self.is_throttled = False
-            self.in_flight_max = IN_FLIGHT_MAX
+            self.max_in_flight = MAX_IN_FLIGHT
             self._turns.ended(self._throttled_owner)

@@ -32,8 +32,8 @@ from raftq_cluster.servers.text.batch_pacer import BatchPacer
 from raftq_cluster.servers.text.client_deadlines import ClientDeadlines
 from raftq_cluster.servers.text.limits import (
     COUNTED_BYTES,
-    IN_FLIGHT_BYTES_MAX,
     LARGE_BYTES,
+    MAX_IN_FLIGHT_BYTES,
     UNREAD_POLL_S,
     WRITE_HIGH_BYTES,
     Timeouts,
@@ -62,7 +62,7 @@ class Connection(asyncio.Protocol):
     """The server's side of one connection.
 
     Args:
-        authenticator: finds the rights of the client and gives access to the service.
+        authenticator: finds the permissions of the client and gives access to the service.
         limits: all connections of this server.
         acked_ends: see :data:`AckedEnds`.
     """
@@ -89,7 +89,7 @@ class Connection(asyncio.Protocol):
         self._unread = Holding(shares.unread, NO_TOKEN)  # replies that the client has not read
 
         # Reading.
-        self._parser = RequestParser(service.limits.body_bytes_max)
+        self._parser = RequestParser(service.limits.max_body_bytes)
         self._is_reading = True
         self._has_received_eof = False
         self._detects_go_client = acked_ends == "auto"
@@ -100,7 +100,7 @@ class Connection(asyncio.Protocol):
         self._pending: list[Request] = []
         self._pending_bytes = 0
         self._is_start_scheduled = False  # a callback will start pending requests
-        rate = service.limits.text_rate_max
+        rate = service.limits.max_text_rate
         self._rate_limit = TokenBucket(rate, self._loop.time()) if rate else None
         self._pacer = BatchPacer(shares.change_turns)
 
@@ -213,7 +213,7 @@ class Connection(asyncio.Protocol):
     def _start_or_queue(self, requests: list[Request], size_bytes: int) -> None:
         # No need to ask ``_may_start``: bytes are read only while it is true.
         can_start = self._rate_limit is None and not self._pending
-        if can_start and len(requests) <= self._pacer.batch_max:
+        if can_start and len(requests) <= self._pacer.max_batch:
             self._start_batch(requests, size_bytes)
         else:
             self._pending += requests
@@ -267,7 +267,7 @@ class Connection(asyncio.Protocol):
         self._is_start_scheduled = False
         if self._state is _State.LOST:
             return
-        count = self._count_allowed(min(len(self._pending), max(1, self._pacer.batch_max)))
+        count = self._count_allowed(min(len(self._pending), max(1, self._pacer.max_batch)))
         if not count:
             return
         requests = self._pending[:count]
@@ -338,8 +338,8 @@ class Connection(asyncio.Protocol):
         """Return whether the client reads its replies, and is below its limits for requests in flight."""
         return (
             self._is_writable
-            and self._session.in_flight < self._pacer.in_flight_max
-            and self._session.in_flight_bytes < IN_FLIGHT_BYTES_MAX
+            and self._session.in_flight < self._pacer.max_in_flight
+            and self._session.in_flight_bytes < MAX_IN_FLIGHT_BYTES
         )
 
     def _schedule_start(self) -> None:

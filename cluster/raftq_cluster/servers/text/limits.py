@@ -7,18 +7,18 @@ from dataclasses import dataclass
 from typing import Final
 
 # How many requests of one connection start in one turn of the event loop. This is a few milliseconds of work.
-BATCH_REQUESTS_MAX: Final = 1_024
+MAX_BATCH_REQUESTS: Final = 1_024
 # A batch is *long* if starting it takes more CPU time than this. Its connection then starts smaller batches, and takes
 # turns with other clients.
 LONG_BATCH_S: Final = 0.002
 # After a long batch, a connection starts more requests only while fewer than this many are in flight. With two, one
 # request is written to the log while the next one is read.
-IN_FLIGHT_AFTER_LONG_MAX: Final = 2
+MAX_IN_FLIGHT_AFTER_LONG: Final = 2
 # The CPU time of a batch is measured if its requests have at least this average size, and after a long batch.
 LARGE_BYTES: Final = 1_024
 # How many operations and queries of one connection can be unanswered before the node stops reading from it.
-IN_FLIGHT_MAX: Final = 4_096
-IN_FLIGHT_BYTES_MAX: Final = 16 * 2**20  # the same limit for the total size of those requests
+MAX_IN_FLIGHT: Final = 4_096
+MAX_IN_FLIGHT_BYTES: Final = 16 * 2**20  # the same limit for the total size of those requests
 # How many queries of one connection run concurrently. The limit is low because each reply can be large.
 QUERIES_AT_ONCE: Final = 16
 # When a connection's write buffer exceeds this size, the node writes no more replies and starts no more requests.

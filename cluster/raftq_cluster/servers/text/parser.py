@@ -45,13 +45,13 @@ BROKEN: Final = b"broken"
 NO_RID: Final = b"-"
 
 # The longest request line, not counting a body of declared length. Ordinary lines are far shorter.
-LINE_BYTES_MAX: Final = 64 * 1024
+MAX_LINE_BYTES: Final = 64 * 1024
 # The largest oversized body that is skipped. For a larger one, closing the connection is cheaper than reading it.
-SKIPPED_BYTES_MAX: Final = 64 * 1024 * 1024
+MAX_SKIPPED_BYTES: Final = 64 * 1024 * 1024
 
-_RID_MAX: Final = 2**64 - 1
-_RID_DIGITS_MAX: Final = len(str(_RID_MAX))
-_LENGTH_DIGITS_MAX: Final = 18  # a LEN with more digits is refused without being converted
+_MAX_RID: Final = 2**64 - 1
+_MAX_RID_DIGITS: Final = len(str(_MAX_RID))
+_MAX_LENGTH_DIGITS: Final = 18  # a LEN with more digits is refused without being converted
 _ZERO: Final = ord("0")
 _NUL: Final = b"\x00"
 _CR: Final = b"\r"
@@ -96,7 +96,7 @@ class _Head:
         self.body_start = match.end()
         if sign == b"-":
             raise _BrokenStreamError(self.rid, b"LEN cannot be negative")
-        if len(digits) > _LENGTH_DIGITS_MAX:
+        if len(digits) > _MAX_LENGTH_DIGITS:
             raise _BrokenStreamError(self.rid, b"too_large: LEN is beyond every limit")
         self.length = int(digits)
 
@@ -110,17 +110,17 @@ class RequestParser:
     """Reads the requests of one connection.
 
     Args:
-        body_bytes_max: the largest allowed body; a request with a larger one is returned as :data:`TOO_LARGE`.
+        max_body_bytes: the largest allowed body; a request with a larger one is returned as :data:`TOO_LARGE`.
     """
 
-    def __init__(self, body_bytes_max: int) -> None:
+    def __init__(self, max_body_bytes: int) -> None:
         self.sends_nul_after_ack = False
         """Whether a NUL byte has followed an ``ack``, which identifies TaskQ's Go client."""
         self.held_bytes = 0
         """The number of buffered bytes of an incomplete request."""
-        self._body_bytes_max = body_bytes_max
+        self._max_body_bytes = max_body_bytes
         # A line can contain a body, whose size the fast path does not check separately.
-        self._line_bytes_max = min(LINE_BYTES_MAX, body_bytes_max)
+        self._max_line_bytes = min(MAX_LINE_BYTES, max_body_bytes)
         # While buffering: the pieces, and the size below which parsing them again is useless (0 if unknown).
         self._buffered: list[bytes] = []
         self._wanted_bytes = 0
@@ -167,26 +167,26 @@ class RequestParser:
         tail = lines.pop()  # the bytes after the last line end
         # ``_parse_slowly`` takes the further lines of a body from this iterator, so that the loop skips them.
         following = iter(lines)
-        line_bytes_max = self._line_bytes_max
+        max_line_bytes = self._max_line_bytes
         append = requests.append
         for line in following:
             words = line.split(b" ", 4)
             rid = words[0]
             # Such a rid is canonical already: it has no leading zero, and too few digits to exceed the maximum.
-            if rid.isdigit() and rid[0] != _ZERO and len(rid) < _RID_DIGITS_MAX:
+            if rid.isdigit() and rid[0] != _ZERO and len(rid) < _MAX_RID_DIGITS:
                 count = len(words)
                 if count == 5:  # RID enq|call NAME LEN BODY, with the whole body in this line
                     _, verb, name, length, rest = words
-                    fits = length == b"%d" % len(rest) and len(line) <= line_bytes_max
+                    fits = length == b"%d" % len(rest) and len(line) <= max_line_bytes
                     if fits and verb in _COUNTED:
                         append((verb, rid, name, rest))
                         continue
                 elif count == 4:  # RID ack|touch QUEUE ID
                     _, verb, name, rest = words
-                    if verb in _SETTLING and rest.isdigit() and len(line) <= line_bytes_max:
+                    if verb in _SETTLING and rest.isdigit() and len(line) <= max_line_bytes:
                         append((verb, rid, name, rest))
                         continue
-                elif count == 3 and words[1] == _DEQ and len(line) <= line_bytes_max:
+                elif count == 3 and words[1] == _DEQ and len(line) <= max_line_bytes:
                     name = words[2]
                     if name[-1:] != _CR:
                         append((_DEQ, rid, name, b""))
@@ -212,7 +212,7 @@ class RequestParser:
         if len(text) < head.body_end:
             return text
         # Report an oversized body before a missing line end, as happens when the request arrives in pieces.
-        is_too_large = head.length > self._body_bytes_max
+        is_too_large = head.length > self._max_body_bytes
         if is_too_large:
             requests.append(_too_large(head))
         if text[head.body_end :] not in (b"", _CR):
@@ -227,11 +227,11 @@ class RequestParser:
             return
         head = self._parse_head(tail)
         if head is None:
-            if len(tail) > self._line_bytes_max:
+            if len(tail) > self._max_line_bytes:
                 raise self._too_long(tail)
             self._buffer(tail, wanted_bytes=0)
             return
-        is_too_large = head.length > self._body_bytes_max
+        is_too_large = head.length > self._max_body_bytes
         if is_too_large:
             requests.append(_too_large(head))
         # The line feed has not arrived yet, so only the CR of a CRLF may follow the body.
@@ -274,13 +274,13 @@ class RequestParser:
         match = _COUNTED_HEAD.match(text)
         if match is None or not match[_LEN_GROUP].lstrip(b"0"):
             return None
-        if match.end() > self._line_bytes_max:
+        if match.end() > self._max_line_bytes:
             raise self._too_long(text)
         return _Head(match)
 
     def _parse_line_request(self, line: bytes) -> Request:
         """Read a request that ends with its line."""
-        if len(line) > self._line_bytes_max:
+        if len(line) > self._max_line_bytes:
             raise self._too_long(line)
         counted = _COUNTED_HEAD.match(line)
         line = line.removesuffix(_CR)
@@ -312,9 +312,9 @@ class RequestParser:
         return text.lstrip(_NUL)
 
     def _too_long(self, text: bytes) -> _BrokenStreamError:
-        digits, space, _ = text[: self._line_bytes_max].partition(b" ")
+        digits, space, _ = text[: self._max_line_bytes].partition(b" ")
         rid = _canonical_rid(digits) if space and digits.isdigit() else NO_RID
-        why = b"too_large: a line has at most %d bytes" % self._line_bytes_max
+        why = b"too_large: a line has at most %d bytes" % self._max_line_bytes
         return _BrokenStreamError(rid, why)
 
     def _buffer(self, tail: bytes, *, wanted_bytes: int) -> None:
@@ -331,7 +331,7 @@ class RequestParser:
 def _canonical_rid(digits: bytes) -> bytes:
     """Return a rid without leading zeros, as TaskQ echoes it."""
     rid = digits.lstrip(b"0") or b"0"
-    if len(rid) > _RID_DIGITS_MAX or int(rid) > _RID_MAX:
+    if len(rid) > _MAX_RID_DIGITS or int(rid) > _MAX_RID:
         raise _BrokenStreamError(NO_RID, b"a request's id is at most 2^64 - 1")
     return rid
 
@@ -347,7 +347,7 @@ def _join_lines(line: bytes, following: Iterator[bytes], end: int) -> bytes:
 
 
 def _too_large(head: _Head) -> Request:
-    if head.length > SKIPPED_BYTES_MAX:
+    if head.length > MAX_SKIPPED_BYTES:
         raise _BrokenStreamError(head.rid, b"too_large: LEN is beyond every limit")
     return TOO_LARGE, head.rid, head.verb, b"%d" % head.length
 

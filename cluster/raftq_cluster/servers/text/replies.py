@@ -25,7 +25,7 @@ Renderer: TypeAlias = Callable[[bytes, Any, int, Outcome], bytes]
 LINE_END: Final = b"\n"
 SPACE: Final = b" "  # TaskQ's Go client reads the id of an ``acked`` up to a space
 # An error message is truncated to this length, because it can quote the client's input.
-ERROR_BYTES_MAX: Final = 1_000
+MAX_ERROR_BYTES: Final = 1_000
 
 _NO_TASK: Final = NO_TASK.encode()
 _NULL: Final = b"null"  # the body that ``deq`` returns for a task with an empty JSON value
@@ -138,7 +138,7 @@ def error(rid: bytes, refusal: Refusal) -> bytes:
 
 def error_line(rid: bytes, message: bytes) -> bytes:
     """Return an error reply. Whitespace is collapsed, because a line feed in the message would end the reply."""
-    return b"%b error %b\n" % (rid, b" ".join(message.split())[:ERROR_BYTES_MAX])
+    return b"%b error %b\n" % (rid, b" ".join(message.split())[:MAX_ERROR_BYTES])
 
 
 def _refused(rid: bytes, outcome: Outcome) -> bytes:

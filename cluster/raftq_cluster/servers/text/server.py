@@ -17,7 +17,7 @@ class TextServer(Server):
     """Serves one node's service over the text protocol.
 
     Args:
-        authenticator: finds the rights of a client and gives access to the service.
+        authenticator: finds the permissions of a client and gives access to the service.
         host: the address to listen on.
         port: the port to listen on; with 0 the system chooses one.
         acked_ends: whether ``acked`` replies end with a line feed or a space; see :data:`AckedEnds`.
@@ -37,7 +37,7 @@ class TextServer(Server):
     ) -> None:
         service = authenticator.service
         limits = ConnectionLimits(
-            service.limits.connections_max,
+            service.limits.max_connections,
             timeouts or Timeouts(),
             requires_token=not authenticator.is_open,
         )

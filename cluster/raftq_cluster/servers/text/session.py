@@ -4,7 +4,7 @@ A session passes batches to the service, and the replies back to the connection,
 A *query* is a request that runs as a coroutine, such as a read. Operations and queries count as *in flight*, which the
 connection limits. Waiting claims do not count, nor do *long polls* (queries that wait), because they can take minutes.
 
-An *admission* is the result of accepting a token: the service, restricted to that token's rights.
+An *admission* is the result of accepting a token: the service, restricted to that token's permissions.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ class Session:
     """The requests of one connection, from their start to their replies.
 
     Args:
-        authenticator: finds the rights of the client and gives access to the service.
+        authenticator: finds the permissions of the client and gives access to the service.
         send: takes an iterator of lists of replies, and consumes it as fast as the client reads. It can be called
             before ``begin`` returns. It must not raise, because it runs inside a callback of the service.
         assign_owner: assigns the connection to the owner of a token, or to None for a client without a token. Returns a
@@ -55,7 +55,7 @@ class Session:
         self.in_flight = 0
         self.in_flight_bytes = 0
         self.is_paused = False  # True while the client is not reading; no queries start then
-        # The client's rights. ``_switch_admission`` changes ``_service`` and ``_admission`` together.
+        # The client's permissions. ``_switch_admission`` changes ``_service`` and ``_admission`` together.
         self._authenticator = authenticator
         self._service = authenticator.without_token
         self._admission: Admission | None = None  # None until the client has sent a valid token
@@ -85,7 +85,7 @@ class Session:
         Returns:
             The final error reply if no more requests can be read from this client, otherwise ``b""``.
         """
-        # If the tokens were reloaded since the client sent its token, look up its rights again.
+        # If the tokens were reloaded since the client sent its token, look up its permissions again.
         admission = self._admission
         if admission is not None and admission.generation != self._authenticator.generation:
             self._switch_admission(self._authenticator.refresh(admission))
@@ -122,7 +122,7 @@ class Session:
         self.start_queries()
 
     def _authenticate(self, rid: bytes, secret: str) -> None:
-        """Handle an ``auth`` request. After an invalid token, the client loses the rights that it had."""
+        """Handle an ``auth`` request. After an invalid token, the client loses the permissions that it had."""
         try:
             refused = self._switch_admission(self._authenticator.admit(secret))
         except Refusal as refusal:
@@ -135,8 +135,10 @@ class Session:
         self._send(iter(([reply],)))
 
     def _switch_admission(self, admission: Admission | None) -> Refused | None:
-        """Switch to the rights of ``admission``. If its token has too many connections, grant none and return a refusal."""
-        if self._authenticator.is_open:  # the node has no tokens, so every client has all rights
+        """Switch to the permissions of ``admission``. If its token has too many connections, grant none and return a refusal."""
+        if (
+            self._authenticator.is_open
+        ):  # the node has no tokens, so every client has all permissions
             return None
         refused = self._assign_owner(None if admission is None else admission.service.owner)
         if admission is None or refused is not None:

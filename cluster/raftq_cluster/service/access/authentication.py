@@ -1,4 +1,4 @@
-"""Look up the rights of a token, and return the service restricted to these rights.
+"""Look up the permissions of a token, and return the service restricted to these permissions.
 
 Without a tokens file, every client gets the service itself. With one, an invalid token is refused, and a client that
 sends none gets an object that refuses everything (:class:`Unauthenticated`).
@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple, NoReturn
 
-from raftq.wire.tokens import ALL_RIGHTS, TokenReply
+from raftq.wire.tokens import ALL_PERMISSIONS, TokenReply
 from raftq_cluster.auth import sign_in
 from raftq_cluster.auth.issuer import NoAnswerError
 from raftq_cluster.auth.signed_tokens import TokenRefusedError
@@ -17,7 +17,7 @@ from raftq_cluster.auth.tokens import Principal, grant_texts
 from raftq_cluster.backends.api import Question
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.rights import EVERYWHERE
+from raftq_cluster.core.permissions import EVERYWHERE
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
 from raftq_cluster.service.access.permissions import claim_refusal
 from raftq_cluster.service.api import ServiceApi
@@ -32,19 +32,19 @@ _REMOVED_DETAIL: Final = "this token is not known any more"
 
 
 class Admission(NamedTuple):
-    """The service with the rights of a token. It is valid until ``Authenticator.generation`` changes."""
+    """The service with the permissions of a token. It is valid until ``Authenticator.generation`` changes."""
 
     service: ServiceApi
-    digest: str  # the hash of the token, by which its rights are looked up again
-    generation: int  # ``Authenticator.generation`` when the rights were looked up
+    digest: str  # the hash of the token, by which its permissions are looked up again
+    generation: int  # ``Authenticator.generation`` when the permissions were looked up
 
 
 class Authenticator:
     """Gives clients access to one service.
 
     Args:
-        service: the service with all rights.
-        tokens: the tokens file; None: every client has all rights.
+        service: the service with all permissions.
+        tokens: the tokens file; None: every client has all permissions.
         any_host: accept any ``Host`` header if there are no tokens; see ``servers/http/authentication``.
         restricted: makes the service for a token, from the arguments of :class:`AuthorizedService`. A node with a policy
             agent passes a function that makes a ``PolicyService``.
@@ -79,7 +79,7 @@ class Authenticator:
         return 0 if self._tokens is None else self._tokens.generation
 
     def admit(self, secret: str) -> Admission:
-        """Return the service with the rights of a token. If clients need no token, any secret is accepted.
+        """Return the service with the permissions of a token. If clients need no token, any secret is accepted.
 
         Raises:
             Refusal: ``unauthenticated``; ``unavailable`` if the token's issuer has not answered yet.
@@ -98,7 +98,7 @@ class Authenticator:
         return admission
 
     def refresh(self, admission: Admission) -> Admission | None:
-        """Return an admission with the token's present rights, or None if the token was removed."""
+        """Return an admission with the token's present permissions, or None if the token was removed."""
         tokens = self._tokens
         if tokens is None or admission.generation == tokens.generation:
             return admission
@@ -156,7 +156,7 @@ class Unauthenticated(AuthorizedService):
 
     def __init__(self, service: Service) -> None:
         super().__init__(service, Principal(NO_TOKEN, ()))
-        # Otherwise the shards would treat it as a token without rights, and not refuse it as ``unauthenticated``.
+        # Otherwise the shards would treat it as a token without permissions, and not refuse it as ``unauthenticated``.
         self.shards = None
 
     def checked(self, operation: Operation) -> Refused:
@@ -202,8 +202,8 @@ def require_overview(service: ServiceApi) -> None:
 
 
 def token_of(service: ServiceApi) -> TokenReply:
-    """Return the name and the rights of the token to which a service is restricted."""
+    """Return the name and the permissions of the token to which a service is restricted."""
     if not isinstance(service, AuthorizedService):
-        return TokenReply(name="", rights=[f"{ALL_RIGHTS}:{EVERYWHERE}"])
+        return TokenReply(name="", permissions=[f"{ALL_PERMISSIONS}:{EVERYWHERE}"])
     principal = service.principal
-    return TokenReply(name=principal.name, rights=grant_texts(principal.grants))
+    return TokenReply(name=principal.name, permissions=grant_texts(principal.grants))

@@ -1,6 +1,6 @@
-"""Restrict the service to the rights of one token: refuse what it must not do, hide what it must not read.
+"""Restrict the service to the permissions of one token: refuse what it must not do, hide what it must not read.
 
-*Grants* are a token's rights, as pairs of a queue pattern and a bit mask. ``access.permissions`` checks operations against
+*Grants* are a token's permissions, as pairs of a queue pattern and a bit mask. ``access.permissions`` checks operations against
 them. Queries are checked here, and their answers are filtered. Source: ``docs/security.md``.
 """
 
@@ -22,11 +22,11 @@ from raftq_cluster.backends.api import (
     WorkerStatus,
 )
 from raftq_cluster.backends.sinks import submitted
-from raftq_cluster.core import queries, rights
+from raftq_cluster.core import permissions, queries
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, QueueTotals, Refused, TaskRow, Transacted
-from raftq_cluster.core.rights import EVERYWHERE, Grants, allows, covers, overlaps
+from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers, overlaps
 from raftq_cluster.service.access.permissions import AUTHORIZERS, Caller, key_suffix_of
 from raftq_cluster.service.events.view import EventView
 from raftq_cluster.service.refusals import refusal_of
@@ -41,7 +41,7 @@ class _Wait(NamedTuple):
 
 
 class AuthorizedWaits:
-    """Tracks the waiting claims of all tokens, so that their rights can be checked again when the tokens change."""
+    """Tracks the waiting claims of all tokens, so that their permissions can be checked again when the tokens change."""
 
     def __init__(self, service: Service) -> None:
         self._service = service
@@ -87,13 +87,13 @@ class AuthorizedWaits:
 
 
 class AuthorizedService:
-    """A :class:`~raftq_cluster.service.api.ServiceApi` with the rights of one token.
+    """A :class:`~raftq_cluster.service.api.ServiceApi` with the permissions of one token.
 
     Args:
-        service: the service with all rights.
-        principal: the token's name and rights.
+        service: the service with all permissions.
+        principal: the token's name and permissions.
         digest: hash of the token; ``waits`` stores its waiting claims under it.
-        waits: waiting claims of all tokens, so that they can end when their token loses its rights.
+        waits: waiting claims of all tokens, so that they can end when their token loses its permissions.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class AuthorizedService:
     # --- operations ---------------------------------------------------------------------------
 
     def checked(self, operation: Operation) -> Operation | Refused:
-        """Check the token's rights. Return the operation in its form for the log, or a refusal."""
+        """Check the token's permissions. Return the operation in its form for the log, or a refusal."""
         kind = operation[0]
         authorize = AUTHORIZERS.get(kind)
         if authorize is None:
@@ -168,7 +168,7 @@ class AuthorizedService:
 
     def _may_see_value(self, row: TaskRow) -> bool:
         grants, queue = self._grants, row.queue
-        return allows(grants, rights.READ, queue) or allows(grants, rights.CLAIM, queue)
+        return allows(grants, permissions.READ, queue) or allows(grants, permissions.CLAIM, queue)
 
     def claim(self, claim: Claim, wait_ms: int, sink: Sink) -> Callable[[], None]:
         """Claim and wait for a task, if the token may claim from all the queues."""
@@ -209,7 +209,7 @@ class AuthorizedService:
             case queries.DryRun():
                 return await self._read_dry_run(query, stale=stale)
             case queries.Failures() | queries.OneFailure() | queries.StuckQueues():
-                if not covers(self._grants, rights.READ, EVERYWHERE):
+                if not covers(self._grants, permissions.READ, EVERYWHERE):
                     query = query._replace(grants=self._grants)
             # All others are answered completely, or refused.
             case _:
@@ -219,36 +219,38 @@ class AuthorizedService:
     def _require_for(self, query: Question) -> None:
         match query:
             case queries.Docs():
-                self._require(rights.READ, query.namespace)
+                self._require(permissions.READ, query.namespace)
             case queries.GroupUse():
-                self._require(rights.READ, query.queue)
+                self._require(permissions.READ, query.queue)
             case queries.Time():
                 pass  # needs no right
             case _:
-                self._require(rights.ADMIN, EVERYWHERE)
+                self._require(permissions.ADMIN, EVERYWHERE)
 
     async def _read_tasks(self, query: queries.Tasks, *, stale: bool) -> Answer:
-        if covers(self._grants, rights.READ, EVERYWHERE):
+        if covers(self._grants, permissions.READ, EVERYWHERE):
             return await self._read(query, stale=stale)
         if query.queue:
-            self._require(rights.READ, query.queue)
+            self._require(permissions.READ, query.queue)
             return await self._read(query, stale=stale)
         # A query without a queue names ids. Read all of them and apply the limit after filtering, because a list that
         # hidden tasks have shortened would reveal them.
         everything = query._replace(limit=max(query.limit, len(query.ids)))
         answer = await self._read(everything, stale=stale)
-        rows = [row for row in answer.value if allows(self._grants, rights.READ, row.queue)]
+        rows = [row for row in answer.value if allows(self._grants, permissions.READ, row.queue)]
         return Answer(answer.index, rows[: query.limit])
 
     async def _read_page(self, page: TaskPage, *, stale: bool) -> Answer:
         if page.query.queue:
-            self._require(rights.READ, page.query.queue)
+            self._require(permissions.READ, page.query.queue)
         rows: list[TaskRow] = []
         while True:  # refill the page, because a short page would reveal hidden tasks
             query = page.query._replace(limit=page.query.limit - len(rows))
             answer = await self._read(page._replace(query=query), stale=stale)
             listing = answer.value  # with ``after``, the rows can come from many queues
-            rows += [row for row in listing.rows if allows(self._grants, rights.READ, row.queue)]
+            rows += [
+                row for row in listing.rows if allows(self._grants, permissions.READ, row.queue)
+            ]
             if page.query.queue or not listing.next or len(rows) == page.query.limit:
                 return Answer(answer.index, listing._replace(rows=rows))
             page = page._replace(cursor=listing.next)
@@ -267,12 +269,14 @@ class AuthorizedService:
 
     async def _read_settings(self, query: queries.AllSettings, *, stale: bool) -> Answer:
         answer = await self._read(query, stale=stale)
-        either = rights.READ | rights.ADMIN  # an admin must see the settings to change them
+        either = (
+            permissions.READ | permissions.ADMIN
+        )  # an admin must see the settings to change them
         rows = [row for row in answer.value if overlaps(self._grants, either, row.pattern)]
         return Answer(answer.index, rows)
 
     async def _read_dry_run(self, query: queries.DryRun, *, stale: bool) -> Answer:
-        """Check rights as for a real run: for inserts and docs here, for existing tasks in the state machine."""
+        """Check permissions as for a real run: for inserts and docs here, for existing tasks in the state machine."""
         checked = self.checked(query.modify)
         if isinstance(checked, Refused):
             return Answer(self._service.status().index, checked)
@@ -290,7 +294,9 @@ class AuthorizedService:
         """Return the workers of the queues that the token may read, without their other queues."""
         visible = []
         for node, worker in self._service.workers():
-            queues = [name for name in worker.queues if allows(self._grants, rights.READ, name)]
+            queues = [
+                name for name in worker.queues if allows(self._grants, permissions.READ, name)
+            ]
             if queues:
                 visible.append((node, worker._replace(queues=tuple(queues))))
         return visible
@@ -306,34 +312,34 @@ class AuthorizedService:
 
     def require_overview(self) -> None:
         """Raise ``forbidden`` unless the token has read or admin everywhere, because metrics cover all queues."""
-        if not covers(self._grants, rights.ADMIN, EVERYWHERE):
-            self._require(rights.READ, EVERYWHERE)
+        if not covers(self._grants, permissions.ADMIN, EVERYWHERE):
+            self._require(permissions.READ, EVERYWHERE)
 
     async def change_members(self, change: MemberChange) -> None:
         """Change the members. Raises ``forbidden`` without admin everywhere."""
-        self._require(rights.ADMIN, EVERYWHERE)
+        self._require(permissions.ADMIN, EVERYWHERE)
         await self._service.change_members(change)
 
     async def verify(self, entry: int) -> Verification:
         """Compare the states of all nodes. Raises ``forbidden`` without admin everywhere."""
-        self._require(rights.ADMIN, EVERYWHERE)
+        self._require(permissions.ADMIN, EVERYWHERE)
         return await self._service.verify(entry)
 
     def export(self, *, stale: bool = False) -> AsyncIterator[bytes]:
         """Export the whole state as a file. Raises ``forbidden`` without admin everywhere."""
-        self._require(rights.ADMIN, EVERYWHERE)
+        self._require(permissions.ADMIN, EVERYWHERE)
         return self._service.export(stale=stale, owner=self.owner)
 
     async def import_state(
         self, chunks: AsyncIterator[bytes], *, is_paused: bool = False, replaces: bool = False
     ) -> ImportReply:
         """Import the state from an export file. Raises ``forbidden`` without admin everywhere."""
-        self._require(rights.ADMIN, EVERYWHERE)
+        self._require(permissions.ADMIN, EVERYWHERE)
         return await self._service.import_state(chunks, is_paused=is_paused, replaces=replaces)
 
     async def abandon_import(self) -> AbandonReply:
         """Drop an unfinished import. Raises ``forbidden`` without admin everywhere."""
-        self._require(rights.ADMIN, EVERYWHERE)
+        self._require(permissions.ADMIN, EVERYWHERE)
         return await self._service.abandon_import()
 
     def _require(self, right: int, pattern: str) -> None:
@@ -343,9 +349,9 @@ class AuthorizedService:
 
 def readable(query: queries.Queues, grants: Grants) -> queries.Queues | None:
     """Narrow a query for queues to those that the grants allow to read; None if there are none."""
-    if covers(grants, rights.READ, EVERYWHERE):
+    if covers(grants, permissions.READ, EVERYWHERE):
         return query
-    permitted = [pattern for pattern, granted in grants if granted & rights.READ]
+    permitted = [pattern for pattern, granted in grants if granted & permissions.READ]
     requested = [f"{prefix}*" for prefix in query.prefixes] + list(query.names)
     overlap = {
         _narrower(pattern, other) for pattern in permitted for other in requested or (EVERYWHERE,)
@@ -359,6 +365,6 @@ def readable(query: queries.Queues, grants: Grants) -> queries.Queues | None:
 
 def _narrower(first: str, second: str) -> str:
     """Return the intersection of two patterns, which is the narrower one; "" if they do not overlap."""
-    if rights.includes(first, second):
+    if permissions.includes(first, second):
         return second
-    return first if rights.includes(second, first) else ""
+    return first if permissions.includes(second, first) else ""

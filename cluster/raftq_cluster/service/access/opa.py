@@ -1,15 +1,15 @@
 """Let a policy agent decide about what the tokens file does not allow.
 
-For each request, the node finds which rights it needs on which queues and namespaces, and which of them the token lacks.
+For each request, the node finds which permissions it needs on which queues and namespaces, and which of them the token lacks.
 
 1. If none is missing, the agent is not asked.
-2. Otherwise the agent is asked about all missing rights together. If it allows them, they are granted.
+2. Otherwise the agent is asked about all missing permissions together. If it allows them, they are granted.
 3. If it refuses, it is asked about each right alone, and those that it allows are granted. An operation is then still
    refused, but its error names a right that is really missing. A listing, or a read of tasks by id, is filtered
-   instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these rights
+   instead of refused: it returns the queues or tasks that these grants cover. If the agent allows these permissions
    alone but not together, none is granted.
 
-An ``AuthorizedService`` then does the request, with the token's rights plus the granted ones. It and the state machine
+An ``AuthorizedService`` then does the request, with the token's permissions plus the granted ones. It and the state machine
 check them as usual, so a task that moves to another queue meanwhile cannot be used to evade the policy.
 
 The agent is not asked about ``admin``, nor about requests that name no queue and no task, such as one for all events.
@@ -27,35 +27,35 @@ from raftq_cluster.backends.api import Answer, Question, Sink, TaskPage, WorkerS
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
 from raftq_cluster.core import queries
-from raftq_cluster.core.handlers.authorization import required_rights
+from raftq_cluster.core.handlers.authorization import required_permissions
 from raftq_cluster.core.handlers.named_ids import queues_in
 from raftq_cluster.core.operations import Claim, Operation
 from raftq_cluster.core.outcomes import Outcome, Refused
-from raftq_cluster.core.rights import CLAIM, READ, Grants, covers
+from raftq_cluster.core.permissions import CLAIM, READ, Grants, covers
 from raftq_cluster.service.access.authorization import AuthorizedService, AuthorizedWaits
-from raftq_cluster.service.access.permissions import RIGHT_TO_SETTLE, rights_for_docs
+from raftq_cluster.service.access.permissions import RIGHT_TO_SETTLE, permissions_for_docs
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.service import Service
 from raftq_cluster.service.waiters import NO_TASKS
 
 WAIT_MS: Final = 30_000  # the agent is asked again about a waiting claim at this interval
-# If more rights than this are missing, step 3 is skipped and none is granted, because each costs a query to the agent.
-# A listing is then refused. A read by id uses only the token's own rights, because a refusal would reveal hidden tasks.
-SEPARATE_CHECKS_MAX: Final = 10
+# If more permissions than this are missing, step 3 is skipped and none is granted, because each costs a query to the agent.
+# A listing is then refused. A read by id uses only the token's own permissions, because a refusal would reveal hidden tasks.
+MAX_SEPARATE_CHECKS: Final = 10
 _LISTING_TOO_WIDE: Final = (
-    f"the policy does not allow all of this list: ask for at most {SEPARATE_CHECKS_MAX} names"
-    f" or {SEPARATE_CHECKS_MAX // 2} prefixes at a time"
+    f"the policy does not allow all of this list: ask for at most {MAX_SEPARATE_CHECKS} names"
+    f" or {MAX_SEPARATE_CHECKS // 2} prefixes at a time"
 )
 _Listing: TypeAlias = queries.Queues | queries.LargestQueues | queries.Namespaces
 
 
 class PolicyService(AuthorizedService):
-    """The service for one token, with additional rights that a policy agent grants for each request.
+    """The service for one token, with additional permissions that a policy agent grants for each request.
 
     Args:
-        service: the service with all rights.
-        principal: the token's name, rights and claims.
-        agent: decides about the rights that the token lacks.
+        service: the service with all permissions.
+        principal: the token's name, permissions and claims.
+        agent: decides about the permissions that the token lacks.
         digest: as for :class:`AuthorizedService`.
         waits: as for :class:`AuthorizedService`.
     """
@@ -73,7 +73,7 @@ class PolicyService(AuthorizedService):
         self._agent = agent
         self._submit_lock = asyncio.Lock()  # keeps operations in the order of their submission
         self._tasks: set[asyncio.Task[None]] = set()
-        # The service with the rights of the last ``read``, which ``workers`` uses.
+        # The service with the permissions of the last ``read``, which ``workers`` uses.
         self._last_reader = AuthorizedService(service, principal)
 
     def submit(self, operations: Sequence[Operation], sink: Sink) -> None:
@@ -116,10 +116,10 @@ class PolicyService(AuthorizedService):
         return answer
 
     def workers(self) -> list[tuple[str, WorkerStatus]]:
-        """Return the workers that are visible with the rights of this token's latest :meth:`read`.
+        """Return the workers that are visible with the permissions of this token's latest :meth:`read`.
 
         This method cannot await the agent. To see the workers of a queue that only the agent allows, read that queue
-        first, and await nothing in between, because another read would replace the rights.
+        first, and await nothing in between, because another read would replace the permissions.
         """
         return self._last_reader.workers()
 
@@ -142,7 +142,7 @@ class PolicyService(AuthorizedService):
             return Refused(refusal.code, refusal.detail)
 
     async def _service_for(self, *requests: Operation | Question) -> AuthorizedService:
-        """Return a service with the token's rights, plus those that the agent grants for these requests.
+        """Return a service with the token's permissions, plus those that the agent grants for these requests.
 
         The agent is told one claimant, that of the last request. So pass several requests only if the others have no
         claimant, as in ``[Forget, operation]`` from ``dialects/entroq/retries``.
@@ -158,28 +158,30 @@ class PolicyService(AuthorizedService):
         claimant = _caller_of(_unwrap(requests[-1]))
         is_listing = isinstance(requests[-1], _Listing)
         granted = (
-            await self._granted_rights(claimant, missing, is_listing=is_listing) if missing else ()
+            await self._granted_permissions(claimant, missing, is_listing=is_listing)
+            if missing
+            else ()
         )
         principal = self.principal._replace(grants=(*self._grants, *granted))
         return AuthorizedService(self._service, principal, digest=self._digest, waits=self._waits)
 
-    async def _granted_rights(
+    async def _granted_permissions(
         self, claimant: str, missing: Sequence[Need], *, is_listing: bool
     ) -> Grants:
-        """Return the rights that the agent grants."""
+        """Return the permissions that the agent grants."""
         if await self._ask_agent(claimant, missing):
             return _grants_of(missing)
-        if len(missing) <= SEPARATE_CHECKS_MAX:
-            return await self._rights_granted_alone(claimant, missing)
+        if len(missing) <= MAX_SEPARATE_CHECKS:
+            return await self._permissions_granted_alone(claimant, missing)
         if is_listing:
             # Without the grants, the client would take a shortened list for a complete one.
             raise Refusal("forbidden", _LISTING_TOO_WIDE)
         return ()
 
-    async def _rights_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
-        """Ask about each of the rights that the agent has refused together, and grant those that it allows."""
+    async def _permissions_granted_alone(self, claimant: str, missing: Sequence[Need]) -> Grants:
+        """Ask about each of the permissions that the agent has refused together, and grant those that it allows."""
         # Also ask about reading, because an error may give details only about queues that the client may read. The
-        # request does not need these extra rights, so they are no part of the combination that is checked below.
+        # request does not need these extra permissions, so they are no part of the combination that is checked below.
         reads = [need._replace(right=READ) for need in missing]
         allowed = [need for need in {*missing, *reads} if await self._ask_agent(claimant, [need])]
         refused = [need for need in missing if need not in allowed]
@@ -245,15 +247,15 @@ def _tasks_in(request: Any) -> Sequence[str]:
 
 
 def _needs(request: Any, queues: Mapping[str, str]) -> Iterator[Need]:
-    """Yield the rights that a request needs. ``queues`` maps its task ids to queues."""
+    """Yield the permissions that a request needs. ``queues`` maps its task ids to queues."""
     match request:
         case op.Modify() | op.Transact():
             # Stored values are not read, because they can be large and in another shard. So a move of a job's recorded
             # steps is refused unless it sends the value, or the token itself has ``change`` on the destination.
-            required = required_rights(request, lambda id_: queues.get(id_, ""))
+            required = required_permissions(request, lambda id_: queues.get(id_, ""))
             for _id, right, queue, _is_source in required:
                 yield Need(right, queue)
-            for right, namespace in rights_for_docs(getattr(request, "docs", op.DocParts())):
+            for right, namespace in permissions_for_docs(getattr(request, "docs", op.DocParts())):
                 yield Need(right, namespace, is_namespace=True)
         case op.Renew():
             yield from (Need(CLAIM, queue) for queue in queues.values())

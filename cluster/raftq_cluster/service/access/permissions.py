@@ -2,7 +2,7 @@
 
 The queues and namespaces that an operation names are checked here. But only the state machine knows the queue of an
 existing task. So changes, deletes, depends and renewals are wrapped in ``op.Restricted``, which carries the token's
-rights into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags behind
+permissions into the log, and :mod:`raftq_cluster.core.handlers.authorization` checks them there. A node that lags behind
 therefore cannot be used to evade the check.
 
 An operation's ``key`` is its idempotency key, and its ``mark`` is a fingerprint of the request. In the log, ``key`` has
@@ -17,51 +17,53 @@ from typing import Any, Final, NamedTuple
 from raftq_cluster.auth.tokens import Principal
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core import rights
+from raftq_cluster.core import permissions
 from raftq_cluster.core.handlers.authorization import forbidden
 from raftq_cluster.core.operations import Operation
 from raftq_cluster.core.outcomes import Refused
-from raftq_cluster.core.rights import EVERYWHERE, Grants, allows, covers
+from raftq_cluster.core.permissions import EVERYWHERE, Grants, allows, covers
 
 _MARK_BYTES: Final = 8  # the same length as in ``requests``
 # The right that each action needs. Ack deletes the task; touch and nack only change its lease.
 RIGHT_TO_SETTLE: Final = {
-    dialect.ACK: rights.DELETE,
-    dialect.TOUCH: rights.CLAIM,
-    dialect.NACK: rights.CLAIM,
+    dialect.ACK: permissions.DELETE,
+    dialect.TOUCH: permissions.CLAIM,
+    dialect.NACK: permissions.CLAIM,
 }
 
 
 class Caller(NamedTuple):
-    """The name and rights of a token."""
+    """The name and permissions of a token."""
 
     name: str
-    grants: Grants  # pairs of a queue pattern and a bit mask of rights
+    grants: Grants  # pairs of a queue pattern and a bit mask of permissions
     key_suffix: str  # " NAME", appended to its idempotency keys
 
 
 def key_suffix_of(principal: Principal) -> str:
-    """Return the suffix of a token's keys. A token with all rights is marked as exempt from the quotas of tokens."""
-    prefix = op.UNLIMITED if _has_everywhere(principal.grants, rights.ALL) else ""
+    """Return the suffix of a token's keys. A token with all permissions is marked as exempt from the quotas of tokens."""
+    prefix = op.UNLIMITED if _has_everywhere(principal.grants, permissions.ALL) else ""
     return f" {prefix}{principal.name}"
 
 
 def claim_refusal(principal: Principal | Caller, claim: op.Claim) -> Refused | None:
     """Return a refusal if the principal may not claim from one of the claim's queues; otherwise None."""
     for queue in claim.queues:
-        if not allows(principal.grants, rights.CLAIM, queue):
-            return forbidden(rights.CLAIM, queue)
+        if not allows(principal.grants, permissions.CLAIM, queue):
+            return forbidden(permissions.CLAIM, queue)
     return None
 
 
 def _insert_refusal(grants: Grants, inserts: Sequence[op.Insert]) -> Refused | None:
     for insert in inserts:
-        right = rights.right_to_insert(insert.queue)
+        right = permissions.right_to_insert(insert.queue)
         if not allows(grants, right, insert.queue):
             return forbidden(right, insert.queue)
         # Workers trust the recorded steps of a job, so a client that may only insert must not forge them.
-        if rights.has_steps(insert.value) and not allows(grants, rights.CHANGE, insert.queue):
-            return forbidden(rights.CHANGE, insert.queue)
+        if permissions.has_steps(insert.value) and not allows(
+            grants, permissions.CHANGE, insert.queue
+        ):
+            return forbidden(permissions.CHANGE, insert.queue)
     return None
 
 
@@ -70,17 +72,19 @@ def _authorize_claim(caller: Caller, claim: op.Claim) -> Operation | Refused:
 
 
 def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
-    """Check the inserts. Leave the other parts to the state machine, unless the token has their rights everywhere."""
+    """Check the inserts. Leave the other parts to the state machine, unless the token has their permissions everywhere."""
     refused = _insert_refusal(caller.grants, modify.inserts)
     if refused is not None:
         return refused
     needed = 0
     if modify.changes:
-        needed |= rights.CHANGE | rights.DELETE | rights.INSERT  # a change may be a move
+        needed |= (
+            permissions.CHANGE | permissions.DELETE | permissions.INSERT
+        )  # a change may be a move
     if modify.deletes:
-        needed |= rights.DELETE
+        needed |= permissions.DELETE
     if modify.depends:
-        needed |= rights.READ
+        needed |= permissions.READ
     if needed and not _has_everywhere(caller.grants, needed):
         return _restricted(caller, modify)
     return _with_token_key(caller, modify)
@@ -89,13 +93,13 @@ def _authorize_modify(caller: Caller, modify: op.Modify) -> Operation | Refused:
 def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Refused:
     """Check the inserts and the docs. Leave the parts that name existing tasks to the state machine.
 
-    Unlike a ``Modify``, a transaction with such parts is wrapped even if the token has their rights everywhere. That
+    Unlike a ``Modify``, a transaction with such parts is wrapped even if the token has their permissions everywhere. That
     shortcut only saves work, and most modifications are not transactions.
     """
     refused = _insert_refusal(caller.grants, transact.inserts)
     if refused is not None:
         return refused
-    for right, namespace in rights_for_docs(transact.docs):
+    for right, namespace in permissions_for_docs(transact.docs):
         if not allows(caller.grants, right, namespace):
             return forbidden(right, namespace)
     if transact.changes or transact.deletes or transact.depends or transact.links:
@@ -103,14 +107,14 @@ def _authorize_transact(caller: Caller, transact: op.Transact) -> Operation | Re
     return _with_token_key(caller, transact)
 
 
-def rights_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
+def permissions_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
     """Yield ``(right, namespace)`` for each part of a transaction that concerns docs."""
     for right, parts in (
-        (rights.INSERT, docs.inserts),
-        (rights.CHANGE, docs.changes),
-        (rights.DELETE, docs.deletes),
-        (rights.READ, docs.depends),
-        (rights.CLAIM, docs.leases),
+        (permissions.INSERT, docs.inserts),
+        (permissions.CHANGE, docs.changes),
+        (permissions.DELETE, docs.deletes),
+        (permissions.READ, docs.depends),
+        (permissions.CLAIM, docs.leases),
     ):
         for part in parts:
             yield right, part.namespace
@@ -118,12 +122,12 @@ def rights_for_docs(docs: op.DocParts) -> Iterator[tuple[int, str]]:
 
 def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Refused:
     for doc_set in claim.sets:
-        if not allows(caller.grants, rights.CLAIM, doc_set.namespace):
-            return forbidden(rights.CLAIM, doc_set.namespace)
+        if not allows(caller.grants, permissions.CLAIM, doc_set.namespace):
+            return forbidden(permissions.CLAIM, doc_set.namespace)
     task_id, _version, _queue = claim.task
     checked: Any
     # A claim that names a task needs the right to read that task, whose queue only the state machine knows.
-    if task_id and not _has_everywhere(caller.grants, rights.READ):
+    if task_id and not _has_everywhere(caller.grants, permissions.READ):
         checked = _restricted(caller, claim)
     else:
         checked = _with_token_key(caller, claim)
@@ -135,7 +139,7 @@ def _authorize_claim_docs(caller: Caller, claim: op.ClaimDocs) -> Operation | Re
 
 
 def _authorize_renew(caller: Caller, renew: op.Renew) -> Operation | Refused:
-    if _has_everywhere(caller.grants, rights.CLAIM):
+    if _has_everywhere(caller.grants, permissions.CLAIM):
         return _with_token_key(caller, renew)
     return _restricted(caller, renew)
 
@@ -149,8 +153,8 @@ def _authorize_settle(caller: Caller, settle: dialect.Settle) -> Operation | Ref
 
 def _authorize_configure(caller: Caller, configure: op.Configure) -> Operation | Refused:
     """Check the pattern. If the request names no author (``claimant``), the token is the author."""
-    if not covers(caller.grants, rights.ADMIN, configure.pattern):
-        return forbidden(rights.ADMIN, configure.pattern)
+    if not covers(caller.grants, permissions.ADMIN, configure.pattern):
+        return forbidden(permissions.ADMIN, configure.pattern)
     return _with_token_key(caller, configure._replace(claimant=configure.claimant or caller.name))
 
 
@@ -183,12 +187,12 @@ AUTHORIZERS: Final[dict[int, Callable[[Caller, Any], Operation | Refused]]] = {
 
 
 def _has_everywhere(grants: Grants, wanted: int) -> bool:
-    """Return whether the grants have all rights of the bit mask ``wanted`` in every queue."""
-    return all(covers(grants, right, EVERYWHERE) for right in rights.NAMES if right & wanted)
+    """Return whether the grants have all permissions of the bit mask ``wanted`` in every queue."""
+    return all(covers(grants, right, EVERYWHERE) for right in permissions.NAMES if right & wanted)
 
 
 def _restricted(caller: Caller, operation: Any) -> op.Restricted:
-    """Wrap an operation with the token's rights, so that the state machine checks them."""
+    """Wrap an operation with the token's permissions, so that the state machine checks them."""
     bare = operation._replace(key="", mark=b"")  # the wrapper carries key and mark
     key, mark = _token_key_and_mark(caller, operation) if operation.key else ("", b"")
     return op.Restricted(op.RESTRICTED, key, mark, tuple(caller.grants), bare)

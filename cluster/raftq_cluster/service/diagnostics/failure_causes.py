@@ -28,21 +28,21 @@ from raftq_cluster.service.protocol.responses import failure_document
 from raftq_cluster.service.refusals import Refusal
 from raftq_cluster.service.workers import host_of, release_of
 
-OTHERS_MAX: Final = 50  # sample size of the tasks without an error, for comparison
+MAX_OTHERS: Final = 50  # sample size of the tasks without an error, for comparison
 # Sample size of the completed tasks, whose workers are compared with the workers of the failed tasks.
-DONE_MAX: Final = 200
-VALUE_BYTES_MAX: Final = 16 * 1024  # a task with a larger value is skipped
-FIELDS_MAX: Final = 100  # fields of a value that are examined
-TEXT_MAX: Final = 200  # a field with more characters is not a trait
+MAX_DONE: Final = 200
+MAX_VALUE_BYTES: Final = 16 * 1024  # a task with a larger value is skipped
+MAX_FIELDS: Final = 100  # fields of a value that are examined
+MAX_TEXT: Final = 200  # a field with more characters is not a trait
 JUST_BEFORE_MS: Final = 600_000  # changes up to this long before the first failure are reported
-CHANGES_MAX: Final = 10
-TRAITS_MAX: Final = 5
-TASKS_MIN: Final = 3  # with fewer failed tasks, no trait is reported
-SHARED_MIN: Final = 0.5  # a trait is reported only if this fraction of failed tasks has it
+MAX_CHANGES: Final = 10
+MAX_TRAITS: Final = 5
+MIN_TASKS: Final = 3  # with fewer failed tasks, no trait is reported
+MIN_SHARED: Final = 0.5  # a trait is reported only if this fraction of failed tasks has it
 # That fraction must exceed the fraction among the other tasks by this much, because a trait of all tasks explains
 # nothing.
-EXCESS_MIN: Final = 0.2
-P_VALUE_MAX: Final = 0.01  # the significance level (p-value) that a trait must reach
+MIN_EXCESS: Final = 0.2
+MAX_P_VALUE: Final = 0.01  # the significance level (p-value) that a trait must reach
 
 _HEADER: Final = "#"  # the field of a job's value that holds metadata instead of an argument
 
@@ -84,7 +84,7 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
         failure=failure_document(failure),
         looked_at=len(failed),
         others=len(others),
-        shared=shared[:TRAITS_MAX],
+        shared=shared[:MAX_TRAITS],
         before=await _changes_before(service, failure),
         since=service.events().since_ms,
     )
@@ -93,14 +93,14 @@ async def explain(service: ServiceApi, request: FailureRequest) -> tuple[int, Fa
 
 async def _read_tasks(service: ServiceApi, queue: str, ids: tuple[str, ...] = ()) -> list[TaskRow]:
     """Read tasks of a queue, skipping those with large values. Return [] if the caller may not read the queue."""
-    query = Tasks(queue, claimant="", ids=ids, limit=len(ids) or OTHERS_MAX, omit_values=False)
+    query = Tasks(queue, claimant="", ids=ids, limit=len(ids) or MAX_OTHERS, omit_values=False)
     try:
         rows: list[TaskRow] = (await service.read(query, stale=True)).value
     except Refusal as refusal:
         if refusal.code != "forbidden":
             raise
         return []
-    return [row for row in rows if len(row.value) <= VALUE_BYTES_MAX]
+    return [row for row in rows if len(row.value) <= MAX_VALUE_BYTES]
 
 
 # --- what they share -----------------------------------------------------------------------------
@@ -115,21 +115,21 @@ def _traits(row: TaskRow) -> Iterator[Trait]:
         return
     if not isinstance(value, dict):
         return
-    for name, field_value in islice(value.items(), FIELDS_MAX):
+    for name, field_value in islice(value.items(), MAX_FIELDS):
         if name == _HEADER or isinstance(field_value, dict | list):
             continue
         text = field_value if isinstance(field_value, str) else json.dumps(field_value)
-        if len(text) <= TEXT_MAX:
+        if len(text) <= MAX_TEXT:
             yield Trait("value", name, text)
 
 
 def _shared_traits(failed: Sequence[Traits], others: Sequence[Traits]) -> Iterator[SharedTrait]:
     """Yield the traits that at least half of the failed tasks have, and other tasks significantly less often."""
-    if len(failed) < TASKS_MIN:
+    if len(failed) < MIN_TASKS:
         return
     among_others = _count(others)
     for trait, tasks in _count(failed).items():
-        if tasks / len(failed) < SHARED_MIN:
+        if tasks / len(failed) < MIN_SHARED:
             continue
         shared = SharedTrait(
             kind=trait.kind,
@@ -141,7 +141,7 @@ def _shared_traits(failed: Sequence[Traits], others: Sequence[Traits]) -> Iterat
             others_of=len(others),
         )
         p_value = _p_value(tasks, len(failed), among_others[trait], len(others))
-        if not others or (_excess(shared) > EXCESS_MIN and p_value <= P_VALUE_MAX):
+        if not others or (_excess(shared) > MIN_EXCESS and p_value <= MAX_P_VALUE):
             yield shared
 
 
@@ -176,7 +176,7 @@ async def _shared_workers(
     begin_ms = min(row.modified for row in failed)
     ids = [row.id for row in failed]
     failed_events = await events.of_queue(failure.origin, kind, begin_ms, len(ids), ids)
-    done_events = await events.of_queue(failure.origin, "done", begin_ms, DONE_MAX)
+    done_events = await events.of_queue(failure.origin, "done", begin_ms, MAX_DONE)
     failed_traits = [_worker_traits(event) for event in failed_events]
     done_traits = [_worker_traits(event) for event in done_events]
     shared = list(_shared_traits(failed_traits, done_traits))
@@ -213,7 +213,7 @@ async def _changes_before(service: ServiceApi, failure: Failure) -> list[PriorCh
     ]
     changes += await _changes_of_nodes(service)
     recent = [change for change in changes if begin_ms < change.at <= failure.first]
-    return sorted(recent, key=lambda change: -change.at)[:CHANGES_MAX]
+    return sorted(recent, key=lambda change: -change.at)[:MAX_CHANGES]
 
 
 async def _changes_of_nodes(service: ServiceApi) -> list[PriorChange]:

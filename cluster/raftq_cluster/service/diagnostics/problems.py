@@ -19,7 +19,7 @@ from raftq_cluster.core.outcomes import QueueStats
 from raftq_cluster.core.queries import StuckQueues, Tasks, Time
 from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.diagnostics.node_problems import commit_needs, node_needs
-from raftq_cluster.service.diagnostics.task_problems import NEEDS_PER_KIND_MAX, error_needs
+from raftq_cluster.service.diagnostics.task_problems import MAX_NEEDS_PER_KIND, error_needs
 from raftq_cluster.service.diagnostics.waiting_reasons import (
     UNSERVED_MS,
     blocking_limit,
@@ -35,7 +35,7 @@ from raftq_cluster.service.workers import place_of
 LATE_MS: Final = 300_000  # a queue is late if a task has been ready for longer
 # A growing queue is late if claiming its backlog would take longer, and a task has been ready for ``UNSERVED_MS``.
 BACKLOG_MS: Final = 30_000
-QUEUES_MAX: Final = 2_000  # queues examined, those with the oldest ready tasks first
+MAX_QUEUES: Final = 2_000  # queues examined, those with the oldest ready tasks first
 SEVERITIES: Final = ("critical", "warning", "note")
 
 
@@ -61,7 +61,7 @@ async def needs_of(service: ServiceApi, only: Collection[str] = ()) -> tuple[int
     # This writes to the log, which also advances the log time. So the read below sees tasks that became due.
     write_needs = await commit_needs(service, status)
     status = service.cluster()  # the leader may have stepped down during the test write
-    answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, QUEUES_MAX), stale=True)
+    answer = await service.read(StuckQueues(now_ms - UNSERVED_MS, MAX_QUEUES), stale=True)
     queues: list[QueueStats] = [queue for queue in answer.value if not only or queue.name in only]
     workers = [worker for _, worker in service.workers()]
     claimable = [queue for queue in queues if not blocking_limit(queue, now_ms)]
@@ -116,7 +116,7 @@ async def _late_queue_needs(
         if is_behind or since < now_ms - LATE_MS:
             late.append((since, queue, pace if is_behind else None))
     needs = []
-    for since, queue, pace in sorted(late)[:NEEDS_PER_KIND_MAX]:
+    for since, queue, pace in sorted(late)[:MAX_NEEDS_PER_KIND]:
         why, do = await _why_late(service, queue, now_ms)
         need = Need(
             kind="late",
@@ -153,7 +153,7 @@ def _paused_queue_needs(queues: list[QueueStats], now_ms: int) -> Iterator[Need]
         for queue in queues
         if queue.paused and (queue.oldest_ready_at or now_ms) < now_ms - LATE_MS
     ]
-    for queue in sorted(paused, key=lambda item: -item.ready)[:NEEDS_PER_KIND_MAX]:
+    for queue in sorted(paused, key=lambda item: -item.ready)[:MAX_NEEDS_PER_KIND]:
         yield Need(
             kind="paused",
             severity="note",

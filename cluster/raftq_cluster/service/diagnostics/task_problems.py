@@ -2,7 +2,7 @@
 
 There are two kinds of report:
 
-* ``failed``: tasks have failed *for good*. They have no attempt left, and are in an error queue.
+* ``failed``: tasks have failed *for good*. They have no attempt left, and are in a dead-letter queue.
 * ``retried``: many attempts in a queue fail, and the tasks will be tried again. This warns long before the first kind.
 
 Errors often begin with a deployment. So a report names a *suspect* if there is one: a worker with new code that started
@@ -30,8 +30,8 @@ SUSPECT_MS: Final = 120_000  # a worker that started less than this before an er
 # A release counts as running for this long after its last event, because the times of failures are known only to 15 s.
 RELEASE_LINGERS_MS: Final = STEP_MS
 RECONNECT_MS: Final = 30_000  # time that workers need to reconnect to a restarted node
-FAILURES_MAX: Final = 10_000  # distinct errors examined; more than a node keeps
-NEEDS_PER_KIND_MAX: Final = 20  # problems of one kind that are reported
+MAX_FAILURES: Final = 10_000  # distinct errors examined; more than a node keeps
+MAX_NEEDS_PER_KIND: Final = 20  # problems of one kind that are reported
 
 
 class _Suspect(NamedTuple):
@@ -51,7 +51,7 @@ async def error_needs(
     If ``only`` names queues, report only tasks that failed in them or are in them now.
     """
     # Each ``Failure`` of the answers counts the tasks that are in one queue with one error.
-    query = Failures(prefixes=(), limit=FAILURES_MAX)
+    query = Failures(prefixes=(), limit=MAX_FAILURES)
     failed_for_good = (await service.read(query, stale=True)).value
     retried = (await service.read(query._replace(retried=True), stale=True)).value
     statistics = service.events().statistics()
@@ -137,7 +137,7 @@ def _failed_needs(
 ) -> Iterator[Need]:
     """Report new errors, and old errors that still occur while many attempts in their queue fail.
 
-    Here ``failure.queue`` is the error queue, and ``failure.origin`` the queue in which the tasks failed.
+    Here ``failure.queue`` is the dead-letter queue, and ``failure.origin`` the queue in which the tasks failed.
     """
     failing_since = {queue.name: queue.since for queue in failing}
 
@@ -147,7 +147,7 @@ def _failed_needs(
         return is_new or (since is not None and failure.last >= since)
 
     current = [failure for failure in failed_for_good if is_current(failure)]
-    for failure in current[:NEEDS_PER_KIND_MAX]:
+    for failure in current[:MAX_NEEDS_PER_KIND]:
         suspect = _newest_suspect(suspects, failure.origin, failure.first)
         yield Need(
             kind="failed",
@@ -169,7 +169,7 @@ def _retried_needs(
     retried_in = defaultdict[str, list[Failure]](list)
     for failure in retried:
         retried_in[failure.queue].append(failure)
-    for queue in failing[:NEEDS_PER_KIND_MAX]:
+    for queue in failing[:MAX_NEEDS_PER_KIND]:
         if queue.name in retried_in:
             yield _retried_need(queue, retried_in[queue.name], suspects)
 

@@ -27,11 +27,11 @@ from raftq_cluster.service.api import ServiceApi
 from raftq_cluster.service.workers import host_of
 
 LONG_RUN_MS: Final = 10_000  # the reason mentions a task that has been running at least this long
-AWAITED_MAX: Final = 100  # how many of the tasks that a task waits for are examined
+MAX_AWAITED: Final = 100  # how many of the tasks that a task waits for are examined
 # A queue is unserved if no worker has asked for its tasks for this long. That is longer than a deployment takes to
 # replace a worker, and short enough that operators are alerted within 15 seconds.
 UNSERVED_MS: Final = 12_000
-CLAIMED_TASKS_MAX: Final = 1_000  # how many claimed tasks of a queue are examined
+MAX_CLAIMED_TASKS: Final = 1_000  # how many claimed tasks of a queue are examined
 
 
 async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
@@ -60,7 +60,7 @@ async def reason_of(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
 async def _dependency_reason(service: ServiceApi, task: TaskRow, now_ms: int) -> Reason:
     """Return the reason for a task that waits for other tasks. It prefers to name one that needs a person's action."""
     ids = task.after.split(" ")
-    sample = tuple(ids[:AWAITED_MAX])
+    sample = tuple(ids[:MAX_AWAITED])
     query = Tasks(queue="", claimant="", ids=sample, limit=len(sample), omit_values=True)
     awaited = (await service.read(query, stale=True)).value
     for row in awaited:
@@ -126,15 +126,15 @@ def _has_error(task: TaskRow) -> bool:
 
 
 def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
-    """Return the reason if a queue's settings (pause, ``running_max`` or rate) block its ready tasks; else None."""
+    """Return the reason if a queue's settings (pause, ``max_running`` or rate) block its ready tasks; else None."""
     name = queue.name
     if queue.paused:
         do = command_line("raftq queues resume", name)
         return Reason(code="paused", text=f"the queue {name} is paused", do=do)
-    if queue.running_max is not None and queue.claimed >= queue.running_max:
-        do = f"if more may run at once: {command_line('raftq queues set', name, options='--running-max NUMBER')}"
+    if queue.max_running is not None and queue.claimed >= queue.max_running:
+        do = f"if more may run at once: {command_line('raftq queues set', name, options='--max-running NUMBER')}"
         text = f"{_running_text(queue.claimed, name)}, which is its limit"
-        return Reason(code="running_max", text=text, do=do)
+        return Reason(code="max_running", text=text, do=do)
     if queue.next_claim_at is not None and queue.next_claim_at > now_ms:
         do = f"if more may begin: {command_line('raftq queues set', name, options='--rate NUMBER/s')}"
         next_in = format_duration(queue.next_claim_at - now_ms)
@@ -146,13 +146,13 @@ def blocking_limit(queue: QueueStats, now_ms: int) -> Reason | None:
 async def _blocking_group_limit(
     service: ServiceApi, queue: QueueStats, group: str, now_ms: int
 ) -> Reason | None:
-    limit, rate = queue.running_max_per_group, queue.rate_per_group
+    limit, rate = queue.max_running_per_group, queue.rate_per_group
     if not group or (limit is None and rate is None):
         return None
     claimed, next_at = (await service.read(GroupUse(queue.name, group), stale=True)).value
     if limit is not None and claimed >= limit:
         text = f"{_running_text(claimed, f'the group {group}')}, which is its limit"
-        return Reason(code="running_max_per_group", text=text)
+        return Reason(code="max_running_per_group", text=text)
     if next_at > now_ms:
         next_in = format_duration(next_at - now_ms)
         text = f"the limit of the group {group} is {rate}, and its next task can begin in {next_in}"
@@ -243,7 +243,7 @@ async def _is_abandoned(
     """Return whether all claimed tasks of a queue are held by workers that have ended."""
     ended = {worker.name for worker in workers if worker.ended_at}
     rows = await claimed_tasks(service, queue)
-    has_all_rows = len(rows) < CLAIMED_TASKS_MAX  # otherwise a live worker may hold the others
+    has_all_rows = len(rows) < MAX_CLAIMED_TASKS  # otherwise a live worker may hold the others
     return has_all_rows and all(row.claimant in ended for row in rows)
 
 
@@ -262,9 +262,9 @@ async def _holds_tasks(service: ServiceApi, worker: WorkerStatus) -> bool:
 
 
 async def claimed_tasks(service: ServiceApi, queue: QueueStats) -> list[TaskRow]:
-    """Read up to ``CLAIMED_TASKS_MAX`` claimed tasks of a queue, without their values."""
+    """Read up to ``MAX_CLAIMED_TASKS`` claimed tasks of a queue, without their values."""
     claimed = Tasks(
-        queue.name, claimant="", ids=(), limit=CLAIMED_TASKS_MAX, omit_values=True, state="claimed"
+        queue.name, claimant="", ids=(), limit=MAX_CLAIMED_TASKS, omit_values=True, state="claimed"
     )
     rows: list[TaskRow] = (await service.read(claimed, stale=True)).value
     return rows

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 
 from raftq.wire.events import OTHERS, Percentiles, QueueDurations
 from raftq_cluster.observability.time_histogram import TimeHistogram
-from raftq_cluster.service.events.tally import QUEUES_MAX, QueueTally
+from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally
 
 QUARTER_MS: Final = 900_000
 QUARTERS: Final = 4
@@ -65,7 +65,7 @@ class Durations:
         """Return the quarters of a queue, and mark it as recently used. If there are too many queues, forget one."""
         quarters = self._queues.pop(queue, None) or deque(maxlen=QUARTERS)
         self._queues[queue] = quarters
-        if len(self._queues) > QUEUES_MAX:
+        if len(self._queues) > MAX_QUEUES:
             self._forget(next(iter(self._queues)))
         return quarters
 

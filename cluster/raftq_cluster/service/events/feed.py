@@ -15,7 +15,7 @@ from raftq_cluster.service.quotas import SharedLimit
 from raftq_cluster.service.refusals import refusal_of
 
 RECHECK_S: Final = 5.0  # a watched task is read again after this long without an event
-RECHECKS_PER_S_MAX: Final = 200  # limit on these periodic reads, for all watchers together
+MAX_RECHECKS_PER_S: Final = 200  # limit on these periodic reads, for all watchers together
 _id_of = itemgetter(2)  # ``Event.id`` of a plain tuple
 
 
@@ -44,7 +44,7 @@ class Watches:
         future: asyncio.Future[bool] = loop.create_future()
         self._waiting.setdefault(id_, {})[future] = any_change
         self._count += 1
-        pause_s = max(RECHECK_S, self._count / RECHECKS_PER_S_MAX)
+        pause_s = max(RECHECK_S, self._count / MAX_RECHECKS_PER_S)
         timer = loop.call_later(pause_s, _finish, future, False)
 
         def unregister(_: object) -> None:

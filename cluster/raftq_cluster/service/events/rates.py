@@ -23,13 +23,13 @@ from raftq.wire.events import OTHERS, Counts
 from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED, Raw
 from raftq_cluster.service.events.durations import Durations, sum_of_arrays
 from raftq_cluster.service.events.releases import Period, update_periods
-from raftq_cluster.service.events.tally import QUEUES_MAX, QueueTally, Tally
+from raftq_cluster.service.events.tally import MAX_QUEUES, QueueTally, Tally
 from raftq_cluster.service.events.window import Cursor
 
 STEP_MS: Final = 15_000
 STEPS: Final = 240  # steps in a series, which makes one hour
-TOTALS_MAX: Final = 1_000  # queues that keep their own totals: those with the most events
-SECONDS_MAX: Final = 60  # how many of the latest ``Second``s are kept
+MAX_TOTALS: Final = 1_000  # queues that keep their own totals: those with the most events
+MAX_SECONDS: Final = 60  # how many of the latest ``Second``s are kept
 BUSIEST: Final = 200  # queues that have their own counts in a ``Second``
 _COUNTED: Final = (INSERTED, CLAIMED, DONE, RETRIED, FAILED)  # in the order of ``Counts``
 _ROW_LENGTH: Final = len(_COUNTED)
@@ -94,7 +94,7 @@ class QueueHistory:
     def __init__(self, step: int) -> None:
         self.series = Series(step)
         # The number of ``RETRIED`` events since the last ``DONE``, and the time of the first. ``FAILED`` events do not
-        # count, because their tasks show in the error queue.
+        # count, because their tasks show in the dead-letter queue.
         self.retried_in_a_row = 0
         self.failing_since = 0
         self.periods: list[Period] = []  # when each release of the workers' code served the queue
@@ -131,7 +131,7 @@ class WorkRates:
 
     def __init__(self) -> None:
         # The statistics.
-        self.seconds: deque[Second] = deque(maxlen=SECONDS_MAX)
+        self.seconds: deque[Second] = deque(maxlen=MAX_SECONDS)
         # By queue, least recently used first. ``tally`` shares this dict, to see which queues have statistics already.
         self.histories: dict[str, QueueHistory] = {}
         self._series_of_all = Series(0)
@@ -184,7 +184,7 @@ class WorkRates:
             return
         total = _sum_of_rows(rows.values())
         self._series_of_all.add(at // STEP_MS, total)
-        if len(self._totals) > 2 * TOTALS_MAX:  # twice, so that the costly cleanup is rare
+        if len(self._totals) > 2 * MAX_TOTALS:  # twice, so that the costly cleanup is rare
             self._forget_smallest()
         self.seconds.append(Second(cursor, at, _counts_of_busiest(rows)))
 
@@ -206,7 +206,7 @@ class WorkRates:
         """Merge the totals of the queues with the fewest events into ``OTHERS``."""
         totals = self._totals
         others = totals.pop(OTHERS, _ZERO_COUNTS)
-        largest = nlargest(TOTALS_MAX, totals, key=lambda queue: sum(totals[queue]))
+        largest = nlargest(MAX_TOTALS, totals, key=lambda queue: sum(totals[queue]))
         kept = {queue: totals.pop(queue) for queue in largest}
         self._totals = {OTHERS: _sum_of_rows([others, *totals.values()]), **kept}
 
@@ -241,7 +241,7 @@ class WorkRates:
         history = self.histories.pop(queue, None) or QueueHistory(at // STEP_MS)
         self.histories[queue] = history
         history.add(at, row, workers)
-        if len(self.histories) > QUEUES_MAX:
+        if len(self.histories) > MAX_QUEUES:
             del self.histories[next(iter(self.histories))]
 
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from raftq_cluster.service.workers import release_of
 
 PAUSE_MAX_MS: Final = 120_000  # a release that has not worked for longer counts as gone
-PERIODS_MAX: Final = 8  # periods that are kept for each queue
+MAX_PERIODS: Final = 8  # periods that are kept for each queue
 
 
 class Period(NamedTuple):
@@ -39,6 +39,6 @@ def update_periods(periods: list[Period], at: int, workers: Iterable[str]) -> No
         elif release:
             periods.append(Period(worker, at, at, is_change=bool(recent)))
             recent[release] = len(periods) - 1
-    if len(periods) > PERIODS_MAX:
+    if len(periods) > MAX_PERIODS:
         periods.sort(key=lambda period: period.until)  # keep those that were active last
-        del periods[:-PERIODS_MAX]
+        del periods[:-MAX_PERIODS]

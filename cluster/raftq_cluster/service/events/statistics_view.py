@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from raftq.wire.events import DurationsReply, DurationsRequest, SeriesReply
 from raftq_cluster.core.handlers.authorization import forbidden
-from raftq_cluster.core.rights import READ, Grants, allows
+from raftq_cluster.core.permissions import READ, Grants, allows
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.rates import STEP_MS, WorkRates
 from raftq_cluster.service.events.releases import Period

@@ -1,7 +1,7 @@
 """Count the events of one second for each queue, in one pass for the modules ``rates``, ``durations`` and ``releases``.
 
-A node keeps separate statistics for at most ``QUEUES_MAX`` queues. Creating them for a queue takes as long as several
-operations. So once that limit is reached, only ``NEW_QUEUES_MAX`` new queues are admitted each second, and the rest are
+A node keeps separate statistics for at most ``MAX_QUEUES`` queues. Creating them for a queue takes as long as several
+operations. So once that limit is reached, only ``MAX_NEW_QUEUES`` new queues are admitted each second, and the rest are
 counted together under ``OTHERS``. A busy queue is soon admitted, and then stays because it is used often.
 """
 
@@ -12,9 +12,9 @@ from typing import Final
 from raftq.wire.events import OTHERS
 from raftq_cluster.core import events as ev
 
-QUEUES_MAX: Final = 1_000  # queues for which ``rates`` and ``durations`` keep statistics
-NEW_QUEUES_MAX: Final = 100  # new queues admitted each second once QUEUES_MAX is reached
-CLAIMED_MAX: Final = 100_000  # running tasks whose claim time is remembered
+MAX_QUEUES: Final = 1_000  # queues for which ``rates`` and ``durations`` keep statistics
+MAX_NEW_QUEUES: Final = 100  # new queues admitted each second once MAX_QUEUES is reached
+MAX_CLAIMED: Final = 100_000  # running tasks whose claim time is remembered
 _KIND_COUNT: Final = ev.RESUMED + 1  # kinds are numbered from 0, and ``RESUMED`` is the last
 # The events after which a claim's time is forgotten. Only those that end an attempt tell how long the task ran.
 _ENDS_ATTEMPT: Final = frozenset({ev.DONE, ev.RETRIED, ev.FAILED})
@@ -71,8 +71,8 @@ class Tally:
                     if kind != ev.DONE:
                         worker = event[4]
                         tally.workers[worker] = None
-        if len(claimed_at) > CLAIMED_MAX:
-            for id_ in list(islice(claimed_at, len(claimed_at) - CLAIMED_MAX)):
+        if len(claimed_at) > MAX_CLAIMED:
+            for id_ in list(islice(claimed_at, len(claimed_at) - MAX_CLAIMED)):
                 del claimed_at[id_]
 
     def take(self) -> dict[str, QueueTally]:
@@ -84,8 +84,8 @@ class Tally:
         """Return the tally for a queue's first event in this second; that of ``OTHERS`` if it is not admitted."""
         if name not in self._known:
             self._new_queues += 1
-            free_slots = QUEUES_MAX - len(self._known)
-            if self._new_queues > NEW_QUEUES_MAX and self._new_queues > free_slots:
+            free_slots = MAX_QUEUES - len(self._known)
+            if self._new_queues > MAX_NEW_QUEUES and self._new_queues > free_slots:
                 name = OTHERS
         if name not in self.queues:
             self.queues[name] = QueueTally()

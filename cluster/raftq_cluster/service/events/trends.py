@@ -17,14 +17,14 @@ from raftq_cluster.core.events import CLAIMED, DONE, FAILED, INSERTED, RETRIED
 from raftq_cluster.service.events.rates import STEP_MS, STEPS, QueueHistory, Series, WorkRates
 
 # A queue fails always after this many retries in a row. One or two may be chance.
-FAILED_IN_A_ROW_MIN: Final = 3
-# A queue fails often if, in the last RECENT_STEPS (five minutes), at least FAILED_MIN attempts and at least
-# FAILED_SHARE_MIN of all attempts have failed. Fewer failures are normal.
+MIN_FAILED_IN_A_ROW: Final = 3
+# A queue fails often if, in the last RECENT_STEPS (five minutes), at least MIN_FAILED attempts and at least
+# MIN_FAILED_SHARE of all attempts have failed. Fewer failures are normal.
 RECENT_STEPS: Final = 20
-FAILED_MIN: Final = 5
-FAILED_SHARE_MIN: Final = 0.1
+MIN_FAILED: Final = 5
+MIN_FAILED_SHARE: Final = 0.1
 # A queue has recovered if this many tasks were done since its last failure, for example after a rollback.
-RECOVERED_MIN: Final = 50
+MIN_RECOVERED: Final = 50
 # A queue must grow for this many steps to be reported, so that a single bulk insert does not count.
 GROWING_STEPS: Final = 3
 
@@ -58,7 +58,7 @@ def failing_queues(rates: WorkRates, now_ms: int) -> list[FailingQueue]:
 
 
 def _failing_always(name: str, history: QueueHistory) -> FailingQueue | None:
-    if history.retried_in_a_row < FAILED_IN_A_ROW_MIN:
+    if history.retried_in_a_row < MIN_FAILED_IN_A_ROW:
         return None
     since = history.failing_since
     return FailingQueue(name, since, since_at_latest=since + 999, done=0, given_up=0)
@@ -98,7 +98,7 @@ def _first_failing_step(series: Series, step: int) -> int | None:
 def _have_many_failed(series: Series, steps: range) -> bool:
     failed = _count_in(series, RETRIED, steps) + _count_in(series, FAILED, steps)
     attempts = failed + _count_in(series, DONE, steps)
-    return failed >= FAILED_MIN and failed >= FAILED_SHARE_MIN * attempts
+    return failed >= MIN_FAILED and failed >= MIN_FAILED_SHARE * attempts
 
 
 def _has_recovered(series: Series, step: int) -> bool:
@@ -107,7 +107,7 @@ def _has_recovered(series: Series, step: int) -> bool:
         if _failures_at(series, past_step):
             break
         done += series.count_at(DONE, past_step)
-    return done >= RECOVERED_MIN
+    return done >= MIN_RECOVERED
 
 
 def _failures_at(series: Series, step: int) -> int:

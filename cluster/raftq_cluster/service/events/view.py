@@ -19,7 +19,7 @@ from msgspec import msgpack
 
 from raftq.wire.events import OTHERS, Event, EventsReply, EventsRequest, HistoryReply, Kind
 from raftq_cluster.core import events as ev
-from raftq_cluster.core.rights import EVERYWHERE, READ, Grants, allows, covers, overlaps
+from raftq_cluster.core.permissions import EVERYWHERE, READ, Grants, allows, covers, overlaps
 from raftq_cluster.service.events.feed import EventFeed
 from raftq_cluster.service.events.statistics_view import StatisticsView
 from raftq_cluster.service.events.window import Cursor, Entry, mask_of
@@ -33,8 +33,8 @@ _ALL_BUT_COUNTS: Final = frozenset(range(len(KINDS))) - {COUNTS}
 COUNTS_POLL_S: Final = 1.0  # how often a waiting reader polls for the counts of a finished second
 SCAN_BYTES: Final = 32 * 1024  # bytes of events decoded in one turn; takes 1 to 2 ms
 BEHIND_ENTRIES: Final = 100  # a reader with more unread entries is far behind; see ReaderTurns
-SCAN_EVENTS_MAX: Final = 1_000  # events returned by one turn of a search
-SCANS_MAX: Final = 50  # turns after which a search by time gives up
+MAX_SCAN_EVENTS: Final = 1_000  # events returned by one turn of a search
+MAX_SCANS: Final = 50  # turns after which a search by time gives up
 _SETTINGS: Final = frozenset({ev.CONFIGURED, ev.PAUSED, ev.RESUMED})
 
 _EventsWithCursors: TypeAlias = list[tuple[Cursor, Event]]
@@ -85,7 +85,7 @@ class EventView:
         feed: stores the events.
         now_ms: returns the log's time.
         latest_index: returns the index of the last log entry that is certainly committed.
-        grants: the client's rights; None: it can read everything.
+        grants: the client's permissions; None: it can read everything.
         owner: the name of its token, see ``service.quotas``.
     """
 
@@ -116,7 +116,7 @@ class EventView:
         return self._feed.window.since_ms
 
     def restricted(self, grants: Grants, owner: str = NO_TOKEN) -> "EventView":
-        """Return the view for a client with these rights."""
+        """Return the view for a client with these permissions."""
         return EventView(self._feed, self._now_ms, self._latest_index, grants, owner)
 
     def statistics(self) -> StatisticsView:
@@ -181,7 +181,7 @@ class EventView:
             # The request is interactive, so it does not queue with the readers that are far behind.
             async with self._feed.turns.wait_for_turn(self._owner, is_behind=False):
                 begin = max(cursor, window.since)
-                found, cursor, is_end = self._scan(begin, event_filter, SCAN_EVENTS_MAX)
+                found, cursor, is_end = self._scan(begin, event_filter, MAX_SCAN_EVENTS)
             events += [event for _, event in found]
         return HistoryReply(events=events, since=window.since_ms)
 
@@ -201,18 +201,18 @@ class EventView:
     async def changes_of_settings(self, begin_ms: int, end_ms: int) -> list[Event]:
         """Return the changes of settings between two log times, with the same limited effort as :meth:`of_queue`."""
         return await self._between(
-            begin_ms, end_ms, EventFilter(mask_of(_SETTINGS)), SCAN_EVENTS_MAX
+            begin_ms, end_ms, EventFilter(mask_of(_SETTINGS)), MAX_SCAN_EVENTS
         )
 
     async def _between(
         self, begin_ms: int, end_ms: int | None, event_filter: EventFilter, limit: int
     ) -> list[Event]:
-        """Return up to ``limit`` events between two log times (None: until now), in at most ``SCANS_MAX`` turns."""
+        """Return up to ``limit`` events between two log times (None: until now), in at most ``MAX_SCANS`` turns."""
         window = self._feed.window
         found: list[Event] = []
         cursor = window.begin_at(begin_ms)
         end = window.end if end_ms is None else window.begin_at(end_ms + 1)
-        for _ in range(SCANS_MAX):
+        for _ in range(MAX_SCANS):
             if cursor >= end or len(found) == limit:
                 break
             # The request is interactive, so it does not queue with the readers that are far behind.
@@ -311,7 +311,7 @@ class EventView:
 
 
 def _visible_part(event: ev.Event, grants: Grants) -> ev.Event | None:
-    """Return the event without the parts that these rights do not allow to read; None if all of it is hidden."""
+    """Return the event without the parts that these permissions do not allow to read; None if all of it is hidden."""
     if event.kind in _SETTINGS:
         return event if overlaps(grants, READ, event.queue) else None
     queue = event.queue if allows(grants, READ, event.queue) else ""

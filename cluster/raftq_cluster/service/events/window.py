@@ -18,9 +18,9 @@ WINDOW_BYTES: Final = 16 * 2**20
 # Estimated memory overhead of each entry, in addition to its encoded events.
 ENTRY_BYTES: Final = 200
 # One call of ``after`` scans a *piece* of the window, which takes about a millisecond. A piece is 1/PIECES of the
-# entries, but at least PIECE_MIN and at most PIECE_MAX. So if the window holds few large entries, a piece has few too.
-PIECE_MIN: Final = 100
-PIECE_MAX: Final = 1_000
+# entries, but at least MIN_PIECE and at most MAX_PIECE. So if the window holds few large entries, a piece has few too.
+MIN_PIECE: Final = 100
+MAX_PIECE: Final = 1_000
 PIECES: Final = 32
 # A full window drops 1/DROPPED_PART of its bytes at once, because each deletion has to move all remaining entries.
 DROPPED_PART: Final = 16
@@ -60,7 +60,7 @@ class EventWindow:
     """
 
     def __init__(self) -> None:
-        self._bytes_max = WINDOW_BYTES
+        self._max_bytes = WINDOW_BYTES
         self._bytes = 0
         # Plain tuples instead of ``Entry``, because the garbage collector stops tracking plain tuples of simple values.
         self._entries: list[tuple[int, int, int, int, bytes]] = []
@@ -87,7 +87,7 @@ class EventWindow:
         kinds = mask_of(set(map(_kind_of, events)))
         self._entries.append((index, len(events), now_ms, kinds, data))
         self._bytes += len(data) + ENTRY_BYTES
-        if self._bytes > self._bytes_max:
+        if self._bytes > self._max_bytes:
             self._drop_oldest()
 
     def after(self, cursor: Cursor, kinds: int, text: bytes) -> tuple[Iterator[Entry], Cursor]:
@@ -98,7 +98,7 @@ class EventWindow:
         before the cursor. So the caller must check each event.
         """
         begin = self._position_after(cursor)
-        count = min(max(PIECE_MIN, len(self._entries) // PIECES), PIECE_MAX)
+        count = min(max(MIN_PIECE, len(self._entries) // PIECES), MAX_PIECE)
         piece = self._entries[begin : begin + count]
         # entry[3] is ``Entry.kinds``, and entry[4] is ``Entry.data``.
         matching = [entry for entry in piece if entry[3] & kinds and text in entry[4]]
@@ -119,7 +119,7 @@ class EventWindow:
         return bisect_right(self._entries, cursor, key=_cursor_of)
 
     def _drop_oldest(self) -> None:
-        count, target_bytes = 0, self._bytes_max - self._bytes_max // DROPPED_PART
+        count, target_bytes = 0, self._max_bytes - self._max_bytes // DROPPED_PART
         while self._bytes > target_bytes:
             _index, _event_count, _at, _kinds, data = self._entries[count]
             self._bytes -= len(data) + ENTRY_BYTES

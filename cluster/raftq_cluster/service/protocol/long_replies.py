@@ -20,7 +20,7 @@ Converted = TypeVar("Converted")
 ROWS_AT_ONCE: Final = 1_000
 PIECE_BYTES: Final = 256 * 1024
 # A cap on the estimated size of a reply, because one large first item can make the estimate a thousand times too high.
-_ESTIMATE_BYTES_MAX: Final = Limits().listing_bytes_max
+_MAX_ESTIMATE_BYTES: Final = Limits().max_listing_bytes
 # What follows the name of a field whose value is an empty list.
 _EMPTY_LIST: Final[dict[Format, bytes]] = {"json": b":[]", "msgpack": b"\x90"}
 _SEPARATOR: Final[dict[Format, bytes]] = {"json": b",", "msgpack": b""}  # between two items
@@ -42,7 +42,7 @@ async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
     ``unread`` counts the bytes that the client has yet to read. Its amount must be 0, and is set to the reply's size.
 
     Raises:
-        Refusal: ``too_busy``: the reply's estimated size exceeds the client's share of ``sending_bytes_max``.
+        Refusal: ``too_busy``: the reply's estimated size exceeds the client's share of ``max_sending_bytes``.
     """
     name = _long_list_field(reply)
     if not name:
@@ -57,7 +57,7 @@ async def encoded(reply: Reply, fmt: Format, unread: Holding) -> list[bytes]:
             await asyncio.sleep(0)
         size += len(piece)
         # Reserve the estimated total size early. Otherwise many long replies could begin, and none have room to finish.
-        expected = max(size, min(size * item_count // encoded_count, _ESTIMATE_BYTES_MAX))
+        expected = max(size, min(size * item_count // encoded_count, _MAX_ESTIMATE_BYTES))
         if expected > unread.amount:
             unread.grow(expected - unread.amount)
         pieces.append(piece)

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftq_cluster.core import dialect_operations as dialect
 from raftq_cluster.core import operations as op
-from raftq_cluster.core.field_types import NUMBER_MAX
+from raftq_cluster.core.field_types import MAX_NUMBER
 from raftq_cluster.service.names import check_queue
 from raftq_cluster.service.protocol.requests import Builder, check_value
 
@@ -61,6 +61,6 @@ def settle(action: str, queue: str, serial: int, delay_ms: int = 0) -> dialect.S
     """Build the ack, touch or nack of the task with this integer id. Refuses an invalid queue name."""
     check_queue(queue)
     # The log cannot store larger numbers. Clamping is safe, because no task has so large an id.
-    if serial > NUMBER_MAX:  # noqa: PLR1730 - a call of min costs as much as the rest
-        serial = NUMBER_MAX
+    if serial > MAX_NUMBER:  # noqa: PLR1730 - a call of min costs as much as the rest
+        serial = MAX_NUMBER
     return _new(dialect.Settle, (dialect.SETTLE, "", b"", action, queue, serial, delay_ms))

@@ -253,8 +253,8 @@ def _check_parts(document: wire.ModifyRequest, other_parts: int, limits: Limits)
     parts += len(document.deletes) + len(document.depends) + other_parts
     if not parts:
         raise Refusal("invalid", "a modification needs at least one part")
-    if parts > limits.operations_max:
-        raise over_limit("too_large", f"{parts} parts", "operations_max", limits.operations_max)
+    if parts > limits.max_operations:
+        raise over_limit("too_large", f"{parts} parts", "max_operations", limits.max_operations)
 
 
 def _insert_of(
@@ -503,12 +503,12 @@ def check_value(value: bytes, limits: Limits, path: str = "", field: str = "") -
     Raises:
         Refusal: ``too_large``, naming the limit.
     """
-    if len(value) > limits.value_bytes_max:
+    if len(value) > limits.max_value_bytes:
         raise over_limit(
             "too_large",
             f"the value has {len(value)} bytes",
-            "value_bytes_max",
-            limits.value_bytes_max,
+            "max_value_bytes",
+            limits.max_value_bytes,
             path + field,
         )
 
@@ -543,6 +543,6 @@ def value_of(
 def check_err(err: str, limits: Limits, path: str = "") -> None:
     """Refuse an error text that is too long. ``path`` locates its task in the request. Raises as :func:`check_value`."""
     # A character has at most 4 bytes, so a short text need not be encoded.
-    if len(err) * 4 > limits.err_bytes_max and len(err.encode()) > limits.err_bytes_max:
+    if len(err) * 4 > limits.max_err_bytes and len(err.encode()) > limits.max_err_bytes:
         what, field = "the error text is too long", f"{path}.err".removeprefix(".")
-        raise over_limit("too_large", what, "err_bytes_max", limits.err_bytes_max, field)
+        raise over_limit("too_large", what, "max_err_bytes", limits.max_err_bytes, field)

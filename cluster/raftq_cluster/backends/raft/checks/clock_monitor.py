@@ -21,7 +21,7 @@ from raftq_cluster.backends.raft.checks.clock_offsets import (
     ClockStates,
     LocalClock,
 )
-from raftq_cluster.backends.raft.consensus.leader_transfer import TRANSFEREE_LAG_MAX
+from raftq_cluster.backends.raft.consensus.leader_transfer import MAX_TRANSFEREE_LAG
 from raftq_cluster.backends.raft.engine import Engine
 from raftq_cluster.backends.raft.log_clock import LogClock
 
@@ -31,9 +31,9 @@ _log: Final = logging.getLogger(__name__)
 # with good clocks have had their chance.
 LEADERLESS_S: Final = 3.0
 # The default for the largest allowed difference between clocks. A change of leader shortens a lease by at most this.
-SKEW_MS_MAX: Final = 500
+MAX_SKEW_MS: Final = 500
 # The leader logs an error if log time and wall clock differ by more.
-LOG_TIME_OFF_MS_MAX: Final = 10_000
+MAX_LOG_TIME_OFF_MS: Final = 10_000
 
 
 class ClockMonitor:
@@ -45,13 +45,13 @@ class ClockMonitor:
     engine: Engine
 
     def __init__(
-        self, me: str, clock: LogClock, monotonic: Callable[[], float], skew_ms_max: int
+        self, me: str, clock: LogClock, monotonic: Callable[[], float], max_skew_ms: int
     ) -> None:
         self._me = me
         self._clock = clock
         self._monotonic = monotonic
-        self._skew_ms_max = skew_ms_max
-        self._offsets = ClockOffsets(me, skew_ms_max)
+        self._max_skew_ms = max_skew_ms
+        self._offsets = ClockOffsets(me, max_skew_ms)
         self.latest = ClockStates({}, {})  # the result of the last tick, for status reports
         self._is_log_time_wrong = False  # the error has been logged
         self._is_established = False  # whether this node's log time is established
@@ -115,7 +115,7 @@ class ClockMonitor:
         self._check_log_time()
         if state == OFF:
             self.engine.transfer.hand_over(
-                lambda voter: verdict.state_of(voter) == OK, TRANSFEREE_LAG_MAX
+                lambda voter: verdict.state_of(voter) == OK, MAX_TRANSFEREE_LAG
             )
 
     def _log_state_change(self, verdict: ClockStates, previous_state: str) -> None:
@@ -125,7 +125,7 @@ class ClockMonitor:
                 "the clock of this node is off by %d ms from the other voters' (%d ms are allowed): it does"
                 " not lead while others can; correct its clock",
                 verdict.offsets_ms[self._me],
-                self._skew_ms_max,
+                self._max_skew_ms,
             )
         elif state == SPLIT:
             offsets = ", ".join(f"{id_} {ms:+d} ms" for id_, ms in verdict.offsets_ms.items())
@@ -139,7 +139,7 @@ class ClockMonitor:
         Such an error lasts long, because log time corrects itself by only 1 % of the elapsed time.
         """
         ahead_ms = self._clock.ahead_of_wall_ms()
-        is_wrong = self.engine.is_established_leader and abs(ahead_ms) > LOG_TIME_OFF_MS_MAX
+        is_wrong = self.engine.is_established_leader and abs(ahead_ms) > MAX_LOG_TIME_OFF_MS
         if is_wrong and not self._is_log_time_wrong:
             if ahead_ms > 0:
                 direction, effect = "ahead of", "early"

@@ -5,7 +5,7 @@ the receiver calculates the round-trip time, and the sender's clock to within ha
 A slow network makes the result less exact, but not wrong.
 
 A clock is *off* if a majority of the voters agrees on the time and this clock differs. Clocks agree if they are at most
-``skew_ms_max`` apart, plus the uncertainty. If no majority agrees, no clock is off. So a majority of the voters is
+``max_skew_ms`` apart, plus the uncertainty. If no majority agrees, no clock is off. So a majority of the voters is
 always allowed to lead.
 
 To decide that, each clock gets a *span* around its offset, so wide that two clocks agree if their spans overlap.
@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.consensus.configuration import majority_of
 FRESH_S: Final = 5.0
 # A reading with a longer round trip is discarded, because it is too uncertain.
 TRIP_MAX_US: Final = 10_000_000
-TIMESTAMPS_MAX: Final = 64  # the most peers whose timestamps are kept for echoing
+MAX_TIMESTAMPS: Final = 64  # the most peers whose timestamps are kept for echoing
 _US_PER_S: Final = 1_000_000
 
 OK: Final = "ok"
@@ -80,11 +80,11 @@ class ClockStates(NamedTuple):
 
 
 class ClockOffsets:
-    """The clocks of the other members, as node ``me`` knows them. ``skew_ms_max`` is the largest allowed difference."""
+    """The clocks of the other members, as node ``me`` knows them. ``max_skew_ms`` is the largest allowed difference."""
 
-    def __init__(self, me: str, skew_ms_max: int) -> None:
+    def __init__(self, me: str, max_skew_ms: int) -> None:
         self._me = me
-        self._skew_us = 1_000 * skew_ms_max
+        self._skew_us = 1_000 * max_skew_ms
         # What to echo: peer -> (its last timestamp, when that arrived).
         self._timestamps: dict[str, tuple[int, int]] = {}
         self._readings: dict[str, RemoteClock] = {}
@@ -116,7 +116,7 @@ class ClockOffsets:
             return False
         is_first = peer not in self._timestamps
         self._timestamps[peer] = (fields["sent_us"], now.monotonic_us)
-        if len(self._timestamps) > TIMESTAMPS_MAX:
+        if len(self._timestamps) > MAX_TIMESTAMPS:
             del self._timestamps[next(iter(self._timestamps))]
         trip_us = self._round_trip_us(fields.get("heard"), now)
         if trip_us is not None:

@@ -40,8 +40,8 @@ from raftq_cluster.core.snapshots.digest import IncrementalDigest
 _log: Final = logging.getLogger(__name__)
 
 # The most digests calculated at the same time; a further one is skipped. Each keeps copies of rows that change.
-RUNNING_MAX: Final = 2
-REMEMBERED_MAX: Final = 8  # the most log entries whose digests are kept
+MAX_RUNNING: Final = 2
+MAX_REMEMBERED: Final = 8  # the most log entries whose digests are kept
 # No digest is calculated for an entry that is older than this in log time, because such an entry is being replayed.
 STALE_MS: Final = 60_000
 # How long to wait for missing digests when the known ones differ and none has a majority.
@@ -91,7 +91,7 @@ class DigestCheck:
         """Start to calculate the digest of the current state. Called right after entry ``index`` was applied."""
         machine = self._applier.machine
         is_stale = self._engine.now_ms() - machine.now_ms > STALE_MS
-        if is_stale or len(self._running) >= RUNNING_MAX:
+        if is_stale or len(self._running) >= MAX_RUNNING:
             self._record_digest(self._me, index, "")
             return
         digest = machine.start_digest()
@@ -183,7 +183,7 @@ class DigestCheck:
         comparison = self._comparisons.get(index)
         if comparison is None:
             comparison = self._comparisons[index] = _Comparison(self._monotonic())
-            if len(self._comparisons) > REMEMBERED_MAX:
+            if len(self._comparisons) > MAX_REMEMBERED:
                 del self._comparisons[next(iter(self._comparisons))]
         return comparison
 

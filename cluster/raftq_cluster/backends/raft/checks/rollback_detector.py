@@ -13,7 +13,7 @@ from typing import Final
 from raftq_cluster.backends.raft.checks.peer_positions import LogPosition, PeerPositions
 from raftq_cluster.backends.raft.consensus.configuration import find
 from raftq_cluster.backends.raft.engine import Engine
-from raftq_cluster.backends.raft.messages import NUMBER_MAX
+from raftq_cluster.backends.raft.messages import MAX_NUMBER
 from raftq_cluster.backends.raft.snapshots.compaction import InThread
 from raftq_cluster.backends.raft.storage.errors import StorageError, StorageFullError
 from raftq_cluster.backends.raft.storage.peer_positions import PeerPositionsFile
@@ -61,7 +61,7 @@ class RollbackDetector:
         member = find(self._engine.members, peer)
         if member is None or not isinstance(position, tuple) or len(position) != 2:
             return
-        if all(type(number) is int and 0 <= number <= NUMBER_MAX for number in position):
+        if all(type(number) is int and 0 <= number <= MAX_NUMBER for number in position):
             self._positions.note(member.data_dir_id, LogPosition(*position))
 
     def check_rollback(self, peer: PeerIdentity) -> str:

@@ -12,10 +12,10 @@ Source: Raft thesis 4.1 to 4.2, with its correction of 2015 (raft-dev, "bug in s
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple, Self, TypeAlias
 
-from raftq_cluster.backends.raft.log_entries import BANNED, MEMBERS_MAX, Member, Members
+from raftq_cluster.backends.raft.log_entries import BANNED, MAX_MEMBERS, Member, Members
 
 # The most voters in a cluster. Seven survive three failures; more would only make every commit slower.
-VOTERS_MAX: Final = 7
+MAX_VOTERS: Final = 7
 
 
 class ChangeRefused(NamedTuple):
@@ -94,7 +94,7 @@ def voters(members: Iterable[Member]) -> frozenset[str]:
 
 def can_add_voter(members: Iterable[Member]) -> bool:
     """Return whether the cluster has room for another voter."""
-    return len(voters(members)) < VOTERS_MAX
+    return len(voters(members)) < MAX_VOTERS
 
 
 def majority_of(count: int) -> int:
@@ -211,12 +211,12 @@ def _check_single_change(
 def _check_size_limits(
     _current: Members, proposed: Members, _view: ClusterView
 ) -> ChangeRefused | None:
-    if len(proposed) > MEMBERS_MAX:
+    if len(proposed) > MAX_MEMBERS:
         return ChangeRefused(
-            "change_refused", f"a cluster has at most {MEMBERS_MAX} members, banned nodes included"
+            "change_refused", f"a cluster has at most {MAX_MEMBERS} members, banned nodes included"
         )
-    if len(voters(proposed)) > VOTERS_MAX:
-        return ChangeRefused("change_refused", f"a cluster has at most {VOTERS_MAX} voters")
+    if len(voters(proposed)) > MAX_VOTERS:
+        return ChangeRefused("change_refused", f"a cluster has at most {MAX_VOTERS} voters")
     return None
 
 

@@ -84,9 +84,9 @@ class CoreCallbacks(Protocol):
 
 
 class Timing(NamedTuple):
-    """Timeouts in seconds. PySyncObj requires ``election_min_s`` to be more than three heartbeats."""
+    """Timeouts in seconds. PySyncObj requires ``min_election_s`` to be more than three heartbeats."""
 
-    election_min_s: float = 0.5
-    election_max_s: float = 1.0
+    min_election_s: float = 0.5
+    max_election_s: float = 1.0
     heartbeat_s: float = 0.1
     step_down_s: float = 1.0  # a leader steps down after this long without replies from a majority

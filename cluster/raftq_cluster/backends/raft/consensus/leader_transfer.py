@@ -16,7 +16,7 @@ from raftq_cluster.backends.raft.messages import Message, TimeoutNow
 TRANSFER_S: Final = 1.0
 # The most entries that a voter may lack for an automatic transfer. A busy leader appends this many in some tenths of a
 # second. With a slower voter, the leader would stop appending again and again for transfers that time out.
-TRANSFEREE_LAG_MAX: Final = 256
+MAX_TRANSFEREE_LAG: Final = 256
 
 
 class LeaderTransfer:
@@ -43,11 +43,11 @@ class LeaderTransfer:
         self._is_timeout_now_sent = False
         self.transferee = ""  # the voter that is to lead next; "" if no transfer is in progress
 
-    def hand_over(self, is_fit: Callable[[str], bool] = always_fit, lag_max: float = inf) -> str:
-        """Begin a transfer to the best voter within ``lag_max`` entries, if it is fit. Return its id; "" if none."""
+    def hand_over(self, is_fit: Callable[[str], bool] = always_fit, max_lag: float = inf) -> str:
+        """Begin a transfer to the best voter within ``max_lag`` entries, if it is fit. Return its id; "" if none."""
         if self.transferee or not self._consensus.is_leader:
             return ""
-        transferee = self._consensus.best_transferee(lag_max)
+        transferee = self._consensus.best_transferee(max_lag)
         if transferee and is_fit(transferee):
             self.begin(transferee)
         return self.transferee

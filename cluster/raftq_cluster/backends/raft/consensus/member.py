@@ -141,7 +141,7 @@ class Consensus:
     def is_recently_active(self, peer: str) -> bool:
         """Return whether a peer is connected and has replied to this leader within an election timeout."""
         progress = self.replication.of(peer)
-        since_s = self._monotonic() - self._timing.election_min_s
+        since_s = self._monotonic() - self._timing.min_election_s
         return progress is not None and progress.is_up and progress.heard_s >= since_s
 
     def is_leader_alive(self) -> bool:
@@ -154,7 +154,7 @@ class Consensus:
             live = sum(peer == self.me or self.is_recently_active(peer) for peer in self.voters)
             return live >= majority_of(len(self.voters))
         silent_s = self._monotonic() - self._leader_seen_s
-        return bool(self.core.leader) and silent_s < self._timing.election_min_s
+        return bool(self.core.leader) and silent_s < self._timing.min_election_s
 
     def match_index(self, peer: str) -> int:
         """Return a peer's match index: the last entry of this leader's log that is known to be on the peer's disk."""
@@ -182,12 +182,12 @@ class Consensus:
         """Return the current term and the last index of the log."""
         return self.core.term, self._log.memory.last_index
 
-    def best_transferee(self, lag_max: float = float("inf")) -> str:
-        """Return the best voter for a leadership transfer; "" if no live voter is within ``lag_max`` entries.
+    def best_transferee(self, max_lag: float = float("inf")) -> str:
+        """Return the best voter for a leadership transfer; "" if no live voter is within ``max_lag`` entries.
 
         Voters that are fit to lead come first. Among them, the voter with the highest match index wins.
         """
-        min_match = self._log.memory.last_index - lag_max
+        min_match = self._log.memory.last_index - max_lag
         live = [voter for voter in self.voters if self.is_recently_active(voter)]
         near = [voter for voter in live if self.match_index(voter) >= min_match]
         return max(

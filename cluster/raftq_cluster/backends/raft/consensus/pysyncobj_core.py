@@ -66,8 +66,8 @@ class RaftCore:
         self._log = log
         self._monotonic = monotonic
         self._random = random
-        self._election_min_s = timing.election_min_s
-        self._election_spread_s = timing.election_max_s - timing.election_min_s
+        self._min_election_s = timing.min_election_s
+        self._election_spread_s = timing.max_election_s - timing.min_election_s
         self._nodes: dict[str, Node] = {}  # the current members except this node
         self.commit_index = 0
         """The highest index that is known to be committed and is on this node's disk, in the log or in a snapshot."""
@@ -201,7 +201,7 @@ class RaftCore:
         return due_of(self._syncobj) - self._monotonic()
 
     def _election_timeout_s(self) -> float:
-        return self._election_min_s + self._election_spread_s * self._random()
+        return self._min_election_s + self._election_spread_s * self._random()
 
     @property
     def role(self) -> str:

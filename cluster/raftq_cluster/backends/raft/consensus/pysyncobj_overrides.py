@@ -260,8 +260,8 @@ def _conf(timing: Timing) -> SyncObjConf:
         autoTick=False,
         dynamicMembershipChange=False,
         commandsWaitLeader=False,
-        raftMinTimeout=timing.election_min_s,
-        raftMaxTimeout=timing.election_max_s,
+        raftMinTimeout=timing.min_election_s,
+        raftMaxTimeout=timing.max_election_s,
         appendEntriesPeriod=timing.heartbeat_s,
         leaderFallbackTimeout=timing.step_down_s,
     )

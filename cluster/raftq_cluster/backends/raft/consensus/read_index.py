@@ -23,7 +23,7 @@ from raftq_cluster.backends.raft.messages import Message, ReadIndexReply, ReadIn
 
 # A follower repeats an unanswered question after this long, because it may have been lost or reached a former leader.
 RETRY_S: Final = 0.2
-QUESTIONS_MAX: Final = 10_000  # the most questions that a leader queues for its next round
+MAX_QUESTIONS: Final = 10_000  # the most questions that a leader queues for its next round
 _THIS_NODE: Final = ""  # stands for the peer in the leader's own questions
 
 
@@ -89,7 +89,7 @@ class ReadIndex:
 
     def on_question(self, peer: str, request: ReadIndexRequest) -> None:
         """Queue a follower's question. If the queue is full, drop it; the follower will ask again."""
-        if len(self._questions) < QUESTIONS_MAX:
+        if len(self._questions) < MAX_QUESTIONS:
             self._questions.append(_Question(peer, request.number))
 
     def begin_round(self, commit: int) -> None:

@@ -20,8 +20,8 @@ from raftq_cluster.backends.raft.consensus.core_api import Log
 from raftq_cluster.backends.raft.messages import AppendEntries, LogRow, Message
 
 # Limits of one AppendEntries message: as much as a follower can sync quickly. A single larger entry is sent alone.
-APPEND_BYTES_MAX: Final = 1 << 20
-APPEND_ENTRIES_MAX: Final = 64
+MAX_APPEND_BYTES: Final = 1 << 20
+MAX_APPEND_ENTRIES: Final = 64
 # Limits on the unacknowledged entries for one peer: enough for several round trips, and still cheap to resend. The
 # count of bytes is reset only when nothing is in flight, so a steady stream pauses once in each ``WINDOW_BYTES``.
 WINDOW_ENTRIES: Final = 1_024
@@ -278,10 +278,10 @@ class Replication:
 
     def _next_batch(self, start: int) -> tuple[tuple[LogRow, ...], int]:
         """Return the entries for one message, from ``start`` on, and their size. There is always at least one."""
-        entries = self._log.memory.entries(start, start + APPEND_ENTRIES_MAX)
+        entries = self._log.memory.entries(start, start + MAX_APPEND_ENTRIES)
         size = 0
         for count, (_term, command) in enumerate(entries):
             size += len(command)
-            if size > APPEND_BYTES_MAX and count:
+            if size > MAX_APPEND_BYTES and count:
                 return tuple(entries[:count]), size - len(command)
         return tuple(entries), size

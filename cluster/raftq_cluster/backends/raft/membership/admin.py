@@ -207,7 +207,7 @@ class ClusterAdmin:
         if (member is None or not member.voter) and not configuration.can_add_voter(members):
             raise RpcError(
                 "change_refused",
-                f"a cluster has at most {configuration.VOTERS_MAX} voters, and node {replacement} would be one"
+                f"a cluster has at most {configuration.MAX_VOTERS} voters, and node {replacement} would be one"
                 f" more: remove node {node_id} first, then add or promote {replacement}",
             )
 

@@ -28,8 +28,8 @@ from raftq_cluster.backends.raft.messages import (
 from raftq_cluster.backends.raft.proposals.applier import Applier, fail_proposals
 from raftq_cluster.backends.raft.proposals.claim_sharing import ClaimSharing
 from raftq_cluster.backends.raft.proposals.proposals import (
-    FORWARD_BYTES_MAX,
-    PENDING_BYTES_MAX,
+    MAX_FORWARD_BYTES,
+    MAX_PENDING_BYTES,
     WAIT_S,
     ForwardedProposals,
     LocalProposals,
@@ -117,8 +117,8 @@ class ProposalForwarding:
             self._leading_term = term
             self._empty_queue()
             self._forwarded_proposals.clear()
-        if term and self._local_proposals.is_waiting and self.queue.bytes < PENDING_BYTES_MAX:
-            for proposal in self._local_proposals.take_for_sending(term, PENDING_BYTES_MAX):
+        if term and self._local_proposals.is_waiting and self.queue.bytes < MAX_PENDING_BYTES:
+            for proposal in self._local_proposals.take_for_sending(term, MAX_PENDING_BYTES):
                 self.queue.add(proposal)
 
     def _empty_queue(self) -> None:
@@ -145,7 +145,7 @@ class ProposalForwarding:
                 self._reconnected.add(leader)
                 return
         while self._local_proposals.is_waiting:
-            proposals = self._local_proposals.take_for_sending(term, FORWARD_BYTES_MAX)
+            proposals = self._local_proposals.take_for_sending(term, MAX_FORWARD_BYTES)
             if not proposals:
                 return  # proposals of an earlier term are pending, and must not be overtaken
             if not self._forward(leader, term, proposals):
@@ -153,14 +153,14 @@ class ProposalForwarding:
                 return
 
     def _forward(self, leader: str, term: int, proposals: Sequence[Proposal]) -> bool:
-        """Send proposals in messages of at most ``FORWARD_BYTES_MAX``. Return False if one cannot be sent."""
+        """Send proposals in messages of at most ``MAX_FORWARD_BYTES``. Return False if one cannot be sent."""
         if not proposals:
             return True
         # The next message begins with ``proposals[start]``, and has ``size`` bytes so far.
         start, size = 0, 0
         for position, proposal in enumerate(proposals):
             size += len(proposal.data)
-            if size > FORWARD_BYTES_MAX and position > start:
+            if size > MAX_FORWARD_BYTES and position > start:
                 if not self._send_rows(leader, term, proposals[start:position]):
                     return False
                 start, size = position, len(proposal.data)
@@ -274,7 +274,7 @@ class ProposalForwarding:
                 self.reject([forwarded_proposal(peer, origin, (), data)], "invalid", str(error))
                 continue
             proposal = forwarded_proposal(peer, origin, operations, data)
-            if self.queue.bytes >= PENDING_BYTES_MAX:
+            if self.queue.bytes >= MAX_PENDING_BYTES:
                 self.reject([proposal], UNAVAILABLE, _BACKLOG_FULL)
                 continue
             self._forwarded_proposals.add(proposal)

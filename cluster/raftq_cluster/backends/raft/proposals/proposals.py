@@ -31,25 +31,25 @@ from raftq_cluster.core.outcomes import Outcome, Refused
 
 # The most operations in one entry. Applying and answering one takes 4 to 7 us, so an entry blocks the loop for 1 to 2
 # ms.
-ENTRY_OPERATIONS_MAX: Final = 256
+MAX_ENTRY_OPERATIONS: Final = 256
 # The most bytes in one entry. This delays a sync by only a millisecond or two, and fits into one message to a peer. A
 # single larger operation gets an entry of its own.
-ENTRY_BYTES_MAX: Final = 1 << 20
+MAX_ENTRY_BYTES: Final = 1 << 20
 # The largest operation: four times the largest request body of the default limits.
-OPERATION_BYTES_MAX: Final = 16 << 20
+MAX_OPERATION_BYTES: Final = 16 << 20
 # The most bytes of a node's own proposals, waiting and sent together; also the limit of the leader's queue. This is a
 # last resort, because callers have their own limits.
-PENDING_BYTES_MAX: Final = 256 << 20
+MAX_PENDING_BYTES: Final = 256 << 20
 # The most bytes of proposals in one message to the leader. A single larger proposal is sent alone.
-FORWARD_BYTES_MAX: Final = 1 << 20
+MAX_FORWARD_BYTES: Final = 1 << 20
 # How long a proposal may take from submission until it is applied. Clients have deadlines of about this length.
 WAIT_S: Final = 5.0
 _MALFORMED: Final = Refused("invalid", "the operation has a value that cannot be stored")
 _TOO_LARGE: Final = Refused(
     "too_large",
-    f"an operation may take at most {OPERATION_BYTES_MAX} bytes of the log",
-    limit_name="operation_bytes_max",
-    limit=OPERATION_BYTES_MAX,
+    f"an operation may take at most {MAX_OPERATION_BYTES} bytes of the log",
+    limit_name="max_operation_bytes",
+    limit=MAX_OPERATION_BYTES,
 )
 
 
@@ -102,9 +102,9 @@ def pack_proposals(operations: Sequence[Operation], index: int, sink: Sink) -> l
 
     If none of the operations can be logged, ``sink`` is called at once with their refusals and the log index ``index``.
     """
-    if len(operations) <= ENTRY_OPERATIONS_MAX:  # the usual case, without a ``JoiningSink``
+    if len(operations) <= MAX_ENTRY_OPERATIONS:  # the usual case, without a ``JoiningSink``
         data = _try_encode(operations)
-        if data is not None and len(data) <= ENTRY_BYTES_MAX:
+        if data is not None and len(data) <= MAX_ENTRY_BYTES:
             return [Proposal(operations, data, sink)]
     pieces = _split(operations)
     joining = JoiningSink(len(pieces), sink)
@@ -123,14 +123,14 @@ _Piece = tuple[Sequence[Operation], bytes | Refused]
 
 def _split(operations: Sequence[Operation]) -> list[_Piece]:
     """Split the operations in halves until each piece fits into an entry or is a single operation."""
-    if len(operations) <= ENTRY_OPERATIONS_MAX:
+    if len(operations) <= MAX_ENTRY_OPERATIONS:
         data = _try_encode(operations)
-        if data is not None and len(data) <= ENTRY_BYTES_MAX:
+        if data is not None and len(data) <= MAX_ENTRY_BYTES:
             return [(operations, data)]
         if len(operations) == 1:
             if data is None:
                 return [(operations, _MALFORMED)]
-            if len(data) > OPERATION_BYTES_MAX:
+            if len(data) > MAX_OPERATION_BYTES:
                 return [(operations, _TOO_LARGE)]
             return [(operations, data)]  # a large operation gets an entry of its own
     half = len(operations) // 2
@@ -185,7 +185,7 @@ class ProposalQueue:
 
     def is_entry_full(self) -> bool:
         """Return whether the queue holds enough to fill an entry."""
-        return self.operations >= ENTRY_OPERATIONS_MAX or self.bytes >= ENTRY_BYTES_MAX
+        return self.operations >= MAX_ENTRY_OPERATIONS or self.bytes >= MAX_ENTRY_BYTES
 
     def take_entry(self) -> list[Proposal]:
         """Remove and return the proposals for the next entry: as many as fit, but at least one."""
@@ -195,7 +195,7 @@ class ProposalQueue:
         while proposals:
             next_operations = operations + len(proposals[0].operations)
             next_size = size + len(proposals[0].data)
-            if taken and (next_operations > ENTRY_OPERATIONS_MAX or next_size > ENTRY_BYTES_MAX):
+            if taken and (next_operations > MAX_ENTRY_OPERATIONS or next_size > MAX_ENTRY_BYTES):
                 break
             operations, size = next_operations, next_size
             taken.append(proposals.popleft())
@@ -236,7 +236,7 @@ class LocalProposals:
 
     @property
     def is_full(self) -> bool:
-        return self._bytes >= PENDING_BYTES_MAX
+        return self._bytes >= MAX_PENDING_BYTES
 
     def add(self, proposal: Proposal, now_s: float) -> None:
         """Assign an origin to a new proposal, and add it to the waiting ones."""
@@ -246,8 +246,8 @@ class LocalProposals:
         self._bytes += len(proposal.data)
         self._waiting.append(proposal)
 
-    def take_for_sending(self, term: int, bytes_max: int) -> list[Proposal]:
-        """Mark waiting proposals of up to ``bytes_max`` bytes as sent in ``term``, and return them in order.
+    def take_for_sending(self, term: int, max_bytes: int) -> list[Proposal]:
+        """Mark waiting proposals of up to ``max_bytes`` bytes as sent in ``term``, and return them in order.
 
         Returns none while proposals sent in an earlier term are pending, because later proposals must not overtake
         them.
@@ -259,7 +259,7 @@ class LocalProposals:
         size = 0
         while self._waiting:
             size += len(self._waiting[0].data)
-            if size > bytes_max and taken:
+            if size > max_bytes and taken:
                 break
             proposal = self._waiting.popleft()
             proposal.sent_term = term

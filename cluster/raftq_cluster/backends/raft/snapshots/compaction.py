@@ -25,7 +25,7 @@ from raftq_cluster.core.snapshots.snapshot import Record, Snapshot
 _log: Final = logging.getLogger(__name__)
 
 # A snapshot is due after this many entries, however small, because each takes about 200 extra bytes of memory.
-ENTRIES_BETWEEN_MAX: Final = 200_000
+MAX_ENTRIES_BETWEEN: Final = 200_000
 # The number of entries between two checks whether a snapshot is due. An entry normally has at most 1 MiB, so the log
 # grows little in between.
 CONSIDER_EVERY: Final = 8
@@ -41,7 +41,7 @@ RETRY_S: Final = 30.0
 TASK_BYTES: Final = 100
 KEY_SHARE: Final = 0.5
 # A snapshot that is estimated at this size or more corrects later estimates. A smaller one says little about them.
-CALIBRATION_BYTES_MIN: Final = 1 << 20
+MIN_CALIBRATION_BYTES: Final = 1 << 20
 
 
 EncodeChunk: TypeAlias = Callable[[Sequence[Record]], bytes]
@@ -61,15 +61,15 @@ class CompactionLimits(NamedTuple):
     """
 
     # The least log between two snapshots: about 600,000 small operations, which replay in 2 to 3 s.
-    bytes_between_min: int = 32 << 20
+    min_bytes_between: int = 32 << 20
     entries_kept: int = 1_000  # entries that stay in the log although the snapshot covers them
     bytes_kept: int = 8 << 20  # limit on the size of those entries, which are held in memory
     bytes_lagging: int = 64 << 20  # the higher limit while a lagging follower needs the entries
     # The least log between two snapshots on a nearly full disk. Less would not free a whole segment.
-    early_bytes_min: int = 16 << 20
+    min_early_bytes: int = 16 << 20
     # New tasks are refused when less space is left for them. Below twice this value the disk is *nearly full*, so that
     # an early snapshot can free space before any task is refused.
-    disk_free_bytes_min: int = 64 << 20
+    min_disk_free_bytes: int = 64 << 20
 
 
 class Compactor:
@@ -105,7 +105,7 @@ class Compactor:
         # The bytes of task values in it. After a restart they are unknown, so assume the whole size.
         self._last_value_bytes = last_bytes
         self._kept_bytes = 0  # the size of the entries that it covers and that are still in the log
-        self._estimate_factor = 1.0  # real size / estimated size; see ``CALIBRATION_BYTES_MIN``
+        self._estimate_factor = 1.0  # real size / estimated size; see ``MIN_CALIBRATION_BYTES``
 
         # When the next snapshot may begin.
         self.next_index = self._last_index + CONSIDER_EVERY
@@ -128,7 +128,7 @@ class Compactor:
     def tick(self, disk_free_bytes: int) -> None:
         """Begin a due snapshot, even on an idle node, and delete unneeded log segments. Called once a second."""
         self._is_disk_low = (
-            self.room_for_tasks_bytes(disk_free_bytes) < 2 * self._limits.disk_free_bytes_min
+            self.room_for_tasks_bytes(disk_free_bytes) < 2 * self._limits.min_disk_free_bytes
         )
         self.consider()
         self._delete_obsolete_segments()
@@ -173,21 +173,21 @@ class Compactor:
 
     def _is_log_long(self) -> bool:
         """Return whether the log since the last snapshot has too many entries, or has outgrown that snapshot."""
-        bound = max(self._limits.bytes_between_min, self._last_bytes)
+        bound = max(self._limits.min_bytes_between, self._last_bytes)
         return (
-            self._applier.index - self._last_index >= ENTRIES_BETWEEN_MAX
+            self._applier.index - self._last_index >= MAX_ENTRIES_BETWEEN
             or self._log_bytes() >= bound
         )
 
     def _has_state_shrunk(self) -> bool:
         """Return whether so many task values were deleted that a new snapshot would be at most half as large."""
-        bound = max(self._limits.bytes_between_min, self._last_bytes // 2)
+        bound = max(self._limits.min_bytes_between, self._last_bytes // 2)
         return self._last_value_bytes - self._value_bytes() >= bound
 
     def _is_room_needed(self) -> bool:
         """Return whether the disk is nearly full, and an early snapshot would free enough log to be worth writing."""
         # A large snapshot is not written again for a log of less than an eighth of its size.
-        min_bytes = max(self._limits.early_bytes_min, self._last_bytes // 8)
+        min_bytes = max(self._limits.min_early_bytes, self._last_bytes // 8)
         return self._is_disk_low and self._log_bytes() >= min_bytes
 
     def _log_bytes(self) -> int:
@@ -207,9 +207,9 @@ class Compactor:
         """
         written_bytes = 0 if self._writer is None else self._writer.size
         unwritten_bytes = int(self._raw_estimate_bytes() * self._estimate_factor) - written_bytes
-        # New tasks are refused once the result is below ``disk_free_bytes_min``, so that much stays free anyway. The
+        # New tasks are refused once the result is below ``min_disk_free_bytes``, so that much stays free anyway. The
         # snapshot may use a quarter of it; the rest is for the log.
-        reserved_anyway_bytes = self._limits.disk_free_bytes_min // 4
+        reserved_anyway_bytes = self._limits.min_disk_free_bytes // 4
         return disk_free_bytes - max(0, unwritten_bytes - reserved_anyway_bytes)
 
     def _raw_estimate_bytes(self) -> int:
@@ -258,7 +258,7 @@ class Compactor:
             records.close()
         if is_complete:
             self._record_snapshot(index, writer.size, value_bytes)
-            if estimated_bytes >= CALIBRATION_BYTES_MIN:
+            if estimated_bytes >= MIN_CALIBRATION_BYTES:
                 self._estimate_factor = writer.size / estimated_bytes
             seconds = _now_s() - started_s
             _log.info("snapshot of entry %d: %d bytes in %.1f s", index, writer.size, seconds)

@@ -30,7 +30,7 @@ LOCK_NAME: Final = "lock"
 # No node starts on a directory that contains one of these two reports.
 DIVERGED_REPORT_NAME: Final = "diverged.txt"
 OLDER_COPY_REPORT_NAME: Final = "older_copy.txt"
-IDENTITY_BYTES_MAX: Final = 64 << 10  # five times the size of the largest member list
+MAX_IDENTITY_BYTES: Final = 64 << 10  # five times the size of the largest member list
 
 _TEMPORARY_NAME: Final = f"{IDENTITY_NAME}.new"
 # Names that a directory without an identity may contain. "cluster-secret" is stored here if the user has no home
@@ -220,7 +220,7 @@ def _read_identity(files: Files, directory: Path) -> NodeIdentity:
     path = directory / IDENTITY_NAME
     file = files.open(path)
     try:
-        data = file.read(IDENTITY_BYTES_MAX, 0)
+        data = file.read(MAX_IDENTITY_BYTES, 0)
     finally:
         file.close()
     _check_format(data, path)

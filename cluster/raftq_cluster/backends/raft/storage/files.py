@@ -17,7 +17,7 @@ DIRECTORY_MODE: Final = 0o700
 FILE_MODE: Final = 0o600
 # With fewer free inodes than this, the disk counts as full. These last inodes are kept for the log, snapshots and
 # hard state, so that a full node can still be drained.
-FREE_FILES_MIN: Final = 16
+MIN_FREE_FILES: Final = 16
 
 
 class File(Protocol):
@@ -109,7 +109,7 @@ class Files(Protocol):
     def free_bytes(self, path: Path) -> int:
         """Return the free bytes that this process's user can use on the file system of ``path``.
 
-        Return 0 if fewer than ``FREE_FILES_MIN`` more files can be created, however many bytes are free.
+        Return 0 if fewer than ``MIN_FREE_FILES`` more files can be created, however many bytes are free.
         """
         ...
 
@@ -295,7 +295,7 @@ class DiskFiles:
         except OSError as error:
             raise storage_error(error, path, "asking for free space") from error
         # File systems without a fixed number of inodes report 0 free of 0, and CephFS reports -1 free.
-        if stats.f_files and 0 <= stats.f_favail < FREE_FILES_MIN:
+        if stats.f_files and 0 <= stats.f_favail < MIN_FREE_FILES:
             return 0
         return stats.f_bavail * stats.f_frsize
 

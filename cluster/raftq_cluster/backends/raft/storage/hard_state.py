@@ -15,7 +15,7 @@ from raftq_cluster.backends.raft.storage.errors import CorruptError
 from raftq_cluster.backends.raft.storage.files import File, Files, write_atomically
 
 HARD_STATE_NAME: Final = "votes"
-NAME_BYTES_MAX: Final = 64
+MAX_NAME_BYTES: Final = 64
 """Size limit of a node name in bytes. It is small enough that a whole state fits into one disk sector."""
 
 _BLOCK_BYTES: Final = 4096
@@ -23,7 +23,7 @@ _COPIES: Final = 2
 _SLOTS: Final = 2
 _SLOT_BYTES: Final = _COPIES * _BLOCK_BYTES
 # Fields: magic, sequence, term, length of the name plus 1 (0 means no vote), name.
-_STATE: Final = Struct(f"<8sQQB{NAME_BYTES_MAX}s")
+_STATE: Final = Struct(f"<8sQQB{MAX_NAME_BYTES}s")
 _CRC: Final = Struct("<I")
 _MAGIC: Final = b"RAFTQVT1"
 
@@ -88,9 +88,9 @@ class HardStateFile:
         """Change the state in memory. Return the write number that must be durable before the node acts on it.
 
         Raises:
-            ValueError: the term decreases, or the name is longer than ``NAME_BYTES_MAX``.
+            ValueError: the term decreases, or the name is longer than ``MAX_NAME_BYTES``.
         """
-        if term < self.term or len((voted_for or "").encode()) > NAME_BYTES_MAX:
+        if term < self.term or len((voted_for or "").encode()) > MAX_NAME_BYTES:
             raise ValueError(f"no vote for {voted_for!r} in term {term} after term {self.term}")
         if (term, voted_for) != (self.term, self.voted_for):
             self.term, self.voted_for = term, voted_for

@@ -28,8 +28,8 @@ from raftq_cluster.backends.raft.storage.memory_log import SegmentedLog
 from raftq_cluster.backends.raft.storage.records import (
     END,
     ENTRY,
-    ENTRY_BYTES_MAX,
     MARK_BYTES,
+    MAX_ENTRY_BYTES,
     RECORD_HEADER_BYTES,
     RESET,
     SEGMENT_HEADER_BYTES,
@@ -123,9 +123,9 @@ class Journal:
         self._writer.reserve(data_bytes + records * (RECORD_HEADER_BYTES + MARK_BYTES))
 
     def append(self, term: int, data: bytes) -> int:
-        """Append an entry of at most ``ENTRY_BYTES_MAX`` bytes and return its index."""
-        if len(data) > ENTRY_BYTES_MAX:
-            raise ValueError(f"an entry of {len(data)} bytes exceeds {ENTRY_BYTES_MAX}")
+        """Append an entry of at most ``MAX_ENTRY_BYTES`` bytes and return its index."""
+        if len(data) > MAX_ENTRY_BYTES:
+            raise ValueError(f"an entry of {len(data)} bytes exceeds {MAX_ENTRY_BYTES}")
         self._writer.add(ENTRY, self.memory.last_index + 1, term, data)
         number = self.last_number = self._take_write_number()
         self._unsynced_numbers.append(number)

@@ -36,7 +36,7 @@ FLOOR_BYTES: Final = _FLOOR.size
 MARK_BYTES: Final = RECORD_HEADER_BYTES + FLOOR_BYTES
 SECTOR_BYTES: Final = 512
 """The smallest unit that a disk is assumed to write atomically."""
-ENTRY_BYTES_MAX: Final = 64 << 20
+MAX_ENTRY_BYTES: Final = 64 << 20
 """Size limit of an entry: far above what the service accepts, and far below the limit of a record's length field."""
 
 # The first three of ``_FIELDS``, which are the same in every MARK: magic, kind, body bytes.

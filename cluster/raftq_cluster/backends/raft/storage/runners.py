@@ -37,7 +37,7 @@ class _AioCalls(NamedTuple):
 _AIO_CALLS: Final = {"x86_64": _AioCalls(206, 207, 208, 209), "aarch64": _AioCalls(0, 1, 4, 2)}
 _IOCB_CMD_FDSYNC: Final = 3  # the request is an ``fdatasync``
 _IOCB_FLAG_RESFD: Final = 1  # signal its completion on the eventfd ``result_fd``
-_IN_FLIGHT_MAX: Final = 4  # size of the kernel's AIO queue; only one sync runs at a time
+_MAX_IN_FLIGHT: Final = 4  # size of the kernel's AIO queue; only one sync runs at a time
 
 Job: TypeAlias = Callable[[], None]
 Done: TypeAlias = Callable[[Exception | None], None]
@@ -181,7 +181,7 @@ class AioSyncQueue:
             return None
         context = ctypes.c_ulong(0)
         syscall = ctypes.CDLL(None, use_errno=True).syscall
-        if syscall(calls.io_setup, _IN_FLIGHT_MAX, ctypes.byref(context)) != 0:
+        if syscall(calls.io_setup, _MAX_IN_FLIGHT, ctypes.byref(context)) != 0:
             return None
         return cls(context, calls)
 

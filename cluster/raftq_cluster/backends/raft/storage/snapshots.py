@@ -26,9 +26,9 @@ from raftq_cluster.backends.raft.storage.errors import (
 from raftq_cluster.backends.raft.storage.files import File, Files, publish
 
 VERSION: Final = 1
-CHUNK_BYTES_MAX: Final = 64 << 20
+MAX_CHUNK_BYTES: Final = 64 << 20
 """Size limit of a chunk. It is large enough for a whole batch of records with the largest values."""
-CONFIG_BYTES_MAX: Final = 1 << 20
+MAX_CONFIG_BYTES: Final = 1 << 20
 """Size limit of the config in a snapshot's header."""
 ROOM_FOR_LOG_BYTES: Final = 64 << 20
 """Disk space that a received snapshot must leave free, so that the log can still grow by a few segments."""
@@ -88,9 +88,9 @@ class SnapshotWriter:
         return self._offset
 
     def write(self, chunk: bytes) -> None:
-        """Add a chunk (1 to ``CHUNK_BYTES_MAX`` bytes). Cheap; syncs nothing."""
-        if not 0 < len(chunk) <= CHUNK_BYTES_MAX:
-            raise ValueError(f"a chunk of {len(chunk)} bytes is not within 1..{CHUNK_BYTES_MAX}")
+        """Add a chunk (1 to ``MAX_CHUNK_BYTES`` bytes). Cheap; syncs nothing."""
+        if not 0 < len(chunk) <= MAX_CHUNK_BYTES:
+            raise ValueError(f"a chunk of {len(chunk)} bytes is not within 1..{MAX_CHUNK_BYTES}")
         frame = _FRAME.pack(len(chunk), zlib.crc32(chunk))
         self._append(frame + chunk, frame)
         self._chunk_count += 1
@@ -141,7 +141,7 @@ class SnapshotReader:
         if len(header) < _HEADER.size:
             raise self._corrupt_error(0, "the header is cut off")
         _, version, config_bytes, index, term = _HEADER.unpack(header)  # the CRC covers the magic
-        header += self._file.read(min(config_bytes, CONFIG_BYTES_MAX), _HEADER.size)
+        header += self._file.read(min(config_bytes, MAX_CONFIG_BYTES), _HEADER.size)
         crc = self._file.read(_CRC.size, len(header))
         if crc != _CRC.pack(zlib.crc32(header)) or SnapshotInfo(index, term) != self.info:
             raise self._corrupt_error(0, "the header is damaged")
@@ -283,8 +283,8 @@ class SnapshotStore:
             StorageFullError: there is no space; nothing has changed.
             StorageFailedError: the disk has failed.
         """
-        if len(config) > CONFIG_BYTES_MAX:
-            raise ValueError(f"a config of {len(config)} bytes exceeds {CONFIG_BYTES_MAX}")
+        if len(config) > MAX_CONFIG_BYTES:
+            raise ValueError(f"a config of {len(config)} bytes exceeds {MAX_CONFIG_BYTES}")
         return SnapshotWriter(self._files, self._directory, SnapshotInfo(index, term), config)
 
     def receive(self, info: SnapshotInfo, size: int) -> ReceivedSnapshot:

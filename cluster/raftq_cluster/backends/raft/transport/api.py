@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple, Protocol
 
 # Size limit of a frame. It fits a log entry with one operation of the largest size, plus the message around it.
-FRAME_BYTES_MAX: Final = 24 << 20
+MAX_FRAME_BYTES: Final = 24 << 20
 
 
 class PeerIdentity(NamedTuple):

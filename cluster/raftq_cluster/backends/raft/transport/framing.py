@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from struct import Struct
 from typing import Final
 
-from raftq_cluster.backends.raft.transport.api import FRAME_BYTES_MAX, PeerError
+from raftq_cluster.backends.raft.transport.api import MAX_FRAME_BYTES, PeerError
 
 # Size limit of a frame during the handshake, so that an unauthenticated peer cannot make this node buffer much.
-HELLO_BYTES_MAX: Final = 4 << 10
+MAX_HELLO_BYTES: Final = 4 << 10
 _LENGTH: Final = Struct(">I")
 LENGTH_BYTES: Final = _LENGTH.size
 TLS_HANDSHAKE: Final = 0x1603  # the first two bytes of a TLS connection
@@ -28,7 +28,7 @@ class FrameReader:
     on.
     """
 
-    def __init__(self, limit: int = HELLO_BYTES_MAX) -> None:
+    def __init__(self, limit: int = MAX_HELLO_BYTES) -> None:
         self.limit = limit
         self._buffer = bytearray()
         # The buffer needs this many bytes before parsing can go on.
@@ -47,12 +47,12 @@ class FrameReader:
         start = 0
         while len(buffer) - start >= LENGTH_BYTES:
             (size,) = _LENGTH.unpack_from(buffer, start)
-            if not 0 < size <= min(self.limit, FRAME_BYTES_MAX):
+            if not 0 < size <= min(self.limit, MAX_FRAME_BYTES):
                 if size >> 16 == TLS_HANDSHAKE:  # a TLS header, misread as a length
                     raise PeerError(
                         "the other node uses TLS, and this one does not: give --peer-cert, --peer-key and --peer-ca to all nodes"
                     )
-                limit = min(self.limit, FRAME_BYTES_MAX)
+                limit = min(self.limit, MAX_FRAME_BYTES)
                 raise PeerError(f"a frame of {size} bytes; the limit is {limit}, and the minimum 1")
             end = start + LENGTH_BYTES + size
             if end > len(buffer):

@@ -19,8 +19,8 @@ from raftq_cluster.backends.raft.transport.api import (
     RolledBackError,
 )
 
-PROTOCOL_MIN: Final = 2
-PROTOCOL_MAX: Final = 2
+MIN_PROTOCOL: Final = 2
+MAX_PROTOCOL: Final = 2
 # Builds before 0.1 speak version 1. Their log formats have the same numbers as ours, but other rules.
 _DEVELOPMENT_PROTOCOL: Final = 1
 _DEVELOPMENT_REFUSAL: Final = "of the peer protocol, this node 1 to 1"  # how they refuse this node
@@ -32,14 +32,14 @@ PEER: Final = "peer"  # purpose: a member sends its Raft frames
 ASK: Final = "ask"  # purpose: one request and one response, see ``Network.ask``
 SHARD: Final = "shard"  # purpose: a node of another shard forwards client requests
 # A peer's reason for a refusal is truncated to this many characters.
-_REASON_CHARACTERS_MAX: Final = 500
+_MAX_REASON_CHARACTERS: Final = 500
 
 
 class Hello(msgspec.Struct, frozen=True, kw_only=True, tag="raftq hello"):
     """The first frame of the node that connects."""
 
-    protocol_min: int
-    protocol_max: int
+    min_protocol: int
+    max_protocol: int
     purpose: str
     cluster_id: str
     node_id: str
@@ -133,7 +133,7 @@ def read_answer(frame: bytes) -> HelloAccepted:
         raise PeerError("the other side is not a raftq node") from None
     if isinstance(answer, HelloAccepted):
         return answer
-    reason = answer.why[:_REASON_CHARACTERS_MAX]
+    reason = answer.why[:_MAX_REASON_CHARACTERS]
     if reason.endswith(_DEVELOPMENT_REFUSAL):
         raise PeerError(f"the other node {_DEVELOPMENT_ADVICE}")
     if not answer.is_final:
@@ -147,12 +147,12 @@ def common_protocol(hello: Hello) -> int:
     Raises:
         PeerError: they have no version in common.
     """
-    if hello.protocol_max == _DEVELOPMENT_PROTOCOL:
+    if hello.max_protocol == _DEVELOPMENT_PROTOCOL:
         raise PeerError(f"node {hello.node_id} {_DEVELOPMENT_ADVICE}")
-    highest = min(hello.protocol_max, PROTOCOL_MAX)
-    if highest < max(hello.protocol_min, PROTOCOL_MIN):
+    highest = min(hello.max_protocol, MAX_PROTOCOL)
+    if highest < max(hello.min_protocol, MIN_PROTOCOL):
         raise PeerError(
-            f"node {hello.node_id} speaks versions {hello.protocol_min} to {hello.protocol_max}"
-            f" of the peer protocol, this node {PROTOCOL_MIN} to {PROTOCOL_MAX}"
+            f"node {hello.node_id} speaks versions {hello.min_protocol} to {hello.max_protocol}"
+            f" of the peer protocol, this node {MIN_PROTOCOL} to {MAX_PROTOCOL}"
         )
     return highest

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 from raftq_cluster.backends.raft.transport.api import (
-    FRAME_BYTES_MAX,
+    MAX_FRAME_BYTES,
     NodeRejectedError,
     PeerCallbacks,
     PeerError,
@@ -35,7 +35,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
 from raftq_cluster.backends.raft.transport.trust import Trust
 
 HANDSHAKE_S: Final = 2.0
-QUESTION_BYTES_MAX: Final = 1 << 20
+MAX_QUESTION_BYTES: Final = 1 << 20
 _SHARD_MISMATCH: Final = (
     "a node of another shard has another secret: give all nodes the same --shards file"
 )
@@ -190,14 +190,14 @@ class InboundConnection(asyncio.Protocol):
     def _begin_serving(self, hello: Hello) -> None:
         """Prepare for the frames that follow the handshake, which depend on the connection's purpose."""
         if hello.purpose == PEER:
-            self._reader.limit = FRAME_BYTES_MAX
+            self._reader.limit = MAX_FRAME_BYTES
             self.peer = hello.node_id
             self._frame_handler = self._on_frame
             self._network.on_identified(self, hello)
         elif hello.purpose == SHARD:
             self._hand_over()
         else:
-            self._reader.limit = QUESTION_BYTES_MAX
+            self._reader.limit = MAX_QUESTION_BYTES
             self._frame_handler = self._on_question
             self._timer = self._loop.call_later(ANSWER_S, self.abort)
 

@@ -32,18 +32,18 @@ from raftq_cluster.net.tls_listener import TlsOptions
 _log: Final = logging.getLogger(__name__)
 
 # Limit of accepted connections that are not identified as a member's. Above it, the oldest one is closed.
-PENDING_HANDSHAKES_MAX: Final = 64
+MAX_PENDING_HANDSHAKES: Final = 64
 # A member sends at least one frame a second. After this many seconds of silence it may connect from another address.
 RUNNING_S: Final = 2.5
-# Each reason for closing a connection is logged once per COMPLAINTS_S, and at most COMPLAINTS_MAX different reasons in
+# Each reason for closing a connection is logged once per COMPLAINTS_S, and at most MAX_COMPLAINTS different reasons in
 # that time. Otherwise unauthenticated peers could flood the log.
-COMPLAINTS_MAX: Final = 1_000
+MAX_COMPLAINTS: Final = 1_000
 COMPLAINTS_S: Final = 3_600.0
-COMPLAINT_CHARACTERS_MAX: Final = 300
+MAX_COMPLAINT_CHARACTERS: Final = 300
 
 
 class _ComplaintLog:
-    """Logs why connections are closed, within the limits of ``COMPLAINTS_S`` and ``COMPLAINTS_MAX``."""
+    """Logs why connections are closed, within the limits of ``COMPLAINTS_S`` and ``MAX_COMPLAINTS``."""
 
     def __init__(self) -> None:
         self._logged: set[tuple[str, str]] = set()  # (peer, reason)
@@ -54,9 +54,9 @@ class _ComplaintLog:
         if now_s >= self._clear_at_s:
             self._logged.clear()
             self._clear_at_s = now_s + COMPLAINTS_S
-        reason = reason[:COMPLAINT_CHARACTERS_MAX]
+        reason = reason[:MAX_COMPLAINT_CHARACTERS]
         complaint = (peer, reason)
-        if complaint in self._logged or len(self._logged) >= COMPLAINTS_MAX:
+        if complaint in self._logged or len(self._logged) >= MAX_COMPLAINTS:
             return
         self._logged.add(complaint)
         _log.warning("%s%s", f"node {peer}: " if peer else "", reason)
@@ -289,7 +289,7 @@ class PeerNetwork:
     def on_connected(self, connection: InboundConnection) -> None:
         """Register a connection that is not identified yet. If there are too many, close the oldest."""
         self._pending_handshakes[connection] = None
-        if len(self._pending_handshakes) > PENDING_HANDSHAKES_MAX:
+        if len(self._pending_handshakes) > MAX_PENDING_HANDSHAKES:
             oldest = next(iter(self._pending_handshakes))
             del self._pending_handshakes[oldest]
             self.refused += 1

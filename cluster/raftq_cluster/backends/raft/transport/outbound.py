@@ -30,9 +30,9 @@ from raftq_cluster.backends.raft.transport.authentication import NotSealedError,
 from raftq_cluster.backends.raft.transport.framing import FrameReader, frame_header
 from raftq_cluster.backends.raft.transport.handshake import (
     ASK,
+    MAX_PROTOCOL,
+    MIN_PROTOCOL,
     PEER,
-    PROTOCOL_MAX,
-    PROTOCOL_MIN,
     SHARD,
     Hello,
     HelloAccepted,
@@ -40,7 +40,7 @@ from raftq_cluster.backends.raft.transport.handshake import (
     pack,
     read_answer,
 )
-from raftq_cluster.backends.raft.transport.inbound import QUESTION_BYTES_MAX
+from raftq_cluster.backends.raft.transport.inbound import MAX_QUESTION_BYTES
 from raftq_cluster.backends.raft.transport.trust import Trust
 from raftq_cluster.config import StartError
 from raftq_cluster.config.settings import Address, is_loopback
@@ -52,7 +52,7 @@ NEXT_ADDRESS_S: Final = 0.25  # delay before the host's next IP address is tried
 BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 1.0
 # Limit of a connection's write buffer. Above it, frames for the slow peer are dropped; Raft sends them again later.
-BUFFER_BYTES_MAX: Final = 64 << 20
+MAX_BUFFER_BYTES: Final = 64 << 20
 # With these options, TCP detects within about five seconds that a peer has vanished without closing the connection.
 _KEEPALIVE: Final = {
     "TCP_KEEPIDLE": 2,
@@ -191,7 +191,7 @@ class OutboundConnection(asyncio.Protocol):
             self._check.authenticate_rejection(certificate, knows_secret=knows_secret)
             raise
         self._check.check_acceptance(accepted, certificate, knows_secret=knows_secret)
-        self._reader.limit = QUESTION_BYTES_MAX  # only the response to ``ask`` can follow
+        self._reader.limit = MAX_QUESTION_BYTES  # only the response to ``ask`` can follow
         self.is_ready = True
         if not self.ready.done():
             self.ready.set_result(None)
@@ -214,7 +214,7 @@ class OutboundConnection(asyncio.Protocol):
         transport = self._transport
         if not self.is_ready or transport is None or transport.is_closing():
             return False
-        if transport.get_write_buffer_size() > BUFFER_BYTES_MAX:
+        if transport.get_write_buffer_size() > MAX_BUFFER_BYTES:
             return False
         self._queue += (frame_header(frame), frame)
         return True
@@ -284,8 +284,8 @@ class Connector:
         identity = self._identity()
         context = self._context()
         hello = Hello(
-            protocol_min=PROTOCOL_MIN,
-            protocol_max=PROTOCOL_MAX,
+            min_protocol=MIN_PROTOCOL,
+            max_protocol=MAX_PROTOCOL,
             purpose=purpose,
             cluster_id=identity.cluster_id,
             node_id=identity.node_id,

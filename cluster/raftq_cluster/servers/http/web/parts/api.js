@@ -141,7 +141,7 @@ function leaveToSignIn() {
 export const get = (path, query, options) => ask('GET', path, { query, ...options })
 
 // In lists, longer values are left out: whoever may insert a task could make a list too long for the node, or for the page.
-export const SHORT = { value_bytes_max: 20_000 }
+export const SHORT = { max_value_bytes: 20_000 }
 
 // Reads the newest state; without a leader, or if a shard cannot answer, what there is.
 export async function read(path, query = {}, options = {}) {

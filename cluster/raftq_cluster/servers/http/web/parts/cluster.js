@@ -2,13 +2,13 @@
 import { claimant, get, node, read } from './api.js'
 import { breath } from './live.js'
 import { ring } from './news.js'
-import { errorQueue, grouped, homeOf, isSchedules, keptQueue, matches, none, ruleOf } from './places.js'
+import { deadLetterQueue, grouped, homeOf, isSchedules, keptQueue, matches, none, ruleOf } from './places.js'
 
 const FRESH_MS = 1000
-const QUEUES_MAX = 10_000
+const MAX_QUEUES = 10_000
 const TIME_MS = 60_000
-const CLAIMANT_MAX = 64 // characters
-export const LAG_MAX = 1000 // log entries; a node further behind is no help if another one fails
+const MAX_CLAIMANT = 64 // characters
+export const MAX_LAG = 1000 // log entries; a node further behind is no help if another one fails
 
 // Gives what ask() gave within the last ms, also to those who ask while it is on its way.
 export function remembered(ask, ms) {
@@ -50,20 +50,20 @@ export const listed = { isPart: false, total: null }
 // The queues with the most tasks, sorted by name.
 export const queues = remembered(async () => {
   await members()
-  const { queues: found, total } = await read('/v1/queues', { sort: 'tasks', limit: QUEUES_MAX })
+  const { queues: found, total } = await read('/v1/queues', { sort: 'tasks', limit: MAX_QUEUES })
   await breath()
   const rows = grouped(found).sort((a, b) => (a.name < b.name ? -1 : 1))
   await breath()
-  Object.assign(listed, { isPart: total.queues > QUEUES_MAX, total })
+  Object.assign(listed, { isPart: total.queues > MAX_QUEUES, total })
   return withServed(rows)
 }, FRESH_MS)
 
 const counted = async (names) => {
-  const exact = names.flatMap((name) => [name, errorQueue(name), keptQueue(name)])
+  const exact = names.flatMap((name) => [name, deadLetterQueue(name), keptQueue(name)])
   return grouped((await read('/v1/queues', { exact })).queues)
 }
 
-// Rows of that list with all their tasks: it may have a queue without its error queue.
+// Rows of that list with all their tasks: it may have a queue without its dead-letter queue.
 export async function whole(rows) {
   if (!listed.isPart || !rows.length) return rows
   const found = new Map((await counted(rows.map(({ name }) => name))).map((row) => [row.name, row]))
@@ -94,13 +94,13 @@ export const clockRead = remembered(async () => {
 
 let grants = []
 export const whoAsks = remembered(async () => {
-  const { name, rights } = await get('/v1/token')
-  claimant.name = ['page', name].filter(Boolean).join(':').slice(0, CLAIMANT_MAX)
-  grants = rights.map((text) => {
+  const { name, permissions } = await get('/v1/token')
+  claimant.name = ['page', name].filter(Boolean).join(':').slice(0, MAX_CLAIMANT)
+  grants = permissions.map((text) => {
     const [words, ...pattern] = text.split(':')
     return { words: words.split(','), pattern: pattern.join(':') }
   })
-  return { name, rights }
+  return { name, permissions }
 }, TIME_MS)
 
 // The patterns of the queues for which the token has a right.
@@ -122,7 +122,7 @@ export function missing(needs) {
 // How many voting nodes may fail now without work having to wait; below 0 it waits already.
 function spare({ members: all, leader }) {
   const voters = all.filter(({ role }) => role !== 'learner')
-  const well = voters.filter(({ role, lag, disk_hangs: hangs }) => role !== 'lost' && lag <= LAG_MAX && !hangs).length
+  const well = voters.filter(({ role, lag, disk_hangs: hangs }) => role !== 'lost' && lag <= MAX_LAG && !hangs).length
   return leader ? Math.min(well, voters.length) - (Math.floor(voters.length / 2) + 1) : -1
 }
 

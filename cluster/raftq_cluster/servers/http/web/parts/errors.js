@@ -2,13 +2,13 @@
 import { read } from './api.js'
 import { errorOf } from './format.js'
 
-export const GROUPS_MAX = 1000
+export const MAX_GROUPS = 1000
 
 // prefix: of the queues' names. A group without an error message cannot be selected, because an empty filter would
 // match all failed tasks of its queue.
 // retried: of tasks that have an error and will be tried again.
 export async function failures(prefix, retried) {
-  const answer = await read('/v1/failures', { prefix, retried, limit: GROUPS_MAX })
+  const answer = await read('/v1/failures', { prefix, retried, limit: MAX_GROUPS })
   return answer.failures.map(({ origin, queue, ...group }) => ({
     ...group, queue: group.error ? queue : '', origin: retried ? queue : origin,
   }))
@@ -24,6 +24,6 @@ export function titleOf({ error }) {
 export const isOf = ({ queue, origin, error }) => (task) =>
   task.queue === queue && task.origin === origin && task.error === error
 
-// The rights that it takes to bring failed tasks back, and to delete them.
+// The permissions that it takes to bring failed tasks back, and to delete them.
 export const toRunAgain = ({ queue, origin }) => `delete:${queue} insert:${origin}`
 export const toDelete = ({ queue }) => `delete:${queue}`

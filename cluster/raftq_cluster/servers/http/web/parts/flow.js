@@ -5,7 +5,7 @@ import { icon } from './marks.js'
 import { stateOf } from './places.js'
 import { taskPage } from './screens.js'
 
-const SHOWN_MAX = 5 // on each side
+const MAX_SHOWN = 5 // on each side
 const ROW = 40 // as high as in app.css
 const WIDTH = 28
 const URGENT = ['failed', 'unseen', 'running', 'waiting', 'scheduled', 'blocked'] // what holds others up comes first
@@ -35,11 +35,11 @@ function lines({ list, more }, turned) {
 
 // awaited: the tasks in task.after, as far as they were asked for; followers: a page of those that wait for it.
 export function flow({ task, state, awaited, followers }, now) {
-  const first = awaited.map(standing(now)).sort(byUrgency).slice(0, SHOWN_MAX)
+  const first = awaited.map(standing(now)).sort(byUrgency).slice(0, MAX_SHOWN)
   const rest = (task.after?.length ?? 0) - first.length
   const before = { list: first, more: rest > 0 && `and ${exact(rest)} more` }
   const after = {
-    list: followers.tasks.slice(0, SHOWN_MAX).map(standing(now)),
+    list: followers.tasks.slice(0, MAX_SHOWN).map(standing(now)),
     more: followers.next && 'and more',
   }
   return html`

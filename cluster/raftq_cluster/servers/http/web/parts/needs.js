@@ -3,14 +3,14 @@ import { html } from './html.js'
 import { moment, span, tasks, waiting } from './format.js'
 import { icon } from './marks.js'
 import { now } from './cluster.js'
-import { errorQueue } from './places.js'
+import { deadLetterQueue } from './places.js'
 import { errorPage, queuePage } from './screens.js'
 
 const MARKS = {
   leader: 'failed', writes: 'failed', unserved: 'gone', failed: 'failed', retried: 'failed', lost: 'gone', paused: 'paused',
 }
 const goal = ({ kind, queue: name, error }) => {
-  if (error && kind === 'failed') return [errorPage(errorQueue(name), error), 'See why']
+  if (error && kind === 'failed') return [errorPage(deadLetterQueue(name), error), 'See why']
   if (kind === 'unserved') return ['workers.html', 'See workers']
   if (kind === 'retried') return [queuePage(name, 'scheduled'), 'See tasks']
   return name ? [queuePage(name, kind === 'failed' && kind), 'See queue'] : ['cluster.html', 'See nodes']

@@ -15,7 +15,7 @@ export const head = ({ trail, title, says, presses }) => html`
     ${presses && html`<div class="presses">${presses}</div>`}
   </header>`
 
-// name: the method of the screen that it calls. key: the key that presses it. needs: rights, as delete:/mail/err.
+// name: the method of the screen that it calls. key: the key that presses it. needs: permissions, as delete:/mail/err.
 export function press(name, text, { key, kind = '', needs = '', value } = {}) {
   const lacks = missing(needs)
   return html`

@@ -4,7 +4,7 @@ import { icon, queue } from './marks.js'
 import { queues } from './cluster.js'
 import { queuePage, SCREENS, taskPage } from './screens.js'
 
-const FOUND_MAX = 12
+const MAX_FOUND = 12
 
 const KEYS = [
   ['/', 'Find or do; also Ctrl K'],
@@ -73,7 +73,7 @@ function search(dialog, first) {
   const show = () => {
     const wanted = input.value.trim()
     const words = wanted.toLowerCase().split(/\s+/)
-    hits = all.filter(({ text }) => words.every((word) => text.toLowerCase().includes(word))).slice(0, FOUND_MAX)
+    hits = all.filter(({ text }) => words.every((word) => text.toLowerCase().includes(word))).slice(0, MAX_FOUND)
     if (wanted && words.length === 1) hits.push(entry('right', `The task ${wanted}`, { page: taskPage(wanted) }))
     choose(0)
   }

@@ -1,10 +1,10 @@
-// Where a task stands is what it is: in its queue, in the error queue beside it (QUEUE/err), or kept when it is done.
+// Where a task stands is what it is: in its queue, in the dead-letter queue beside it (QUEUE/err), or kept when it is done.
 
 const FAILED = '/err'
 const KEPT = '/done/gc=0'
 const SCHEDULES = '/schedules'
 
-export const errorQueue = (name) => name + FAILED
+export const deadLetterQueue = (name) => name + FAILED
 export const keptQueue = (name) => name + KEPT
 export const isSchedules = (name) => name.endsWith(SCHEDULES)
 
@@ -30,7 +30,7 @@ export function grouped(queues) {
       Object.assign(row, {
         waiting: queue.ready,
         running: queue.claimed,
-        runningMax: queue.running_max, // undefined: no limit
+        maxRunning: queue.max_running, // undefined: no limit
         rate: queue.rate, // likewise
         nextAt: queue.next_claim_at,
         scheduled: queue.delayed,
@@ -43,11 +43,11 @@ export function grouped(queues) {
   return [...rows.values()]
 }
 
-const RULE_MAX = 60 // characters that have room
+const MAX_RULE = 60 // characters that have room
 
 // What the node takes as a name: other text would have it refuse the request.
-const isName = (text, bytesMax) =>
-  typeof text === 'string' && /^[^\p{C}\p{Z}]+$/u.test(text) && new TextEncoder().encode(text).length <= bytesMax
+const isName = (text, maxBytes) =>
+  typeof text === 'string' && /^[^\p{C}\p{Z}]+$/u.test(text) && new TextEncoder().encode(text).length <= maxBytes
 
 // The schedule in a task of /APP/schedules; null if it is none. Whoever may insert there can write any value.
 export function scheduleOf({ value }) {
@@ -56,8 +56,8 @@ export function scheduleOf({ value }) {
   return {
     queue,
     name: queue.split('/').at(-1) || queue,
-    rule: rule.slice(0, RULE_MAX),
-    timezone: typeof timezone === 'string' ? timezone.slice(0, RULE_MAX) : '',
+    rule: rule.slice(0, MAX_RULE),
+    timezone: typeof timezone === 'string' ? timezone.slice(0, MAX_RULE) : '',
     lastJob: isName(lastJob, 64) ? lastJob : null,
     given: given ?? {},
     isPaused: !!(paused || unused),

@@ -17,7 +17,7 @@ const noLeader = ({ members: all }) => notice(
 )
 
 const partly = () => html`
-  <p class="note">There are ${exact(listed.total.queues)} queues, error queues included. This screen looks only at those with
+  <p class="note">There are ${exact(listed.total.queues)} queues, dead-letter queues included. This screen looks only at those with
     the most tasks.</p>`
 
 const blind = (name) => notice('held', `${name} may not see tasks`,
@@ -25,7 +25,7 @@ const blind = (name) => notice('held', `${name} may not see tasks`,
 
 // What the screens at the latest addresses showed last.
 const shown = new Map()
-const SHOWN_MAX = 20
+const MAX_SHOWN = 20
 
 export class Screen extends HTMLElement {
   given = new URLSearchParams(location.search)
@@ -41,7 +41,7 @@ export class Screen extends HTMLElement {
     this.remember = () => {
       shown.delete(href)
       shown.set(href, { cluster: this.cluster, seen: this.seen, seenAt: this.seenAt })
-      if (shown.size > SHOWN_MAX) shown.delete(shown.keys().next().value)
+      if (shown.size > MAX_SHOWN) shown.delete(shown.keys().next().value)
     }
     this.inert = !last // nobody presses buttons of the screen before
     if (last) Object.assign(this, last, { isOld: true })

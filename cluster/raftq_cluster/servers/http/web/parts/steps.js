@@ -7,7 +7,7 @@ import { ask, checkValue, valueField, valueOf } from './ask.js'
 import { modify, parse } from './api.js'
 import { told } from './progress.js'
 
-const RESULT_MAX = 200 // characters that have room
+const MAX_RESULT = 200 // characters that have room
 const KEPT_MS = 365 * 86_400_000 // an answer that the job has not read
 const OPEN = ';gc=1'
 
@@ -35,7 +35,7 @@ function becameOf({ result, error, until, parts, count }, now) {
   if (error) return html`<span class="state failed">failed</span> ${String(error).split('\n')[0]}`
   if (until > now) return `${parts ? `waits for ${count} parts` : 'waits'}, until ${moment(until, now)}`
   const text = result === undefined ? '' : JSON.stringify(result)
-  return text.length > RESULT_MAX ? `${text.slice(0, RESULT_MAX)}…` : text
+  return text.length > MAX_RESULT ? `${text.slice(0, MAX_RESULT)}…` : text
 }
 
 // again(n): the press that runs the job again from this step.

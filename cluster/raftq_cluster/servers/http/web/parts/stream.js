@@ -4,7 +4,7 @@
 
 const PAUSE_MS = 2000
 const SILENCE_MS = 10_000 // the node writes at least every four seconds
-const EVENTS_MAX = 100 // within a pause: more are not worth reading
+const MAX_EVENTS = 100 // within a pause: more are not worth reading
 
 const tabs = new Set()
 let token = '' // the latest: each tab may have its own
@@ -26,13 +26,13 @@ async function read(stream) {
   wait()
   try {
     const headers = { Accept: 'text/event-stream', ...(token && { Authorization: `Bearer ${token}` }) }
-    const answer = await fetch(`/v1/events?limit=${EVENTS_MAX}`, {
+    const answer = await fetch(`/v1/events?limit=${MAX_EVENTS}`, {
       headers, signal: stream.signal, credentials: 'omit', cache: 'no-store',
     })
     if (!answer.ok) throw new Error(answer.statusText)
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader()
     let rest = ''
-    for (let events = 0, since = 0; events < EVENTS_MAX;) {
+    for (let events = 0, since = 0; events < MAX_EVENTS;) {
       const { value, done } = await reader.read()
       if (done) throw new Error('the node stops')
       wait()

@@ -4,7 +4,7 @@ import { html, draw } from './html.js'
 
 const FRAME = /^ {2}File "(.+)", line (\d+), in (.+)$/
 const MARKERS = /^[ ~^]+$/
-const HEADLINE_MAX = 200 // a last line up to this long heads the page already
+const MAX_HEADLINE = 200 // a last line up to this long heads the page already
 
 const isLibrary = (file) => /site-packages|\/lib\/python|^<frozen/.test(file)
 const shortened = (file) => file.replace(/^.*site-packages\//, '')
@@ -32,7 +32,7 @@ function grouped(parts) {
     else groups.push({ kind, parts: [part] })
   }
   const end = groups.at(-1)
-  const isHeadline = end?.kind === 'text' && end.parts.length === 1 && end.parts[0].text.length <= HEADLINE_MAX
+  const isHeadline = end?.kind === 'text' && end.parts.length === 1 && end.parts[0].text.length <= MAX_HEADLINE
   return isHeadline && groups.length > 1 ? groups.slice(0, -1) : groups
 }
 

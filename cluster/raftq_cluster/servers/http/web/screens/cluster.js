@@ -7,7 +7,7 @@ import { ask } from '../parts/ask.js'
 import { progress, told } from '../parts/progress.js'
 import { reach } from '../parts/drawings.js'
 import { change, download, get, Problem } from '../parts/api.js'
-import { bears, LAG_MAX, members } from '../parts/cluster.js'
+import { bears, MAX_LAG, members } from '../parts/cluster.js'
 import { needList } from '../parts/needs.js'
 import { Screen } from '../parts/screen.js'
 
@@ -23,14 +23,14 @@ const stands = (member) => {
   if (member.disk_hangs) return 'its disk hangs'
   if (member.is_full) return 'its disk is nearly full'
   if (member.role === 'leader') return 'leads'
-  return member.lag > LAG_MAX ? `${exact(member.lag)} entries behind` : 'keeps up'
+  return member.lag > MAX_LAG ? `${exact(member.lag)} entries behind` : 'keeps up'
 }
 
 const heard = ({ last_contact_ms: ms }) => (ms < 0 ? 'never' : `${span(ms)} ago`)
 
 const markOf = ({ role, lag, clock, is_full: isFull, disk_hangs: hangs }) => {
   if (role === 'lost') return 'gone'
-  return lag > LAG_MAX || isFull || hangs || clock === 'off' || clock === 'split' ? 'held' : 'well'
+  return lag > MAX_LAG || isFull || hangs || clock === 'off' || clock === 'split' ? 'held' : 'well'
 }
 
 const row = (cluster) => (member) => {

@@ -10,7 +10,7 @@ import { isOf, titleOf, toDelete, toRunAgain } from '../parts/errors.js'
 import { taskPage } from '../parts/screens.js'
 import { Screen } from '../parts/screen.js'
 
-const CHANGES_MAX = 3
+const MAX_CHANGES = 3
 const TELLING = 0.5 // more than among the others
 
 const percent = (part) => `${Math.round(part * 100)} %`
@@ -101,7 +101,7 @@ class OneError extends Screen {
         <aside aria-labelledby="shared">
           ${why.before.length > 0 && html`
             <h2>Just before the first one</h2>
-            <ul class="shared">${why.before.slice(0, CHANGES_MAX).map(changeItem(group.first))}</ul>`}
+            <ul class="shared">${why.before.slice(0, MAX_CHANGES).map(changeItem(group.first))}</ul>`}
           <h2 id="shared">What they share</h2>
           ${why.shared.length > 0
             ? html`<ul class="shared">${why.shared.map(sharedItem)}</ul>`

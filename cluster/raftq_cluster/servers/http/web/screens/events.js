@@ -9,9 +9,9 @@ import { indexOf, markOf, saysOf } from '../parts/events.js'
 import { queuePage, taskPage } from '../parts/screens.js'
 import { Screen } from '../parts/screen.js'
 
-const ROWS_MAX = 50
+const MAX_ROWS = 50
 const ENTRIES = 20 // of the log, to begin with
-const KEPT_MAX = 500 // that the filter searches; as many are read at once
+const MAX_KEPT = 500 // that the filter searches; as many are read at once
 const KINDS = {
   all: [],
   failures: ['failed', 'retried', 'expired'],
@@ -44,8 +44,8 @@ class Events extends Screen {
     this.after ??= KINDS[kind].length || this.queue ? '0' : String(Math.max(0, index - ENTRIES))
     const { events, cursor } = await this.read(KINDS[kind].length ? KINDS[kind] : ALL)
     if (kind !== this.kind) return this.events // the reader has chosen another one meanwhile
-    this.events = [...events.reverse(), ...this.events].slice(0, KEPT_MAX)
-    this.isPart = events.length === KEPT_MAX
+    this.events = [...events.reverse(), ...this.events].slice(0, MAX_KEPT)
+    this.isPart = events.length === MAX_KEPT
     // Where more happens than can be read, the next look skips to the newest: as many entries before the end.
     const entries = this.isPart ? indexOf(events[0]) - indexOf(events.at(-1)) + 1 : 0
     this.after = this.isPart ? String(Math.max(indexOf(events[0]), index - entries)) : cursor
@@ -54,7 +54,7 @@ class Events extends Screen {
 
   async read(kind) {
     try {
-      return await get('/v1/events', { after: this.after, kind, prefix: this.queue, limit: KEPT_MAX })
+      return await get('/v1/events', { after: this.after, kind, prefix: this.queue, limit: MAX_KEPT })
     } catch (problem) {
       if (problem.code !== 'events_gone') throw problem
       return { events: [], cursor: '0' }
@@ -75,7 +75,7 @@ class Events extends Screen {
       })}
       ${filter('Filter events', 'Part of a task’s id, a queue, a worker or an error',
         choice('choose', 'Kind', Object.keys(KINDS), this.kind))}
-      <ol class="story stream">${shown.slice(0, ROWS_MAX).map(row)}</ol>
+      <ol class="story stream">${shown.slice(0, MAX_ROWS).map(row)}</ol>
       <rq-command line="${line('raftq tail', [], queue && `--prefix=${word(queue)}`)}"></rq-command>`
   }
 

@@ -4,12 +4,12 @@ import { ago, clock, dayOf, exact, tasks } from '../parts/format.js'
 import { filter, head, press, section, table } from '../parts/page.js'
 import { move, remove, runAgain } from '../parts/bulk.js'
 import { now } from '../parts/cluster.js'
-import { failures, GROUPS_MAX, titleOf, toDelete, toRunAgain } from '../parts/errors.js'
+import { failures, MAX_GROUPS, titleOf, toDelete, toRunAgain } from '../parts/errors.js'
 import { errorPage, queuePage } from '../parts/screens.js'
 import { Screen } from '../parts/screen.js'
 
 const NEW_MS = 3_600_000
-const ROWS_MAX = 50
+const MAX_ROWS = 50
 
 const since = (at) => (dayOf(at, now()) === 'today' ? clock(at, false) : dayOf(at, now()))
 const pageOf = ({ queue, origin, error }) => (queue ? errorPage(queue, error) : queuePage(origin, 'failed'))
@@ -47,7 +47,7 @@ const againRow = (group) => {
     </tr>`
 }
 const again = (groups) => groups.length > 0 && section('Will be tried again', tasks(sum(groups)), html`
-  ${table('groups', [['Error'], ['Last', 'n'], ['Tasks', 'n']], groups.slice(0, ROWS_MAX).map(againRow))}`)
+  ${table('groups', [['Error'], ['Last', 'n'], ['Tasks', 'n']], groups.slice(0, MAX_ROWS).map(againRow))}`)
 
 function summary(groups, total) {
   const [worst] = groups
@@ -94,13 +94,13 @@ class Failed extends Screen {
     const needs = (of) => chosen.map(of).join(' ')
     return html`
       ${head({
-        title: `${groups.length === GROUPS_MAX ? 'At least ' : ''}${tasks(total)} failed, in ${
+        title: `${groups.length === MAX_GROUPS ? 'At least ' : ''}${tasks(total)} failed, in ${
           groups.length === 1 ? 'one way' : `${exact(groups.length)} ways`}`,
         says: summary(groups, total),
       })}
       ${filter('Filter failed tasks', 'Part of an error or of a queue’s name')}
-      ${table('groups', HEADS, shown.slice(0, ROWS_MAX).map(row))}
-      ${shown.length > ROWS_MAX && html`<p class="note foot">${ROWS_MAX} of ${exact(shown.length)} errors</p>`}
+      ${table('groups', HEADS, shown.slice(0, MAX_ROWS).map(row))}
+      ${shown.length > MAX_ROWS && html`<p class="note foot">${MAX_ROWS} of ${exact(shown.length)} errors</p>`}
       <div class="bulk" ${chosen.length === 0 && html`hidden`}>
         <p aria-live="polite"><b>${tasks(sum(chosen))}</b> with
           ${chosen.length === 1 ? 'this error' : `these ${chosen.length} errors`}</p>

@@ -13,7 +13,7 @@ import { series as seriesOf } from '../parts/series.js'
 import { now, queueOf } from '../parts/cluster.js'
 import { toRunAgain } from '../parts/errors.js'
 import { changesOf } from '../parts/events.js'
-import { errorQueue, homeOf, keptQueue, ruleOf } from '../parts/places.js'
+import { deadLetterQueue, homeOf, keptQueue, ruleOf } from '../parts/places.js'
 import { eventsPage, queuePage, taskPage } from '../parts/screens.js'
 import { questionOf } from '../parts/steps.js'
 import { Screen } from '../parts/screen.js'
@@ -37,7 +37,7 @@ const STATES = {
     cells: (task) => [task.claimant, task.claimed_at ? span(now() - task.claimed_at) : '–'],
   },
   scheduled: { of: (queue) => ({ queue, state: 'delayed' }), heads: ['Due in'], cells: (task) => [due(task)] },
-  failed: { of: (queue) => ({ queue: errorQueue(queue) }), heads: ['Failed'], cells: (task) => [ago(task.modified, now())] },
+  failed: { of: (queue) => ({ queue: deadLetterQueue(queue) }), heads: ['Failed'], cells: (task) => [ago(task.modified, now())] },
   finished: { of: (queue) => ({ queue: keptQueue(queue) }), heads: ['Finished'], cells: (task) => [ago(task.modified, now())] },
 }
 
@@ -103,7 +103,7 @@ const valueOfRule = (form, { name: rule, kind }) => (READ[kind] ?? String)(form.
 class Queue extends Screen {
   part = ''
   name = homeOf(this.given.get('name') ?? '')
-  failures = { queue: errorQueue(this.name), origin: this.name }
+  failures = { queue: deadLetterQueue(this.name), origin: this.name }
 
   typed(part) {
     this.part = part

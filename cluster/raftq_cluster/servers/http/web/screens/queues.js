@@ -9,7 +9,7 @@ import { grouped } from '../parts/places.js'
 import { queuePage } from '../parts/screens.js'
 import { Screen } from '../parts/screen.js'
 
-const ROWS_MAX = 50
+const MAX_ROWS = 50
 const ROWS_FIRST = 25 // fill most windows; the others follow, since all together block the page for too long
 
 // title, class, field to order by, if the node tells it of all queues
@@ -57,7 +57,7 @@ class Queues extends Screen {
   async look() {
     if (this.isOld) this.places = null
     const list = await this.found()
-    const shown = await whole(this.arranged(list).slice(0, ROWS_MAX))
+    const shown = await whole(this.arranged(list).slice(0, MAX_ROWS))
     const measured = shown.length > 0 && await get('/v1/durations', { exact: shown.map(({ name }) => name) })
     const times = measured ? measured.queues.filter(({ ran_ms: ran }) => ran) : []
     const rows = new Map(shown.map((each) => [each.name, each]))
@@ -68,8 +68,8 @@ class Queues extends Screen {
   }
 
   drawn() {
-    if (this.rows === ROWS_MAX) return
-    this.rows = ROWS_MAX
+    if (this.rows === MAX_ROWS) return
+    this.rows = MAX_ROWS
     requestAnimationFrame(() => setTimeout(() => this.redraw()))
   }
 
@@ -77,7 +77,7 @@ class Queues extends Screen {
   async found() {
     const list = await queues()
     if (!this.begins || !listed.isPart) return list
-    const { queues: others } = await read('/v1/queues', { prefix: this.begins, sort: 'tasks', limit: ROWS_MAX })
+    const { queues: others } = await read('/v1/queues', { prefix: this.begins, sort: 'tasks', limit: MAX_ROWS })
     const names = new Set(list.map(({ name }) => name))
     return [...list, ...grouped(others).filter(({ name }) => !names.has(name))]
   }
@@ -125,7 +125,7 @@ class Queues extends Screen {
         ${filter('Filter queues', 'Part of a name, such as payments')}
         ${table('queues', this.heads, found.slice(0, this.rows).map(row(ran)))}
         <p class="note foot" aria-live="polite">${found.length
-          ? `${Math.min(found.length, ROWS_MAX)} of ${exact(found.length)} queues`
+          ? `${Math.min(found.length, MAX_ROWS)} of ${exact(found.length)} queues`
           : `No queue has “${this.part}” in its name. A queue appears with its first task.`}</p>`}`
   }
 }

@@ -18,7 +18,7 @@ const HEADS = [
 ]
 
 const LATE_MS = 10_000
-const ROWS_MAX = 50
+const MAX_ROWS = 50
 const EXAMPLE = '@app.job(schedule="0 3 * * *", timezone="Europe/Berlin")\ndef nightly_report() -> None: ...'
 
 const isInterval = ({ rule }) => /^(\d+[a-z]+)+$/.test(rule)
@@ -105,7 +105,7 @@ class Schedules extends Screen {
         .map((each) => (paused && each.schedule ? { ...each, schedule: { ...each.schedule, isPaused: true } } : each))
     }))
     const [all, odd] = [true, false].map((is) => found.flat().filter(({ schedule }) => !!schedule === is)
-      .sort((a, b) => a.schedule?.isPaused - b.schedule?.isPaused || a.task.at - b.task.at).slice(0, ROWS_MAX))
+      .sort((a, b) => a.schedule?.isPaused - b.schedule?.isPaused || a.task.at - b.task.at).slice(0, MAX_ROWS))
     const ids = all.map(({ schedule }) => schedule.lastJob).filter(Boolean)
     const jobs = ids.length ? (await read('/v1/tasks', { id: ids, limit: ids.length, omit_values: true })).tasks : []
     const known = all.map(async (each) => (

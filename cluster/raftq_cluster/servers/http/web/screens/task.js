@@ -18,8 +18,8 @@ import { errorPage, queuePage } from '../parts/screens.js'
 import { answer, answeredQueue, questionOf, stepsOf as stepsOfJob, stepsSection } from '../parts/steps.js'
 import { Screen } from '../parts/screen.js'
 
-const FOLLOWERS_MAX = 5
-const AWAITED_MAX = 50 // ids in one address
+const MAX_FOLLOWERS = 5
+const MAX_AWAITED = 50 // ids in one address
 
 const trailOf = (home, state) => html`
   <a href="queues.html">Queues</a><span>/</span><a href="${queuePage(home, state)}">${home}</a>`
@@ -144,7 +144,7 @@ class Task extends Screen {
 
   // A token may not read them all: then their ids are all that is known.
   async awaitedBy({ after }) {
-    const ids = after.slice(0, AWAITED_MAX)
+    const ids = after.slice(0, MAX_AWAITED)
     const { tasks } = await read('/v1/tasks', { id: ids, omit_values: true })
     return ids.map((id) => tasks.find((task) => task.id === id) ?? { id })
   }
@@ -168,7 +168,7 @@ class Task extends Screen {
     this.isPolled = ['waiting', 'scheduled', 'blocked'].includes(state) // the reason has times in it
     const reason = this.isPolled && await read(`${this.address}/reason`)
     const awaited = state === 'blocked' ? await this.awaitedBy(task) : []
-    const followers = await read('/v1/tasks', { after: task.id, limit: FOLLOWERS_MAX, omit_values: true })
+    const followers = await read('/v1/tasks', { after: task.id, limit: MAX_FOLLOWERS, omit_values: true })
     const alike = state === 'failed' && (await failures(task.queue)).find((group) => isOf(group)(task))
     return { task, history, state, reason, alike, awaited, followers, home }
   }
@@ -291,7 +291,7 @@ class Task extends Screen {
   delete() {
     const { task } = this.seen
     const ids = [task.id, ...(waitsForParts(task) && task.after || [])]
-    const pieces = Array.from({ length: Math.ceil(ids.length / AWAITED_MAX) }, (_, n) => ids.slice(n * AWAITED_MAX, (n + 1) * AWAITED_MAX))
+    const pieces = Array.from({ length: Math.ceil(ids.length / MAX_AWAITED) }, (_, n) => ids.slice(n * MAX_AWAITED, (n + 1) * MAX_AWAITED))
     return this.act(remove(pieces.map((piece) => ({ ids: piece }))))
   }
 

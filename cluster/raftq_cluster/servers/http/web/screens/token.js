@@ -4,7 +4,7 @@ import { head, section, table } from '../parts/page.js'
 import { allowed, whoAsks } from '../parts/cluster.js'
 import { Screen } from '../parts/screen.js'
 
-const RIGHTS = [
+const PERMISSIONS = [
   ['read', 'See tasks, errors and events'],
   ['insert', 'Add tasks'],
   ['claim', 'Take tasks and work on them'],
@@ -25,7 +25,7 @@ const row = ([right, does]) => {
 }
 
 function may(has) {
-  if (RIGHTS.every(([right]) => allowed(right).includes('*'))) return 'may do everything'
+  if (PERMISSIONS.every(([right]) => allowed(right).includes('*'))) return 'may do everything'
   if (!has.length) return 'may do nothing'
   return has.length === 1 && has[0] === 'read' ? 'may look, and change nothing' : 'may do some things'
 }
@@ -36,15 +36,15 @@ class Token extends Screen {
   look() { return whoAsks() }
 
   view({ name }) {
-    const has = RIGHTS.map(([right]) => right).filter((right) => allowed(right).length)
+    const has = PERMISSIONS.map(([right]) => right).filter((right) => allowed(right).length)
     return html`
       ${head({
         title: `${name || 'Everybody'} ${may(has)}`,
         says: name
-          ? 'Each node checks these rights with each request. They are in the tokens file of the nodes.'
-          : 'This node has no tokens file: whoever reaches its address has all rights.',
+          ? 'Each node checks these permissions with each request. They are in the tokens file of the nodes.'
+          : 'This node has no tokens file: whoever reaches its address has all permissions.',
       })}
-      ${section('Rights', '', table('rights', [['You may'], ['Right'], ['In queues']], RIGHTS.map(row)))}
+      ${section('Permissions', '', table('permissions', [['You may'], ['Right'], ['In queues']], PERMISSIONS.map(row)))}
       ${section(name ? 'Another token' : 'Require tokens', 'on the machine of each node', html`
         <div class="commands">
           <rq-command line="raftq token new NAME --grant 'read:*' --file tokens.toml"></rq-command>

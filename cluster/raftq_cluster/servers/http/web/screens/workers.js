@@ -9,16 +9,16 @@ import { follow } from '../parts/events.js'
 import { queuePage, taskPage } from '../parts/screens.js'
 import { Screen } from '../parts/screen.js'
 
-const QUEUES_MAX = 50
-const LISTED_MAX = 1000 // tasks of a queue
-const ROWS_MAX = 50
-const SHOWN_MAX = 3
+const MAX_QUEUES = 50
+const MAX_LISTED = 1000 // tasks of a queue
+const MAX_ROWS = 50
+const MAX_SHOWN = 3
 const LATELY_MS = 600_000
 const WAITS_MS = 65_000 // a worker that waits asks again every minute
 
 const HEADS = [['Worker'], ['Running', 'n'], ['Works on'], ['Takes from', 'wide']]
 
-const more = (all) => all.length > SHOWN_MAX && html`and ${exact(all.length - SHOWN_MAX)} more`
+const more = (all) => all.length > MAX_SHOWN && html`and ${exact(all.length - MAX_SHOWN)} more`
 
 const job = (task) => html`
   <li><a class="id" href="${taskPage(task.id)}">${task.id}</a> <span>${task.queue.split('/').at(-1)}</span>
@@ -43,10 +43,10 @@ const row = ({ name, node, held, lost, from }) => {
         ${lost.length > 0 && html`<p class="warns">${icon('held')}${tasks(lost.length)} went back: the lease ran out,
           last ${ago(lost.at(-1).at, now())}</p>`}
         ${held.length > 0
-          ? html`<ul>${held.slice(0, SHOWN_MAX).map(job)}<li class="note">${more(held)}</li></ul>`
+          ? html`<ul>${held.slice(0, MAX_SHOWN).map(job)}<li class="note">${more(held)}</li></ul>`
           : !lost.length && html`<p class="note">waits for tasks</p>`}
       </td>
-      <td class="name wide">${from.slice(0, SHOWN_MAX).map((queue) => html`
+      <td class="name wide">${from.slice(0, MAX_SHOWN).map((queue) => html`
         <p><a href="${queuePage(queue)}">${queue}</a></p>`)}<p class="note">${more(from)}</p></td>
     </tr>`
 }
@@ -55,7 +55,7 @@ const endedRow = ({ name, ended_at: end, queues: from }) => html`
   <tr>
     <td class="fill name">${called(name)}</td>
     <td class="n">${ago(end, now())}</td>
-    <td class="name wide">${from.slice(0, SHOWN_MAX).join(', ')} ${more(from)}</td>
+    <td class="name wide">${from.slice(0, MAX_SHOWN).join(', ')} ${more(from)}</td>
   </tr>`
 
 function idleness(idle, all) {
@@ -78,8 +78,8 @@ class Workers extends Screen {
 
   async look() {
     const list = await queues()
-    const busy = list.filter(({ running }) => running).sort((a, b) => b.running - a.running).slice(0, QUEUES_MAX)
-    const listed = { state: 'claimed', limit: LISTED_MAX, omit_values: true }
+    const busy = list.filter(({ running }) => running).sort((a, b) => b.running - a.running).slice(0, MAX_QUEUES)
+    const listed = { state: 'claimed', limit: MAX_LISTED, omit_values: true }
     const [found, expired, known] = await Promise.all([
       Promise.all(busy.map(({ name }) => read('/v1/tasks', { queue: name, ...listed }))),
       this.lostLately(),
@@ -118,15 +118,15 @@ class Workers extends Screen {
     const says = [
       losers.length > 0 && 'Their tasks went back to their queues.',
       alone.length > 0 && html`<b>${tasks(alone.reduce((sum, each) => sum + each.waiting, 0))}</b> of
-        ${alone.slice(0, SHOWN_MAX).map(({ name }) => name).join(', ')} ${more(alone)} wait for a worker.`,
+        ${alone.slice(0, MAX_SHOWN).map(({ name }) => name).join(', ')} ${more(alone)} wait for a worker.`,
       all.length > 0 && idleness(idle, all.length),
     ].filter(Boolean)
     return html`
       ${head({ title, says: says.map((each) => html`${each} `) })}
-      ${all.length > 0 ? table('workers', HEADS, all.slice(0, ROWS_MAX).map(row)) : start}
-      ${all.length > ROWS_MAX && html`<p class="note foot">${ROWS_MAX} of ${exact(all.length)}</p>`}
+      ${all.length > 0 ? table('workers', HEADS, all.slice(0, MAX_ROWS).map(row)) : start}
+      ${all.length > MAX_ROWS && html`<p class="note foot">${MAX_ROWS} of ${exact(all.length)}</p>`}
       ${ended.length > 0 && section('Ended within the last day', '', html`
-        ${table('ended', [['Worker'], ['Ended', 'n'], ['Took from', 'wide']], ended.slice(0, ROWS_MAX).map(endedRow))}`)}`
+        ${table('ended', [['Worker'], ['Ended', 'n'], ['Took from', 'wide']], ended.slice(0, MAX_ROWS).map(endedRow))}`)}`
   }
 }
 

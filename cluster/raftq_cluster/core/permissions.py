@@ -1,7 +1,7 @@
-"""Rights on queues, as plain values that a log entry can contain.
+"""Permissions on queues, as plain values that a log entry can contain.
 
-A *grant* is ``(pattern, rights)``: a pattern of queue names, and a bit mask of the rights below. ``raftq_cluster.auth``
-knows which token has which grants. ``docs/security.md`` specifies the rights.
+A *grant* is ``(pattern, permissions)``: a pattern of queue names, and a bit mask of the permissions below. ``raftq_cluster.auth``
+knows which token has which grants. ``docs/security.md`` specifies the permissions.
 """
 
 import re
@@ -70,15 +70,17 @@ def has_steps(value: bytes) -> bool:
 def allows(grants: Grants, right: int, queue: str) -> bool:
     """Return whether any grant gives the right on a queue."""
     # A plain loop, because this runs for every operation with a token (scripts/bench.d/text_client.py, RAFTQ_TOKEN).
-    for pattern, rights in grants:  # noqa: SIM110 - any() of a generator costs three times as much
-        if rights & right and matches(pattern, queue):
+    for pattern, permissions in grants:  # noqa: SIM110 - any() of a generator costs three times as much
+        if permissions & right and matches(pattern, queue):
             return True
     return False
 
 
 def covers(grants: Grants, right: int, pattern: str) -> bool:
     """Return whether a single grant gives the right on every queue that a pattern matches."""
-    return any(rights & right and includes(granted, pattern) for granted, rights in grants)
+    return any(
+        permissions & right and includes(granted, pattern) for granted, permissions in grants
+    )
 
 
 def includes(outer: str, inner: str) -> bool:
@@ -91,7 +93,9 @@ def includes(outer: str, inner: str) -> bool:
 
 def overlaps(grants: Grants, right: int, pattern: str) -> bool:
     """Return whether any grant gives the right on at least one queue that a pattern can match."""
-    return any(rights & right and _overlap(granted, pattern) for granted, rights in grants)
+    return any(
+        permissions & right and _overlap(granted, pattern) for granted, permissions in grants
+    )
 
 
 def _overlap(first: str, second: str) -> bool:

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.asyncio
 
 
 class Room:
-    """A service whose clients have tokens. Those of alice and bob have no rights of their own."""
+    """A service whose clients have tokens. Those of alice and bob have no permissions of their own."""
 
     def __init__(self, folder: Path, agent: PolicyAgent) -> None:
         tokens = Tokens(folder, alice=[], bob=[], ops=["all:*"])

@@ -1,4 +1,4 @@
-"""One rule for each verb of each protocol: which rights it needs, and on which queue.
+"""One rule for each verb of each protocol: which permissions it needs, and on which queue.
 
 A verb that is new in a protocol's own table fails ``test_permissions_matrix.py`` until it has a rule here.
 
@@ -8,9 +8,9 @@ has claimed.
 
 from typing import Any, Final, NamedTuple
 
-from raftq.wire.tokens import RIGHTS
+from raftq.wire.tokens import PERMISSIONS
 
-ALL: Final = frozenset(RIGHTS)
+ALL: Final = frozenset(PERMISSIONS)
 
 
 class Need(NamedTuple):

@@ -1,4 +1,4 @@
-"""Move a task to its error queue when ``claims_max`` of its leases have expired in a row.
+"""Move a task to its dead-letter queue when ``max_expired_leases`` of its leases have expired in a row.
 
 Such a task probably crashes its workers, so none of them can report a failure. Any change by the claimant, such as a
 release, resets the count.
@@ -13,24 +13,26 @@ from raftq_cluster.core.tables.queue import Task
 
 
 def is_last_lease(task: Task) -> bool:
-    """Return whether a task has a lease, perhaps an expired one, whose end moves it to its error queue."""
-    claims_max = task.queue.effective.claims_max
-    if claims_max is None or not task.work.claimant or not task.version:
+    """Return whether a task has a lease, perhaps an expired one, whose end moves it to its dead-letter queue."""
+    max_expired_leases = task.queue.effective.max_expired_leases
+    if max_expired_leases is None or not task.work.claimant or not task.version:
         return False  # at version 0, the claimant only shows who inserted the task
     # Add this lease, because only the next claim counts it in ``expired_leases``.
-    return task.work.expired_leases + 1 >= claims_max
+    return task.work.expired_leases + 1 >= max_expired_leases
 
 
-def quarantine_expired(state: State) -> None:
-    """Move the tasks whose last allowed lease expired in this entry to their error queues."""
+def dead_letter_expired(state: State) -> None:
+    """Move the tasks whose last allowed lease expired in this entry to their dead-letter queues."""
     # Positions 0 and 2 are Event.kind and Event.id.
     expired = [state.tasks[event[2]] for event in state.events if event[0] == EXPIRED]
-    if state.outdated:  # a changed ``claims_max`` may not have reached every queue yet
+    if state.outdated:  # a changed ``max_expired_leases`` may not have reached every queue yet
         for task in expired:
             state.update_settings(task.queue)
     for task in filter(is_last_lease, expired):
-        error_queue = companion_queue(task.queue.name, ERRORS)
-        change = op.Change(task.id, task.version, error_queue, op.DELAY, ms=0, err=_reason(task))
+        dead_letter_queue = companion_queue(task.queue.name, ERRORS)
+        change = op.Change(
+            task.id, task.version, dead_letter_queue, op.DELAY, ms=0, err=_reason(task)
+        )
         modification.commit_change(state, change, task.work.claimant)
 
 

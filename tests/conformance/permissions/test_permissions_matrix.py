@@ -1,6 +1,6 @@
 """What a token may do: each verb of each protocol, with each right and without it.
 
-The expected answer follows from the rule of the verb in ``tests/support/auth/rights_matrix.py``. Where nothing may be told, the answer has to be
+The expected answer follows from the rule of the verb in ``tests/support/auth/permissions_matrix.py``. Where nothing may be told, the answer has to be
 the same as before the queue had anything in it.
 """
 
@@ -13,8 +13,8 @@ from typing import Any, Final
 from urllib.parse import quote, urlencode
 
 import pytest
-from tests.support.auth import rights_matrix
-from tests.support.auth.rights_matrix import ALL, Need, Rule
+from tests.support.auth import permissions_matrix
+from tests.support.auth.permissions_matrix import ALL, Need, Rule
 from tests.support.auth.tokens import Tokens, secret_of
 from tests.support.in_process import http_node, text_node
 from tests.support.in_process.node import ELSEWHERE
@@ -22,7 +22,7 @@ from tests.support.in_process.node import ELSEWHERE
 from raftq.wire.formats import decode, encode
 from raftq_cluster.auth.policy_agent import PolicyAgent
 from raftq_cluster.auth.tokens import Principal, parse_grants
-from raftq_cluster.core.rights import Grants, covers
+from raftq_cluster.core.permissions import Grants, covers
 from raftq_cluster.dialects import taskq
 from raftq_cluster.dialects.entroq.handlers import METHODS
 from raftq_cluster.dialects.entroq.routes import ROUTES as ENTROQ_ROUTES
@@ -108,26 +108,26 @@ def called(name: str, document: Any) -> str:
 
 # How to serve and ask it, its rules, and the table of its verbs.
 PROTOCOLS: Final[dict[str, tuple[Any, Any, dict[str, tuple[Rule, ...]], Iterable[str]]]] = {
-    "http": (over_http, ask_verb, rights_matrix.VERBS, VERBS),
-    "text": (over_text, called, rights_matrix.VERBS, VERBS),
-    "entroq-rest": (over_http, ask_rest, rights_matrix.ENTROQ, METHODS),
-    "entroq-connect": (over_http, ask_connect, rights_matrix.ENTROQ, METHODS),
+    "http": (over_http, ask_verb, permissions_matrix.VERBS, VERBS),
+    "text": (over_text, called, permissions_matrix.VERBS, VERBS),
+    "entroq-rest": (over_http, ask_rest, permissions_matrix.ENTROQ, METHODS),
+    "entroq-connect": (over_http, ask_connect, permissions_matrix.ENTROQ, METHODS),
     "taskq": (
         over_http,
         ask_path,
-        rights_matrix.TASKQ,
+        permissions_matrix.TASKQ,
         [each[2].__name__ for each in taskq.ROUTES],
     ),
     "lines": (
         over_text,
         lambda _name, line: line,
-        rights_matrix.LINES,
+        permissions_matrix.LINES,
         [name.decode() for name in HANDLERS if name not in {b"auth", b"call", BROKEN, TOO_LARGE}],
     ),
     "pages": (
         over_http,
         ask_path,
-        rights_matrix.PAGES,
+        permissions_matrix.PAGES,
         [route.page for route in PAGE_ROUTES if route.needs_token],
     ),
 }
@@ -140,7 +140,7 @@ RULES: Final = [
 
 
 # Each right alone on the queues of one place, and all but that one on all queues.
-RIGHTS: Final = [(frozenset({right}), False) for right in sorted(ALL)] + [
+PERMISSIONS: Final = [(frozenset({right}), False) for right in sorted(ALL)] + [
     (ALL - {right}, True) for right in sorted(ALL)
 ]
 FOR_STRANGERS: Final = {"ping", "help"}
@@ -150,14 +150,14 @@ FOR_STRANGERS: Final = {"ping", "help"}
 async def test_permission_rules_cover_every_verb(protocol: str) -> None:
     _, _, rules, verbs = PROTOCOLS[protocol]
     assert set(rules) == set(verbs), (
-        "give the new verb a rule in tests/support/auth/rights_matrix.py"
+        "give the new verb a rule in tests/support/auth/permissions_matrix.py"
     )
 
 
-def lacking(rule: Rule, rights: frozenset[str], *, everywhere: bool) -> Need | None:
+def lacking(rule: Rule, permissions: frozenset[str], *, everywhere: bool) -> Need | None:
     """Give the first need that a token does not meet."""
     for need in rule.needs:
-        if not rights & set(need.right.split("|")) or (need.on == "*" and not everywhere):
+        if not permissions & set(need.right.split("|")) or (need.on == "*" and not everywhere):
             return need
     return None
 
@@ -181,7 +181,7 @@ async def fill(node: Any, place: str) -> None:
         ("modify", {"inserts": [{"queue": "Q", "after": ["T"]}]}),
         ("modify", {"doc_inserts": [{"namespace": "Q", "id": "D", "key": "k"}]}),
         ("claim", {"queues": ["Q/none"], "claimant": "w", "wait_ms": 1}),
-        ("configure", {"pattern": "Q", "tasks_max": 99}),
+        ("configure", {"pattern": "Q", "max_tasks": 99}),
     )
     for verb, document in documents:
         known = VERBS[verb]
@@ -205,23 +205,23 @@ async def test_verb_enforces_its_permission_rule(
             return CHANGING.sub("", await ask_any(verb, placed(rule.request, place)))
 
         assert verb in FOR_STRANGERS or re.search("unauthenticated|401", await ask("/x"))
-        for number, (rights, everywhere) in enumerate(RIGHTS):
+        for number, (permissions, everywhere) in enumerate(PERMISSIONS):
             place = f"/{number}"
             pattern = "*" if everywhere else f"{place}/*"
-            tokens.write(caller=[f"{','.join(sorted(rights))}:{pattern}"])
+            tokens.write(caller=[f"{','.join(sorted(permissions))}:{pattern}"])
             before = await ask(place) if is_quiet else ""
             await fill(node, place)
             answer = await ask(place)
             assert "internal error" not in answer
-            need = lacking(rule, rights, everywhere=everywhere)
+            need = lacking(rule, permissions, everywhere=everywhere)
             if need is None:
                 assert "this needs the right" not in answer
-                assert not is_quiet or answer != before, f"{rights} find nothing"
-            elif need.is_told or "read" in rights:
+                assert not is_quiet or answer != before, f"{permissions} find nothing"
+            elif need.is_told or "read" in permissions:
                 queue = re.escape(placed(need.on, place))
                 assert re.search(f"the right ({need.right}) on queue {queue}", answer)
             else:
-                assert answer == before, f"{rights} see that there is something"
+                assert answer == before, f"{permissions} see that there is something"
 
 
 # What a policy agent does not decide, because it names no queue, or needs admin.
@@ -251,7 +251,7 @@ async def test_policy_agent_matches_token_permissions(verb: str) -> None:
 
     async with http_node.serving() as node:
         place = 0
-        for rule in rights_matrix.VERBS[verb]:
+        for rule in permissions_matrix.VERBS[verb]:
             if "after" in rule.request or not re.search(r"\b[QRTHD]\b", json.dumps(rule.request)):
                 continue  # it names neither the queues nor the tasks that it asks for
             for lacks in {"", *(need.right for need in rule.needs)}:
