@@ -91,7 +91,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str]] = {
     "the fast path of a claim ignores throttled groups": (
         leases.claim,
         "not queue.claimable_count(state.now_ms):\n            return",
-        "not (queue.claimable_count(state.now_ms) or (queue.groups and not queue.is_limited)):\n            return",
+        "not (queue.claimable_count(state.now_ms) or (queue.groups and not queue.effective.has_limits and not queue.paused and not queue.deadlines)):\n            return",
         "_next_group raises ValueError",
     ),
     "an import forgets refusals by blocks": (
@@ -104,7 +104,7 @@ MUTANTS: dict[str, tuple[Any, str, str, str]] = {
         unblocking.delete_abandoned_questions,
         "while ids:",
         "for _ in list(ids):",
-        "a restored machine has",
+        "work is left over",
     ),
     "a claim ignores deadlines": (
         Queue.claimable_count,

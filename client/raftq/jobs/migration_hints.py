@@ -31,7 +31,7 @@ JOB_OPTION_EQUIVALENTS: Final = _split_keys(
         "notify_shutdown": "raftq.current_job().is_worker_stopping in the function",
         "cron crontab run_every interval": "schedule=",
         "jitter start_date end_date max_instances": "schedule=raftq.Schedule(…)",
-        "concurrency max_concurrency concurrency_limit max_running": "max_running=",
+        "concurrency max_concurrency concurrency_limit": "max_running=",
         "ttl max_age misfire_grace_time": "expires=",
         "rate_limit": "rate=",
         "bind": "raftq.current_job() in the function",

@@ -74,9 +74,7 @@ class State:
         self.value_bytes = 0  # the size of all tasks' values, errors and links
         self.first_versions = FirstVersions()  # where versions start if a task id is reused
         self.timers = Timers()  # all waiting tasks
-        self.expiring = (
-            Deadlines()
-        )  # queue -> the earliest deadline of its tasks; see ``handlers/expiry``
+        self.expiring = Deadlines()  # queue -> its earliest deadline; see ``expiry``
         self.links = JobLinks()  # which tasks wait for which
         self.failures = FailureTable()  # counts by error of the tasks that an error has moved
         self.retried_failures = FailureTable()  # the same for tasks that will be tried again

@@ -39,7 +39,7 @@ def test_queues_settings_table_pairs_queue_and_group_limits():
     shop = Settings(pattern="/shop/*", max_running=5, max_running_per_group=2, rate="10/s")
     client = RecordingClient(settings=[Settings(pattern="a*", rate_per_group="1/s"), shop])
     lines = invoke(client, "queues", "settings", "-o", "table").out.splitlines()
-    headers = ["PATTERN", "RUNNING MAX", "RUNNING MAX PER GROUP", "RATE", "RATE PER GROUP"]
+    headers = ["PATTERN", "MAX RUNNING", "MAX RUNNING PER GROUP", "RATE", "RATE PER GROUP"]
     assert re.split(" {2,}", lines[0].strip()) == headers
     assert lines[2].split() == ["/shop/*", "5", "2", "10/s"]
 

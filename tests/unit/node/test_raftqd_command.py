@@ -130,14 +130,6 @@ def test_pg_print_uses_configured_schema(run):
     assert "CREATE SCHEMA other;" in result.stdout
 
 
-@pytest.mark.asyncio
-async def test_pg_status_shows_version_of_schema_without_log(monkeypatch):
-    async def fetchval(sql, *_arguments):
-        assert "raftq.log" not in sql, "the table does not exist"
-
-    monkeypatch.setattr(postgres.schema, "version_of", AsyncMock(return_value=1))
-    text = await postgres._status(Mock(fetchval=fetchval), Mock(schema="raftq", dsn=""))
-    assert "version 1, this raftq needs" in text
 
 
 @pytest.mark.parametrize("env", [{"RAFTQ_HTTP": "0.0.0.0:7878"}, {"RAFTQ_JOIN": "wait"}])

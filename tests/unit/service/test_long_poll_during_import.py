@@ -1,5 +1,7 @@
 """Long polls while a store is imported into: woken at its end, and by nothing before."""
 
+import asyncio
+
 import pytest
 from tests.support.state_machine import moves
 from tests.support.state_machine.moves import Cut, cut
@@ -36,6 +38,7 @@ async def test_long_poll_finds_task_that_came_due_during_import(node):
     node.pass_ms(1_000)
     assert waiter.ids is None
     node.submit(moves.end(state))
+    await asyncio.sleep(0)  # the backend logs the entry in which the task arrives
     assert waiter.ids == ["later"]
 
 

@@ -10,7 +10,7 @@ def test_setting_derives_keyword_flag_and_heading_from_name():
     assert (setting.keyword, setting.flag, setting.heading) == (
         "max_lease",
         "--max-lease",
-        "Lease max",
+        "Max lease",
     )
 
 
